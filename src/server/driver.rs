@@ -18,6 +18,7 @@
 //! Invariants:
 //! - The driver processes the fields of a [`raft::Ready`] in their order.
 //! - The node never counts an entry as applied before the machine has applied it.
+//! - While the machine applies entries, every linearizable read asks the driver ([`NodeStatus::barrier_is_open`]).
 //! - After a failure, the driver carries out nothing more, and ends after the turn.
 //! - After an orderly stop, the store's file has everything that was applied.
 
@@ -494,6 +495,9 @@ impl Driver {
         let now = self.runtime.now();
         let delivers = !ready.committed.is_empty();
         assert!(ready.install.is_none() || !delivers, "entries come together with a snapshot");
+        if delivers {
+            self.member.close_barrier();
+        }
         if let Some(soft) = ready.soft_state {
             self.on_soft_state(soft, now);
         }
@@ -561,6 +565,7 @@ impl Driver {
     }
 
     fn apply(&mut self, mut entries: VecDeque<Entry>) {
+        debug_assert!(!self.member.barrier_is_open(), "reads do not wait for committed entries");
         let (done, applied, took) = self.applier.apply_short(entries.make_contiguous());
         if done > 0 {
             self.finish(&entries.as_slices().0[..done], applied, took);

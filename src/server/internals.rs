@@ -335,8 +335,11 @@ impl Internals {
         self.ask(|reply| Event::Read { reply: self.reply(reply) }).await
     }
 
-    /// Like [`Internals::read_barrier`], for a read of a client.
+    /// Like [`Internals::read_barrier`], for a read of a client. In a cluster of one, it usually need not ask the driver.
     pub(super) async fn read_barrier_for_client(&self) -> Result<(), ServeError> {
+        if self.shared.status.borrow().barrier_is_open {
+            return Ok(());
+        }
         self.ask_for_client(|reply| Event::Read { reply: self.reply(reply) }).await
     }
 

@@ -149,8 +149,24 @@ impl MemberState {
         });
     }
 
+    /// See [`NodeStatus::barrier_is_open`].
+    pub(super) fn barrier_is_open(&self) -> bool {
+        self.status.borrow().barrier_is_open
+    }
+
+    /// Makes reads ask the driver.
+    pub(super) fn close_barrier(&self) {
+        if self.barrier_is_open() {
+            self.status.send_if_modified(|status| {
+                status.barrier_is_open = false;
+                false
+            });
+        }
+    }
+
     /// Publishes why this member has stopped.
     pub(super) fn stopped(&self, reason: &StopReason) {
+        self.close_barrier();
         self.status.send_modify(|status| status.stopped = Some(reason.clone()));
     }
 

@@ -23,6 +23,9 @@ pub struct NodeStatus {
     pub leader_changes: u64,
     /// Whether the alarm CORRUPT names this member. Then it neither serves reads nor leads.
     pub is_corrupt: bool,
+    /// Whether a read barrier would open at once. This member is the only one, and it has applied all committed entries, with
+    /// one of its own term (Ongaro 2014, §6.4). The driver clears this before anybody can learn of another commit.
+    pub(crate) barrier_is_open: bool,
     /// Why the member has stopped, if it has.
     pub stopped: Option<StopReason>,
 }
@@ -39,6 +42,7 @@ impl NodeStatus {
             applied,
             leader_changes: 0,
             is_corrupt: false,
+            barrier_is_open: false,
             stopped: None,
         }
     }
@@ -53,6 +57,8 @@ impl NodeStatus {
         assert!(now.3 >= self.commit, "the commit went back from {} to {}", self.commit, now.3);
         assert!(applied >= self.applied, "{applied} is applied after {}", self.applied);
         let is_learner = node.conf_state().is_learner(own);
+        let is_current = node.applied() == node.commit() && applied.term == node.term();
+        self.barrier_is_open = node.leads_alone() && is_current;
         if now == before && is_learner == self.is_learner {
             return false;
         }

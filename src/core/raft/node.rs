@@ -354,6 +354,11 @@ impl Node {
         self.role
     }
 
+    /// Tells whether this node leads a cluster without other members.
+    pub fn leads_alone(&self) -> bool {
+        self.role == Role::Leader && self.peers.is_empty()
+    }
+
     /// Returns the leader, if it is known.
     pub fn leader(&self) -> Option<NodeId> {
         self.leader
