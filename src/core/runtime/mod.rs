@@ -54,6 +54,7 @@ mod log_limit;
 mod process;
 pub mod secp521r1;
 pub mod tokio;
+mod yielding;
 
 pub use log_limit::LogLimit;
 

@@ -48,7 +48,7 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use super::files::Files;
 use super::{
     Address, BoxFuture, Disk, Instant, Job, Lane, Listener, Names, Process, Runtime, Service,
-    Stream, System, TaskHandle, Worker, dns,
+    Stream, System, TaskHandle, Worker, dns, yielding,
 };
 
 /// How long [`Tokio::start`] waits for the workers at its end.
@@ -238,6 +238,7 @@ pub fn stop_signal() -> io::Result<BoxFuture<'static, &'static str>> {
 fn serving() -> io::Result<::tokio::runtime::Runtime> {
     Builder::new_current_thread()
         .enable_all()
+        .on_thread_unpark(yielding::woke_up)
         .event_interval(SERVE_POLLS)
         .global_queue_interval(SERVE_POLLS / 2)
         .build()
@@ -325,10 +326,16 @@ impl System for Tokio {
         &self,
         lane: Lane,
         _name: &'static str,
-        task: BoxFuture<'static, ()>,
+        mut task: BoxFuture<'static, ()>,
     ) -> TaskHandle {
         let abort = match lane {
-            Lane::Serve => self.handle(lane).spawn(task).abort_handle(),
+            Lane::Serve => {
+                let yielding = std::future::poll_fn(move |cx| {
+                    yielding::offer_if_due();
+                    task.as_mut().poll(cx)
+                });
+                self.handle(lane).spawn(yielding).abort_handle()
+            }
             Lane::Engine => {
                 let log = self.shared.settings.log;
                 let fatal = async move {
