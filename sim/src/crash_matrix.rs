@@ -341,32 +341,3 @@ fn crash_again<T: Trial>(
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_power_loss_in_any_call_breaks_no_promise() {
-        let rows = run(Effort::QUICK, &[], |_| ());
-        let broken: Vec<&String> = rows.iter().flat_map(|row| &row.broken).collect();
-        assert!(broken.is_empty(), "{broken:#?}");
-        assert_eq!(rows.len(), ALL.len() + 1);
-        for row in &rows {
-            assert_eq!(row.fresh + row.recovered, row.images, "{row:?}");
-            assert!(row.calls >= 4 && row.images > row.calls / 2, "it did too little: {row:?}");
-        }
-        assert!(rows.iter().map(|row| row.deeper_images).sum::<u64>() > 20);
-    }
-
-    /// Once, a founder could not start again if its log had its name before its first entries. The store held the
-    /// founders' entries, so the log seemed to have lost them.
-    #[test]
-    fn a_founder_that_lost_power_starts_or_is_none_yet() {
-        let rows =
-            run(Effort { draws: 3, deeper_each: 8, deeper_draws: 1 }, &["founding".into()], |_| ());
-        let [row] = &rows[..] else { panic!("one row") };
-        assert!(row.broken.is_empty() && row.refused == 0, "{row:?}");
-        assert!(row.fresh > 40 && row.recovered >= 3, "{row:?}");
-    }
-}

@@ -439,40 +439,10 @@ fn watch_name(watch: &WatchRecord) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::{self, Options};
-    use crate::shrink::Cuts;
 
     #[test]
     fn texts_are_quoted_so_that_no_script_ends_early() {
         assert_eq!(quoted("a\"b\\c\n</script>\u{2028}"), "\"a\\\"b\\\\c\\u000a</script>\\u2028\"");
-    }
-
-    #[test]
-    fn a_recorded_run_is_the_same_run_and_its_page_shows_it() {
-        let recorder = Recorder::default();
-        let dir = crate::temporary_dir();
-        let (page, history) = (dir.path().join("t.html"), dir.path().join("h"));
-        let plan =
-            Cuts { rough: Some(std::time::Duration::from_secs(2)), ..Cuts::default() }.apply(4);
-        let plain = run::run_plan(plan.clone(), &Options::default()).expect("the seed holds");
-        let options = Options {
-            timeline: Some(recorder.clone()),
-            history: Some(history.clone()),
-            ..Options::default()
-        };
-        let told = run::run_plan(plan, &options).expect("the seed holds");
-        assert_eq!(plain.hash, told.hash, "being watched changes nothing");
-        let records = checker::history::read(std::io::BufReader::new(
-            std::fs::File::open(history).expect("it was written"),
-        ));
-        recorder.write(&page, "plan </script>", &records.expect("a history"), None).unwrap();
-        let text = std::fs::read_to_string(page).unwrap();
-        assert!(!text.contains("/*DATA*/null"), "the recording is in the page");
-        assert_eq!(text.matches("</script>").count(), 1, "nothing ends the script early");
-        for part in ["\"name\":\"m1\"", "\"leader\"", "\"client 0\"", "elected leader", "\"held\""]
-        {
-            assert!(text.contains(part), "{part}");
-        }
     }
 
     #[test]

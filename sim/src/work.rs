@@ -51,16 +51,3 @@ pub async fn counted<F: Future>(task: F) -> F::Output {
     })
     .await
 }
-
-#[cfg(test)]
-mod tests {
-    use crate::run::{Options, run};
-
-    #[test]
-    fn a_run_without_an_end_is_a_violation_with_its_replay_command() {
-        let options = Options { steps_max: Some(50_000), ..Options::default() };
-        let failure = run(7, &options).expect_err("no run is that short");
-        assert_eq!(failure.violations[0].checker, "does-not-end");
-        assert!(failure.replay.ends_with("run --seed 7"), "{}", failure.replay);
-    }
-}

@@ -1,8 +1,11 @@
 //! The situations written by hand, each a test of its own.
+//!
+//! NB: Tests that run members belong in this folder. As unit tests, they make the compiler translate the simulator twice.
 #![cfg(madsim)]
 
+use sim::crash_matrix::{self, Effort};
 use sim::run::Options;
-use sim::scenarios;
+use sim::scenarios::{self, archive, from_etcd};
 
 fn play(name: &str) {
     match scenarios::run(name, &Options::default()) {
@@ -57,4 +60,49 @@ scenarios! {
 fn every_scenario_is_a_test() {
     let all: Vec<&str> = scenarios::ALL.iter().map(|(name, _)| *name).collect();
     assert_eq!(all, NAMED);
+}
+
+#[test]
+fn an_archive_stays_exact_through_a_thousand_kills() {
+    for seed in 0..u64::from(1000 / archive::KILLS) {
+        if let Err(failure) = archive::run(seed, &Options::default()) {
+            panic!("{failure}");
+        }
+    }
+}
+
+#[test]
+fn an_etcd_cluster_is_replaced_whenever_its_members_stop() {
+    for seed in 10..20 {
+        if let Err(failure) = from_etcd::replace(seed, &Options::default()) {
+            panic!("{failure}");
+        }
+    }
+}
+
+#[test]
+fn a_power_loss_in_any_call_breaks_no_promise() {
+    let rows = crash_matrix::run(Effort::QUICK, &[], |_| ());
+    let broken: Vec<&String> = rows.iter().flat_map(|row| &row.broken).collect();
+    assert!(broken.is_empty(), "{broken:#?}");
+    assert_eq!(rows.len(), crash_matrix::ALL.len() + 1);
+    for row in &rows {
+        assert_eq!(row.fresh + row.recovered, row.images, "{row:?}");
+        assert!(row.calls >= 4 && row.images > row.calls / 2, "it did too little: {row:?}");
+    }
+    assert!(rows.iter().map(|row| row.deeper_images).sum::<u64>() > 20);
+}
+
+/// Once, a founder could not start again if its log had its name before its first entries. The store held the
+/// founders' entries, so the log seemed to have lost them.
+#[test]
+fn a_founder_that_lost_power_starts_or_is_none_yet() {
+    let rows = crash_matrix::run(
+        Effort { draws: 3, deeper_each: 8, deeper_draws: 1 },
+        &["founding".into()],
+        |_| (),
+    );
+    let [row] = &rows[..] else { panic!("one row") };
+    assert!(row.broken.is_empty() && row.refused == 0, "{row:?}");
+    assert!(row.fresh > 40 && row.recovered >= 3, "{row:?}");
 }

@@ -11,14 +11,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use sim::plan::{Fault, Temper};
 use sim::run::{self, Options, Report};
+use sim::shrink::Cuts;
+use sim::timeline::Recorder;
 
 /// The fixed seeds: the first ones.
 const FIXED: u64 = 120;
 
 const CORPUS: &str = include_str!("corpus.txt");
 
-/// Seeds run at once; each is a simulation of its own on a thread of its own.
-const THREADS: usize = 2;
+/// The most seeds that run at once. Each is a simulation on a thread of its own.
+const THREADS_MAX: usize = 8;
 
 fn corpus() -> Vec<u64> {
     let lines = CORPUS.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
@@ -36,7 +38,7 @@ fn run_all(seeds: &[u64]) -> Vec<Report> {
     let reports = Mutex::new(BTreeMap::new());
     let failures = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
-        for _ in 0..THREADS {
+        for _ in 0..mainstay_core::runtime::tokio::processors().min(THREADS_MAX) {
             scope.spawn(|| {
                 while failures.lock().unwrap().is_empty() {
                     let Some(seed) = seeds.get(next.fetch_add(1, Ordering::SeqCst)) else { break };
@@ -123,5 +125,39 @@ fn a_seed_ends_with_the_same_events_each_time() {
         let report = || run::run(seed, &options).unwrap_or_else(|failure| panic!("{failure}"));
         let (one, other) = (report(), report());
         assert_eq!((one.hash, one.mtls), (other.hash, mtls), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_run_without_an_end_is_a_violation_with_its_replay_command() {
+    let options = Options { steps_max: Some(50_000), ..Options::default() };
+    let failure = run::run(7, &options).expect_err("no run is that short");
+    assert_eq!(failure.violations[0].checker, "does-not-end");
+    assert!(failure.replay.ends_with("run --seed 7"), "{}", failure.replay);
+}
+
+#[test]
+fn a_recorded_run_is_the_same_run_and_its_page_shows_it() {
+    let recorder = Recorder::default();
+    let dir = sim::temporary_dir();
+    let (page, history) = (dir.path().join("t.html"), dir.path().join("h"));
+    let plan = Cuts { rough: Some(std::time::Duration::from_secs(2)), ..Cuts::default() }.apply(4);
+    let plain = run::run_plan(plan.clone(), &Options::default()).expect("the seed holds");
+    let options = Options {
+        timeline: Some(recorder.clone()),
+        history: Some(history.clone()),
+        ..Options::default()
+    };
+    let told = run::run_plan(plan, &options).expect("the seed holds");
+    assert_eq!(plain.hash, told.hash, "being watched changes nothing");
+    let records = checker::history::read(std::io::BufReader::new(
+        std::fs::File::open(history).expect("it was written"),
+    ));
+    recorder.write(&page, "plan </script>", &records.expect("a history"), None).unwrap();
+    let text = std::fs::read_to_string(page).unwrap();
+    assert!(!text.contains("/*DATA*/null"), "the recording is in the page");
+    assert_eq!(text.matches("</script>").count(), 1, "nothing ends the script early");
+    for part in ["\"name\":\"m1\"", "\"leader\"", "\"client 0\"", "elected leader", "\"held\""] {
+        assert!(text.contains(part), "{part}");
     }
 }

@@ -19,7 +19,7 @@ impl Tests {
         };
         let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         cargo.args(["test", "--no-run", "--workspace", "--lib"]);
-        cargo.args(["--test", "members", "--test", "interleavings"]);
+        cargo.args(["--test", "members", "--test", "interleavings", "--test", "scenarios"]);
         cargo.args(["--profile", profile]);
         cargo.args(["--manifest-path", concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml")]);
         cargo.arg("--target-dir").arg(folder.parent().unwrap_or(folder));

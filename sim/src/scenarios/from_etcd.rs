@@ -43,7 +43,7 @@ pub(super) fn run(options: &Options) -> Held {
 }
 
 /// Replaces the cluster of a seed.
-fn replace(seed: u64, options: &Options) -> Held {
+pub fn replace(seed: u64, options: &Options) -> Held {
     let plan = calm(u32::try_from(MEMBERS).expect("a few"), seed);
     play(plan, options, async move |scene| {
         let cluster = Cluster::new(seed);
@@ -232,18 +232,4 @@ async fn ask(
     };
     scene.history.record(AFTER, node, What::Info(text.clone()));
     Err(Violation::new("scenario", format!("{name}: {operation:?}: {text}")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_etcd_cluster_is_replaced_whenever_its_members_stop() {
-        for seed in 10..20 {
-            if let Err(failure) = replace(seed, &Options::default()) {
-                panic!("{failure}");
-            }
-        }
-    }
 }

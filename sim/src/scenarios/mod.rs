@@ -8,7 +8,7 @@ mod damaged_store;
 mod disk_loss;
 mod durability;
 mod forgotten_write;
-mod from_etcd;
+pub mod from_etcd;
 mod full_disk;
 mod leader_kill;
 mod learner;

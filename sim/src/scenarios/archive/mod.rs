@@ -28,7 +28,7 @@ use crate::time::{sleep, within};
 use crate::workload::endpoint::CLIENT_PORT;
 
 /// The number of times that an archiver is killed in one run.
-const KILLS: u32 = 50;
+pub const KILLS: u32 = 50;
 
 const LIMIT: Option<Duration> = Some(Duration::from_secs(10));
 
@@ -230,18 +230,4 @@ async fn kill(archiver: JoinHandle<Result<(), Error>>) -> Act {
     archiver
         .await
         .map_or(Ok(()), |ended| must(false, format!("an archiver has ended by itself: {ended:?}")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_archive_stays_exact_through_a_thousand_kills() {
-        for seed in 0..u64::from(1000 / KILLS) {
-            if let Err(failure) = run(seed, &Options::default()) {
-                panic!("{failure}");
-            }
-        }
-    }
 }
