@@ -19,9 +19,18 @@ verdict() {
     [ "$failures" = 0 ]
 }
 
+# take_port PORT: fails if somebody listens on it. Scripts that run at the same time note their ports in the folder $TAKEN_PORTS,
+# because a server listens only later, and not during a restart.
+take_port() { ! (: >"/dev/tcp/127.0.0.1/$1") && { [ -z "${TAKEN_PORTS:-}" ] || mkdir "$TAKEN_PORTS/$1"; }; } 2>/dev/null
+
 free_port() { # a port that nobody listens on now, below those that the kernel hands out by itself
-    local port
-    while port=$((20000 + RANDOM % 12000)); do (: >"/dev/tcp/127.0.0.1/$port") 2>/dev/null || { echo "$port"; return; }; done
+    local port try
+    for try in {1..1000}; do
+        port=$((20000 + RANDOM % 12000))
+        take_port $port && echo $port && return
+    done
+    echo "no free port after $try tries" >&2
+    return 1
 }
 
 free_ports() { # COUNT: as many different free ports, in one line

@@ -7,7 +7,7 @@ root=$(cd "$(dirname "$0")/../.." && pwd)
 . "$root/jepsen/interop/lib.sh"
 free_pair() { # a port that nobody listens on, nor on the next one
     local port
-    while port=$(free_port); do (: >"/dev/tcp/127.0.0.1/$((port + 1))") 2>/dev/null || { echo "$port"; return; }; done
+    while port=$(free_port); do take_port $((port + 1)) && { echo "$port"; return; }; done
 }
 export PORTS="$(free_pair) $(free_pair) $(free_pair)"
 "$root/scripts/cluster" start "$dir" >/dev/null 2>&1 &
