@@ -164,7 +164,13 @@ mod tests {
 
     #[test]
     fn every_test_that_an_edit_names_exists() {
-        let source = sources(&["src", "sim/src", "sim/tests", "sim/interleavings/tests", "jepsen/checker/src"]);
+        let source = sources(&[
+            "src",
+            "sim/src",
+            "sim/tests",
+            "sim/interleavings/tests",
+            "jepsen/checker/src",
+        ]);
         let lines: Vec<&str> = source.lines().map(str::trim).collect();
         let is_test = |name: &str| {
             let begin = format!("fn {name}(");
