@@ -9,8 +9,8 @@ etcd=$(realpath "$1") ctl=$(realpath "$2") ours=$(realpath "${3:-target/debug/ma
 utl=$(dirname "$ours")/mainstayutl
 dir=$(mktemp -d) pid=
 trap '[ -z "$pid" ] || { kill "$pid"; wait "$pid"; } 2>/dev/null; rm -rf "$dir"' EXIT
-port=${IMPORT_PORT:-$(free_port)}
-client=http://127.0.0.1:$port peer=http://127.0.0.1:$((port + 1))
+read -r client_port peer_port <<<"$(free_ports 2)"
+client=http://127.0.0.1:$client_port peer=http://127.0.0.1:$peer_port
 export ETCDCTL_ENDPOINTS=$client
 
 # run BINARY FLAG…: starts a server on the one data directory.

@@ -8,9 +8,9 @@ cd "$(dirname "$0")/../.."
 ctl=$(realpath "$1") server=$(realpath "${2:-target/debug/mainstay}")
 dir=$(mktemp -d) pids=()
 trap 'kill -9 "${pids[@]}" 2>/dev/null; wait 2>/dev/null; rm -rf "$dir"' EXIT
-port=${PORT_BASE:-$(free_port)}
-client() { echo "http://127.0.0.1:$((port + $1))"; }
-peer() { echo "http://127.0.0.1:$((port + 10 + $1))"; }
+read -ra ports <<<"$(free_ports 8)"
+client() { echo "http://127.0.0.1:${ports[$1 - 1]}"; }
+peer() { echo "http://127.0.0.1:${ports[$1 + 3]}"; }
 founders=m1=$(peer 1),m2=$(peer 2),m3=$(peer 3)
 run() { # NUMBER FLAG…
     local number=$1; shift
