@@ -341,7 +341,7 @@ fn complaints_are_etcds_with_exit_1() {
             "--enable-status-page",
             "--enable-status-page needs --listen-metrics-urls, because the page is served there",
         ),
-        ("--serving-threads 1025", "--serving-threads must be at most 1024 (set to 1025)"),
+        ("--serving-threads 257", "--serving-threads must be at most 256 (set to 257)"),
         ("--heartbeat-interval 0", "--heartbeat-interval must be >0 (set to 0ms)"),
         ("--election-timeout 0", "--election-timeout must be >0 (set to 0ms)"),
         (

@@ -192,8 +192,8 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), Complaint> 
     Ok(())
 }
 
-/// More threads than the processors of the largest machines only cost memory and descriptors.
-const SERVING_THREADS_MAX: u32 = 1024;
+/// Each serving thread needs one of the store's 1,024 places for readers, and the workers need some too.
+const SERVING_THREADS_MAX: u32 = 256;
 
 /// Refuses host names other than `localhost` in the URLs of listeners.
 fn check_bound_hosts(urls: &[Url]) -> Result<(), String> {

@@ -64,7 +64,7 @@ def text(value):
 class Member:
     """A cluster of one member. It serves when the constructor returns."""
 
-    def __init__(self, *flags, tls=None, stderr=None):
+    def __init__(self, *flags, tls=None, stderr=None, through=()):
         self.port, peer = port(), f"http://127.0.0.1:{port()}"
         self.tls, self.url = tls, f"http{'s' if tls else ''}://127.0.0.1:{self.port}"
         self.log = os.path.join(dir, f"{self.port}.log")
@@ -72,7 +72,7 @@ class Member:
             command = [server, "--name", "a", "--data-dir", os.path.join(dir, str(self.port)), "--listen-client-urls", self.url,
                        "--advertise-client-urls", self.url, "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
                        "--initial-cluster", f"a={peer}", *flags]
-            self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=log if stderr is None else stderr)
+            self.process = subprocess.Popen([*through, *command], stdout=subprocess.DEVNULL, stderr=log if stderr is None else stderr)
         _processes.append(self.process)
         for _ in range(200):
             try:

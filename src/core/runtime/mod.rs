@@ -50,6 +50,7 @@ pub mod buggify;
 mod dns;
 pub mod files;
 pub mod latest;
+mod limits;
 mod log_limit;
 mod process;
 pub mod secp521r1;
@@ -205,7 +206,8 @@ pub trait System: Names + 'static {
         4
     }
 
-    /// Returns the maximum number of files and sockets that this process may open.
+    /// Returns the maximum number of files and sockets that this process may open, without those that further serving threads
+    /// need for themselves.
     fn descriptors_max(&self) -> usize {
         usize::MAX
     }

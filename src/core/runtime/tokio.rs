@@ -46,6 +46,7 @@ use rand::{Rng, SeedableRng};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
 use super::files::Files;
+use super::limits::{Limits, no_thread};
 use super::{
     Address, BoxFuture, Disk, Instant, Job, Lane, Listener, Names, Process, Runtime, Service,
     Stream, System, TaskHandle, Worker, dns, yielding,
@@ -137,7 +138,7 @@ impl Tokio {
     /// Runs `main` on the serving lane, which is the calling thread. Returns its result.
     ///
     /// # Errors
-    /// If the kernel refuses an event queue, a thread or random numbers.
+    /// If the kernel refuses an event queue, a thread or random numbers, or if the serving threads need too many descriptors.
     pub fn start<M, F>(settings: Settings, main: M) -> io::Result<F::Output>
     where
         M: FnOnce(Runtime) -> F,
@@ -161,6 +162,7 @@ impl Tokio {
         if settings.lock_memory {
             super::process::lock_memory();
         }
+        let descriptors_max = Limits::raised().descriptors_left(settings.serving_threads)?;
         let serve = serving()?;
         let (worker_alive, workers_gone) = mpsc::channel();
         let any = || Builder::new_current_thread().enable_all().build();
@@ -181,7 +183,7 @@ impl Tokio {
                 peers: peers.handle.clone(),
                 engine: engine.handle.clone(),
                 random: Mutex::new(seeded_by_the_kernel()?),
-                descriptors_max: raise_descriptors(),
+                descriptors_max,
                 worker_alive: Mutex::new(Some(worker_alive)),
             }),
         };
@@ -209,11 +211,12 @@ impl Tokio {
     }
 }
 
-/// Returns the number of processors that this process may use. It respects the affinity of the process and the quota of its
-/// control group.
+/// Returns the number of processors that this process may use. It respects the affinity of the process, the quota of its
+/// control group, and its limits on open files and addresses. It first raises the soft limit on open files.
 #[must_use]
 pub fn processors() -> usize {
-    std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
+    let available = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    Limits::raised().processors(available)
 }
 
 /// Completes with the name of the first SIGTERM or SIGINT. Call it from a task on the serving lane. After
@@ -258,7 +261,8 @@ impl LaneThread {
         let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
             // An error means that the sender was dropped, which also ends the thread.
             let _ = runtime.block_on(stopped);
-        })?;
+        });
+        let thread = thread.map_err(|error| no_thread(name, &error))?;
         Ok(Self { handle, stop: Some(stop), thread: Some(thread) })
     }
 }
@@ -469,7 +473,7 @@ impl Tokio {
                     job();
                 }
             })
-            .expect("the kernel gives the few threads a node asks for at its start");
+            .unwrap_or_else(|error| panic!("{}", no_thread(name, &error)));
         // The send cannot fail, because the thread ends only when the last sender is dropped.
         Worker::new(move |job| queue.send(job).expect("the worker's thread outlives its senders"))
     }
@@ -687,15 +691,6 @@ impl AsyncWrite for Socketed {
             Self::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }
-}
-
-/// Raises the soft limit on open files to the hard limit. Returns the current limit.
-fn raise_descriptors() -> usize {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: maximum, maximum };
-    let current = if setrlimit(Resource::Nofile, raised).is_ok() { maximum } else { current };
-    current.map_or(usize::MAX, |most| usize::try_from(most).unwrap_or(usize::MAX))
 }
 
 fn now() -> std::time::Instant {

@@ -1,0 +1,96 @@
+//! Fits the number of threads to the limits of the process.
+//!
+//! The threads grow with the processors, but an operator's limits on open files and on addresses do not. Settings that work on a
+//! small machine must also work on a large one. So the process leaves the processors unused that it cannot afford.
+
+use std::io;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// The most processors that the process uses. Each thread that reads needs one of the store's 1,024 places for readers.
+const PROCESSORS_MAX: usize = 256;
+
+/// A serving thread keeps four descriptors for its event queue. It opens a fifth one to read a certificate.
+const THREAD_DESCRIPTORS: usize = 5;
+
+/// A processor brings up to two threads, and the C library reserves 66 MiB of addresses for each of them.
+const PROCESSOR_ADDRESS_BYTES: usize = 132 << 20;
+
+/// By default, the threads take at most one of this many parts of a limit.
+const PARTS: usize = 8;
+
+/// The limits of a process. `usize::MAX` means that there is none.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    descriptors: usize,
+    address_bytes: usize,
+}
+
+impl Limits {
+    /// Raises the soft limit on open files to the hard limit, and returns the limits that apply then.
+    pub(super) fn raised() -> Self {
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        // After an error, the old limit applies.
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+        let current = |resource| {
+            getrlimit(resource).current.and_then(|most| most.try_into().ok()).unwrap_or(usize::MAX)
+        };
+        Self { descriptors: current(Resource::Nofile), address_bytes: current(Resource::As) }
+    }
+
+    /// Returns how many of the available processors the process can afford.
+    pub(super) fn processors(self, available: usize) -> usize {
+        let by_descriptors = self.descriptors / PARTS / THREAD_DESCRIPTORS;
+        let by_addresses = self.address_bytes / PARTS / PROCESSOR_ADDRESS_BYTES;
+        available.min(by_descriptors).min(by_addresses).clamp(1, PROCESSORS_MAX)
+    }
+
+    /// Returns the descriptors that the further serving threads leave to the rest of the process.
+    ///
+    /// # Errors
+    /// If they would take more than half.
+    pub(super) fn descriptors_left(self, serving_threads: usize) -> io::Result<usize> {
+        let taken = serving_threads.saturating_sub(1) * THREAD_DESCRIPTORS;
+        let (needed, limit) = (2 * taken, self.descriptors);
+        if needed > limit {
+            return Err(io::Error::other(format!(
+                "{serving_threads} serving threads need a limit of {needed} open files, but it is {limit}; \
+                 lower --serving-threads, or raise the limit (ulimit -n, LimitNOFILE=)"
+            )));
+        }
+        Ok(limit - taken)
+    }
+}
+
+/// Explains why the kernel may have refused a thread.
+pub(super) fn no_thread(name: &str, error: &io::Error) -> io::Error {
+    io::Error::other(format!(
+        "the kernel refuses the thread {name:?}: {error}; lower the server's --serving-threads, or raise the limit on \
+         tasks (ulimit -u, TasksMax=, pids.max) or on addresses (ulimit -v, LimitAS=)"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NONE: Limits = Limits { descriptors: usize::MAX, address_bytes: usize::MAX };
+
+    #[test]
+    fn a_large_machine_uses_the_processors_that_its_limits_afford() {
+        assert_eq!(NONE.processors(64), 64);
+        assert_eq!(NONE.processors(768), 256);
+        assert_eq!(Limits { descriptors: 1024, ..NONE }.processors(64), 25);
+        assert_eq!(Limits { address_bytes: 3 << 30, ..NONE }.processors(64), 2);
+        assert_eq!(Limits { address_bytes: 1 << 29, ..NONE }.processors(64), 1);
+    }
+
+    #[test]
+    fn the_default_number_of_threads_is_never_refused() {
+        for descriptors in 0..20_000 {
+            let limits = Limits { descriptors, ..NONE };
+            let left = limits.descriptors_left(limits.processors(768)).expect("it fits");
+            assert!(left >= descriptors * 7 / 8, "{left} of {descriptors} are left");
+        }
+    }
+}
