@@ -107,8 +107,13 @@ impl Strike {
         let is_steady = self.world().plan.buggify <= STEADY_BUGGIFY;
         // The leader would have to connect to this member to send it a snapshot. etcd has the same limit.
         let keeps_log = self.world().plan.tuning.catchup >= MISSED_MAX;
-        let judged =
-            is_steady && keeps_log && self.has_to_itself(UNDIALLED_LIMIT) && self.all_well().await;
+        // A read barrier waits for all earlier entries. If they are slow, this may take any time on any member.
+        let applies_fast = self.world().plan.strain.computing == 0;
+        let judged = is_steady
+            && keeps_log
+            && applies_fast
+            && self.has_to_itself(UNDIALLED_LIMIT)
+            && self.all_well().await;
         let (name, own) = (self.world().slots[i].name.clone(), self.world().slots[i].host);
         self.world().network.refuse_dials(own, true);
         for other in self.hosts().into_iter().filter(|host| *host != own) {
