@@ -40,8 +40,8 @@ struct State {
     /// Of a million sites, how many are active.
     density: u32,
     quiet: bool,
-    /// A site that fires at half of its passes, whatever the seed draws for it.
-    wanted: Option<&'static str>,
+    /// The sites that fire at half of their passes, whatever the seed draws for them.
+    wanted: Vec<&'static str>,
     sites: Vec<Site>,
     /// The place of each name in `sites`. One name may stand at several addresses, so there are two maps.
     by_name: BTreeMap<&'static str, usize>,
@@ -73,7 +73,7 @@ const COMMON_DENSITY: u32 = 500_000;
 /// The lowest rate at their first passes.
 const COMMON_EARLY_RATE: u32 = 500_000;
 
-/// How often the wanted site fires.
+/// How often a wanted site fires.
 const WANTED_RATE: u32 = 500_000;
 
 /// Starts a run on this thread.
@@ -85,7 +85,7 @@ pub fn begin(seed: u64, density: u32) {
         seed,
         density,
         quiet: false,
-        wanted: None,
+        wanted: Vec::new(),
         sites,
         by_name,
         by_address,
@@ -96,7 +96,7 @@ pub fn begin(seed: u64, density: u32) {
 pub fn want(name: &'static str) {
     STATE.with_borrow_mut(|state| {
         if let Some(state) = state {
-            state.wanted = Some(name);
+            state.wanted.push(name);
         }
     });
 }
@@ -150,9 +150,10 @@ impl State {
             let active = rng.chance(density.max(least_density));
             let rate = if active { *rng.pick(&RATES) } else { 0 };
             let early_rate = if active { rate.max(least_rate) } else { 0 };
-            let (rate, early_rate) = match self.wanted {
-                Some(wanted) if wanted == name => (WANTED_RATE, WANTED_RATE),
-                _ => (rate, early_rate),
+            let (rate, early_rate) = if self.wanted.contains(&name) {
+                (WANTED_RATE, WANTED_RATE)
+            } else {
+                (rate, early_rate)
             };
             self.sites.push(Site { name, rng, rate, early_rate, passes: Passes::default() });
         }
@@ -202,6 +203,7 @@ pub const SITES: &[&str] = &[
     "driver_trims_all",
     "driver_trims_later",
     "entry_is_applied_apart",
+    "events_are_published_late",
     "handle_knows_no_leader",
     "hash_reads_each_row",
     "history_gives_one_revision",

@@ -196,6 +196,8 @@ impl Applier {
         let mut machine = self.machine.take().expect("tasks run while the machine is here");
         let (hub, metrics) = (Arc::clone(&self.hub), self.metrics.clone());
         let (clock, events) = (self.runtime.clone(), self.events.clone());
+        // A simulated job is one step. With a second one, clients see the store while it is ahead of the hub, as with real threads.
+        let later = buggify!("events_are_published_late").then(|| self.worker.clone());
         self.worker.run(move || {
             let began = clock.now();
             let page = entries.make_contiguous();
@@ -204,13 +206,19 @@ impl Applier {
                 (applied, done) = (machine.apply(&page[..1]), 1);
             }
             counting::count(&metrics, &applied);
-            publish(&hub, &mut applied);
-            let took = clock.now() - began;
-            counting::time(&metrics, &applied, took);
-            let left = entries.split_off(done);
-            let back = AppliedApart { machine, done: entries.into(), left, applied, took };
-            // An error means that the driver has ended, so nobody needs the machine.
-            let _ = events.send(Event::AppliedApart(Box::new(back)));
+            let finish = move || {
+                publish(&hub, &mut applied);
+                let took = clock.now() - began;
+                counting::time(&metrics, &applied, took);
+                let left = entries.split_off(done);
+                let back = AppliedApart { machine, done: entries.into(), left, applied, took };
+                // An error means that the driver has ended, so nobody needs the machine.
+                let _ = events.send(Event::AppliedApart(Box::new(back)));
+            };
+            match later {
+                Some(worker) => worker.run(finish),
+                None => finish(),
+            }
         });
     }
 

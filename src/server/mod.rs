@@ -42,6 +42,8 @@
 //! | the driver's queue | it has any number of senders; the requests of a connection come from one thread, in order |
 //! | the driver's answers | each thread gets its own ([`replies`]) |
 //! | the watch hub | each call leaves it consistent; a stream is woken on its own thread ([`stream_waker`]) |
+//! | the store and the hub together | the store has a revision first, so each request to the hub names it ([`watch_stream`]) |
+//! | descriptors, addresses | the runtime fits the threads to the limits, and keeps their descriptors from clients |
 //! | the store | a view never changes, and changes come from the machine only |
 //! | the workers for long work | a lock for the queue; every job has a worker that was told about it ([`crew`]) |
 //! | the member's status | who waits for a change registers before the look ([`latest`](crate::runtime::latest)) |

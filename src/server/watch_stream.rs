@@ -64,15 +64,23 @@ impl WatchStream {
         lock(&self.handle)
     }
 
-    /// Adds a watcher. Also returns the revision that the hub has reached.
+    /// Locks the hub for a request of the client. The answer will not be older than anything that the client has read here.
+    fn hub_for_request(&self) -> MutexGuard<'_, Hub> {
+        let stored = self.handle.internals.reader().revision();
+        let mut hub = self.hub();
+        hub.note_stored(stored);
+        hub
+    }
+
+    /// Adds a watcher. Also returns the member's revision.
     pub fn register(&self, spec: WatchSpec) -> (Result<Registered, NotWatched>, Revision) {
         let permitted = if spec.start < 0 { Ok(()) } else { self.may_watch(&spec) };
-        let mut hub = self.hub();
+        let mut hub = self.hub_for_request();
         let registered = match permitted {
             Ok(()) => hub.register(self.id, spec).map_err(NotWatched::Unusable),
             Err(error) => Err(NotWatched::Denied(error)),
         };
-        (registered, hub.revision())
+        (registered, hub.newest())
     }
 
     fn may_watch(&self, spec: &WatchSpec) -> Result<(), ServeError> {
@@ -90,10 +98,10 @@ impl WatchStream {
         self.judged.lock().expect("a panic with this lock held ends the process")
     }
 
-    /// Ends a watcher, and returns the revision that the hub has reached. Returns `None` if there is no such watcher.
+    /// Ends a watcher, and returns the member's revision. Returns `None` if there is no such watcher.
     pub fn cancel(&self, watch_id: i64) -> Option<Revision> {
-        let mut hub = self.hub();
-        hub.cancel(self.id, watch_id).then(|| hub.revision())
+        let mut hub = self.hub_for_request();
+        hub.cancel(self.id, watch_id).then(|| hub.newest())
     }
 
     /// Takes up to about `bytes_max` bytes of due events and reports. Also returns the watchers that have just
@@ -147,7 +155,7 @@ impl WatchStream {
 
     /// Makes a progress report for the whole stream due.
     pub fn request_progress(&self) {
-        self.hub().request_progress(self.id);
+        self.hub_for_request().request_progress(self.id);
     }
 
     /// Returns the key-value pair that an event replaced, unless a compaction has removed it.

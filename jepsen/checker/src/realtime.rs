@@ -4,11 +4,15 @@
 //! |---|---|
 //! | `real-time` | a write gets a revision above everything that was shown before it was invoked |
 //! | `stale-read` | a linearizable answer is not older than anything that was shown before the request |
+//! | `watch-stale` | a member creates no watch at an older revision than it had shown before the request |
 //! | `compaction` | nobody reads below an acknowledged compaction, and nobody is refused as compacted without one |
 //!
 //! The greatest revision that was shown before an operation is its *floor* (ops.rs).
 
-use crate::op::Operation;
+use std::collections::BTreeMap;
+
+use crate::history::{Record, WatchRecord, What};
+use crate::op::{Operation, Reply};
 use crate::ops::{Ops, Outcome};
 use crate::verdict::{Options, Violation};
 
@@ -33,6 +37,49 @@ pub(crate) fn real_time(ops: &Ops<'_>, violations: &mut Vec<Violation>) {
                 op.floor
             );
             violations.push(Violation::new("stale-read", message, evidence()));
+        }
+    }
+}
+
+/// Finds watches that begin before a revision which their member has shown. Their clients would take old events for new ones.
+/// Watches are not linearizable, so the answers of other members do not count.
+pub(crate) fn stale_watches(records: &[Record], violations: &mut Vec<Violation>) {
+    // For each member, the records in which it first showed a higher revision, with this revision.
+    let mut shown: BTreeMap<u64, Vec<(usize, i64)>> = BTreeMap::new();
+    let mut requested = BTreeMap::new();
+    for (number, record) in records.iter().enumerate() {
+        match &record.what {
+            What::Ok(
+                reply @ (Reply::Range(_) | Reply::Put(_) | Reply::DeleteRange(_) | Reply::Txn(_)),
+            ) => {
+                let header = reply.header();
+                let shown = shown.entry(header.member).or_default();
+                if shown.last().is_none_or(|(_, revision)| *revision < header.revision) {
+                    shown.push((number, header.revision));
+                }
+            }
+            What::Watch(WatchRecord::Create { watch, .. }) => {
+                requested.insert(*watch, number);
+            }
+            // A store without member ids does not say who has answered.
+            What::Watch(WatchRecord::Created { watch, header }) if header.member != 0 => {
+                let Some(&call) = requested.get(watch) else { continue };
+                let mut shown = shown.get(&header.member).into_iter().flatten();
+                if let Some(&(seen, floor)) = shown.rfind(|(seen, _)| *seen < call)
+                    && header.revision < floor
+                {
+                    let message = format!(
+                        "a watch was created at r{}, and its member had shown r{floor} before it was asked for",
+                        header.revision
+                    );
+                    violations.push(Violation::new(
+                        "watch-stale",
+                        message,
+                        vec![seen, call, number],
+                    ));
+                }
+            }
+            _ => {}
         }
     }
 }

@@ -210,6 +210,7 @@ pub fn check_with_truth(
     });
 
     realtime::real_time(&ops, &mut verdict.violations);
+    realtime::stale_watches(records, &mut verdict.violations);
     let replay = linear::replay(records, &ops, options, known.as_ref());
     verdict.violations.extend(replay.violations);
     verdict.undecided.extend(replay.undecided);

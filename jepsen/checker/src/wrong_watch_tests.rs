@@ -63,6 +63,23 @@ fn a_gap_that_is_explained_otherwise_still_has_to_fit_its_events() {
 }
 
 #[test]
+fn a_watch_may_begin_in_the_past_only_at_another_member() {
+    let begun_at = |member| {
+        let mut s = told();
+        let read = s.get(1, "a");
+        s.edit_range(read, |reply| reply.header.member = 1);
+        let created = s.watch(1, WatchRequest { start_revision: 0, ..watch_all() });
+        let header = Header { member, ..s.header(6) };
+        s.records[created].what = What::Watch(WatchRecord::Created { watch: 1, header });
+        let last = s.events_of(7..=7);
+        s.deliver(1, last);
+        s
+    };
+    begun_at(1).assert_only("watch-stale");
+    begun_at(2).assert_right();
+}
+
+#[test]
 fn missed_event_is_found() {
     let mut s = watched(watch_all());
     let mut all = s.events_of(2..=7);

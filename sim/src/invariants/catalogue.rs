@@ -369,6 +369,12 @@ pub const CHECKS: &[Check] = &[
         "a compaction is reported exactly when it hides events",
     ),
     check("history", "watch-header", ETCD, "a response's header is not older than its events"),
+    check(
+        "history",
+        "watch-stale",
+        ETCD,
+        "a watch is not created before what its member has shown",
+    ),
     check("history", "watch-canceled", ETCD, "nothing comes after a watch's end"),
     check("disk", "crash-matrix", "the disk's contract", "synced data survives any power loss"),
     check("disk", "rot", "the formats' checksums", "a flipped bit is noticed or harmless"),

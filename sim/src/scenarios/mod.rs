@@ -15,6 +15,7 @@ mod learner;
 mod locks;
 mod long_entry;
 mod lost_writes;
+mod read_then_watch;
 mod removed;
 mod removed_leader;
 mod replaced;
@@ -63,6 +64,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("forgotten-write", forgotten_write::run),
     ("slow-snapshot", slow_snapshot::run),
     ("long-entry", long_entry::run),
+    ("read-then-watch", read_then_watch::run),
     ("wrong-value", wrong_value::of_follower),
     ("wrong-value-of-the-leader", wrong_value::of_leader),
     ("locks", locks::run),

@@ -139,6 +139,10 @@ pub struct Hub {
     pub(super) options: HubOptions,
     /// The last published revision.
     pub(super) revision: Revision,
+    /// The newest revision that the store is known to have.
+    stored: Revision,
+    /// The number of progress requests of each stream that wait until `stored` is published.
+    progress_requests: BTreeMap<StreamId, usize>,
     pub(super) ring: Ring,
     pub(super) watchers: Vec<Option<Watcher>>,
     free: Vec<WatcherKey>,
@@ -164,6 +168,8 @@ impl Hub {
         Self {
             options,
             revision,
+            stored: revision,
+            progress_requests: BTreeMap::new(),
             ring: Ring::new(options.ring_bytes),
             watchers: Vec::new(),
             free: Vec::new(),
@@ -179,9 +185,20 @@ impl Hub {
         }
     }
 
-    /// Returns the last published revision. Responses on watch streams contain it in their header.
+    /// Returns the last published revision.
     pub fn revision(&self) -> Revision {
         self.revision
+    }
+
+    /// Notes the store's revision, which may not be published yet. Call this before each request of a client, because the client
+    /// may have read that revision.
+    pub fn note_stored(&mut self, revision: Revision) {
+        self.stored = self.stored.max(revision);
+    }
+
+    /// Returns the newest revision that a client may know. The answers to its requests contain it in their header.
+    pub fn newest(&self) -> Revision {
+        self.revision.max(self.stored)
     }
 
     /// Returns how many bytes of events one stream may keep now.
@@ -215,6 +232,7 @@ impl Hub {
         let looked_at = self.looked_at;
         let queued = self.streams[&id].queue.items().len();
         let mut stream = self.streams.remove(&id).expect("the stream is open");
+        self.progress_requests.remove(&id);
         if let Some(head) = stream.head {
             self.heads.remove(&(head, id));
         }
@@ -247,7 +265,7 @@ impl Hub {
             return Err(RegisterError::NegativeStart);
         }
         let watch_id = self.choose_id(stream, spec.id)?;
-        let (revision, start) = (self.revision, Revision(spec.start));
+        let (revision, start) = (self.newest(), Revision(spec.start));
         let next = if spec.start == 0 { revision.next() } else { start };
         let watcher = Watcher {
             stream,
@@ -270,14 +288,16 @@ impl Hub {
         self.stream(stream).watchers.insert(watch_id, key);
         let range = self.watcher(key).range.clone();
         self.level.insert(&range, key);
-        if next <= revision {
+        if next <= self.revision {
             self.fall_behind(key, next);
         }
         // NB: A queued progress report only covers the watchers that existed when it was made. But clients
-        // apply it to all watchers of the stream. So remove it if the new watcher may still get earlier events.
+        // apply it to all watchers of the stream. So handle its request again.
         let (state, ring) = self.stream_and_ring(stream);
-        if spec.start != 0 && state.queue.stream_reports() > 0 {
+        let reports = state.queue.stream_reports();
+        if reports > 0 {
             state.queue.retain(ring, |item, _| !matches!(item, Item::StreamProgress { .. }));
+            (0..reports).for_each(|_| self.request_progress(stream));
         }
         Ok(Registered { watch_id, revision })
     }
@@ -332,7 +352,7 @@ impl Hub {
         }
         self.reach(revision);
         if self.level.is_empty() {
-            return;
+            return self.answer_progress_requests();
         }
         let mut matched: Vec<(WatcherKey, u64)> = Vec::new();
         for event in events {
@@ -358,6 +378,7 @@ impl Hub {
         }
         self.ring.forget_taken();
         self.cut_ring();
+        self.answer_progress_requests();
         self.check_at_times();
     }
 
@@ -373,6 +394,7 @@ impl Hub {
                 self.fall_behind(WatcherKey::try_from(slot).expect("keys fit 32 bits"), revision);
             }
         }
+        self.answer_progress_requests();
         self.check_at_times();
     }
 
@@ -465,9 +487,14 @@ impl Hub {
 
     /// Handles a client's request for the progress of its stream. There is an answer only if every watcher of
     /// the stream is level and has reached its start revision. Otherwise, or if the stream has no watchers, the
-    /// request is dropped.
+    /// request is dropped. While the store is ahead of the hub, the request waits.
     pub fn request_progress(&mut self, id: StreamId) {
         let revision = self.revision;
+        if revision < self.stored {
+            let waiting = self.progress_requests.entry(id).or_default();
+            *waiting = self.options.stream_reports_max.min(*waiting + 1);
+            return;
+        }
         let stream = &self.streams[&id];
         let mut watchers = stream.watchers.values().map(|key| get(&self.watchers, *key));
         let level = watchers.all(|watcher| watcher.may_report(revision));
@@ -475,6 +502,15 @@ impl Hub {
             && !buggify!("hub_drops_a_report");
         if level && room && !stream.watchers.is_empty() {
             self.push(id, Item::StreamProgress { revision });
+        }
+    }
+
+    /// Handles the progress requests that wait, if the hub has reached the store.
+    fn answer_progress_requests(&mut self) {
+        while self.revision >= self.stored
+            && let Some((id, requests)) = self.progress_requests.pop_first()
+        {
+            (0..requests).for_each(|_| self.request_progress(id));
         }
     }
 
@@ -501,6 +537,7 @@ impl Hub {
                 self.fall_behind(WatcherKey::try_from(slot).expect("keys fit 32 bits"), next);
             }
         }
+        self.answer_progress_requests();
     }
 
     /// Returns the current sizes.
@@ -530,6 +567,11 @@ impl Hub {
 
     /// Asserts the invariants of the module.
     pub fn check(&self) {
+        assert!(
+            self.progress_requests.is_empty() || self.revision < self.stored,
+            "progress requests wait, although {} is published",
+            self.stored
+        );
         let mut references = BTreeMap::new();
         let mut filed = [BTreeSet::new(), BTreeSet::new()];
         for (index, filed) in [&self.level, &self.behind].into_iter().zip(&mut filed) {

@@ -34,6 +34,8 @@
 //!   It uses the same queue as the events, and the hub only makes it for level watchers.
 //! - *Filtered*: a watcher never gets events from before its start revision, even if this revision is in the
 //!   future. It never gets events that its filters exclude.
+//! - *Not stale*: readers see a revision in the store a moment before the hub gets it. So a watcher without a start revision
+//!   begins after the store's revision, and a requested progress report waits for that revision ([`Hub::note_stored`]).
 //!
 //! # What bounds memory
 //!

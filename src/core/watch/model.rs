@@ -178,8 +178,10 @@ impl World {
             }
             Step::Watch { stream, spec } => {
                 let Client { id, watchers, .. } = &mut self.streams[stream];
+                self.hub.note_stored(self.store.revision());
                 let registered =
                     self.hub.register(*id, spec.clone()).expect("nothing speaks against it");
+                assert_eq!(registered.revision, self.store.revision(), "a stale start");
                 let now = registered.revision.next();
                 let next = if spec.start == 0 { now } else { Revision(spec.start) };
                 let expected = Expected { spec, next, over: false };
@@ -212,7 +214,10 @@ impl World {
                 }
             }
             Step::Tick(stream) => self.hub.progress_tick(self.streams[stream].id),
-            Step::Progress(stream) => self.hub.request_progress(self.streams[stream].id),
+            Step::Progress(stream) => {
+                self.hub.note_stored(self.store.revision());
+                self.hub.request_progress(self.streams[stream].id);
+            }
             Step::Restore => self.hub.restore(self.store.revision()),
             Step::Reopen(stream) => {
                 self.hub.close_stream(self.streams[stream].id);

@@ -154,6 +154,7 @@ impl World {
             fragment: line.has("fragment"),
             ..WatchSpec::new(KeyRange::from_wire(text("key"), text("end")))
         };
+        self.hub.note_stored(self.store.revision());
         match self.hub.register(stream, spec) {
             Ok(registered) => {
                 format!("w{} created at {}", registered.watch_id, registered.revision)
@@ -264,6 +265,7 @@ impl Interpreter for World {
             }
             "progress" => {
                 let stream = self.stream(line.arg(0));
+                self.hub.note_stored(self.store.revision());
                 self.hub.request_progress(stream);
             }
             "cancel" => {
