@@ -226,8 +226,12 @@ impl Handle {
         self.anybody(caller)?;
         let reader = self.internals.reader();
         let store = reader.store();
+        // The driver publishes its status after its turn, but the caller may have seen the entries of that turn already.
+        let mut node = self.internals.status();
+        node.applied = node.applied.max(reader.applied());
+        node.commit = node.commit.max(node.applied.index);
         Ok(Status {
-            node: self.internals.status(),
+            node,
             alarms: reader.alarms(),
             members: reader.members(),
             file_bytes: store.storage().file_bytes(),

@@ -1,5 +1,5 @@
 //! A client reads a write whose events are not published yet. Then it starts a watch and asks for its progress. Neither answer may
-//! be older than the read, and the write must not come as an event.
+//! be older than the read, and the write must not come as an event. The member's status must contain the write too.
 
 use std::time::Duration;
 
@@ -26,6 +26,8 @@ pub(super) fn run(options: &Options) -> Held {
         let mut client = scene.world.endpoint("reader");
         let mut unpublished = 0;
         for revision in 2..30 {
+            let before =
+                scene.admin.status("m1").await.map_or(u64::MAX, |it| it.raft_applied_index);
             let mut writer = scene.admin.clone();
             let put = madsim::task::spawn_local(async move { writer.put("m1", "k", "v").await });
             sleep(STEP * 3 / 2).await;
@@ -35,6 +37,8 @@ pub(super) fn run(options: &Options) -> Held {
             let header = read.and_then(|read| read.into_inner().header);
             if header.is_some_and(|header| header.revision == revision) && !put.is_finished() {
                 unpublished += 1;
+                let applied = scene.admin.status("m1").await.map_or(0, |it| it.raft_applied_index);
+                must(applied > before, format!("the applied index {applied} lacks r{revision}"))?;
                 watch_after(&mut client, revision).await?;
             }
             must(put.await.expect("nobody ends this task").is_ok(), "a put failed")?;
