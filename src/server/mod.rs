@@ -43,6 +43,7 @@
 //! | the driver's answers | each thread gets its own ([`replies`]) |
 //! | the watch hub | each call leaves it consistent; a stream is woken on its own thread ([`stream_waker`]) |
 //! | the store and the hub together | the store has a revision first, so each request to the hub names it ([`watch_stream`]) |
+//! | the store and other state | a lease ends under one lock with its keys; the Status method reports at least the store's index |
 //! | descriptors, addresses | the runtime fits the threads to the limits, and keeps their descriptors from clients |
 //! | the store | a view never changes, and changes come from the machine only |
 //! | the workers for long work | a lock for the queue; every job has a worker that was told about it ([`crew`]) |

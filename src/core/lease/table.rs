@@ -159,13 +159,15 @@ impl Leases {
         Ok(lease)
     }
 
-    /// Ends a lease. Returns `false` if it did not exist. The caller has to delete its keys.
-    pub fn revoke(&mut self, id: LeaseId, writes: &mut Vec<Write>) -> bool {
-        let there = self.by_id.remove(&id).is_some();
-        if there {
-            writes.push(stored(id, None));
-        }
-        there
+    /// Ends a lease. Returns `false` if it did not exist. The caller has to delete its keys, and to write its
+    /// [`removal`](Self::removal).
+    pub fn revoke(&mut self, id: LeaseId) -> bool {
+        self.by_id.remove(&id).is_some()
+    }
+
+    /// Returns the write that removes a lease from the store.
+    pub(crate) fn removal(id: LeaseId) -> Write {
+        stored(id, None)
     }
 
     /// Tells whether the entry at `position` may end a lease. The expiry was proposed in `term` for the grant

@@ -69,7 +69,8 @@ impl World {
         match proposal {
             Proposal::Expire { term, id, mark } => {
                 if self.leases.may_expire(position, term, id, mark) {
-                    self.leases.revoke(id, &mut writes);
+                    self.leases.revoke(id);
+                    writes.push(Leases::removal(id));
                     changes.push(Change::Revoked(id));
                 } else {
                     changes.push(Change::Spared(id));
@@ -124,7 +125,8 @@ impl Interpreter for World {
             "revoke" => {
                 self.index = self.index.next();
                 let mut writes = Vec::new();
-                if self.leases.revoke(id(), &mut writes) {
+                if self.leases.revoke(id()) {
+                    writes.push(Leases::removal(id()));
                     self.changed(Change::Revoked(id()), &mut out);
                 } else {
                     out.push_str("no such lease");

@@ -279,6 +279,16 @@ impl Step<'_> {
     /// Commits the entry: the changes of the store, the changes that follow from them, and the writes of the
     /// tables.
     fn commit(&mut self, finished: Finished, writes: Vec<Write>) {
+        self.commit_with(finished, writes, || ());
+    }
+
+    /// Commits the entry together with a change in memory. See [`Store::commit_with`].
+    fn commit_with<G>(
+        &mut self,
+        finished: Finished,
+        writes: Vec<Write>,
+        change: impl FnOnce() -> G,
+    ) {
         let Finished { mut set, events, erased, revision, lease_changes, publish } = finished;
         for change in &lease_changes {
             set.writes.extend(lease::keys::moved(&change.key, change.from, change.to));
@@ -287,7 +297,7 @@ impl Step<'_> {
         if std::mem::take(&mut self.machine.name_due) {
             set.writes.push(self.machine.shared.read().membership.cluster_row());
         }
-        self.store.commit(set, publish);
+        self.store.commit_with(set, publish, change);
         if let Some(erased) = erased {
             self.out.events.push((revision, Changes::Erased(erased)));
         } else if !events.is_empty() {
@@ -338,21 +348,22 @@ impl Step<'_> {
     }
 
     /// Ends leases and deletes their keys. The leases are handled in the given order, and the keys of each
-    /// lease in byte order. All deletes have the same revision.
+    /// lease in byte order. All deletes have the same revision. Readers see the leases and their keys go together.
     fn end_leases(&mut self, ids: &[LeaseId]) {
         let keys: Vec<_> = ids.iter().flat_map(|id| lease_keys(&self.store, *id)).collect();
-        let mut writes = Vec::new();
-        let mut state = self.machine.shared.write();
-        for id in ids {
-            assert!(state.leases.revoke(*id, &mut writes), "{id} was there a moment ago");
-            self.out.leases.push(Change::Revoked(*id));
-        }
-        drop(state);
-        let store = self.store.clone();
+        let writes = ids.iter().map(|id| lease::Leases::removal(*id)).collect();
+        self.out.leases.extend(ids.iter().map(|id| Change::Revoked(*id)));
+        let (store, shared) = (self.store.clone(), self.machine.shared.clone());
         let mut writer = store.writer(self.position);
         let deleted = writer.delete_keys(&keys);
         assert_eq!(usize::try_from(deleted), Ok(keys.len()), "a key on a lease was not alive");
-        self.commit(writer.finish(), writes);
+        self.commit_with(writer.finish(), writes, || {
+            let mut state = shared.write();
+            for id in ids {
+                assert!(state.leases.revoke(*id), "{id} was there a moment ago");
+            }
+            state
+        });
     }
 
     fn checkpoint(&mut self, term: Term, time_millis: u64, leases: &[LeaseRemaining]) -> Outcome {

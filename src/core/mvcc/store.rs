@@ -264,9 +264,21 @@ impl Store {
     /// Applies a change set to the tables and publishes the new revision, counts and so on. The set comes from
     /// [`Writer::finish`](super::Writer::finish), and the machine has added its own writes.
     pub fn commit(&self, set: ChangeSet, publish: Publish) {
+        self.commit_with(set, publish, || ());
+    }
+
+    /// Like [`commit`](Self::commit), but changes other state at the same moment. `change` runs after the long part of the work, and
+    /// returns the guard of that state's lock. The store releases it when readers see the change set.
+    pub(crate) fn commit_with<G>(
+        &self,
+        set: ChangeSet,
+        publish: Publish,
+        change: impl FnOnce() -> G,
+    ) {
         let position = set.position;
         let prepared = self.inner.storage.prepare(set);
         let gained = publish.recent.gained();
+        let _guard = change();
         let mut published = self.inner.published.write().expect("no writer panicked");
         publish.check(&published);
         let before = published.counts.total();
