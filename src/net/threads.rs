@@ -48,10 +48,12 @@ struct Load {
 }
 
 impl Load {
-    /// Adds the work since the last look, `passed` ago.
+    /// Adds the work since the last look, `passed` ago. Of a long time, only the average of one [`HALF_LIFE`] counts. Otherwise,
+    /// small differences would add up, and one thread would get all of the next connections.
     fn look(&mut self, total: Duration, passed: Duration) {
-        let kept = 0.5_f64.powf(passed.as_secs_f64() / HALF_LIFE.as_secs_f64());
-        self.recent = self.recent.mul_f64(kept) + total.saturating_sub(self.total);
+        let half_lives = passed.as_secs_f64() / HALF_LIFE.as_secs_f64();
+        let new = total.saturating_sub(self.total).div_f64(half_lives.max(1.0));
+        self.recent = self.recent.mul_f64(0.5_f64.powf(half_lives)) + new;
         self.total = total;
     }
 
@@ -124,6 +126,13 @@ mod tests {
         assert_eq!(load.recent, seconds(0.2));
         load.look(seconds(1.0), seconds(1.0));
         assert_eq!(load.recent, seconds(0.3));
+    }
+
+    #[test]
+    fn an_hour_of_light_work_counts_less_than_a_new_connection() {
+        let mut load = Load::default();
+        load.look(seconds(36.0), seconds(3600.0));
+        assert!(load.recent < EXPECTED_WORK, "{load:?}");
     }
 
     #[test]
