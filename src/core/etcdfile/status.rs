@@ -1,11 +1,14 @@
 //! The numbers that `snapshot status` prints.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use prost::Message;
 
 use super::read::{FileError, Image};
 use super::rows::{Facts, KEY, RowKey};
 use crate::proto::mvccpb::KeyValue;
+use crate::types::Revision;
 
 /// The result of [`status`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,8 +27,9 @@ pub struct FileStatus {
 
 /// Reads the whole file.
 ///
-/// The memory does not depend on the number of keys. Up to the last complete compaction, each key has one row.
-/// After that, the function counts the rows that create or delete a key.
+/// Below the last complete compaction, each key has one row. Above the compact revision, no row is missing, so the function
+/// counts those that create or delete a key. In between, an unfinished compaction may have removed any row that another one
+/// replaces. The function keeps only the keys of this part in memory.
 ///
 /// # Errors
 /// If the file is damaged.
@@ -37,7 +41,11 @@ pub fn status(image: &Image) -> Result<FileStatus, FileError> {
         ..FileStatus::default()
     };
     let mut walk = image.walk()?;
+    let (finished, compact) =
+        (facts.finished.unwrap_or_default(), facts.compact().unwrap_or_default());
     let mut keys = 0_i64;
+    // Whether each key of the part in between exists at the compact revision.
+    let mut between = BTreeMap::new();
     for name in walk.names() {
         status.hash = crc32c::crc32c_append(status.hash, &name);
         for row in walk.bucket(&name)? {
@@ -47,16 +55,42 @@ pub fn status(image: &Image) -> Result<FileStatus, FileError> {
             if name == KEY {
                 let (row, kv) = key_row(image, &key, value, offset)?;
                 status.revision = row.main.0;
-                keys += if facts.finished.is_some_and(|finished| row.main <= finished) {
-                    i64::from(!row.tombstone)
+                if row.main < finished {
+                    keys += i64::from(!row.tombstone);
+                } else if row.main <= compact {
+                    // Copy the key, because a slice would keep its whole page in memory.
+                    between.insert(kv.key.to_vec(), !row.tombstone);
                 } else {
-                    change_of(&row, &kv)
-                };
+                    keys += change_of(&row, &kv);
+                }
             }
         }
     }
+    keys += between.values().copied().map(i64::from).sum::<i64>();
+    if finished < compact {
+        keys -= puts_below(image, finished, |key| between.contains_key(key))?;
+    }
     status.keys = u64::try_from(keys).unwrap_or(0);
     Ok(status)
+}
+
+/// Counts the rows below a revision that put one of certain keys.
+fn puts_below(
+    image: &Image,
+    end: Revision,
+    counts: impl Fn(&[u8]) -> bool,
+) -> Result<i64, FileError> {
+    let mut puts = 0;
+    let mut walk = image.walk()?;
+    for row in walk.bucket(KEY)? {
+        let (key, value, offset) = row?;
+        let (row, kv) = key_row(image, &key, value, offset)?;
+        if row.main >= end {
+            break;
+        }
+        puts += i64::from(!row.tombstone && counts(&kv.key));
+    }
+    Ok(puts)
 }
 
 /// Reads a row of the bucket [`KEY`].

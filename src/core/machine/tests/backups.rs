@@ -11,7 +11,7 @@ use super::super::backup::{
 use super::super::{Machine, MachineOptions};
 use super::properties::{any_log, scrub};
 use super::{CLUSTER, World, bytes, command};
-use crate::command::{DeleteRange, KeyRange, Op, Put, Range};
+use crate::command::{DeleteRange, KeyRange, Op, Put, Range, Txn, TxnOp};
 use crate::etcdfile::rows::MEMBERS;
 use crate::etcdfile::tests::Memory;
 use crate::etcdfile::{FileHash, Image, hash_kv, status};
@@ -87,6 +87,18 @@ fn hashes(store: &Store) -> impl Iterator<Item = FileHash> {
     })
 }
 
+/// Takes a backup. Asserts that its status and its hashes agree with the machine.
+fn checked_backup(world: &mut World) -> Vec<u8> {
+    let file = save(world, |_| ());
+    let image = image(&file);
+    let store = world.machine().reader().store();
+    assert_eq!(status(&image).unwrap().keys, store.live_keys());
+    for hash in hashes(&store) {
+        assert_eq!(hash_kv(&image, hash.hash_revision).unwrap(), hash);
+    }
+    file
+}
+
 fn put(key: &str, lease: i64) -> Op {
     Op::Put(Put { key: bytes(key), value: bytes("v"), lease: LeaseId(lease), ..Put::default() })
 }
@@ -114,6 +126,35 @@ fn a_backup_is_of_one_moment_whatever_is_written_and_removed_meanwhile() {
     assert!(n > 5, "{n} pieces");
     let (copy, _dir) = made_of(&file, 0);
     assert_eq!(told(&copy), wanted);
+}
+
+/// The scrub removes rows that created or deleted a key. It also leaves rows that others have replaced.
+#[test]
+fn a_backup_is_right_at_every_step_of_a_compaction() {
+    let delete = |key| DeleteRange { range: KeyRange::One(bytes(key)), prev_kv: false };
+    let mut world = World::new();
+    for _ in 0..3 {
+        for key in ["a", "a", "b", "c", "c", "d"] {
+            world.apply_op(put(key, 0));
+        }
+        world.apply_op(Op::DeleteRange(delete("b")));
+        // These rows have the compact revision, so both stay.
+        let both = vec![
+            TxnOp::Put(Put { key: bytes("e"), ..Put::default() }),
+            TxnOp::DeleteRange(delete("e")),
+        ];
+        world.apply_op(Op::Txn(Txn { compares: vec![], success: both, failure: vec![] }));
+        let store = world.machine().reader().store();
+        world.apply_op(Op::Compact { revision: store.revision().0, physical: false });
+        world.apply_op(Op::DeleteRange(delete("d")));
+        world.flush();
+        assert!(store.scrub_pending());
+        while store.scrub_pending() {
+            scrub(&mut world, 1);
+            let (copy, _dir) = made_of(&checked_backup(&mut world), 0);
+            assert_eq!(told(&copy), told(world.machine()));
+        }
+    }
 }
 
 #[test]
@@ -231,20 +272,26 @@ proptest! {
     })]
 
     #[test]
-    fn any_machine_survives_its_backup(log in any_log(60), scrubs in 0..8_usize, bump in 0..2_u64) {
+    fn any_machine_survives_its_backup(
+        log in any_log(60),
+        compactions in prop::collection::vec((0..3_i64, 0..20_usize), 0..3),
+        bump in 0..2_u64,
+    ) {
         let mut world = World::new();
         world.machine().apply(&log);
-        world.flush();
-        for _ in 0..scrubs {
-            scrub(&mut world, 7);
+        world.term = log.last().unwrap().term;
+        world.log = log;
+        // Most compactions of a random log name a revision that does not exist.
+        for (back, scrubs) in compactions {
+            let revision = world.machine().reader().revision().0 - back;
+            world.apply_op(Op::Compact { revision, physical: false });
+            world.flush();
+            for _ in 0..scrubs {
+                scrub(&mut world, 2);
+                checked_backup(&mut world);
+            }
         }
-        let file = save(&mut world, |_| ());
-        let image = image(&file);
-        let store = world.machine().reader().store();
-        prop_assert_eq!(status(&image).unwrap().keys, store.live_keys());
-        for hash in hashes(&store) {
-            prop_assert_eq!(hash_kv(&image, hash.hash_revision).unwrap(), hash);
-        }
+        let file = checked_backup(&mut world);
         let (mut copy, _dir) = made_of(&file, 0);
         prop_assert_eq!(told(&copy), told(world.machine()));
 
