@@ -309,3 +309,18 @@ fn every_select_is_biased_and_every_file_says_what_it_is() {
     }
     assert!(sins.is_empty(), "untidy:\n{}", sins.join("\n"));
 }
+
+/// Without a valid seed, proptest draws one that nobody can repeat.
+#[test]
+fn property_tests_have_a_seed() {
+    use std::io::Write;
+
+    let seed = std::env::var("PROPTEST_RNG_SEED").expect(".cargo/config.toml sets the seed");
+    let seed: u64 = seed.parse().expect("PROPTEST_RNG_SEED is a number");
+    // The test runner would hide the output of `println!`.
+    writeln!(
+        std::io::stdout(),
+        "replay the property tests with: PROPTEST_RNG_SEED={seed} cargo test --lib"
+    )
+    .unwrap();
+}

@@ -50,6 +50,8 @@ impl Tests {
         // useless here.
         run.env("PROPTEST_CASES", if id.is_some() { "1000" } else { "10" });
         run.env("PROPTEST_MAX_SHRINK_ITERS", "0").env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1");
+        // Cargo does not start this program, so it does not set the seed either.
+        run.env("PROPTEST_RNG_SEED", "1");
         run.envs(id.map(|id| ("PLANTED", id)));
         let output = run.output().map_err(|error| format!("{}: {error}", program.display()))?;
         if String::from_utf8_lossy(&output.stdout).contains("running 0 tests") {

@@ -265,11 +265,7 @@ fn a_member_of_etcd_goes_on_where_it_stood_after_the_cluster_has_chosen_its_stat
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: ProptestConfig::default().cases / 8,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 8))]
 
     #[test]
     fn any_machine_survives_its_backup(

@@ -231,11 +231,7 @@ pub(super) fn scrub(world: &mut World, rows: usize) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: ProptestConfig::default().cases / 10,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 10))]
 
     /// One machine applies entry by entry and keeps everything in memory. The other one applies batches,
     /// flushes and scrubs, and is restarted at any time. Their results must be equal.

@@ -315,11 +315,7 @@ fn another_clusters_snapshot_is_refused() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: ProptestConfig::default().cases / 10,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 10))]
 
     /// Takes a snapshot of any state, with any progress of flush and scrub. The snapshot must have the same
     /// state, and the rest of the log must lead to the same result.
