@@ -8,6 +8,7 @@ use super::logline::{LogFormat, LogLevel, LogLine, LogOutput, LogRotation, Loggi
 use super::raw::Raw;
 use super::settings::{AuthToken, AutoCompaction, TlsVersion, duration};
 use super::url::{self, Url};
+use crate::types::SERVING_THREADS_MAX;
 
 /// An error in the settings, by the way in which etcd reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -184,16 +185,13 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), Complaint> 
     if !raw.at.is_empty() && raw.from_archive.is_empty() {
         return Err("--at needs --from-archive".to_owned().into());
     }
-    if raw.serving_threads > SERVING_THREADS_MAX {
+    if raw.serving_threads as usize > SERVING_THREADS_MAX {
         let given = raw.serving_threads;
         let most = SERVING_THREADS_MAX;
         return Err(format!("--serving-threads must be at most {most} (set to {given})").into());
     }
     Ok(())
 }
-
-/// Each serving thread needs one of the store's 1,024 places for readers, and the workers need some too.
-const SERVING_THREADS_MAX: u32 = 256;
 
 /// Refuses host names other than `localhost` in the URLs of listeners.
 fn check_bound_hosts(urls: &[Url]) -> Result<(), String> {

@@ -4,6 +4,9 @@
 
 use std::fmt;
 
+/// The most threads that serve clients. Each one needs one of the store's 1,024 places for readers, and the workers need some too.
+pub const SERVING_THREADS_MAX: usize = 256;
+
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty), $prefix:literal) => {
         $(#[$doc])*

@@ -7,8 +7,7 @@ use std::io;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The most processors that the process uses. Each thread that reads needs one of the store's 1,024 places for readers.
-const PROCESSORS_MAX: usize = 256;
+use crate::types::SERVING_THREADS_MAX;
 
 /// A serving thread keeps four descriptors for its event queue. It opens a fifth one to read a certificate.
 const THREAD_DESCRIPTORS: usize = 5;
@@ -32,17 +31,14 @@ impl Limits {
         let maximum = getrlimit(Resource::Nofile).maximum;
         // After an error, the old limit applies.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-        let current = |resource| {
-            getrlimit(resource).current.and_then(|most| most.try_into().ok()).unwrap_or(usize::MAX)
-        };
-        Self { descriptors: current(Resource::Nofile), address_bytes: current(Resource::As) }
+        Self { descriptors: current(Resource::Nofile), address_bytes: address_bytes_max() }
     }
 
     /// Returns how many of the available processors the process can afford.
     pub(super) fn processors(self, available: usize) -> usize {
         let by_descriptors = self.descriptors / PARTS / THREAD_DESCRIPTORS;
         let by_addresses = self.address_bytes / PARTS / PROCESSOR_ADDRESS_BYTES;
-        available.min(by_descriptors).min(by_addresses).clamp(1, PROCESSORS_MAX)
+        available.min(by_descriptors).min(by_addresses).clamp(1, SERVING_THREADS_MAX)
     }
 
     /// Returns the descriptors that the further serving threads leave to the rest of the process.
@@ -60,6 +56,15 @@ impl Limits {
         }
         Ok(limit - taken)
     }
+}
+
+/// Returns the operator's limit on addresses in bytes, or `usize::MAX` if there is none.
+pub(crate) fn address_bytes_max() -> usize {
+    current(Resource::As)
+}
+
+fn current(resource: Resource) -> usize {
+    getrlimit(resource).current.and_then(|most| most.try_into().ok()).unwrap_or(usize::MAX)
 }
 
 /// Explains why the kernel may have refused a thread.

@@ -57,6 +57,7 @@ pub mod secp521r1;
 pub mod tokio;
 mod yielding;
 
+pub(crate) use limits::address_bytes_max;
 pub use log_limit::LogLimit;
 
 /// Lookups of host names. The default implementations know no names, so a simulation needs no DNS.

@@ -129,6 +129,7 @@ struct Shared {
     peers: Handle,
     engine: Handle,
     random: Mutex<StdRng>,
+    processors: usize,
     descriptors_max: usize,
     /// Each worker thread has a clone. The receiver notices when the last one is dropped.
     worker_alive: Mutex<Option<mpsc::Sender<()>>>,
@@ -183,6 +184,7 @@ impl Tokio {
                 peers: peers.handle.clone(),
                 engine: engine.handle.clone(),
                 random: Mutex::new(seeded_by_the_kernel()?),
+                processors: processors(),
                 descriptors_max,
                 worker_alive: Mutex::new(Some(worker_alive)),
             }),
@@ -407,7 +409,7 @@ impl System for Tokio {
     }
 
     fn processors(&self) -> usize {
-        processors()
+        self.shared.processors
     }
 
     fn descriptors_max(&self) -> usize {

@@ -14,6 +14,7 @@
 //!   before a commit fails. After a restart or a defragmentation, the store has a new map.
 
 use super::error::StorageError;
+use crate::runtime::address_bytes_max;
 
 /// The number of parts into which the address space is divided.
 const PARTS: usize = 4;
@@ -29,7 +30,8 @@ const UNIT: usize = 64 << 10;
 /// # Errors
 /// If this process has too few addresses for any store.
 pub(super) fn map_bytes(most: usize, data_bytes: u64) -> Result<usize, StorageError> {
-    choose(most, address_bytes(), usize::try_from(data_bytes).unwrap_or(usize::MAX))
+    let addresses = kernel_address_bytes().min(address_bytes_max());
+    choose(most, addresses, usize::try_from(data_bytes).unwrap_or(usize::MAX))
 }
 
 fn choose(most: usize, addresses: usize, data_bytes: usize) -> Result<usize, StorageError> {
@@ -39,16 +41,6 @@ fn choose(most: usize, addresses: usize, data_bytes: usize) -> Result<usize, Sto
     }
     let grown = data_bytes.saturating_add(data_bytes / 4);
     Ok(most.min(part.max(grown)) / UNIT * UNIT)
-}
-
-/// Returns the size of the address space of this process.
-#[cfg(target_os = "linux")]
-#[allow(unsafe_code)]
-fn address_bytes() -> usize {
-    let mut limit = libc::rlimit { rlim_cur: libc::RLIM_INFINITY, rlim_max: libc::RLIM_INFINITY };
-    // SAFETY: The pointer is valid for the whole call. After an error, the value is unchanged.
-    unsafe { libc::getrlimit(libc::RLIMIT_AS, &raw mut limit) };
-    kernel_address_bytes().min(usize::try_from(limit.rlim_cur).unwrap_or(usize::MAX))
 }
 
 /// Returns the size of the address space that the kernel gives to a process. It is a power of two.
@@ -62,7 +54,7 @@ fn kernel_address_bytes() -> usize {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn address_bytes() -> usize {
+fn kernel_address_bytes() -> usize {
     usize::MAX
 }
 
