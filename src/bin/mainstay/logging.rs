@@ -157,6 +157,13 @@ pub fn install(sink: Arc<Sink>) -> Installed {
     Installed(())
 }
 
+/// Logs why the process must end.
+pub fn fatal(message: &str, error: &str) {
+    if let Some(sink) = INSTALLED.get() {
+        sink.print(&LogLine::new(LogLevel::Fatal, message, vec![("error", error.into())]));
+    }
+}
+
 /// Waits until all lines are written, but only for a short time.
 pub fn finish() {
     if let Some(sink) = INSTALLED.get() {

@@ -30,7 +30,8 @@ use mainstay_core::runtime::tokio::{ProcessLog, Settings, Tokio, processors, sto
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The functions of the log that the runtime uses.
-const LOG: ProcessLog = ProcessLog { finish: logging::finish, lost_lines: logging::lost_lines };
+const LOG: ProcessLog =
+    ProcessLog { finish: logging::finish, fatal: logging::fatal, lost_lines: logging::lost_lines };
 
 /// How the process ends.
 enum End {
@@ -97,9 +98,9 @@ fn main() -> ExitCode {
     for line in &parsed.log {
         sink.print(line);
     }
-    let log = logging::install(sink.clone());
+    let log = logging::install(sink);
     if let Err(error) = fork::prepare(&config) {
-        fatal(&sink, "failed to start from the archive", &error);
+        logging::fatal("failed to start from the archive", &error);
         return ExitCode::FAILURE;
     }
     let settings = Settings {
@@ -116,10 +117,10 @@ fn main() -> ExitCode {
         if gives_back {
             memory::give_back(&runtime);
         }
-        run(runtime, config, sink.clone())
+        run(runtime, config)
     });
     let end = end.unwrap_or_else(|error| {
-        fatal(&sink, "the runtime could not be started", &error.to_string());
+        logging::fatal("the runtime could not be started", &error.to_string());
         End::Exit(1)
     });
     drop(log);
@@ -154,15 +155,11 @@ fn gateway(args: &[String]) -> ExitCode {
     }
 }
 
-fn fatal(sink: &logging::Sink, message: &str, error: &str) {
-    sink.print(&LogLine::new(LogLevel::Fatal, message, vec![("error", error.into())]));
-}
-
-async fn run(runtime: Runtime, config: config::Config, sink: Arc<logging::Sink>) -> End {
+async fn run(runtime: Runtime, config: config::Config) -> End {
     let signal = match stop_signal() {
         Ok(signal) => signal,
         Err(error) => {
-            fatal(&sink, "signals cannot be received", &error.to_string());
+            logging::fatal("signals cannot be received", &error.to_string());
             return End::Exit(1);
         }
     };
@@ -175,7 +172,7 @@ async fn run(runtime: Runtime, config: config::Config, sink: Arc<logging::Sink>)
             Ok(server) => server,
             Err(error) => {
                 if let Some(message) = error.log_message() {
-                    fatal(&sink, message, &error.to_string());
+                    logging::fatal(message, &error.to_string());
                 }
                 return End::Exit(1);
             }
@@ -201,7 +198,7 @@ async fn run(runtime: Runtime, config: config::Config, sink: Arc<logging::Sink>)
                 End::Exit(0)
             }
             StopReason::Failed(error) => {
-                fatal(&sink, "the member has stopped", &error);
+                logging::fatal("the member has stopped", &error);
                 End::Exit(1)
             }
             StopReason::Stopped => End::Exit(0),

@@ -12,6 +12,8 @@
 //! - A panic in the engine or in a worker job ends the process. It may have left the replicated state or the
 //!   log half changed, and only a restart can find out what is on disk. A panic in a task that serves requests
 //!   only ends this task.
+//! - If the kernel refuses the thread of a worker, the process reports it and exits with 1. A panic would only end the task that
+//!   needs the worker, and the member would serve without it.
 //! - [`Tokio::start`] returns when both lanes have ended and the queues of the workers are empty. If a job
 //!   hangs, it returns after [`WORKERS_WAIT`].
 //! - The process may open as many files as the kernel's hard limit allows. Service managers often set a soft
@@ -98,13 +100,19 @@ pub struct Settings {
 pub struct ProcessLog {
     /// Waits a short time until all lines are written. The runtime calls it before it ends the process.
     pub finish: fn(),
+    /// Reports why the process must end, with a message and an error. The default prints them to standard error.
+    pub fatal: fn(&str, &str),
     /// Returns the number of lines that could not be written.
     pub lost_lines: fn() -> u64,
 }
 
 impl Default for ProcessLog {
     fn default() -> Self {
-        Self { finish: || {}, lost_lines: || 0 }
+        Self {
+            finish: || {},
+            fatal: |message, error| eprintln!("{message}: {error}"),
+            lost_lines: || 0,
+        }
     }
 }
 
@@ -475,7 +483,11 @@ impl Tokio {
                     job();
                 }
             })
-            .unwrap_or_else(|error| panic!("{}", no_thread(name, &error)));
+            .unwrap_or_else(|error| {
+                (log.fatal)("a thread could not be started", &no_thread(name, &error).to_string());
+                (log.finish)();
+                std::process::exit(1)
+            });
         // The send cannot fail, because the thread ends only when the last sender is dropped.
         Worker::new(move |job| queue.send(job).expect("the worker's thread outlives its senders"))
     }
