@@ -22,7 +22,7 @@ use super::wire::{Value, Wire, field};
 use crate::channel::Endpoint;
 use crate::process::flags;
 
-/// The name of these cases, for `--only`.
+/// The start of these cases' names. `--only` takes it, or a longer start such as «threads, 4 serving, mTLS».
 pub(super) const THREAD_CASE: &str = "threads";
 
 /// The numbers of serving threads, if the server has that flag.
@@ -42,6 +42,8 @@ enum Operation {
     /// The transaction with which a Kubernetes node renews its lease.
     Renewal,
 }
+
+const OPERATIONS: [Operation; 3] = [Operation::Put, Operation::Get, Operation::Renewal];
 
 /// A line of the table. Times are in microseconds for one operation.
 pub(super) struct Cost {
@@ -81,10 +83,20 @@ enum Setup {
     Leader,
 }
 
+impl Setup {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Plain => "plain",
+            Self::Encrypted => "mTLS",
+            Self::Leader => "leader of 3",
+        }
+    }
+}
+
 impl Bench {
     /// Measures each operation, with small and large values, in each setup.
     pub(super) async fn threads(&mut self, directory: &Path) -> Result<()> {
-        if !self.wants(THREAD_CASE) {
+        if !self.wants(THREAD_CASE) && !self.is_only_of(&[THREAD_CASE]) {
             return Ok(());
         }
         let certificates = directory.join("certificates");
@@ -97,31 +109,42 @@ impl Bench {
         let counts = if has_flag { SERVING_THREADS.map(Some).to_vec() } else { vec![None] };
         for count in counts {
             for setup in [Setup::Plain, Setup::Encrypted, Setup::Leader] {
+                let serving = count.unwrap_or(1);
+                let cases: Vec<_> = OPERATIONS
+                    .into_iter()
+                    .flat_map(|operation| [(operation, 256), (operation, 10_000)])
+                    .map(|(operation, bytes)| {
+                        let what = format!("{operation:?} of {bytes} bytes");
+                        let setup = setup.name();
+                        (
+                            operation,
+                            bytes,
+                            format!("{THREAD_CASE}, {serving} serving, {setup}, {what}"),
+                        )
+                    })
+                    .filter(|(.., case)| self.wants(case))
+                    .collect();
+                if cases.is_empty() {
+                    continue;
+                }
                 let own = directory.join(format!("threads-{count:?}-{setup:?}"));
                 let mut extra = Vec::new();
                 if let Some(count) = count {
                     extra = flags(&[("serving-threads", &count.to_string())]);
                 }
                 let server = &self.options.server;
-                let (subject, kind) = match setup {
-                    Setup::Plain => (Subject::with_flags(server, &own, &extra).await?, ""),
+                let subject = match setup {
+                    Setup::Plain => Subject::with_flags(server, &own, &extra).await?,
                     Setup::Encrypted => {
-                        (Subject::encrypted(server, &own, &certificates, &extra).await?, ", mTLS")
+                        Subject::encrypted(server, &own, &certificates, &extra).await?
                     }
-                    Setup::Leader => {
-                        (Subject::cluster_with(server, &own, &extra).await?, ", leader of 3")
-                    }
+                    Setup::Leader => Subject::cluster_with(server, &own, &extra).await?,
                 };
-                let threads = count.map_or("".into(), |count| format!(", {count} serving"));
-                for operation in [Operation::Put, Operation::Get, Operation::Renewal] {
-                    for bytes in [256, 10_000] {
-                        let case = format!("{operation:?} of {bytes} bytes{kind}{threads}");
-                        let time = Duration::from_secs(self.options.seconds);
-                        let cost = measure(&subject, operation, bytes, time, case);
-                        let cost = cost.await?;
-                        println!("{}", cost.row());
-                        self.costs.push(cost);
-                    }
+                for (operation, bytes, case) in cases {
+                    let time = Duration::from_secs(self.options.seconds);
+                    let cost = measure(&subject, operation, bytes, time, case).await?;
+                    println!("{}", cost.row());
+                    self.costs.push(cost);
                 }
                 drop(subject);
                 std::fs::remove_dir_all(&own)?;
