@@ -353,17 +353,17 @@ impl Driver {
             self.on(request);
         }
         while let Some((of, proposed)) = self.callers.requests().next() {
-            self.propose_for(of, proposed);
+            self.propose_for(of, proposed, self.runtime.now());
         }
         self.callers.requests().end_turn();
     }
 
-    fn propose_for(&mut self, of: ConnectionId, proposed: Proposed) {
+    fn propose_for(&mut self, of: ConnectionId, proposed: Proposed, now: Instant) {
         if self.transfers.is_stopping() {
             proposed.reply.send(Err(ServeError::Stopped));
             return;
         }
-        let (now, term) = (self.runtime.now(), self.consensus.node().term());
+        let term = self.consensus.node().term();
         self.consensus.propose(self.callers.propose(of, proposed, now, term));
     }
 
@@ -384,7 +384,7 @@ impl Driver {
             Event::Propose { of, id, data, urgent, reply } => {
                 let proposed = Proposed { id, data, urgent, reply };
                 if let Some(proposed) = self.callers.requests().line_up(of, proposed) {
-                    self.propose_for(of, proposed);
+                    self.propose_for(of, proposed, now);
                 }
             }
             Event::Read { reply } => {

@@ -82,9 +82,10 @@ impl Command {
     /// # Errors
     /// If the bytes are not exactly one command that this program knows.
     pub fn decode(stored: &Bytes) -> Result<Self, DecodeError> {
-        let request = pb::InternalRaftRequest::decode(stored.clone())
-            .map_err(|error| DecodeError::Malformed(error.to_string()))?;
-        let header = request.header.clone().unwrap_or_default();
+        // NB: The request has a field for each kind of command, so it is too large to move around.
+        let mut request = pb::InternalRaftRequest::default();
+        request.merge(stored.clone()).map_err(|error| DecodeError::Malformed(error.to_string()))?;
+        let header = request.header.take().unwrap_or_default();
         let origin = request.mainstay.as_ref().and_then(|extension| extension.origin.as_ref());
         // Like an entry of etcd, an origin without a member names nobody.
         let origin = origin.filter(|origin| origin.member != 0);
@@ -101,7 +102,7 @@ impl Command {
             id,
             user: header.username,
             auth_revision: header.auth_revision,
-            op: Op::from_wire(request)?,
+            op: Op::from_wire(&mut request)?,
         })
     }
 }
@@ -209,8 +210,8 @@ impl Op {
         }
     }
 
-    fn from_wire(mut request: pb::InternalRaftRequest) -> Result<Self, DecodeError> {
-        if let Some(name) = unknown(&request) {
+    fn from_wire(request: &mut pb::InternalRaftRequest) -> Result<Self, DecodeError> {
+        if let Some(name) = unknown(request) {
             return Err(DecodeError::Unknown(name));
         }
         let mut found: Option<(&'static str, Self)> = None;
@@ -218,16 +219,16 @@ impl Op {
             None => Ok(()),
             Some((before, _)) => Err(DecodeError::Several(before, name)),
         };
-        for (name, op) in AuthOp::from_wire(&mut request)? {
+        for (name, op) in AuthOp::from_wire(request)? {
             add(name, Self::Auth(op))?;
         }
-        if let Some(put) = request.put {
+        if let Some(put) = request.put.take() {
             add("put", Self::Put(Put::from_wire(put)))?;
         }
-        if let Some(delete) = request.delete_range {
+        if let Some(delete) = request.delete_range.take() {
             add("delete_range", Self::DeleteRange(DeleteRange::from_wire(delete)))?;
         }
-        if let Some(txn) = request.txn {
+        if let Some(txn) = request.txn.take() {
             add("txn", Self::Txn(Txn::from_wire(txn)?))?;
         }
         if let Some(pb::CompactionRequest { revision, physical }) = request.compaction {
@@ -248,20 +249,20 @@ impl Op {
             };
             add("alarm", Self::Alarm { action, member, alarm })?;
         }
-        if let Some(set) = request.cluster_version_set {
+        if let Some(set) = request.cluster_version_set.take() {
             add("cluster_version_set", Self::ClusterVersionSet { version: set.ver })?;
         }
-        if let Some(set) = request.downgrade_info_set {
+        if let Some(set) = request.downgrade_info_set.take() {
             let target = set.enabled.then_some(set.ver);
             add("downgrade_info_set", Self::DowngradeSet { target })?;
         }
-        if let Some(set) = request.cluster_member_attr_set {
+        if let Some(set) = request.cluster_member_attr_set.take() {
             let attributes = set.member_attributes.unwrap_or_default();
             let (name, client_urls) = (attributes.name, attributes.client_urls);
             let member = NodeId(set.member_id);
             add("cluster_member_attr_set", Self::MemberAttributes { member, name, client_urls })?;
         }
-        if let Some(command) = request.mainstay.and_then(|extension| extension.command) {
+        if let Some(command) = request.mainstay.take().and_then(|extension| extension.command) {
             add("mainstay", Self::from_extension(command))?;
         }
         found.map(|(_, op)| op).ok_or(DecodeError::Empty)

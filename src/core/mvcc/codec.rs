@@ -391,7 +391,11 @@ fn take_anchors(rest: &mut &[u8]) -> Option<Anchors> {
     if count > LEVELS {
         return None;
     }
-    (0..count).map(|_| take_row_id(rest)).collect()
+    let mut anchors = Anchors::with_capacity(count);
+    for _ in 0..count {
+        anchors.push(take_row_id(rest)?);
+    }
+    Some(anchors)
 }
 
 fn put_row_id(buf: &mut BytesMut, id: RowId) {
@@ -415,18 +419,11 @@ fn take_i64(rest: &mut &[u8]) -> Option<i64> {
 
 #[inline]
 fn put_u64(buf: &mut BytesMut, mut number: u64) {
-    let mut bytes = [0; 10];
-    let mut len = 0;
-    loop {
-        let low = (number & 0x7f).to_le_bytes()[0];
+    while number >= 0x80 {
+        buf.extend_from_slice(&[number.to_le_bytes()[0] | 0x80]);
         number >>= 7;
-        bytes[len] = if number == 0 { low } else { low | 0x80 };
-        len += 1;
-        if number == 0 {
-            break;
-        }
     }
-    buf.extend_from_slice(&bytes[..len]);
+    buf.extend_from_slice(&[number.to_le_bytes()[0]]);
 }
 
 #[inline]

@@ -11,6 +11,7 @@
 //! - A row with a wrong checksum is [`Damage`], and so is a missing row that compaction cannot have removed.
 //!   Neither leads to an answer.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -72,6 +73,8 @@ pub(super) struct Pending {
     pub keys: BTreeMap<Bytes, PendingKey>,
     /// The new rows by sub-revision.
     pub rows: Vec<(RowId, Bytes)>,
+    /// The key of the last lookup in the view, and its state there. Most transactions compare a key and then write it.
+    last_read: RefCell<Option<(Vec<u8>, Option<KeyState>)>>,
 }
 
 /// A key that the transaction has written.
@@ -150,14 +153,16 @@ impl<'v> Found<'v> {
 impl<'v> Frame<'v, '_> {
     /// Returns the newest state of a key, which may be newer than the frame's revision.
     pub(super) fn state(&self, key: &[u8]) -> Result<Option<KeyState>, Damage> {
-        if let Some(pending) = self.pending
-            && let Some(found) = pending.keys.get(key)
-        {
+        let stored =
+            || self.view.get(Table::Keys, key).map(|it| decode_state(key, &it)).transpose();
+        let Some(pending) = self.pending else { return stored() };
+        if let Some(found) = pending.keys.get(key) {
             return Ok(Some(found.state.clone()));
         }
-        match self.view.get(Table::Keys, key) {
-            None => Ok(None),
-            Some(stored) => decode_state(key, &stored).map(Some),
+        let mut last_read = pending.last_read.borrow_mut();
+        match &*last_read {
+            Some((last, state)) if last == key => Ok(state.clone()),
+            _ => Ok(last_read.insert((key.to_vec(), stored()?)).1.clone()),
         }
     }
 
