@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::reader::{lease_key_from, lease_keys, lease_keys_up_to, leased_keys};
 use super::{Applied, Changes, Machine, conf, tables};
-use crate::auth::{self, Identity};
+use crate::auth::{self, Auth, Identity};
 use crate::buggify;
 use crate::cluster::{Alarm, MembershipError, Version, alarms};
 use crate::command::{
@@ -12,7 +12,7 @@ use crate::command::{
     Op, Outcome, Refusal, RequestId, Txn, TxnOp,
 };
 use crate::lease::{self, Change, GrantError};
-use crate::mvcc::{Finished, LeaseChange, Store, Writer};
+use crate::mvcc::{Finished, LeaseChange, Postpone, Store, Writer};
 use crate::raft::{ConfChange, Entry, Payload};
 use crate::storage::Write;
 use crate::types::{Index, LeaseId, LogPosition, Term};
@@ -39,24 +39,36 @@ impl Machine {
     fn apply_while(&mut self, entries: &[Entry], short: bool) -> (Applied, usize) {
         let mut applied = Applied::default();
         let mut done = entries.len();
+        let (store, erased_keys_min) = (self.shared.read().store.clone(), self.erased_keys_min);
+        let postpone = |delete: &DeleteRange| leased_if_erased(&store, delete, erased_keys_min);
+        let mut step = Step {
+            position: self.applied,
+            rules: Rules::of(self),
+            machine: self,
+            store: &store,
+            postpone: &postpone,
+            group: None,
+            out: &mut applied,
+        };
         for (at, entry) in entries.iter().enumerate() {
-            if entry.index <= self.applied.index {
+            let last = step.machine.applied;
+            if entry.index <= last.index {
                 continue;
             }
-            let next = self.applied.index.next();
+            let next = last.index.next();
             assert!(entry.index == next, "entry {} where {next} should be", entry.position());
-            assert!(entry.term >= self.applied.term, "term regression at {}", entry.position());
-            let store = self.shared.read().store.clone();
-            let mut step =
-                Step { machine: self, store, position: entry.position(), out: &mut applied };
+            assert!(entry.term >= last.term, "term regression at {}", entry.position());
+            step.position = entry.position();
             if !step.run(&entry.payload, short) {
                 done = at;
                 break;
             }
-            self.applied = entry.position();
+            step.machine.applied = entry.position();
         }
+        step.commit_group();
+        drop(step);
         applied.position = self.applied;
-        applied.revision = self.shared.read().store.revision();
+        applied.revision = store.revision();
         if buggify!("machine_checks_itself") {
             self.check();
         }
@@ -82,10 +94,41 @@ fn leased_if_erased(store: &Store, delete: &DeleteRange, least: u64) -> Option<V
     if may { leased_keys(store, &delete.range, LEASED_KEYS_MAX) } else { None }
 }
 
-/// The application of one entry.
+/// Tells whether an operation may share a commit with the entries around it (see `mvcc/write/group.rs`).
+fn may_join_group(op: &Op) -> bool {
+    match op {
+        Op::Put(_) => true,
+        Op::Txn(txn) => txn.has_only_single_keys(),
+        _ => false,
+    }
+}
+
+/// The state that decides whether an operation is allowed. With this copy, a write needs no lock that the serving threads use.
+struct Rules {
+    auth: Arc<Auth>,
+    corrupt: bool,
+    full: bool,
+}
+
+impl Rules {
+    fn of(machine: &Machine) -> Self {
+        let state = machine.shared.read();
+        let (corrupt, full) =
+            (state.alarms.any(alarms::CORRUPT), state.alarms.any(alarms::NOSPACE));
+        Self { auth: state.auth.clone(), corrupt, full }
+    }
+}
+
+/// The application of entries, one after the other.
 struct Step<'m> {
     machine: &'m mut Machine,
-    store: Store,
+    store: &'m Store,
+    postpone: Postpone<'m>,
+    /// The rules after the last commit. No entry of a group changes them.
+    rules: Rules,
+    /// The previous entries, if they are not committed yet.
+    group: Option<Writer<'m>>,
+    /// The current entry.
     position: LogPosition,
     out: &'m mut Applied,
 }
@@ -95,13 +138,20 @@ impl Step<'_> {
     fn run(&mut self, payload: &Payload, short: bool) -> bool {
         match payload {
             Payload::Empty => self.commit_tables(Vec::new()),
-            Payload::ConfChange(change) => self.change_members(change),
+            Payload::ConfChange(change) => {
+                self.commit_group();
+                self.change_members(change);
+            }
             Payload::Command(bytes) => match Command::decode(bytes) {
                 Ok(command) => {
+                    let joins = may_join_group(&command.op);
+                    if !joins {
+                        self.commit_group();
+                    }
                     if short && self.may_take_long(&command.op) {
                         return false;
                     }
-                    let outcome = self.command(&command);
+                    let outcome = self.command(&command, joins);
                     self.out.count(command.op.kind(), &outcome);
                     self.out.outcomes.push((command.id, outcome));
                 }
@@ -124,9 +174,9 @@ impl Step<'_> {
             Op::DeleteRange(delete) => self.store.about(&delete.range),
             Op::Txn(txn) if txn.has_only_single_keys() => 0,
             Op::Txn(txn) => self.store.about_txn(txn),
-            Op::LeaseRevoke { id } => lease_keys_up_to(&self.store, *id, SHORT_KEYS),
+            Op::LeaseRevoke { id } => lease_keys_up_to(self.store, *id, SHORT_KEYS),
             Op::LeaseExpire { leases, .. } => {
-                leases.iter().map(|l| lease_keys_up_to(&self.store, l.id, SHORT_KEYS)).sum()
+                leases.iter().map(|l| lease_keys_up_to(self.store, l.id, SHORT_KEYS)).sum()
             }
             // A sign-in changes no user.
             Op::Auth(AuthOp::Authenticate { .. }) => 0,
@@ -147,7 +197,7 @@ impl Step<'_> {
         }
     }
 
-    fn command(&mut self, command: &Command) -> Outcome {
+    fn command(&mut self, command: &Command, joins: bool) -> Outcome {
         if let Err(refusal) = self.authorise(command) {
             self.commit_tables(Vec::new());
             return self.refused(refusal);
@@ -156,11 +206,13 @@ impl Step<'_> {
             return self.refuse_gated(&command.op, refusal);
         }
         match &command.op {
-            Op::Put(put) => self.write_keys(|writer, leases| writer.put(put, &leases)),
-            Op::DeleteRange(delete) => self.write_keys(|writer, _| writer.delete_range(delete)),
-            Op::Txn(txn) => self.write_keys(|writer, leases| writer.txn(txn, &leases)),
+            Op::Put(put) => self.write_keys(joins, |writer, leases| writer.put(put, &leases)),
+            Op::DeleteRange(delete) => {
+                self.write_keys(joins, |writer, _| writer.delete_range(delete))
+            }
+            Op::Txn(txn) => self.write_keys(joins, |writer, leases| writer.txn(txn, &leases)),
             Op::Compact { revision, .. } => {
-                let outcome = self.write_keys(|writer, _| writer.compact(*revision));
+                let outcome = self.write_keys(joins, |writer, _| writer.compact(*revision));
                 self.out.compacted |= matches!(outcome, Outcome::Compact { .. });
                 outcome
             }
@@ -215,19 +267,17 @@ impl Step<'_> {
 
     /// Checks that the user may do that at this point of the log.
     fn authorise(&self, command: &Command) -> Result<(), Refusal> {
-        let auth = self.machine.shared.read().auth.clone();
+        let auth = &self.rules.auth;
         if !auth.is_enabled() {
             return Ok(());
         }
         let who = Identity { user: command.user.clone(), revision: command.auth_revision };
-        auth.permits_op(&who, &command.op, &|lease, from| lease_key_from(&self.store, lease, from))
+        auth.permits_op(&who, &command.op, &|lease, from| lease_key_from(self.store, lease, from))
     }
 
     /// Returns a refusal if an alarm prevents this operation.
     fn gate(&self, op: &Op) -> Option<Refusal> {
-        let state = self.machine.shared.read();
-        let (corrupt, full) =
-            (state.alarms.any(alarms::CORRUPT), state.alarms.any(alarms::NOSPACE));
+        let Rules { corrupt, full, .. } = self.rules;
         match op {
             Op::Put(_)
             | Op::DeleteRange(_)
@@ -254,26 +304,36 @@ impl Step<'_> {
         self.refused(refusal)
     }
 
-    /// Writes the changes of the entry to keys.
+    /// Writes the changes of the entry to keys. If the entry `joins` the group, its commit may wait for later entries.
     fn write_keys(
         &mut self,
+        joins: bool,
         write: impl FnOnce(&mut Writer<'_>, &dyn Fn(LeaseId) -> bool) -> Outcome,
     ) -> Outcome {
-        let store = self.store.clone();
-        let shared = self.machine.shared.clone();
-        let leases = |id| shared.read().leases.get(id).is_some();
-        let erased_keys_min = self.machine.erased_keys_min;
-        let postpone = |delete: &DeleteRange| leased_if_erased(&store, delete, erased_keys_min);
-        let mut writer = store.postponing_writer(self.position, &postpone);
-        let outcome = write(&mut writer, &leases);
-        self.commit(writer.finish(), Vec::new());
+        if let Some(writer) = &mut self.group {
+            writer.resume(self.position);
+        }
+        let begin = || self.store.postponing_writer(self.position, self.postpone);
+        let writer = self.group.get_or_insert_with(begin);
+        let outcome = write(writer, &|id| self.machine.shared.read().leases.get(id).is_some());
+        match joins.then(|| writer.pause()).flatten() {
+            Some(events) => self.out.list(events),
+            None => self.commit_group(),
+        }
         outcome
+    }
+
+    /// Commits the entries of the group, if there is one.
+    fn commit_group(&mut self) {
+        if let Some(writer) = self.group.take() {
+            self.commit(writer.finish(), Vec::new());
+        }
     }
 
     /// Commits an entry that changes no key.
     fn commit_tables(&mut self, writes: Vec<Write>) {
-        let store = self.store.clone();
-        self.commit(store.writer(self.position).finish(), writes);
+        self.commit_group();
+        self.commit(self.store.writer(self.position).finish(), writes);
     }
 
     /// Commits the entry: the changes of the store, the changes that follow from them, and the writes of the
@@ -298,10 +358,11 @@ impl Step<'_> {
             set.writes.push(self.machine.shared.read().membership.cluster_row());
         }
         self.store.commit_with(set, publish, change);
+        self.rules = Rules::of(self.machine);
         if let Some(erased) = erased {
             self.out.events.push((revision, Changes::Erased(erased)));
-        } else if !events.is_empty() {
-            self.out.events.push((revision, Changes::Listed(events)));
+        } else {
+            self.out.list(events);
         }
     }
 
@@ -350,11 +411,11 @@ impl Step<'_> {
     /// Ends leases and deletes their keys. The leases are handled in the given order, and the keys of each
     /// lease in byte order. All deletes have the same revision. Readers see the leases and their keys go together.
     fn end_leases(&mut self, ids: &[LeaseId]) {
-        let keys: Vec<_> = ids.iter().flat_map(|id| lease_keys(&self.store, *id)).collect();
+        let keys: Vec<_> = ids.iter().flat_map(|id| lease_keys(self.store, *id)).collect();
         let writes = ids.iter().map(|id| lease::Leases::removal(*id)).collect();
         self.out.leases.extend(ids.iter().map(|id| Change::Revoked(*id)));
-        let (store, shared) = (self.store.clone(), self.machine.shared.clone());
-        let mut writer = store.writer(self.position);
+        let shared = self.machine.shared.clone();
+        let mut writer = self.store.writer(self.position);
         let deleted = writer.delete_keys(&keys);
         assert_eq!(usize::try_from(deleted), Ok(keys.len()), "a key on a lease was not alive");
         self.commit_with(writer.finish(), writes, || {

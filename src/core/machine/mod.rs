@@ -1,15 +1,15 @@
 //! The replicated state machine. It turns log entries into outcomes and events.
 //!
-//! One task owns the [`Machine`] and gives it committed entries in order. The machine turns each entry into
-//! exactly one change set with rows, tables and the position of the entry. The change set takes effect
-//! completely or not at all.
+//! One task owns the [`Machine`] and gives it committed entries in order. The machine puts each entry into
+//! exactly one change set with rows, tables and a position. The change set takes effect completely or not at all. Updates of
+//! single keys that follow each other share one change set.
 //!
 //! The driver handles the result ([`Applied`]) in a fixed order. The watch hub gets the events first. Then the Raft
 //! node learns of membership changes, and the lease clock of changes to leases. The waiting callers get their
 //! outcomes last.
 //!
 //! ```text
-//!   entries ─→ apply ─┬─ decode ─ gate (alarms) ─ mvcc writer / tables ─┬─→ one change set per entry → storage
+//!   entries ─→ apply ─┬─ decode ─ gate (alarms) ─ mvcc writer / tables ─┬─→ change sets → storage
 //!                     └─ membership change ─ validate ──────────────────┘
 //!                           └─→ Applied { events, outcomes, conf, leases, … }
 //! ```
@@ -167,6 +167,13 @@ pub struct CommandCount {
 }
 
 impl Applied {
+    /// Adds the events of an entry.
+    fn list(&mut self, events: Vec<Event>) {
+        if let Some(event) = events.first() {
+            self.events.push((event.revision(), Changes::Listed(events)));
+        }
+    }
+
     /// Notes the kind of an applied command.
     fn count(&mut self, kind: &'static str, outcome: &Outcome) {
         let ok = !matches!(

@@ -25,7 +25,7 @@
 //! |---|---|
 //! | `store` | the handle, the state that is published with each change set, damage |
 //! | `frame` | the keys as they were at one revision |
-//! | `read`, `txn`, `write` | ranges; transactions; the writes of one entry |
+//! | `read`, `txn`, `write` | ranges; transactions; the writes of one entry or group |
 //! | `gather`, `sorting`, `long_read` | the walk over the keys of a range; other orders; reads that pause |
 //! | `history`, `hash`, `scrub` | the history for watchers; HashKV; the removal of compacted rows |
 //! | `counts`, `recent`, `counting` | the number of keys in a range without a walk, now and at older revisions |
@@ -87,4 +87,4 @@ pub use read::Read;
 pub use rebuild::{CountsBuilder, ForeignRow};
 pub use scrub::{Hold, ScrubProgress};
 pub use store::{Store, StoreError};
-pub use write::{Erased, Finished, LeaseChange, Writer};
+pub use write::{Erased, Finished, LeaseChange, Postpone, Writer};

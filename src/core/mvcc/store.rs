@@ -85,6 +85,10 @@ pub(super) struct Published {
 #[derive(Debug, Default)]
 #[must_use = "a change set of the store is committed together with this"]
 pub struct Publish {
+    /// The first entry of the change set.
+    first: LogPosition,
+    /// The revision before it.
+    base: Revision,
     pub(super) revision: Option<Revision>,
     pub(super) compact: Option<(Revision, Option<Revision>)>,
     pub(super) counts: Vec<counts::Change>,
@@ -93,13 +97,19 @@ pub struct Publish {
 }
 
 impl Publish {
+    /// Makes it without changes, for a change set that begins with the entry `first` at the revision `base`.
+    pub(super) fn new(first: LogPosition, base: Revision) -> Self {
+        Self { first, base, ..Self::default() }
+    }
+
     /// Asserts that these changes follow the published state.
     fn check(&self, published: &Published) {
         let current = published.revision;
         let revision = self.revision.unwrap_or(current);
         assert!(
-            self.revision.is_none() || revision == current.next(),
-            "{revision} is committed after {current}"
+            self.base == current && self.revision.is_none_or(|revision| revision > current),
+            "{revision} follows {} and is committed after {current}",
+            self.base
         );
         if let Some((compact, previous)) = self.compact {
             let last = published.compact;
@@ -288,7 +298,7 @@ impl Store {
             before.checked_add_signed(gained) == Some(after),
             "{after} keys are counted after {position}, but there were {before}, and {gained} were added"
         );
-        self.inner.storage.put_in_force(prepared, publish.postponed);
+        self.inner.storage.put_in_force(publish.first, prepared, publish.postponed);
         match publish.recent {
             recent::Changes::All(changes) => published.recent.push(changes),
             recent::Changes::TooMany(_) => {

@@ -1,4 +1,4 @@
-//! Collects the changes of one log entry in one change set.
+//! Collects the changes of one log entry, or of a group of entries (`write/group.rs`), in one change set.
 //!
 //! A [`Writer`] buffers rows, new states of keys, and events. Its operations also read from the buffer, so a
 //! transaction sees its own writes. Nobody else sees anything before the change set is committed. A refused
@@ -14,11 +14,15 @@
 
 mod deleting;
 mod erasing;
+mod group;
+
+use std::collections::btree_map::Entry;
 
 use bytes::{Bytes, BytesMut};
 
 pub use erasing::Erased;
 use erasing::Erasure;
+use group::Group;
 
 use super::codec::{self, KeyState};
 use super::counting::Counting;
@@ -37,6 +41,9 @@ use crate::command::{
 };
 use crate::storage::{ChangeSet, Table, View, Write};
 use crate::types::{LeaseId, LogPosition, Revision};
+
+/// About the mean size of a row's key and of a key's encoded state, in bytes.
+const INDEX_BYTES: usize = 24;
 
 /// The question about leases that the store asks.
 pub trait LeaseLookup {
@@ -61,13 +68,13 @@ pub struct LeaseChange {
     pub to: LeaseId,
 }
 
-/// The changes of one entry, ready to be committed.
+/// The changes of one entry or group, ready to be committed.
 #[derive(Debug)]
 #[must_use = "what was applied is to be committed"]
 pub struct Finished {
     /// The writes. The machine adds its own.
     pub set: ChangeSet,
-    /// The events for watchers. All have the same revision. Empty if no key changed.
+    /// The events of the last entry, unless [`Writer::pause`] has returned them. Empty if no key changed.
     pub events: Vec<Event>,
     /// An erased range, whose events are not listed.
     pub erased: Option<Erased>,
@@ -82,14 +89,16 @@ pub struct Finished {
 /// Returns the leases of a deletion's keys if the work for each key is to be postponed.
 pub type Postpone<'s> = &'s dyn Fn(&DeleteRange) -> Option<Vec<LeaseChange>>;
 
-/// The write transaction of one entry.
+/// The write transaction of one entry or group.
 pub struct Writer<'s> {
     store: &'s Store,
     postpone: Postpone<'s>,
     /// `None` while the writer needs no data from the store. See [`Writer::rest`].
     view: Option<View<'s>>,
     position: LogPosition,
+    /// The revision before this entry.
     base: Revision,
+    group: Group,
     compact: Option<Revision>,
     pending: Pending,
     events: Vec<Event>,
@@ -117,6 +126,7 @@ impl Store {
             store: self,
             postpone,
             base: entered.revision,
+            group: Group::new(position, entered.revision),
             compact: entered.compact,
             view: Some(entered.view),
             position,
@@ -151,7 +161,7 @@ impl From<Refusal> for Failure {
 impl Writer<'_> {
     /// Returns the current revision as this entry sees it. It is one higher after the first change.
     pub fn revision(&self) -> Revision {
-        let unchanged = self.pending.rows.is_empty() && self.erasure.is_none();
+        let unchanged = self.own_rows().is_empty() && self.erasure.is_none();
         if unchanged { self.base } else { self.base.next() }
     }
 
@@ -196,16 +206,20 @@ impl Writer<'_> {
         deleted
     }
 
-    /// Runs a transaction.
+    /// Runs a transaction. It must be the only operation of its entry.
     pub fn txn(&mut self, txn: &Txn, leases: &dyn LeaseLookup) -> Outcome {
-        let mark = self.mark();
+        assert!(
+            self.revision() == self.base,
+            "{} has changes before its transaction",
+            self.position
+        );
         match self.do_txn(txn, leases) {
             Ok(mut outcome) => {
                 outcome.revision = self.revision();
                 Outcome::Txn(outcome)
             }
             Err(failure) => {
-                self.restore(mark);
+                self.undo_entry();
                 self.refused(failure)
             }
         }
@@ -229,9 +243,9 @@ impl Writer<'_> {
     /// the view of the writer.
     pub fn finish(mut self) -> Finished {
         let revision = self.revision();
-        let changed = revision != self.base;
+        let changed = revision != self.group.base;
         let mut set = empty_set(self.position);
-        let mut publish = Publish::default();
+        let mut publish = Publish::new(self.group.first, self.group.base);
         let mut buf = std::mem::take(&mut self.buf);
         let mut erased = None;
         if let Some(mut erasure) = self.erasure.take() {
@@ -247,8 +261,11 @@ impl Writer<'_> {
         }
         if changed {
             self.view = None;
-            self.check(revision);
-            set.writes.reserve(self.pending.rows.len() + self.pending.keys.len());
+            self.check_rows();
+            self.check_keys();
+            let (rows, keys) = (self.pending.rows.len(), self.pending.keys.len());
+            set.writes.reserve(rows + keys);
+            buf.reserve(((rows + keys) * INDEX_BYTES).min(deleting::ROWS_BUFFER));
             set.writes.extend(count_writes(&publish.counts));
             publish.revision = Some(revision);
             set.writes.push(revision_write(META_REVISION, revision));
@@ -270,22 +287,36 @@ impl Writer<'_> {
         Finished { set, events, erased, revision, lease_changes, publish }
     }
 
-    /// Asserts that the rows, events and new states of keys belong together and to the revision of this entry.
-    fn check(&self, revision: Revision) {
-        let rows = self.pending.rows.len();
+    /// Returns the rows of this entry.
+    fn own_rows(&self) -> &[(RowId, Bytes)] {
+        &self.pending.rows[self.group.rows..]
+    }
+
+    /// Asserts that the rows and events of this entry belong together and to its revision.
+    fn check_rows(&self) {
+        let (revision, rows) = (self.revision(), self.own_rows().len());
         assert!(
             self.events.len() == rows,
             "{revision} has {rows} rows, {} events",
             self.events.len()
         );
-        for (place, (id, _)) in self.pending.rows.iter().enumerate() {
+        for (place, (id, _)) in self.own_rows().iter().enumerate() {
             let fits = id.main == revision && usize::try_from(id.sub) == Ok(place);
             assert!(fits, "row {id} is at place {place} of {revision}");
         }
+    }
+
+    /// Asserts that the new states of keys belong to the new rows.
+    fn check_keys(&self) {
+        let (revision, base) = (self.revision(), self.group.base);
+        let last = self.pending.rows.last().map(|(id, _)| *id);
         for (key, PendingKey { state, .. }) in &self.pending.keys {
             let KeyState { id, tombstone, create, version, .. } = state;
-            let fits = id.main == revision && usize::try_from(id.sub).is_ok_and(|sub| sub < rows);
-            assert!(fits, "key {key:?} has row {id}, but {revision} has {rows} rows");
+            let fits = id.main > base && Some(*id) <= last;
+            assert!(
+                fits,
+                "key {key:?} has row {id}, but the new rows follow {base} and end at {last:?}"
+            );
             let exists = (1..=revision.0).contains(&create.0) && *version > 0;
             let gone = create.0 == 0 && *version == 0;
             assert!(
@@ -570,15 +601,20 @@ impl Writer<'_> {
         kv: KeyValue,
     ) -> Result<(), Damage> {
         let (key, state) = self.change(old.as_ref(), tombstone, kv)?;
-        match self.pending.keys.get_mut(&key) {
-            Some(pending) => pending.state = state,
-            None => {
+        match self.pending.keys.entry(key) {
+            Entry::Occupied(mut known) => {
+                if known.get().state.id.main <= self.base {
+                    self.group.replaced.push((known.key().clone(), known.get().clone()));
+                }
+                known.get_mut().state = state;
+            }
+            Entry::Vacant(place) => {
                 let before = match old {
                     None => Before::Nothing,
                     Some(old) if old.tombstone => Before::Dead,
                     Some(_) => Before::Alive,
                 };
-                self.pending.keys.insert(key, PendingKey { state, before });
+                place.insert(PendingKey { state, before });
             }
         }
         Ok(())
@@ -591,7 +627,7 @@ impl Writer<'_> {
         tombstone: bool,
         kv: KeyValue,
     ) -> Result<(Bytes, KeyState), Damage> {
-        let sub = u32::try_from(self.pending.rows.len()).expect("an entry has fewer changes");
+        let sub = u32::try_from(self.own_rows().len()).expect("an entry has fewer changes");
         let main = self.base.next();
         let id = RowId::new(main, sub);
         let prev = old.map(|old| old.id);
@@ -606,23 +642,6 @@ impl Writer<'_> {
         });
         self.pending.rows.push((id, row));
         Ok((key, state))
-    }
-
-    /// Stores the current state of the writer. An entry usually has one operation, so there is nothing to copy.
-    fn mark(&self) -> Mark {
-        Mark {
-            rows: self.pending.rows.len(),
-            keys: (!self.pending.keys.is_empty())
-                .then(|| self.pending.keys.iter().map(|(k, v)| (k.clone(), v.clone())).collect()),
-            lease_changes: self.lease_changes.len(),
-        }
-    }
-
-    fn restore(&mut self, mark: Mark) {
-        self.pending.rows.truncate(mark.rows);
-        self.events.truncate(mark.rows);
-        self.lease_changes.truncate(mark.lease_changes);
-        self.pending.keys = mark.keys.unwrap_or_default().into_iter().collect();
     }
 }
 
@@ -676,13 +695,6 @@ fn may_change(op: &TxnOp, range: &KeyRange) -> bool {
         TxnOp::DeleteRange(delete) => delete.range.meets(range),
         TxnOp::Txn(txn) => txn.success.iter().chain(&txn.failure).any(|op| may_change(op, range)),
     }
-}
-
-/// An earlier state of a writer.
-struct Mark {
-    rows: usize,
-    keys: Option<Vec<(Bytes, PendingKey)>>,
-    lease_changes: usize,
 }
 
 fn check_lease(put: &Put, leases: &dyn LeaseLookup) -> Result<(), Refusal> {

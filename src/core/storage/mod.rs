@@ -1,7 +1,7 @@
 //! The store of a member: ordered tables in LMDB, with the newest changes in memory.
 //!
 //! **The idea.** The Raft log is the source of truth, and the store is the result of applying it. Each log
-//! entry yields one [`ChangeSet`]. It is merged into an *overlay* in memory and can be read at once. In the
+//! entry or group of entries yields one [`ChangeSet`]. It is merged into an *overlay* in memory and can be read at once. In the
 //! background, the store writes runs of whole change sets to LMDB. Each run is one synced transaction that also
 //! contains the position of its last entry. So after a crash, the store is exactly at the state after some
 //! entry, and the member replays the later entries from the log.
@@ -350,16 +350,23 @@ impl Storage {
     }
 
     /// Adds a prepared change set to the overlay, with its postponed part. Views that are opened from now on see both.
+    /// The set has the changes of all entries from `first` to its position.
     ///
     /// # Panics
-    /// If the position does not follow the previous change set, or if a key is empty.
-    pub fn put_in_force(&self, prepared: Prepared, postponed: Option<Postponed>) {
+    /// If `first` does not follow the previous change set, or if a key is empty.
+    pub fn put_in_force(
+        &self,
+        first: LogPosition,
+        prepared: Prepared,
+        postponed: Option<Postponed>,
+    ) {
         let position = match &prepared {
             Prepared::Small(set) => set.position,
             Prepared::Large(generation) => generation.last().expect("it has a change set"),
         };
         let mut state = self.shared.write();
-        state.check_next(position);
+        state.check_next(first);
+        assert!(first <= position, "the change set {position} begins with {first}");
         state.applied = position;
         if let Some(postponed) = postponed {
             state.overlay.postpone(position, postponed);

@@ -4,7 +4,7 @@
 //! generation may have a value for the key.
 //!
 //! The [`Overlay`] has a few generations in layers, and the newest one with a key is right. Views share the layers, so no
-//! change waits for a view:
+//! change waits for a view for more than some microseconds:
 //!
 //! ```text
 //!   view ──→ [ frozen, frozen, 5 MB, 1 MB ]          the next change set finds the last layer shared
@@ -52,11 +52,11 @@ impl Write {
     }
 }
 
-/// All changes of one log entry. They become visible together and are stored together. If a key is written
+/// All changes of one log entry, or of a group of entries. They become visible together and are stored together. If a key is written
 /// twice, the later write wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeSet {
-    /// The entry.
+    /// The last entry.
     pub position: LogPosition,
     /// The changes. The list may be empty.
     pub writes: Vec<Write>,
@@ -222,6 +222,9 @@ pub(super) type Layers = Arc<Vec<Arc<Generation>>>;
 /// copy the older one, which takes about a millisecond.
 const MERGED_BYTES_MAX: usize = 1 << 20;
 
+/// How often a change set looks whether the views have ended. A pause takes 10 to 50 ns, depending on the processor.
+const SHORT_VIEW_SPINS: u32 = 256;
+
 /// All changes that are not in LMDB. See the documentation of the module.
 #[derive(Default)]
 pub(super) struct Overlay {
@@ -254,6 +257,7 @@ impl Overlay {
 
     /// Adds the next change set. The caller checks its position.
     pub(super) fn add(&mut self, set: ChangeSet) {
+        self.await_short_views();
         // If a view shares the layers, this copies their list, and the newest layer remains shared.
         let layers = Arc::make_mut(&mut self.layers);
         let newest = layers[self.frozen..].last_mut().and_then(Arc::get_mut);
@@ -265,6 +269,19 @@ impl Overlay {
                 layer.add(set);
                 self.push(layer);
             }
+        }
+    }
+
+    /// Gives the views of the newest layer a few microseconds to end. No view can begin meanwhile.
+    ///
+    /// Most views only look up one key. With many serving threads, one of them is nearly always open. So each change set would
+    /// start a layer, and all later lookups would have to search it.
+    fn await_short_views(&self) {
+        for _ in 0..SHORT_VIEW_SPINS {
+            if Arc::strong_count(&self.layers) == 1 || self.layers.len() == self.frozen {
+                return;
+            }
+            std::hint::spin_loop();
         }
     }
 

@@ -11,7 +11,7 @@ use super::{World, bytes, command};
 use crate::cluster::{Change, Member};
 use crate::command::{
     AlarmAction, Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, LeaseMark,
-    LeaseRemaining, Op, Operand, Put, Txn, TxnOp,
+    LeaseRemaining, Op, Operand, Put, Range, Txn, TxnOp,
 };
 use crate::mvcc::ScrubProgress;
 use crate::raft::{Entry, Payload};
@@ -133,8 +133,50 @@ fn any_draft() -> impl Strategy<Value = Draft> {
     ]
 }
 
+/// Mostly operations that may share a commit. Their transactions read what earlier entries have written, also at older
+/// revisions, and some of them are refused after their first changes.
+fn any_draft_of_a_group() -> impl Strategy<Value = Draft> {
+    let key = || "[a-c]".prop_map(|key| bytes(&key));
+    let put = || {
+        (key(), any_put(), prop::bool::weighted(0.9)).prop_map(|(key, put, keeps_lease)| Put {
+            key,
+            lease: if keeps_lease { LeaseId(0) } else { put.lease },
+            ..put
+        })
+    };
+    let one = || key().prop_map(KeyRange::One);
+    let read = (one(), prop_oneof![Just(0), 1..100i64]);
+    let op = prop_oneof![
+        8 => put().prop_map(TxnOp::Put),
+        4 => read.prop_map(|(key, revision)| TxnOp::Range(Range { revision, ..Range::newest(key) })),
+        1 => one().prop_map(|range| TxnOp::DeleteRange(DeleteRange { range, prev_kv: true })),
+    ];
+    let ops = prop::collection::vec(op, 0..4);
+    let txn = (one(), "[v-z]", ops.clone(), ops).prop_map(|(range, value, success, failure)| {
+        let (result, target) = (CompareResult::Less, CompareTarget::Value);
+        let operand = Operand::Value(bytes(&value));
+        Txn { compares: vec![Compare { range, result, target, operand }], success, failure }
+    });
+    let undone = (put(), key()).prop_map(|(put, key)| {
+        let delete = DeleteRange { range: KeyRange::One(key.clone()), prev_kv: false };
+        let keep = Put { key, ignore_value: true, ..Put::default() };
+        let success = vec![TxnOp::Put(put), TxnOp::DeleteRange(delete), TxnOp::Put(keep)];
+        Txn { success, ..Txn::default() }
+    });
+    prop_oneof![
+        10 => put().prop_map(|put| Draft::Op(Op::Put(put))),
+        10 => txn.prop_map(|txn| Draft::Op(Op::Txn(txn))),
+        2 => undone.prop_map(|txn| Draft::Op(Op::Txn(txn))),
+        2 => any_draft(),
+    ]
+}
+
 pub(super) fn any_log(len: usize) -> impl Strategy<Value = Vec<Entry>> {
-    prop::collection::vec(any_draft(), 1..len).prop_map(|drafts| {
+    log_of(any_draft(), len)
+}
+
+fn log_of(draft: impl Strategy<Value = Draft>, len: usize) -> impl Strategy<Value = Vec<Entry>> {
+    prop::collection::vec(draft, 1..len).prop_map(|drafts| {
         let mut term = Term(1);
         let mut grants: BTreeMap<LeaseId, u64> = BTreeMap::new();
         let entry = |(index, draft): (u64, Draft)| {
@@ -285,6 +327,26 @@ proptest! {
             scrub(&mut busy, 50);
         }
         prop_assert_eq!(picture(busy.machine()), picture(calm.machine()));
+    }
+
+    /// The size of a page decides which entries share a commit. No client may notice it, also in old values and counts.
+    #[test]
+    fn entries_in_a_group_have_the_effect_of_single_ones(
+        log in log_of(any_draft_of_a_group(), 200),
+        page in 2..200usize,
+    ) {
+        let results = [1, page].map(|page| {
+            let mut world = World::new();
+            let applied: Vec<_> = log.chunks(page).map(|page| world.machine().apply(page)).collect();
+            world.machine().check();
+            let store = world.machine().reader().store();
+            let read = |revision, count_only| {
+                store.range(&Range { revision, count_only, ..Range::newest(KeyRange::all()) })
+            };
+            let history = (1..=store.revision().0).map(|at| (read(at, false), read(at, true)));
+            (told(&applied), picture(world.machine()), history.collect::<Vec<_>>())
+        });
+        prop_assert_eq!(&results[0], &results[1]);
     }
 
     /// After a crash, the store is at the state of some durable entry. From each such entry, a replay must lead
