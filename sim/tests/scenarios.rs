@@ -47,6 +47,7 @@ scenarios! {
     a_follower_catches_up_by_a_snapshot_that_takes_long = "slow-snapshot",
     an_entry_that_takes_long_causes_no_election = "long-entry",
     a_watch_begins_after_what_its_client_has_read = "read-then-watch",
+    an_old_token_is_refused_as_soon_as_the_new_password_is_applied = "changed-password",
     a_member_with_a_wrong_value_is_named_and_rebuilt = "wrong-value",
     a_leader_with_a_wrong_value_is_named_and_rebuilt = "wrong-value-of-the-leader",
     a_lock_has_one_owner_while_leaders_change = "locks",

@@ -5,7 +5,7 @@
 //! - Hashing takes a tenth of a second of processor time, so it runs on workers. Other requests do not wait for
 //!   it, and connections take turns. The workers have the normal priority, because clients wait for them. There are only a
 //!   few, so they leave processor time to the other threads.
-//! - If an entry makes a token invalid, this module refuses the token before any client learns of the change.
+//! - If an entry makes a token invalid, this module refuses the token with every table of users that has the entry.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -79,7 +79,7 @@ impl Authentication {
         Self { tokens, bcrypt_cost, workers: Crew::new(workers) }
     }
 
-    /// Updates the tokens after entries have changed users.
+    /// Adds the tokens that entries have made.
     pub(super) fn on(&self, changes: &[Change], now: Instant) {
         if let TokenKind::Simple(tokens) = &self.tokens
             && !changes.is_empty()
@@ -87,12 +87,6 @@ impl Authentication {
             let mut tokens = lock(tokens);
             changes.iter().for_each(|change| tokens.on(change, now.0));
         }
-    }
-
-    /// Deletes all tokens. This is necessary after a snapshot, because the skipped entries may have made some of
-    /// them invalid.
-    pub(super) fn forget(&self, now: Instant) {
-        self.on(&[Change::AllSignedOut], now);
     }
 
     /// Returns the index that this member must have applied before it can know a token.
@@ -120,7 +114,7 @@ impl Authentication {
             (Proof::Certificate(name), _) => return Ok(now(name.clone())),
             (Proof::Known(known), _) => return Ok(auth.renewed(known)),
             (Proof::Token(token), TokenKind::Simple(tokens)) => {
-                lock(tokens).user(&token.0, runtime.now().0).map(now)
+                lock(tokens).user(&token.0, auth, runtime.now().0).map(now)
             }
             (Proof::Token(token), TokenKind::Signed(jwt)) => {
                 std::str::from_utf8(&token.0).ok().and_then(|text| jwt.verify(text, runtime.wall()))

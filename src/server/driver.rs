@@ -655,7 +655,6 @@ impl Driver {
             }
         };
         self.callers.snapshot_installed();
-        self.settings.authentication.forget(self.runtime.now());
         self.snapshots.remove(old);
         self.applier.restore_watchers();
         let origin = self.applier.machine().imported_from();

@@ -94,12 +94,11 @@ impl Handle {
         if request.wants_leader && !has_leader {
             return Err(ServeError::NoLeader);
         }
-        let reader = self.internals.reader();
         if let Some(made) = self.internals.shared.authentication.made_at(&request.proof)
-            && made > reader.applied().index
-            && reader.auth().is_enabled()
+            && made > self.internals.finished()
+            && self.internals.reader().auth().is_enabled()
         {
-            // Another member issued this token a moment ago, and this member has not applied that entry yet.
+            // Another member issued this token a moment ago, and the driver here has not added it yet.
             self.internals.read_barrier().await?;
         }
         Ok(Caller { proof: request.proof, connection: request.connection })

@@ -231,6 +231,11 @@ impl Internals {
         self.shared.status.borrow().applied.term
     }
 
+    /// Returns the index of the last entry that the driver has finished. The store may be ahead of it.
+    pub(super) fn finished(&self) -> Index {
+        self.shared.status.borrow().applied.index
+    }
+
     /// Returns whether the member has stopped, whether it is a learner, and whether a leader is known. Every
     /// request is checked against these three values.
     pub fn admission(&self) -> (bool, bool, bool) {

@@ -4,6 +4,7 @@
 //! are written down instead of drawn.
 
 pub mod archive;
+mod changed_password;
 mod damaged_store;
 mod disk_loss;
 mod durability;
@@ -65,6 +66,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("slow-snapshot", slow_snapshot::run),
     ("long-entry", long_entry::run),
     ("read-then-watch", read_then_watch::run),
+    ("changed-password", changed_password::run),
     ("wrong-value", wrong_value::of_follower),
     ("wrong-value-of-the-leader", wrong_value::of_leader),
     ("locks", locks::run),

@@ -49,7 +49,7 @@ pub use known::Known;
 pub use permits::LeaseKeys;
 pub use rights::Rights;
 pub use table::{Auth, Change};
-pub use tokens::{TOKEN_LETTERS, Tokens, token_index};
+pub use tokens::{Epoch, TOKEN_LETTERS, Tokens, token_index};
 
 /// The sender of a request, as the serving member recognised it. The default means that no user has signed in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::rights::{Rights, is_grantable};
+use super::tokens::Epoch;
 use crate::command::{Access, AuthOp, KeyRange, Permission, Refusal, Secret};
 use crate::proto::authpb;
 use crate::storage::{Table, Write};
@@ -41,6 +42,8 @@ pub struct User {
     /// Another user gets another one, also under the same name. It exists only in memory, so all of them are equal in a
     /// comparison with `==`.
     pub(super) life: Arc<()>,
+    /// The user's valid tokens are those of this epoch.
+    pub(super) epoch: Epoch,
 }
 
 /// The effect of an entry on tokens and watches.
@@ -52,14 +55,9 @@ pub enum Change {
         user: String,
         /// The whole token.
         token: Secret,
+        /// The token is valid while the user has this epoch.
+        epoch: Epoch,
     },
-    /// All tokens of a user have become invalid.
-    SignedOut {
-        /// The user's name.
-        user: String,
-    },
-    /// All tokens have become invalid.
-    AllSignedOut,
     /// The rights of some users may have changed.
     Rights,
 }
@@ -115,7 +113,7 @@ impl Auth {
                     password: Secret(stored.password),
                     no_password: stored.options.is_some_and(|options| options.no_password),
                     roles: stored.roles.into_iter().collect(),
-                    life: Arc::new(()),
+                    ..User::default()
                 };
                 self.users.insert(name(key)?, user);
             }
@@ -191,7 +189,7 @@ impl Auth {
             AuthOp::Disable => {
                 self.enabled = false;
                 writes.push(self.enabled_row());
-                changes.push(Change::AllSignedOut);
+                self.users.values_mut().for_each(|user| user.epoch = Epoch::default());
                 Vec::new()
             }
             AuthOp::UserAdd { user, password, no_password } => {
@@ -201,7 +199,6 @@ impl Auth {
             AuthOp::UserDelete { user } => {
                 self.keep_root(user == ROOT)?;
                 self.users.remove(user).ok_or(Refusal::UserNotFound)?;
-                changes.push(Change::SignedOut { user: user.clone() });
                 vec![user.clone()]
             }
             AuthOp::UserChangePassword { user, password } => {
@@ -210,7 +207,7 @@ impl Auth {
                 if !known.no_password {
                     known.password = password.clone();
                 }
-                changes.push(Change::SignedOut { user: user.clone() });
+                known.epoch = Epoch::default();
                 vec![user.clone()]
             }
             AuthOp::UserGrantRole { user, role } => {
@@ -311,13 +308,12 @@ impl Auth {
         if !self.enabled {
             return Err(Refusal::AuthNotEnabled);
         }
-        if self.users.get(name).is_none_or(|user| user.no_password) {
-            return Err(Refusal::AuthFailed);
-        }
+        let user = self.users.get(name).filter(|user| !user.no_password);
+        let epoch = user.ok_or(Refusal::AuthFailed)?.epoch.clone();
         // The index makes the token unique. It also tells other members which entry they must apply before they
         // know the token.
         let token = Secret([&token.0[..], b".", index.0.to_string().as_bytes()].concat().into());
-        changes.push(Change::SignedIn { user: name.to_owned(), token });
+        changes.push(Change::SignedIn { user: name.to_owned(), token, epoch });
         Ok(())
     }
 
@@ -339,7 +335,7 @@ impl Auth {
             return Err(Refusal::UserExists);
         }
         let password = if no_password { Secret::default() } else { password.clone() };
-        let user = User { password, no_password, roles: BTreeSet::new(), life: Arc::new(()) };
+        let user = User { password, no_password, ..User::default() };
         self.users.insert(name.to_owned(), user);
         Ok(())
     }

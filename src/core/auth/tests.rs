@@ -163,14 +163,23 @@ impl World {
         self.auth.check();
         assert!(self.reload() == self.auth, "memory and rows differ after {op:?}");
         let told = changes.iter().map(|change| match change {
-            Change::SignedIn { user, token } => {
+            Change::SignedIn { user, token, .. } => {
                 format!("{user} has {}, ", String::from_utf8_lossy(&token.0))
             }
-            Change::SignedOut { user } => format!("{user} is signed out, "),
-            Change::AllSignedOut => "everybody is signed out, ".to_owned(),
             Change::Rights => String::new(),
         });
-        format!("{}revision {}", told.collect::<String>(), self.auth.revision())
+        let ended = |name: &&String| {
+            before.user(name).is_some_and(|user| !self.auth.has_epoch(name, &user.epoch))
+        };
+        let ended: Vec<_> = before.users().filter(ended).collect();
+        let ended = match &ended[..] {
+            [] => String::new(),
+            all if *op == AuthOp::Disable && all.len() == before.users().count() => {
+                "everybody is signed out, ".to_owned()
+            }
+            some => some.iter().map(|user| format!("{user} is signed out, ")).collect(),
+        };
+        format!("{ended}{}revision {}", told.collect::<String>(), self.auth.revision())
     }
 }
 

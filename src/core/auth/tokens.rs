@@ -8,13 +8,16 @@
 //! - Tokens exist only in memory. After a restart, clients sign in again.
 //! - A token expires if it is not used for its time to live, measured by this member's clock.
 //! - A token identifies a user and contains no rights. Each use of the token looks up the current rights.
+//! - The table of users alone decides that a token has ended ([`Epoch`]). So no thread can see a new password together with an
+//!   old token.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::table::Change;
+use super::table::{Auth, Change};
 use crate::types::Index;
 
 /// The letters in the random part of a token.
@@ -22,6 +25,20 @@ pub const TOKEN_LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNO
 
 /// The time between two searches for expired tokens.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time in which the tokens of a user are valid. A new one begins when the user is added or gets another password, when
+/// authentication is turned off, and when the table is loaded. A snapshot may hide any of these changes.
+///
+/// It exists only in memory, so all epochs are equal in a comparison with `==`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Epoch(Arc<()>);
+
+impl Auth {
+    /// Tells whether a user exists and still has an epoch.
+    pub(super) fn has_epoch(&self, user: &str, epoch: &Epoch) -> bool {
+        self.user(user).is_some_and(|user| Arc::ptr_eq(&user.epoch.0, &epoch.0))
+    }
+}
 
 /// The tokens that this member knows. All times come from one monotonic clock.
 pub struct Tokens {
@@ -32,6 +49,7 @@ pub struct Tokens {
 
 struct Owner {
     user: String,
+    epoch: Epoch,
     until: Duration,
 }
 
@@ -41,26 +59,23 @@ impl Tokens {
         Self { ttl, users: BTreeMap::new(), swept: Duration::ZERO }
     }
 
-    /// Updates the tokens after a change of the table.
+    /// Adds the token of a sign-in.
     pub fn on(&mut self, change: &Change, now: Duration) {
-        match change {
-            Change::SignedIn { user, token } => {
-                self.sweep(now);
-                let owner = Owner { user: user.clone(), until: now + self.ttl };
-                self.users.insert(token.0.clone(), owner);
-            }
-            Change::SignedOut { user } => self.users.retain(|_, owner| owner.user != *user),
-            Change::AllSignedOut => self.users.clear(),
-            Change::Rights => {}
+        if let Change::SignedIn { user, token, epoch } = change {
+            self.sweep(now);
+            let owner = Owner { user: user.clone(), epoch: epoch.clone(), until: now + self.ttl };
+            self.users.insert(token.0.clone(), owner);
         }
     }
 
-    /// Returns the user of a token, and starts its time to live again.
-    pub fn user(&mut self, token: &[u8], now: Duration) -> Option<String> {
+    /// Returns the user of a token that is valid in `auth`, and starts its time to live again.
+    pub fn user(&mut self, token: &[u8], auth: &Auth, now: Duration) -> Option<String> {
         self.sweep(now);
         let owner = self.users.get_mut(token).filter(|owner| now < owner.until)?;
-        owner.until = now + self.ttl;
-        Some(owner.user.clone())
+        auth.has_epoch(&owner.user, &owner.epoch).then(|| {
+            owner.until = now + self.ttl;
+            owner.user.clone()
+        })
     }
 
     /// Deletes expired tokens, so that memory does not grow with every sign-in.
@@ -82,47 +97,93 @@ pub fn token_index(token: &[u8]) -> Option<Index> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Secret;
+    use crate::auth::table::ROOT;
+    use crate::command::{AuthOp, Secret};
 
-    fn at(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
+    /// A member with authentication on, and with the users `a` and `b`. Its tokens live for ten seconds.
+    struct Member {
+        auth: Auth,
+        tokens: Tokens,
     }
 
-    fn sign_in(tokens: &mut Tokens, user: &str, token: &'static str, now: Duration) {
-        let token = Secret(Bytes::from_static(token.as_bytes()));
-        tokens.on(&Change::SignedIn { user: user.to_owned(), token }, now);
+    fn add(user: &str) -> AuthOp {
+        AuthOp::UserAdd { user: user.into(), password: Secret::default(), no_password: false }
+    }
+
+    impl Member {
+        fn new() -> Self {
+            let tokens = Tokens::new(Duration::from_secs(10));
+            let mut member = Self { auth: Auth::default(), tokens };
+            let grant = AuthOp::UserGrantRole { user: ROOT.into(), role: ROOT.into() };
+            for op in [add("a"), add("b"), add(ROOT), grant, AuthOp::Enable] {
+                member.apply(&op);
+            }
+            member
+        }
+
+        /// Changes only the table.
+        fn apply(&mut self, op: &AuthOp) -> Vec<Change> {
+            let mut changes = Vec::new();
+            self.auth.apply(Index(1), op, &mut Vec::new(), &mut changes).expect("it is valid");
+            changes
+        }
+
+        fn sign_in(&mut self, user: &str, letters: &'static str, seconds: u64) {
+            let token = Secret(Bytes::from_static(letters.as_bytes()));
+            for change in self.apply(&AuthOp::Authenticate { user: user.into(), token }) {
+                self.tokens.on(&change, Duration::from_secs(seconds));
+            }
+        }
+
+        fn user(&mut self, token: &str, seconds: u64) -> Option<String> {
+            self.tokens.user(token.as_bytes(), &self.auth, Duration::from_secs(seconds))
+        }
     }
 
     #[test]
     fn a_token_lives_as_long_as_it_is_used() {
-        let mut tokens = Tokens::new(at(10));
-        sign_in(&mut tokens, "a", "x.1", at(0));
-        assert_eq!(tokens.user(b"x.1", at(9)).as_deref(), Some("a"));
-        assert_eq!(tokens.user(b"x.1", at(18)).as_deref(), Some("a"));
-        assert_eq!(tokens.user(b"x.1", at(28)), None);
-        assert_eq!(tokens.user(b"x.1", at(18)), None, "it is gone for good");
+        let mut member = Member::new();
+        member.sign_in("a", "x", 0);
+        assert_eq!(member.user("x.1", 9).as_deref(), Some("a"));
+        assert_eq!(member.user("x.1", 18).as_deref(), Some("a"));
+        assert_eq!(member.user("x.1", 28), None);
+        assert_eq!(member.user("x.1", 18), None, "it is gone for good");
     }
 
     #[test]
     fn signing_out_ends_the_tokens_of_that_user_alone() {
-        let mut tokens = Tokens::new(at(10));
-        sign_in(&mut tokens, "a", "x.1", at(0));
-        sign_in(&mut tokens, "a", "y.2", at(0));
-        sign_in(&mut tokens, "b", "z.3", at(0));
-        tokens.on(&Change::SignedOut { user: "a".to_owned() }, at(1));
-        assert_eq!(tokens.user(b"x.1", at(1)), None);
-        assert_eq!(tokens.user(b"y.2", at(1)), None);
-        assert_eq!(tokens.user(b"z.3", at(1)).as_deref(), Some("b"));
-        tokens.on(&Change::AllSignedOut, at(1));
-        assert_eq!(tokens.user(b"z.3", at(1)), None);
+        let change = AuthOp::UserChangePassword { user: "a".into(), password: Secret::default() };
+        for ops in [vec![change], vec![AuthOp::UserDelete { user: "a".into() }, add("a")]] {
+            let mut member = Member::new();
+            member.sign_in("a", "x", 0);
+            member.sign_in("a", "y", 0);
+            member.sign_in("b", "z", 0);
+            for op in &ops {
+                member.apply(op);
+                assert_eq!(member.user("x.1", 1), None);
+                assert_eq!(member.user("y.1", 1), None);
+                assert_eq!(member.user("z.1", 1).as_deref(), Some("b"));
+            }
+            member.apply(&AuthOp::Disable);
+            member.apply(&AuthOp::Enable);
+            assert_eq!(member.user("z.1", 1), None);
+        }
+    }
+
+    #[test]
+    fn no_token_is_valid_in_the_table_of_a_snapshot() {
+        let mut member = Member::new();
+        member.sign_in("a", "x", 0);
+        member.auth = Member::new().auth;
+        assert_eq!(member.user("x.1", 1), None);
     }
 
     #[test]
     fn an_unused_token_takes_no_memory_for_long() {
-        let mut tokens = Tokens::new(at(10));
-        sign_in(&mut tokens, "a", "x.1", at(0));
-        sign_in(&mut tokens, "b", "y.2", at(11));
-        assert_eq!(tokens.users.len(), 1);
+        let mut member = Member::new();
+        member.sign_in("a", "x", 0);
+        member.sign_in("b", "y", 11);
+        assert_eq!(member.tokens.users.len(), 1);
     }
 
     #[test]

@@ -1,0 +1,78 @@
+//! A user's password changes. Serving threads see the new table of users before the driver has finished the entry. From that moment
+//! on, the user's old token must be refused.
+
+use std::time::Duration;
+
+use mainstay_core::proto::etcdserverpb as pb;
+use tonic::{Code, Status};
+
+use super::{Held, calm, must, play};
+use crate::run::Options;
+use crate::time::sleep;
+use crate::trace::lock;
+use crate::workload::endpoint::Endpoint;
+
+/// The time for applying an entry on the worker, and again for giving it back to the driver.
+const STEP: Duration = Duration::from_secs(1);
+
+const USER: &str = "root";
+
+pub(super) fn run(options: &Options) -> Held {
+    play(calm(1, 32), options, async |scene| {
+        crate::buggify::want("events_are_published_late");
+        scene.raise().await?;
+        scene.unrecorded = true;
+        let mut client = scene.world.endpoint("operator");
+        let mut unfinished = 0;
+        let played = async {
+            require_password(&mut client).await?;
+            for _ in 0..10 {
+                lock(&scene.world.slots[0].machine).computing = (STEP, STEP);
+                let change = pb::AuthUserChangePasswordRequest {
+                    name: USER.into(),
+                    password: USER.into(),
+                    ..Default::default()
+                };
+                let mut auth = client.auth("m1");
+                let change =
+                    madsim::task::spawn_local(
+                        async move { auth.user_change_password(change).await },
+                    );
+                // The member hashes the password, and then it applies the entry.
+                sleep(STEP * 5 / 2).await;
+                let get =
+                    pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+                match client.kv("m1").range(get).await {
+                    Err(status) if status.code() == Code::Unauthenticated => {}
+                    other => return Err(Status::unknown(format!("the old token got {other:?}"))),
+                }
+                unfinished += usize::from(!change.is_finished());
+                change.await.expect("nobody ends this task")?;
+                lock(&scene.world.slots[0].machine).computing = (Duration::ZERO, Duration::ZERO);
+                sign_in(&mut client).await?;
+            }
+            client.auth("m1").auth_disable(pb::AuthDisableRequest {}).await.map(drop)
+        };
+        let played = played.await;
+        must(played.is_ok(), format!("{played:?}"))?;
+        must(unfinished > 0, "no request was ahead of the driver")
+    })
+}
+
+/// Turns authentication on, and signs in.
+async fn require_password(client: &mut Endpoint) -> Result<(), Status> {
+    let mut auth = client.auth("m1");
+    let (name, password) = (USER.into(), USER.into());
+    auth.user_add(pb::AuthUserAddRequest { name, password, ..Default::default() }).await?;
+    auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: USER.into(), role: "root".into() })
+        .await?;
+    auth.auth_enable(pb::AuthEnableRequest {}).await?;
+    sign_in(client).await
+}
+
+async fn sign_in(client: &mut Endpoint) -> Result<(), Status> {
+    let request = pb::AuthenticateRequest { name: USER.into(), password: USER.into() };
+    let token = client.auth("m1").authenticate(request).await?.into_inner().token;
+    client.badge().wear(&token);
+    Ok(())
+}
