@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 
+use futures_util::StreamExt as _;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
@@ -18,6 +19,10 @@ use crate::types::{LeaseId, Revision};
 
 /// The cost of encoding the id of a lease, expressed in bytes.
 const LEASE_BYTES: usize = 16;
+
+/// The number of renewals that one stream may have in progress. They share their read barriers. One at a time, each would take a
+/// round trip between the members, and a client could keep only some thousand leases alive.
+const RENEWALS_MAX: usize = 64;
 
 #[tonic::async_trait]
 impl Lease for Api {
@@ -54,28 +59,13 @@ impl Lease for Api {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let caller = self.admit(&request, Kind::Voter).await?;
-        let mut requests = request.into_inner();
+        let requests = request.into_inner();
         let (responses, stream) = mpsc::channel(16);
         let api = self.clone();
         self.handle.runtime().spawn(Lane::Serve, "lease keep-alive", async move {
-            loop {
-                let id = match requests.message().await {
-                    Ok(Some(request)) => LeaseId(request.id),
-                    // The client has ended the stream.
-                    Ok(None) => return,
-                    Err(status) => {
-                        if api.is_invalid(&status, "lease-keepalive") {
-                            let _ = responses.send(Err(sized(status))).await;
-                        }
-                        return;
-                    }
-                };
-                // As in etcd, the header has the revision from before the renewal.
-                let header = api.header_now();
-                let response = match api.handle.lease_renew(&caller, id).await {
-                    Ok(ttl) => Ok(pb::LeaseKeepAliveResponse { header, id: id.0, ttl }),
-                    Err(error) => Err(fail(error)),
-                };
+            let renewals = requests.map(|request| api.renew(&caller, request));
+            let mut renewals = renewals.buffered(RENEWALS_MAX);
+            while let Some(Some(response)) = renewals.next().await {
                 let failed = response.is_err() || crate::buggify!("keep_alive_ends");
                 if responses.send(response).await.is_err() || failed {
                     return;
@@ -127,6 +117,24 @@ impl Lease for Api {
 }
 
 impl Api {
+    /// Answers one request of a stream of renewals. Returns `None` if the client has gone.
+    async fn renew(
+        &self,
+        caller: &Caller,
+        request: Result<pb::LeaseKeepAliveRequest, Status>,
+    ) -> Option<Result<pb::LeaseKeepAliveResponse, Status>> {
+        let id = match request {
+            Ok(request) => request.id,
+            Err(status) => {
+                return self.is_invalid(&status, "lease-keepalive").then(|| Err(sized(status)));
+            }
+        };
+        // As in etcd, the header has the revision from before the renewal.
+        let header = self.header_now();
+        let ttl = self.handle.lease_renew(caller, LeaseId(id)).await;
+        Some(ttl.map(|ttl| pb::LeaseKeepAliveResponse { header, id, ttl }).map_err(fail))
+    }
+
     /// Grants a lease and returns its id, its TTL and the store's revision. If `id` is 0, this member draws an id.
     pub(super) async fn grant(
         &self,

@@ -118,6 +118,12 @@ pub enum Protocols {
 /// can arrive.
 pub(super) const WINDOW_MIN: u32 = 65_535;
 
+/// The window of a connection. As in grpc-go, only the windows of the streams should make a sender wait.
+///
+/// NB: h2 counts 256 bytes for each small unread frame, and it ends the connection when they reach half of this window. A stream
+/// of renewals or watch requests has one frame per message. So this must be over a hundred times [`Http2::stream_window`].
+const CONNECTION_WINDOW: u32 = 128 << 20;
+
 /// The settings of HTTP/2 for both sides of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Http2 {
@@ -143,7 +149,7 @@ impl Default for Http2 {
     fn default() -> Self {
         Self {
             stream_window: 1 << 20,
-            connection_window: 4 << 20,
+            connection_window: CONNECTION_WINDOW,
             frame_max: 16 << 10,
             streams_max: u32::MAX,
             header_list_max: 1 << 20,
