@@ -167,7 +167,8 @@ impl Session {
             let now = clock.now();
             let mut wake = next_progress;
             if wants_leader {
-                let leaderless = member.borrow_and_update().leader.is_none();
+                // NB: This must not mark the status as seen, because the branch below has to learn of every change.
+                let leaderless = member.borrow().leader.is_none();
                 leaderless_since = leaderless.then(|| leaderless_since.unwrap_or(now));
                 if let Some(since) = leaderless_since {
                     if now - since >= patience {
@@ -201,12 +202,7 @@ impl Session {
                     } else {
                         self.api.handle.trust()
                     };
-                    if let Err(error) = end {
-                        let _ = self.responses.send(Err(fail(error))).await;
-                        Err(Gone)
-                    } else {
-                        Ok(())
-                    }
+                    self.end_on(end).await
                 }
                 () = clock.sleep(wake - now) => {
                     let began = clock.now();
@@ -229,6 +225,13 @@ impl Session {
 
     async fn send(&self, response: impl Into<EncodedWatchResponse>) -> Result<(), Gone> {
         self.responses.send(Ok(response.into())).await.map_err(|_| Gone)
+    }
+
+    /// Ends the stream if there is an error.
+    async fn end_on(&self, result: Result<(), ServeError>) -> Result<(), Gone> {
+        let Err(error) = result else { return Ok(()) };
+        let _ = self.responses.send(Err(fail(error))).await;
+        Err(Gone)
     }
 
     /// Sends a response about a created or cancelled watcher.
@@ -316,6 +319,8 @@ impl Session {
         loop {
             let most = crate::buggify!("watch_takes_little", 1, TAKE_BYTES);
             let (taken, ended) = self.watchers.take(most);
+            // A busy stream may never come to look at the member's status.
+            self.end_on(self.api.handle.trust()).await?;
             for (watch_id, refusal) in ended {
                 self.send(WatchHead {
                     canceled: true,
