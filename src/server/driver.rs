@@ -19,6 +19,7 @@
 //! - The driver processes the fields of a [`raft::Ready`] in their order.
 //! - The node never counts an entry as applied before the machine has applied it.
 //! - While the machine applies entries, every linearizable read asks the driver ([`NodeStatus::barrier_is_open`]).
+//! - The driver publishes the member's status before it answers. So a client's next request sees at least that status.
 //! - After a failure, the driver carries out nothing more, and ends after the turn.
 //! - After an orderly stop, the store's file has everything that was applied.
 
@@ -280,7 +281,6 @@ impl Driver {
             is_done = self.pump();
         }
         self.callers.count();
-        self.member.publish(self.consensus.node(), self.applier.applied());
         if cfg!(debug_assertions) && is_done && self.member.failure().is_none() {
             self.check();
         }
@@ -481,14 +481,24 @@ impl Driver {
             let long = ready.committed.len() >= ENTRIES_PER_PAGE_MAX;
             self.carry_out(ready);
             if buggify!("driver_answers_early") {
-                self.callers.send_answers();
+                self.send_answers();
             }
             if enough(long) {
                 break;
             }
         }
-        self.callers.send_answers();
+        self.send_answers();
         done
+    }
+
+    /// Publishes the member's status, and then sends the collected answers.
+    fn send_answers(&mut self) {
+        self.publish_status();
+        self.callers.send_answers();
+    }
+
+    fn publish_status(&self) {
+        self.member.publish(self.consensus.node(), self.applier.applied());
     }
 
     fn carry_out(&mut self, mut ready: raft::Ready) {
@@ -533,6 +543,7 @@ impl Driver {
             self.callers.reads().leader_found(now);
         }
         if soft.role != Role::Leader {
+            self.publish_status();
             self.callers.leases().follow();
             self.transfers.lost_leadership_to(soft.leader, now, &self.settings);
         }

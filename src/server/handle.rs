@@ -225,7 +225,7 @@ impl Handle {
         self.anybody(caller)?;
         let reader = self.internals.reader();
         let store = reader.store();
-        // The driver publishes its status after its turn, but the caller may have seen the entries of that turn already.
+        // The caller may have read entries that the driver has not finished yet.
         let mut node = self.internals.status();
         node.applied = node.applied.max(reader.applied());
         node.commit = node.commit.max(node.applied.index);

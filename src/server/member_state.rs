@@ -141,7 +141,7 @@ impl MemberState {
         self.failed.as_ref()
     }
 
-    /// Publishes the state at the end of a turn.
+    /// Publishes the state. The driver does this before it sends answers.
     pub(super) fn publish(&self, node: &Node, applied: LogPosition) {
         self.status.send_if_modified(|published| {
             let was_corrupt = std::mem::replace(&mut published.is_corrupt, self.is_corrupt);

@@ -1,10 +1,10 @@
-//! The state of a member. The driver publishes it after each turn.
+//! The state of a member. The driver publishes it in each turn.
 
 use super::StopReason;
 use crate::raft::{Node, Role};
 use crate::types::{Index, LogPosition, NodeId, Term};
 
-/// A member's state at the end of some turn of the driver.
+/// A member's state in some turn of the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
     /// The current term.
@@ -48,7 +48,7 @@ impl NodeStatus {
     }
 
     /// Updates the status from the Raft node. Returns whether to wake the tasks that wait for a change. Another
-    /// leader or role wakes them, but a new entry does not. This runs once per turn of the driver, so it does not
+    /// leader or role wakes them, but a new entry does not. This runs in each turn of the driver, so it does not
     /// allocate memory.
     pub(crate) fn update(&mut self, node: &Node, applied: LogPosition, own: NodeId) -> bool {
         let now = (node.term(), node.leader(), node.role(), node.commit(), applied);
