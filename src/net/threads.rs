@@ -16,7 +16,8 @@ use crate::runtime::{Instant, Runtime};
 const HALF_LIFE: Duration = Duration::from_secs(1);
 
 /// A new connection counts like this much work, because its first requests are not done yet. So connections that come
-/// together go to different threads.
+/// together go to different threads. The end of the connection takes it back, because probes would otherwise decide where the
+/// lasting connections go.
 const EXPECTED_WORK: Duration = Duration::from_millis(100);
 
 /// A smaller difference of work does not matter. Then the numbers of connections decide.
@@ -53,13 +54,29 @@ impl Load {
     fn look(&mut self, total: Duration, passed: Duration) {
         let half_lives = passed.as_secs_f64() / HALF_LIFE.as_secs_f64();
         let new = total.saturating_sub(self.total).div_f64(half_lives.max(1.0));
-        self.recent = self.recent.mul_f64(0.5_f64.powf(half_lives)) + new;
+        self.recent = faded(self.recent, passed) + new;
         self.total = total;
+    }
+
+    fn open(&mut self) {
+        self.recent += EXPECTED_WORK;
+        self.connections += 1;
+    }
+
+    /// Removes a connection that was opened `age` before the last look.
+    fn close(&mut self, age: Duration) {
+        self.recent = self.recent.saturating_sub(faded(EXPECTED_WORK, age));
+        self.connections -= 1;
     }
 
     fn order(&self) -> (u128, usize) {
         (self.recent.as_nanos() / WORK_STEP.as_nanos(), self.connections)
     }
+}
+
+/// Returns how much work counts after some time.
+fn faded(work: Duration, passed: Duration) -> Duration {
+    work.mul_f64(0.5_f64.powf(passed.div_duration_f64(HALF_LIFE)))
 }
 
 impl Threads {
@@ -89,9 +106,8 @@ impl Threads {
         let numbered = loads.threads.iter_mut().enumerate();
         let (number, load) =
             numbered.min_by_key(|(_, load)| load.order()).expect("there is a thread");
-        load.recent += EXPECTED_WORK;
-        load.connections += 1;
-        Place { threads: self.clone(), number }
+        load.open();
+        Place { threads: self.clone(), number, since: now }
     }
 }
 
@@ -101,11 +117,14 @@ pub(super) struct Place {
     threads: Arc<Threads>,
     /// The index of the thread in [`Threads::runtimes`].
     pub(super) number: usize,
+    since: Instant,
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
-        lock(&self.threads.loads).threads[self.number].connections -= 1;
+        let mut loads = lock(&self.threads.loads);
+        let age = loads.at - self.since;
+        loads.threads[self.number].close(age);
     }
 }
 
@@ -133,6 +152,16 @@ mod tests {
         let mut load = Load::default();
         load.look(seconds(36.0), seconds(3600.0));
         assert!(load.recent < EXPECTED_WORK, "{load:?}");
+    }
+
+    #[test]
+    fn a_connection_without_work_leaves_nothing_behind() {
+        let mut load = Load::default();
+        load.look(seconds(0.4), seconds(1.0));
+        load.open();
+        load.look(seconds(0.4), seconds(1.0));
+        load.close(seconds(1.0));
+        assert_eq!((load.recent, load.connections), (seconds(0.2), 0));
     }
 
     #[test]
