@@ -124,6 +124,9 @@ pub(super) struct Stream {
     pub wake: Arc<dyn Wake>,
     pub queue: Queue,
     pub watchers: BTreeMap<i64, WatcherKey>,
+    /// The ids of the watchers that may stand in the way of a progress report. All others are level and have reached their start.
+    /// So a request does not look at each watcher, while the applying thread waits for the hub.
+    unsure: BTreeSet<i64>,
     next_id: i64,
     /// Whether the stream was woken and has not called `take` since.
     pub woken: bool,
@@ -215,6 +218,7 @@ impl Hub {
             wake,
             queue: Queue::default(),
             watchers: BTreeMap::new(),
+            unsure: BTreeSet::new(),
             next_id: 0,
             woken: false,
             full: false,
@@ -286,6 +290,7 @@ impl Hub {
         };
         let key = self.store(watcher);
         self.stream(stream).watchers.insert(watch_id, key);
+        self.stream(stream).unsure.insert(watch_id);
         let range = self.watcher(key).range.clone();
         self.level.insert(&range, key);
         if next <= self.revision {
@@ -317,6 +322,7 @@ impl Hub {
     /// for this watcher, so the client can be told at once.
     pub fn cancel(&mut self, stream: StreamId, watch_id: i64) -> bool {
         let Some(key) = self.stream(stream).watchers.remove(&watch_id) else { return false };
+        self.stream(stream).unsure.remove(&watch_id);
         self.forget(key);
         self.looked_at += self.streams[&stream].queue.items().len();
         let (stream_state, ring) = self.stream_and_ring(stream);
@@ -495,9 +501,13 @@ impl Hub {
             *waiting = self.options.stream_reports_max.min(*waiting + 1);
             return;
         }
-        let stream = &self.streams[&id];
-        let mut watchers = stream.watchers.values().map(|key| get(&self.watchers, *key));
-        let level = watchers.all(|watcher| watcher.may_report(revision));
+        let stream = self.streams.get_mut(&id).expect("the stream is open");
+        while let Some(first) = stream.unsure.first()
+            && get(&self.watchers, stream.watchers[first]).may_report(revision)
+        {
+            stream.unsure.pop_first();
+        }
+        let level = stream.unsure.is_empty();
         let room = stream.queue.stream_reports() < self.options.stream_reports_max
             && !buggify!("hub_drops_a_report");
         if level && room && !stream.watchers.is_empty() {
@@ -628,6 +638,10 @@ impl Hub {
             watcher.state == State::Behind,
             "watcher {key}: behind index"
         );
+        assert!(
+            watcher.may_report(self.revision) || self.streams[&stream].unsure.contains(&id),
+            "watcher {key} would get a wrong progress report"
+        );
         let waits = self.waiting.contains(&(watcher.next, key));
         let expected = watcher.state == State::Behind && !self.streams[&stream].full;
         assert_eq!(waits, expected, "watcher {key}: the waiting set is wrong");
@@ -647,7 +661,9 @@ impl Hub {
         watcher.next = next;
         self.level.remove(&watcher.range, key);
         self.behind.insert(&watcher.range, key);
-        if !self.streams[&watcher.stream].full {
+        let stream = self.streams.get_mut(&watcher.stream).expect("the stream is open");
+        stream.unsure.insert(watcher.id);
+        if !stream.full {
             self.waiting.insert((next, key));
             self.catch_up.wake();
         }
