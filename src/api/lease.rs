@@ -91,10 +91,14 @@ impl Lease for Api {
             keys: Vec::new(),
         };
         if let Some((lease, millis)) = found {
-            response.ttl = i64::try_from(millis / 1000).unwrap_or(i64::MAX);
-            response.granted_ttl = lease.granted_seconds;
-            if request.keys {
-                response.keys = self.handle.lease_keys(&caller, id).await.map_err(fail)?;
+            let keys = if request.keys {
+                self.handle.lease_keys(&caller, &lease).await.map_err(fail)?
+            } else {
+                Some(Vec::new())
+            };
+            if let Some(keys) = keys {
+                response.ttl = i64::try_from(millis / 1000).unwrap_or(i64::MAX);
+                (response.granted_ttl, response.keys) = (lease.granted_seconds, keys);
             }
         }
         let weight = response.keys.len() * KEY_BYTES;

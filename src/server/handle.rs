@@ -560,25 +560,35 @@ impl Handle {
         Ok(left.and_then(|millis| Some((self.internals.reader().lease(id)?, millis))))
     }
 
-    /// Returns the keys that are attached to a lease, in byte order.
+    /// Returns the keys that are attached to a lease, in byte order. Returns `None` if the lease has ended meanwhile.
     ///
     /// # Errors
     /// When the caller may not read them.
     pub async fn lease_keys(
         &self,
         caller: &Caller,
-        id: LeaseId,
-    ) -> Result<Vec<bytes::Bytes>, ServeError> {
+        lease: &LeaseInfo,
+    ) -> Result<Option<Vec<bytes::Bytes>>, ServeError> {
+        let id = lease.id;
         let auth = self.permit_leases(caller, &[id], Auth::permits_lease_read).await?;
         let reader = self.internals.reader().clone();
         let is_short = reader.has_lease_keys_up_to(id, LEASE_KEYS_MAX);
-        let read = move || reader.lease_keys(id);
+        let (who, version) = (self.identify(caller, &auth)?, auth.version());
+        let read = move || {
+            // Somebody may have attached another key since the check.
+            let keys = reader.lease_keys(id);
+            let key_from =
+                |_, from: &[u8]| keys.get(keys.partition_point(|key| key < from)).cloned();
+            auth.permits_lease_read(&who, id, &key_from).map(|()| keys)
+        };
         let found = if is_short { read() } else { self.job(caller, read).await? };
-        if self.internals.reader().auth().version() != auth.version() {
+        let found = found.map_err(|refusal| self.refused(refusal))?;
+        if self.internals.reader().auth().version() != version {
             // The read may have returned a key that was added after the change.
             self.permit_leases(caller, &[id], Auth::permits_lease_read).await?;
         }
-        Ok(found)
+        // A lease goes together with its keys, and another one with the same id has another mark.
+        Ok(self.internals.reader().lease(id).filter(|now| now.mark == lease.mark).map(|_| found))
     }
 
     /// Returns the ids of all leases. The one that ends first comes first, as far as this member knows.
