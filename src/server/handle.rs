@@ -257,11 +257,12 @@ impl Handle {
         let check = |auth: &Auth, who: &Identity| auth.permits_read(who, &range.range);
         let auth = self.permit(caller, check)?;
         let store = self.internals.reader().store();
-        let read = if store.is_postponed(&range.range) {
-            let (store, range) = (store.clone(), range.clone());
-            self.job(caller, move || store.read(&range)).await?
-        } else {
-            store.read(range)
+        let read = match store.try_read(range).transpose() {
+            Some(read) => read,
+            None => {
+                let (store, range) = (store.clone(), range.clone());
+                self.job(caller, move || store.read(&range)).await?
+            }
         };
         let read = read.map_err(|refusal| ServeError::Refused(refusal, store.revision()))?;
         // The result stays at its revision, so later changes of permissions do not matter.
@@ -348,21 +349,23 @@ impl Handle {
         let check = |auth: &Auth, who: &Identity| auth.permits_txn(who, &txn, &|_, _| None);
         let auth = self.permit(caller, check)?;
         let store = self.internals.reader().store();
-        let keys = match &*txn {
-            txn if store.is_txn_postponed(txn) => u64::MAX,
-            txn if txn.has_only_single_keys() => 0,
-            txn => store.about_txn(txn).max(1),
+        let reading = || (store.clone(), txn.clone());
+        let prompt = if txn.has_only_single_keys() {
+            store.try_txn_read_only(&txn)
+        } else if store.about_txn(&txn) <= SLICE_KEYS {
+            let (store, txn) = reading();
+            self.slice(caller, move || store.try_txn_read_only(&txn)).await?
+        } else {
+            Ok(None)
         };
-        let reads = txn.clone();
-        let read = move || {
-            let outcome = store.txn_read_only(&reads);
-            outcome.map_err(|refusal| ServeError::Refused(refusal, store.revision()))
+        let outcome = match prompt.transpose() {
+            Some(outcome) => outcome,
+            None => {
+                let (store, txn) = reading();
+                self.job(caller, move || store.txn_read_only(&txn)).await?
+            }
         };
-        let outcome = match keys {
-            0 => read()?,
-            1..=SLICE_KEYS => self.slice(caller, read).await??,
-            _ => self.job(caller, read).await??,
-        };
+        let outcome = outcome.map_err(|refusal| ServeError::Refused(refusal, store.revision()))?;
         self.still_permit(caller, &auth, check)?;
         count_read_only(self.internals.metrics(), &outcome);
         Ok(outcome)

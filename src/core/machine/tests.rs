@@ -165,6 +165,16 @@ fn a_postponed_deletion_has_the_effect_of_an_ordinary_one() {
     });
     let unfinished = |world: &mut World| world.machine().storage().unfinished();
     assert_eq!(worlds.each_mut().map(unfinished), [1, 1, 0]);
+    // A serving thread leaves only the reads of these keys to others.
+    let store = worlds[0].machine().reader().store();
+    for (n, is_prompt) in [(1233, true), (1234, false), (8764, false), (8765, true)] {
+        let range = Range::newest(KeyRange::One(key(n)));
+        assert_eq!(store.try_read(&range).unwrap().is_some(), is_prompt);
+        let txn = Txn { success: vec![TxnOp::Range(range)], ..Txn::default() };
+        assert_eq!(store.try_txn_read_only(&txn).unwrap().is_some(), is_prompt);
+    }
+    assert_eq!(store.storage().unfinished(), 1);
+    drop(store);
     // Entries about other keys do not need the result.
     for world in &mut worlds {
         for n in [1000, 1233, 8765, 10_000] {

@@ -54,13 +54,13 @@ impl Store {
     /// # Errors
     /// [`Refusal::FutureRevision`], [`Refusal::Compacted`], [`Refusal::Damaged`].
     pub fn range(&self, request: &Range) -> Result<RangeOutcome, Refusal> {
-        self.again(|| {
+        patiently(self.again(|| {
             let published = self.inner.published();
             let current = published.revision;
             let at = read_at(request.revision, current, published.compact)?;
             self.range_with(request, at, current, published)
                 .map_err(|stop| self.stopped(stop, request.revision <= 0))
-        })
+        }))
     }
 
     /// Reads one key at the current revision.
@@ -127,16 +127,17 @@ impl Store {
         Ok(gather.read_sorted(request, &entered.frame(at), SORTED_KEYS, BATCH_BYTES)?)
     }
 
-    /// Repeats a read of the newest revision when a compaction goes beyond it.
+    /// Repeats a read of the newest revision when a compaction goes beyond it. Returns `None` after [`Retry::Elsewhere`].
     pub(super) fn again<T>(
         &self,
         mut read: impl FnMut() -> Result<T, Retry>,
-    ) -> Result<T, Refusal> {
+    ) -> Result<Option<T>, Refusal> {
         let mut tries = 0;
         loop {
             tries += 1;
             match read() {
-                Ok(found) => return Ok(found),
+                Ok(found) => return Ok(Some(found)),
+                Err(Retry::Elsewhere) => return Ok(None),
                 Err(Retry::Again(_)) if tries < RETRIES => {}
                 Err(Retry::Again(refusal) | Retry::Never(refusal)) => return Err(refusal),
             }
@@ -164,8 +165,21 @@ impl Store {
     /// # Errors
     /// [`Refusal::FutureRevision`], [`Refusal::Compacted`], [`Refusal::Damaged`].
     pub fn read(&self, request: &Range) -> Result<Read, Refusal> {
+        patiently(self.read_at_pace(request, Pace::Patient))
+    }
+
+    /// Like [`Store::read`], but returns `None` if the read would first have to complete a postponed deletion.
+    ///
+    /// # Errors
+    /// As [`Store::read`].
+    pub fn try_read(&self, request: &Range) -> Result<Option<Read>, Refusal> {
+        self.read_at_pace(request, Pace::Prompt)
+    }
+
+    fn read_at_pace(&self, request: &Range, pace: Pace) -> Result<Option<Read>, Refusal> {
         self.again(|| {
             let published = self.inner.published();
+            pace.permits(|| self.is_postponed(&request.range))?;
             let current = published.revision;
             let at = read_at(request.revision, current, published.compact)?;
             let stopped = |stop| self.stopped(stop, request.revision <= 0);
@@ -322,6 +336,29 @@ pub enum Read {
 pub(super) enum Retry {
     Again(Refusal),
     Never(Refusal),
+    /// A prompt read has met a postponed deletion.
+    Elsewhere,
+}
+
+/// Whether a read may complete a postponed deletion, which can take seconds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pace {
+    Patient,
+    Prompt,
+}
+
+impl Pace {
+    /// Ends a prompt read whose keys are postponed.
+    ///
+    /// NB: Call this under the lock with which the read takes its view. Otherwise, a deletion can come in between.
+    pub(super) fn permits(self, is_postponed: impl FnOnce() -> bool) -> Result<(), Retry> {
+        if self == Self::Prompt && is_postponed() { Err(Retry::Elsewhere) } else { Ok(()) }
+    }
+}
+
+/// Returns the result of a patient read.
+pub(super) fn patiently<T>(read: Result<Option<T>, Refusal>) -> Result<T, Refusal> {
+    read.map(|found| found.expect("only a prompt read gives up"))
 }
 
 impl From<Refusal> for Retry {

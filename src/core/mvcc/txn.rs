@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use super::frame::{Copier, Damage, Flow, Found, Frame, Way};
 use super::gather::BATCH_KEYS;
-use super::read::Retry;
+use super::read::{Pace, Retry, patiently};
 use super::store::{Entered, Store};
 use crate::command::{
     Compare, CompareResult, CompareTarget, OpOutcome, Operand, Range, Refusal, Txn, TxnOp,
@@ -205,9 +205,22 @@ impl Store {
     /// # Panics
     /// If the transaction has a write. Such a transaction must go through the log.
     pub fn txn_read_only(&self, txn: &Txn) -> Result<TxnOutcome, Refusal> {
+        patiently(self.txn_at_pace(txn, Pace::Patient))
+    }
+
+    /// Like [`Store::txn_read_only`], but returns `None` if a read would first have to complete a postponed deletion.
+    ///
+    /// # Errors
+    /// As [`Store::txn_read_only`].
+    pub fn try_txn_read_only(&self, txn: &Txn) -> Result<Option<TxnOutcome>, Refusal> {
+        self.txn_at_pace(txn, Pace::Prompt)
+    }
+
+    fn txn_at_pace(&self, txn: &Txn, pace: Pace) -> Result<Option<TxnOutcome>, Refusal> {
         assert!(txn.is_read_only(), "a transaction that writes goes through the log");
         self.again(|| {
             let published = self.inner.published();
+            pace.permits(|| self.is_txn_postponed(txn))?;
             let (current, compact) = (published.revision, published.compact);
             // The compares of single keys need only one view. Others begin under the lock, so that no compaction can come
             // before them.
@@ -221,7 +234,7 @@ impl Store {
                 TxnOp::Range(range) => check_range(range, current, compact),
                 _ => Ok(()),
             })?;
-            self.run_read_only(txn, &path, current, true)
+            self.run_read_only(txn, &path, current, pace, true)
         })
     }
 
@@ -230,16 +243,17 @@ impl Store {
         txn: &Txn,
         path: &Path,
         current: Revision,
+        pace: Pace,
         outer: bool,
     ) -> Result<TxnOutcome, Retry> {
         let mut nested = path.nested.iter();
         let mut responses = Vec::new();
         for op in branch(txn, path.succeeded) {
             responses.push(match op {
-                TxnOp::Range(range) => self.range_pinned(range, current)?,
+                TxnOp::Range(range) => self.range_pinned(range, current, pace)?,
                 TxnOp::Txn(inner) => {
                     let path = nested.next().expect("the path has every nested transaction");
-                    OpOutcome::Txn(self.run_read_only(inner, path, current, false)?)
+                    OpOutcome::Txn(self.run_read_only(inner, path, current, pace, false)?)
                 }
                 TxnOp::Put(_) | TxnOp::DeleteRange(_) => unreachable!("the caller looked"),
             });
@@ -250,7 +264,12 @@ impl Store {
     }
 
     /// Reads a range as if `current` were the current revision. If the range is long, the caller reads it later.
-    fn range_pinned(&self, request: &Range, current: Revision) -> Result<OpOutcome, Retry> {
+    fn range_pinned(
+        &self,
+        request: &Range,
+        current: Revision,
+        pace: Pace,
+    ) -> Result<OpOutcome, Retry> {
         let newest = request.revision <= 0;
         let at = if newest { current } else { Revision(request.revision) };
         let long = self.is_long(request);
@@ -264,6 +283,7 @@ impl Store {
         if long {
             return Ok(OpOutcome::Later(self.later(request, at, current)));
         }
+        pace.permits(|| self.is_postponed(&request.range))?;
         let read = self.range_with(request, at, current, published);
         read.map(OpOutcome::Range).map_err(|stop| self.stopped(stop, newest))
     }

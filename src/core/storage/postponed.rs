@@ -16,7 +16,8 @@
 //! - The writes depend only on the state before the change set. So it does not matter who computes them, and when.
 //! - All writes are within the stated parts. So a read of anything else does not wait.
 //!
-//! NB: A thread on which others depend must not read such a part. It asks [`Storage::is_postponed`](super::Storage) first.
+//! NB: A thread on which others depend must not read such a part. It asks [`Storage::is_postponed`](super::Storage) at the
+//! moment of its view.
 
 use std::fmt;
 use std::ops::Bound;
