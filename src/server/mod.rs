@@ -44,6 +44,9 @@
 //! | the watch hub | each call leaves it consistent; a stream is woken on its own thread ([`stream_waker`]) |
 //! | the store and the hub together | the store has a revision first, so each request to the hub names it ([`watch_stream`]) |
 //! | the store and other state | a lease ends under one lock with its keys; the Status method reports at least the store's index |
+//! | users and tokens | the table of users alone decides that a token has ended; a new token waits for the driver |
+//! | answers and the member's status | the driver publishes the status first |
+//! | postponed deletions | a read decides under the lock of its view whether it must go to [`background`] |
 //! | descriptors, addresses | the runtime fits the threads to the limits, and keeps their descriptors from clients |
 //! | the store | a view never changes, and changes come from the machine only |
 //! | the workers for long work | a lock for the queue; every job has a worker that was told about it ([`crew`]) |
@@ -60,7 +63,7 @@
 //! - Wherever requests of clients wait, their connections take [`turns`]. So a client with few requests does not wait
 //!   for all requests of another one. Renewals of leases and requests about alarms do not wait there at all.
 //! - A thread holds a view of the store for at most one batch of keys, because a view keeps old data. No change waits for a
-//!   view.
+//!   view for more than some microseconds.
 //! - A thread that changes the store prepares a large change before it takes a lock that readers need.
 //! - In the simulation, the same jobs run as tasks. The seed determines how long each one takes.
 //!

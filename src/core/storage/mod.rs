@@ -390,7 +390,7 @@ impl Storage {
         }
     }
 
-    /// Opens a consistent view of all tables. No change waits for it. But it keeps old data in memory and in LMDB's file, so
+    /// Opens a consistent view of all tables. No change waits for its end. But it keeps old data in memory and in LMDB's file, so
     /// hold it only briefly.
     #[inline]
     pub fn view(&self) -> View<'_> {

@@ -5,8 +5,8 @@
 //! overlay only after its commit, and only under the write lock. If both have a value for a key, the overlay
 //! wins.
 //!
-//! A view keeps the layers of the overlay and the read transaction, and releases the lock at once. So changes never wait
-//! for views.
+//! A view keeps the layers of the overlay and the read transaction, and releases the lock at once. So no change waits for
+//! a view for more than some microseconds (`overlay.rs`).
 //!
 //! Reads return no errors. If LMDB cannot read one of its pages, the store is damaged, and no answer would be
 //! reliable. The store then refuses all further writes, and the reading thread panics.
