@@ -1,6 +1,7 @@
 //! `etcdserverpb.Lease`: grant, revoke, keep alive, time to live, list.
 
 use std::pin::Pin;
+use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use tokio::sync::mpsc;
@@ -10,6 +11,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::apart::KEY_BYTES;
 use super::{Api, Kind, fail};
 use crate::command::{Op, Outcome, Refusal};
+use crate::net::ConnectionInfo;
 use crate::net::grpc::sized;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::lease_server::Lease;
@@ -19,10 +21,6 @@ use crate::types::{LeaseId, Revision};
 
 /// The cost of encoding the id of a lease, expressed in bytes.
 const LEASE_BYTES: usize = 16;
-
-/// The number of renewals that one stream may have in progress. They share their read barriers. One at a time, each would take a
-/// round trip between the members, and a client could keep only some thousand leases alive.
-const RENEWALS_MAX: usize = 64;
 
 #[tonic::async_trait]
 impl Lease for Api {
@@ -59,12 +57,15 @@ impl Lease for Api {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let caller = self.admit(&request, Kind::Voter).await?;
+        let connection = request.extensions().get::<Arc<ConnectionInfo>>();
+        let overlap = connection.map(|it| it.overlap.clone()).unwrap_or_default();
         let requests = request.into_inner();
         let (responses, stream) = mpsc::channel(16);
         let api = self.clone();
         self.handle.runtime().spawn(Lane::Serve, "lease keep-alive", async move {
-            let renewals = requests.map(|request| api.renew(&caller, request));
-            let mut renewals = renewals.buffered(RENEWALS_MAX);
+            // Overlapping renewals share their read barriers. One at a time, each would take a round trip between the members,
+            // and a client could keep only some thousand leases alive.
+            let mut renewals = overlap.run(requests.map(|request| api.renew(&caller, request)));
             while let Some(Some(response)) = renewals.next().await {
                 let failed = response.is_err() || crate::buggify!("keep_alive_ends");
                 if responses.send(response).await.is_err() || failed {

@@ -20,6 +20,7 @@ use tower_service::Service;
 
 use super::cork::{Cork, cork_reading, read_from};
 use super::options::{Endpoint, Http2, Options, Protocols, Security, WINDOW_MIN};
+use super::overlap::Overlap;
 use super::pings::Pings;
 use super::serve::{Open, Phase, Shared, reached};
 use super::sniff::{Rewound, begins_http2, begins_tls};
@@ -57,6 +58,8 @@ pub struct ConnectionInfo {
     pub identity: Option<PeerIdentity>,
     /// Starts futures that end with the connection. Only HTTP/2 has it.
     pub starter: Option<Starter>,
+    /// Limits the requests that overlap within the streams of the connection.
+    pub overlap: Overlap,
     /// Counts the connection as open. After an upgrade, the handler must keep its `ConnectionInfo` until it closes the
     /// connection.
     pub(super) _open: Option<Arc<Open>>,

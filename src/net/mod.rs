@@ -30,6 +30,7 @@ mod hpack;
 pub mod messages;
 mod options;
 mod outgoing;
+mod overlap;
 mod pings;
 mod serve;
 pub mod shortcut;

@@ -37,7 +37,10 @@ impl Options {
             endpoint,
             security,
             protocols: Protocols::Both,
-            http2: Http2::default(),
+            http2: match endpoint {
+                Endpoint::Peer => Http2::default(),
+                Endpoint::Client | Endpoint::Metrics => Http2::with_window(REQUEST_WINDOW),
+            },
             ping_interval_min: Duration::from_secs(5),
             connections: Arc::default(),
             handshake_timeout: Duration::from_secs(10),
@@ -118,11 +121,17 @@ pub enum Protocols {
 /// can arrive.
 pub(super) const WINDOW_MIN: u32 = 65_535;
 
-/// The window of a connection. As in grpc-go, only the windows of the streams should make a sender wait.
+/// The window of a stream for Raft's messages, snapshots and responses. With less, they would be slow between distant machines.
+const STREAM_WINDOW: u32 = 1 << 20;
+
+/// The window of a stream for the requests of clients. Anybody can fill it, so it is smaller.
+const REQUEST_WINDOW: u32 = 256 << 10;
+
+/// The window of a connection, in windows of a stream. As in grpc-go, only the latter should make a sender wait.
 ///
 /// NB: h2 counts 256 bytes for each small unread frame, and it ends the connection when they reach half of this window. A stream
-/// of renewals or watch requests has one frame per message. So this must be over a hundred times [`Http2::stream_window`].
-const CONNECTION_WINDOW: u32 = 128 << 20;
+/// of renewals or watch requests has one frame per message, which may have only five bytes.
+const STREAM_WINDOWS: u32 = 128;
 
 /// The settings of HTTP/2 for both sides of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -147,9 +156,15 @@ pub struct Http2 {
 
 impl Default for Http2 {
     fn default() -> Self {
+        Self::with_window(STREAM_WINDOW)
+    }
+}
+
+impl Http2 {
+    fn with_window(stream_window: u32) -> Self {
         Self {
-            stream_window: 1 << 20,
-            connection_window: CONNECTION_WINDOW,
+            stream_window,
+            connection_window: STREAM_WINDOWS * stream_window,
             frame_max: 16 << 10,
             streams_max: u32::MAX,
             header_list_max: 1 << 20,

@@ -1,0 +1,90 @@
+//! Lets the requests of one stream overlap, while its responses keep their order.
+//!
+//! Each stream may always have one request in progress. Further ones need a place of their connection, and no stream waits for
+//! one. So thousands of streams cause little more work at a time than without overlap, and a stalled stream stops no other one.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::task::Poll;
+
+use futures_util::FutureExt as _;
+use futures_util::stream::{self, FuturesOrdered, Stream, StreamExt as _};
+use tokio::sync::Semaphore;
+
+/// The number of places of a connection.
+const PLACES: usize = 64;
+
+/// The places of one connection. Clones share them.
+#[derive(Clone, Debug)]
+pub struct Overlap(Arc<Semaphore>);
+
+impl Default for Overlap {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(PLACES)))
+    }
+}
+
+impl Overlap {
+    /// Runs the futures of a stream, several at a time if there are places. Returns their results in the order of the stream.
+    pub fn run<F: Future>(
+        self,
+        mut requests: impl Stream<Item = F> + Unpin,
+    ) -> impl Stream<Item = F::Output> + Unpin {
+        let (mut running, mut has_ended) = (FuturesOrdered::new(), false);
+        stream::poll_fn(move |cx| {
+            while !has_ended {
+                let place = (!running.is_empty()).then(|| self.0.clone().try_acquire_owned());
+                let Ok(place) = place.transpose() else { break };
+                match requests.poll_next_unpin(cx) {
+                    // A result keeps its place while it waits for earlier ones.
+                    Poll::Ready(Some(request)) => running.push_back(request.map(|it| (it, place))),
+                    Poll::Ready(None) => has_ended = true,
+                    Poll::Pending => break,
+                }
+            }
+            if running.is_empty() && !has_ended {
+                return Poll::Pending;
+            }
+            running.poll_next_unpin(cx).map(|next| next.map(|(result, _place)| result))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[test]
+    fn streams_share_the_places_of_their_connection_and_keep_their_order() {
+        let (overlap, begun) = (Overlap::default(), RefCell::new(Vec::new()));
+        let open = || {
+            overlap.clone().run(stream::iter(0..1000).map(|number| {
+                let (end, ended) = oneshot::channel::<()>();
+                begun.borrow_mut().push(end);
+                ended.map(move |_| number)
+            }))
+        };
+        let mut streams = [open(), open(), open()];
+        for stream in &mut streams {
+            assert_eq!(stream.next().now_or_never(), None);
+        }
+        assert_eq!(begun.borrow().len(), PLACES + streams.len());
+        // The first stream stalls with all places, and the last one still gets all of its results.
+        for (stream, ends_at_once) in [(2, 1), (0, PLACES + 2)] {
+            let mut results = Vec::new();
+            loop {
+                match streams[stream].next().now_or_never() {
+                    Some(Some(number)) => results.push(number),
+                    Some(None) => break,
+                    None => (0..ends_at_once).for_each(|_| drop(begun.borrow_mut().pop())),
+                }
+            }
+            assert_eq!(results, Vec::from_iter(0..1000));
+        }
+        assert_eq!(overlap.0.available_permits(), PLACES);
+    }
+}
