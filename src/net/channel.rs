@@ -434,6 +434,8 @@ impl Connector {
             .max_frame_size(settings.frame_max)
             .max_header_list_size(settings.header_list_max)
             .max_send_buf_size(settings.send_buffer_max)
+            // As in the server, the late frames of abandoned calls must not end the connection.
+            .max_local_error_reset_streams(None)
             .keep_alive_interval(settings.keepalive_interval)
             .keep_alive_timeout(settings.keepalive_timeout)
             .keep_alive_while_idle(true);

@@ -156,7 +156,8 @@ fn http2_builder(shared: &Shared, streams: Starter) -> http2::Builder<Starter> {
         .max_header_list_size(header_list_max)
         .max_send_buf_size(buggify!("connection_buffers_little", 1024, send_buffer_max))
         .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
-        .max_local_error_reset_streams(RESET_STREAMS_MAX)
+        // NB: h2 counts these resets over the whole life of a connection, and each late frame of an expired call causes one.
+        .max_local_error_reset_streams(None)
         .keep_alive_interval(keepalive_interval)
         .keep_alive_timeout(keepalive_timeout)
         .auto_date_header(false);
