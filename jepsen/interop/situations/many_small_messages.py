@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""One client keeps 30,000 leases alive, or starts as many watches. Like the Go client, it sends each request in a frame of its own,
+"""One client keeps 20,000 leases alive, or starts as many watches. Like the Go client, it sends each request in a frame of its own,
 faster than the member answers. Another client has sent many frames for calls that had already ended, as after deadlines. The
 connection must last, and every request must get its answer. Use: many_small_messages.py SERVER"""
 import socket
@@ -7,7 +7,8 @@ import struct
 
 from member import Member, check, end
 
-COUNT = 30000
+# All requests fit into the window of their stream.
+COUNT = 20000
 DATA, HEADERS, SETTINGS, GOAWAY, WINDOW_UPDATE = 0, 1, 4, 7, 8
 WINDOW = 1 << 30
 
@@ -20,13 +21,15 @@ def answers(method, request, ended_calls):
     """Sends a request many times on one stream. Returns the number of answers, and the reason for an early end."""
     fields = {":method": "POST", ":scheme": "http", ":path": f"/etcdserverpb.{method}", "content-type": "application/grpc"}
     headers = b"".join(bytes([0, len(name)]) + name.encode() + bytes([len(value)]) + value.encode() for name, value in fields.items())
-    with socket.create_connection(("127.0.0.1", member.port), timeout=60) as connection:
+    with socket.create_connection(("127.0.0.1", member.port), timeout=30) as connection:
         connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0, struct.pack(">HI", 4, WINDOW))
                            + frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", WINDOW)))
         incoming, body, count = connection.makefile("rb"), b"", 0
         try:
+            # The member's first frame has its settings. They count from the acknowledgement on.
+            incoming.read(int.from_bytes(incoming.read(9)[:3], "big"))
             stream = 2 * ended_calls + 1
-            connection.sendall(frame(HEADERS, 4, stream, headers))
+            connection.sendall(frame(SETTINGS, 1, 0, b"") + frame(HEADERS, 4, stream, headers))
             connection.sendall(b"".join(frame(DATA, 1, ended, b"late") for ended in range(1, stream, 2)))
             connection.sendall(frame(DATA, 0, stream, struct.pack(">BI", 0, len(request)) + request) * COUNT)
             while count < COUNT and (head := incoming.read(9)):
