@@ -28,13 +28,13 @@ fn unexpected(outcome: &Outcome) -> Status {
     Status::internal(format!("mainstay: the machine answered with {outcome:?}"))
 }
 
-fn all_serializable(request: &pb::TxnRequest) -> bool {
+/// Tells whether the client has asked for a serializable read. Only a range can say so. So the transaction must have
+/// operations, and all of them must be serializable ranges. As in etcd, a nested transaction is none.
+fn is_serializable(request: &pb::TxnRequest) -> bool {
     use pb::request_op::Request;
-    request.success.iter().chain(&request.failure).all(|op| match &op.request {
-        Some(Request::RequestRange(range)) => range.serializable,
-        Some(Request::RequestTxn(txn)) => all_serializable(txn),
-        _ => true,
-    })
+    let mut ops = request.success.iter().chain(&request.failure).peekable();
+    ops.peek().is_some()
+        && ops.all(|op| matches!(&op.request, Some(Request::RequestRange(it)) if it.serializable))
 }
 
 #[tonic::async_trait]
@@ -136,7 +136,7 @@ impl Kv for Api {
     ) -> Result<Response<pb::TxnResponse>, Status> {
         let caller = self.admit(&request, Kind::Voter).await?;
         let request = request.into_inner();
-        let linearizable = !all_serializable(&request);
+        let linearizable = !is_serializable(&request);
         let txn =
             convert::txn(request, self.handle.limits().txn_ops_max).map_err(|status| *status)?;
         if !txn.is_read_only() {
@@ -308,6 +308,22 @@ async fn send_chunks(
 mod tests {
     use super::*;
     use crate::proto::mvccpb::KeyValue;
+
+    #[test]
+    fn only_serializable_ranges_skip_the_read_barrier() {
+        use pb::request_op::Request::{RequestRange, RequestTxn};
+        let range =
+            |serializable| RequestRange(pb::RangeRequest { serializable, ..Default::default() });
+        let txn = |ops: Vec<_>| pb::TxnRequest {
+            compare: vec![pb::Compare::default()],
+            success: Vec::new(),
+            failure: ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect(),
+        };
+        assert!(is_serializable(&txn(vec![range(true), range(true)])));
+        assert!(!is_serializable(&txn(vec![range(true), range(false)])));
+        assert!(!is_serializable(&txn(Vec::new())));
+        assert!(!is_serializable(&txn(vec![range(true), RequestTxn(txn(Vec::new()))])));
+    }
 
     #[test]
     fn a_cut_response_keeps_every_key_in_order_and_ends_with_the_header() {

@@ -597,8 +597,9 @@ impl Handle {
     /// Returns the ids of all leases. The one that ends first comes first, as far as this member knows.
     ///
     /// # Errors
-    /// When the member stops, or the caller may not read all keys that are attached to leases.
+    /// When no leader answers in time, or the caller may not read all keys that are attached to leases.
     pub async fn leases(&self, caller: &Caller) -> Result<Vec<LeaseId>, ServeError> {
+        self.read_barrier(caller).await?;
         self.anybody(caller)?;
         let leases = self.internals.leases(caller.connection).await?;
         self.permit_leases(caller, &leases, Auth::permits_lease_read).await?;

@@ -356,12 +356,14 @@ impl Operation {
     }
 
     /// Returns whether the operation may be answered from stale local data. This holds for a serializable range,
-    /// and for a txn that has only such ranges or nothing.
+    /// and for a txn that has such ranges and no other operations.
     pub fn serializable(&self) -> bool {
         match self {
             Operation::Range(range) => range.serializable,
             Operation::Txn(txn) => {
-                txn.success.iter().chain(&txn.failure).all(Operation::serializable)
+                let mut ops = txn.success.iter().chain(&txn.failure).peekable();
+                ops.peek().is_some()
+                    && ops.all(|op| matches!(op, Operation::Range(range) if range.serializable))
             }
             _ => false,
         }

@@ -6,7 +6,7 @@
 use checker::blob::Blob;
 use checker::op::{
     Compact, Compare, CompareResult, DeleteRange, LeaseGrant, LeaseKeepAlive, LeaseRevoke,
-    LeaseTimeToLive, Operation, Put, Range, SortOrder, SortTarget, Target, Txn,
+    LeaseTimeToLive, Operation, Put, Range, SortOrder, SortTarget, Target, Txn, ranges_meet,
 };
 
 use std::time::Duration;
@@ -141,13 +141,10 @@ impl Draw {
                 Operation::DeleteRange(DeleteRange { key, range_end, prev_kv })
             }
             Kind::CompareAndSet => self.compare_and_set(),
-            Kind::Txn => Operation::Txn(self.txn(1)),
+            Kind::Txn => Operation::Txn(self.txn(2, &mut Vec::new())),
             Kind::ReadTxn => {
-                let serializable = self.rng.below(2) == 0;
-                let reads = (0..self.rng.between(1, 4))
-                    .map(|_| Operation::Range(Range { serializable, ..self.range() }))
-                    .collect();
-                Operation::Txn(Txn { success: reads, ..Txn::default() })
+                let serializable = self.rng.below(3) == 0;
+                Operation::Txn(self.read_txn(2, serializable))
             }
             Kind::Lease => {
                 self.next += 1;
@@ -251,25 +248,25 @@ impl Draw {
     fn range(&mut self) -> Range {
         let (key, range_end) = self.span();
         let mut range = Range { key, range_end, ..Range::default() };
-        match self.rng.below(10) {
-            0 => range.limit = i64::try_from(self.rng.between(1, 5)).unwrap_or(1),
-            1 => range.keys_only = true,
-            2 => range.count_only = true,
-            3 => {
-                range.sort_order = *self.rng.pick(&[SortOrder::Descend, SortOrder::Ascend]);
-                if self.rng.below(4) == 0 {
-                    range.limit = i64::try_from(self.rng.between(1, 5)).unwrap_or(1);
-                }
-                range.sort_target = *self.rng.pick(&[
-                    SortTarget::Key,
-                    SortTarget::Version,
-                    SortTarget::Create,
-                    SortTarget::Mod,
-                    SortTarget::Value,
-                ]);
-            }
-            4 => self.filter(&mut range),
-            _ => {}
+        // The options are drawn independently, so every combination occurs.
+        if self.rng.below(5) == 0 {
+            range.limit = i64::try_from(self.rng.between(1, 5)).unwrap_or(1);
+        }
+        range.keys_only = self.rng.below(8) == 0;
+        range.count_only = self.rng.below(10) == 0;
+        if self.rng.below(6) == 0 {
+            range.sort_order =
+                *self.rng.pick(&[SortOrder::None, SortOrder::Descend, SortOrder::Ascend]);
+            range.sort_target = *self.rng.pick(&[
+                SortTarget::Key,
+                SortTarget::Version,
+                SortTarget::Create,
+                SortTarget::Mod,
+                SortTarget::Value,
+            ]);
+        }
+        while self.rng.below(10) == 0 {
+            self.filter(&mut range);
         }
         range
     }
@@ -325,43 +322,62 @@ impl Draw {
         })
     }
 
-    fn txn(&mut self, depth: u32) -> Txn {
+    /// Draws a transaction without writes. Each part of it may be empty. If `serializable` is set, most ranges are.
+    fn read_txn(&mut self, depth: u32, serializable: bool) -> Txn {
         let compare = (0..self.rng.below(3)).map(|_| self.compare()).collect();
-        let success = self.branch(depth);
-        let failure = self.branch(depth);
+        let mut branch = || {
+            let reads = self.rng.below(5).saturating_sub(1);
+            let read = |_| {
+                if depth > 0 && self.rng.below(5) == 0 {
+                    return Operation::Txn(self.read_txn(depth - 1, serializable));
+                }
+                let serializable = serializable && self.rng.below(8) > 0;
+                Operation::Range(Range { serializable, ..self.range() })
+            };
+            (0..reads).map(read).collect()
+        };
+        Txn { compare, success: branch(), failure: branch() }
+    }
+
+    /// Draws a transaction that writes none of the ranges in `written`, and adds its own writes to them.
+    fn txn(&mut self, depth: u32, written: &mut Vec<(Blob, Blob)>) -> Txn {
+        let compare = (0..self.rng.below(3)).map(|_| self.compare()).collect();
+        // Only one branch runs, so both may write the same keys.
+        let mut other = written.clone();
+        let success = self.branch(depth, written);
+        let failure = self.branch(depth, &mut other);
+        written.append(&mut other);
         Txn { compare, success, failure }
     }
 
     /// Returns the operations of a transaction. None writes a key twice, because that would be refused.
-    fn branch(&mut self, depth: u32) -> Vec<Operation> {
-        let mut written: Vec<Blob> = Vec::new();
+    fn branch(&mut self, depth: u32, written: &mut Vec<(Blob, Blob)>) -> Vec<Operation> {
         let mut ops = Vec::new();
-        for _ in 0..self.rng.below(4) {
-            match self.rng.below(5) {
-                0 => ops.push(Operation::Range(self.range())),
-                1 if depth > 0 && ops.is_empty() => {
-                    // A nested transaction stands alone, so its writes cannot conflict with others.
-                    return vec![Operation::Txn(self.txn(depth - 1))];
+        for _ in 0..self.rng.below(5) {
+            let (op, key, end) = match self.rng.below(7) {
+                0 | 1 => {
+                    let serializable = self.rng.below(4) == 0;
+                    ops.push(Operation::Range(Range { serializable, ..self.range() }));
+                    continue;
                 }
-                2 => {
-                    let key = self.key();
-                    if !written.contains(&key) {
-                        written.push(key.clone());
-                        let range_end = Blob::default();
-                        ops.push(Operation::DeleteRange(DeleteRange {
-                            key,
-                            range_end,
-                            prev_kv: true,
-                        }));
-                    }
+                2 if depth > 0 => {
+                    ops.push(Operation::Txn(self.txn(depth - 1, written)));
+                    continue;
+                }
+                3 => {
+                    let ((key, end), prev_kv) = (self.span(), self.rng.below(3) > 0);
+                    let delete = DeleteRange { key: key.clone(), range_end: end.clone(), prev_kv };
+                    (Operation::DeleteRange(delete), key, end)
                 }
                 _ => {
                     let put = self.put();
-                    if !written.contains(&put.key) {
-                        written.push(put.key.clone());
-                        ops.push(Operation::Put(put));
-                    }
+                    let key = put.key.clone();
+                    (Operation::Put(put), key, Blob::default())
                 }
+            };
+            if !written.iter().any(|(from, to)| ranges_meet((from, to), (&key, &end))) {
+                written.push((key, end));
+                ops.push(op);
             }
         }
         ops
