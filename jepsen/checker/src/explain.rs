@@ -465,7 +465,7 @@ impl<'h> Gaps<'h> {
         let none = Witness::default();
         let witness = self.witness.get(&revision).unwrap_or(&none);
         let same = |seen: &KeyValue, kv: &KeyValue| {
-            // A read with keys_only shows neither the value nor the lease.
+            // A read with keys_only shows no value, and some releases of etcd show no lease either.
             let bare = seen.value.is_empty();
             seen.key == kv.key
                 && seen.version == kv.version

@@ -443,14 +443,9 @@ impl Etcd {
         let bounded = |value: i64, min: i64, max: i64| {
             (min == 0 || value >= min) && (max == 0 || value <= max)
         };
-        let filtered = [
-            range.min_mod_revision,
-            range.max_mod_revision,
-            range.min_create_revision,
-            range.max_create_revision,
-        ] != [0; 4];
+        let by_key = range.sort_target == SortTarget::Key;
         let limit = match usize::try_from(range.limit) {
-            Ok(limit) if limit > 0 && range.sort_order == SortOrder::None && !filtered => limit + 1,
+            Ok(limit) if limit > 0 && range.sort_order == SortOrder::None && by_key => limit + 1,
             _ => usize::MAX,
         };
         let (mut kvs, mut count, mut over) = (Vec::new(), 0, false);
@@ -475,11 +470,6 @@ impl Etcd {
         if range.keys_only {
             for kv in &mut kvs {
                 kv.value = Blob::default();
-                // etcd answers this from its key index, which has no leases. Sorting by value needs more than the
-                // index.
-                if range.sort_target != SortTarget::Value {
-                    kv.lease = 0;
-                }
             }
         }
         (kvs, count, over)

@@ -79,11 +79,11 @@ fn count_ignores_limit_and_filters_and_more_does_not() {
 }
 
 #[test]
-fn no_order_with_a_target_cuts_in_key_order_first() {
+fn no_order_with_a_target_is_ascending() {
     let mut s = store(&[("a", "9"), ("b", "8"), ("c", "7"), ("d", "6")]);
     let by_value = Range { limit: 2, sort_target: SortTarget::Value, ..range("\0", "\0") };
     let reply = read(&mut s, by_value.clone());
-    assert_eq!((keys(&reply).as_str(), reply.more), ("c b", true));
+    assert_eq!((keys(&reply).as_str(), reply.more), ("d c", true));
     let reply = read(&mut s, Range { sort_order: SortOrder::Ascend, ..by_value });
     assert_eq!(keys(&reply), "d c");
 }

@@ -27,23 +27,19 @@ const EVER: (u32, u32, u32) = (u32::MAX, 0, 0);
 /// Every allowed difference.
 pub const KNOWN: &[Known] = &[
     Known {
-        before: (3, 7, 0),
-        reason: "3.7 answers keys_only from the index, which has no leases",
+        before: EVER,
+        reason: "3.7 leaves the lease out of a response with keys_only (etcd#22209)",
         level: |request, ours, theirs| {
             let level = |range: &pb::RangeRequest,
                          ours: &mut pb::RangeResponse,
                          theirs: &mut pb::RangeResponse| {
-                let bare: BTreeSet<_> = ours
+                let bare: BTreeSet<_> = theirs
                     .kvs
                     .iter()
                     .filter(|kv| range.keys_only && kv.lease == 0)
                     .map(|kv| kv.key.clone())
                     .collect();
-                theirs
-                    .kvs
-                    .iter_mut()
-                    .filter(|kv| bare.contains(&kv.key))
-                    .for_each(|kv| kv.lease = 0);
+                ours.kvs.iter_mut().filter(|kv| bare.contains(&kv.key)).for_each(|kv| kv.lease = 0);
             };
             match (request, ours, theirs) {
                 (Request::Range(range), Answer::Range(ours), Answer::Range(theirs)) => {

@@ -258,6 +258,10 @@ impl Generator {
         if self.once_in(3) {
             range.sort_order = self.random.random_range(0..3);
             range.sort_target = self.random.random_range(0..5);
+            // Without an order, the reference applies the limit before the sort (etcd#22612).
+            if range.sort_order == 0 && range.sort_target != 0 {
+                range.limit = 0;
+            }
         }
         if self.once_in(300) && self.abilities.sort_checked {
             (range.sort_order, range.sort_target) = self.pick(&[(3, 0), (0, 5), (-1, 0), (1, -1)]);

@@ -258,7 +258,7 @@ pub struct Range {
     pub limit: i64,
     /// The order of the reply.
     pub sort: (SortOrder, SortTarget),
-    /// Leaves out values and leases.
+    /// Leaves out the values.
     pub keys_only: bool,
     /// Returns only the number of keys.
     pub count_only: bool,
@@ -293,8 +293,7 @@ impl Range {
 /// The direction of a sorted reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub enum SortOrder {
-    /// The order of the keys. With another sort target, it means ascending, and the limit is applied before the
-    /// sort.
+    /// The order of the keys. With another sort target, it means ascending.
     #[default]
     None,
     /// Smallest first.

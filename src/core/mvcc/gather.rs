@@ -1,8 +1,7 @@
 //! The walk of a read. It collects keys in batches, each with a short view of its own.
 //!
-//! The order of steps is etcd's: filters, then sort, then limit. There is one exception. With the default order
-//! and no filter, the limit already applies while the keys are read in key order, plus one key to find out
-//! whether there are more. A sort by another field then only sorts these keys.
+//! The order of steps is: filters, then sort, then limit. If the result is in the order of the keys, the walk stops at
+//! the limit, plus one key to find out whether there are more.
 
 use bytes::Bytes;
 
@@ -11,7 +10,6 @@ use super::frame::{Copier, Damage, Flow, Found, Frame, Way, bounds_after};
 use super::ledger::Ledger;
 use super::sorting::{Order, Selection};
 use crate::command::{KeyRange, KeyValue, Range, SortOrder, SortTarget};
-use crate::types::LeaseId;
 
 /// The number of keys that are read in one view.
 pub(super) const BATCH_KEYS: usize = 512;
@@ -52,9 +50,8 @@ impl Gather {
     /// a time.
     pub(super) fn new(request: &Range, sorting_bytes: usize) -> Self {
         let filtered = is_filtered(request);
-        let (order, target) = request.sort;
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-        let stops = target == SortTarget::Key || (order == SortOrder::None && !filtered);
+        let stops = request.sort.1 == SortTarget::Key;
         let sorted = Order::of(request).filter(|_| !request.count_only);
         let selection = |order| Selection::new(order, limit.unwrap_or(usize::MAX), sorting_bytes);
         let selection = sorted.map(|order| Box::new(selection(order)));
@@ -171,7 +168,7 @@ impl Gather {
                 mod_revision: found.id.main,
                 version: found.version,
                 value: Bytes::new(),
-                lease: LeaseId(0),
+                lease: found.lease,
             }
         } else {
             frame.key_value(found, &mut self.copier)?
@@ -215,8 +212,6 @@ impl Gather {
             let mut kv = copier.key_value(id, row)?;
             if request.keys_only {
                 kv.value = Bytes::new();
-                // As in etcd, the lease is only known if the values are read.
-                kv.lease = if selection.order().needs_values() { kv.lease } else { LeaseId(0) };
             }
             kvs.push(kv);
         }

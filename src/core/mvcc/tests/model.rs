@@ -12,7 +12,7 @@ use crate::command::{
     Put, Range, RangeOutcome, Refusal, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
 };
 use crate::mvcc::HashKv;
-use crate::types::{LeaseId, Revision};
+use crate::types::Revision;
 
 /// A row as etcd has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -398,12 +398,8 @@ fn select(keys: &Keys, request: &Range, current: i64) -> RangeOutcome {
         return RangeOutcome { kvs: vec![], count, more: false, revision };
     }
     let (order, target) = request.sort;
-    let filters = [request.min_mod, request.max_mod, request.min_create, request.max_create];
     let mut kvs = hit;
     let limit = usize::try_from(request.limit).unwrap_or(0);
-    if limit > 0 && order == SortOrder::None && filters == [0; 4] {
-        kvs.truncate(limit + 1);
-    }
     kvs.retain(|kv| {
         let (modified, create) = (kv.mod_revision.0, kv.create_revision.0);
         !(request.min_mod != 0 && modified < request.min_mod
@@ -431,9 +427,6 @@ fn select(keys: &Keys, request: &Range, current: i64) -> RangeOutcome {
     if request.keys_only {
         for kv in &mut kvs {
             kv.value = Bytes::new();
-            if target != SortTarget::Value {
-                kv.lease = LeaseId(0);
-            }
         }
     }
     RangeOutcome { kvs, count, more, revision }
