@@ -240,6 +240,7 @@ pub const SITES: &[&str] = &[
     "proposals_go_again_one_by_one",
     "raft_checks_itself",
     "range_is_read_later",
+    "response_is_read_later",
     "read_counts_by_walking",
     "read_slice_is_short",
     "read_sorts_few_keys",

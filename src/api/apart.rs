@@ -7,14 +7,14 @@
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint};
+use prost::encoding::{WireType, encode_key, encode_varint, message};
 use tokio::sync::mpsc;
 use tonic::{Response, Status};
 
 use super::patience::Patience;
 use super::status::refused;
 use super::{Api, convert, fail};
-use crate::command::{KeyValue, LongRange, OpOutcome, Refusal, Slice, TxnOutcome};
+use crate::command::{KeyValue, LaterOf, LongRange, OpOutcome, Refusal, Slice, TxnOutcome};
 use crate::net::encoded::Encoded;
 use crate::proto::etcdserverpb as pb;
 use crate::runtime::Lane;
@@ -29,6 +29,8 @@ pub(super) const KEY_BYTES: usize = 128;
 /// The fields of protobuf messages that contain other messages.
 const RESPONSES: u32 = 3;
 const RESPONSE_RANGE: u32 = 1;
+const RESPONSE_PUT: u32 = 2;
+const RESPONSE_DELETE_RANGE: u32 = 3;
 const RESPONSE_TXN: u32 = 4;
 
 /// Estimates the work of encoding these keys.
@@ -53,16 +55,33 @@ fn encoded_response<M: Default>(encoded: Encoded) -> Response<M> {
     response
 }
 
-fn keys(kvs: Vec<KeyValue>) -> Bytes {
-    let kvs = kvs.into_iter().map(convert::key_value).collect();
-    pb::RangeResponse { kvs, ..pb::RangeResponse::default() }.encode_to_vec().into()
+/// Encodes keys as the field that has them in this kind of response: `kvs`, `prev_kv` or `prev_kvs`.
+fn keys(of: LaterOf, kvs: Vec<KeyValue>) -> Bytes {
+    let tag = if matches!(of, LaterOf::DeleteRange(_)) { 3 } else { 2 };
+    let kvs: Vec<_> = kvs.into_iter().map(convert::key_value).collect();
+    let mut bytes = Vec::with_capacity(message::encoded_len_repeated(tag, &kvs));
+    message::encode_repeated(tag, &kvs, &mut bytes);
+    bytes.into()
+}
+
+/// Encodes the fields of a response that come before its keys.
+fn head(of: LaterOf, header: Option<pb::ResponseHeader>) -> Bytes {
+    let bytes = match of {
+        LaterOf::Range => pb::RangeResponse { header, ..Default::default() }.encode_to_vec(),
+        LaterOf::Put => pb::PutResponse { header, prev_kv: None }.encode_to_vec(),
+        LaterOf::DeleteRange(deleted) => {
+            let deleted = i64::try_from(deleted).unwrap_or(i64::MAX);
+            pb::DeleteRangeResponse { header, deleted, prev_kvs: Vec::new() }.encode_to_vec()
+        }
+    };
+    bytes.into()
 }
 
 /// A part of a message.
 enum Part {
     Bytes(Bytes),
     /// The keys of a range that are not in memory.
-    Keys(Box<dyn LongRange>),
+    Keys(LaterOf, Box<dyn LongRange>),
 }
 
 /// A message whose length is known.
@@ -75,7 +94,9 @@ struct Draft {
 impl Draft {
     fn push(&mut self, bytes: Bytes) {
         self.bytes += bytes.len();
-        self.parts.push(Part::Bytes(bytes));
+        if !bytes.is_empty() {
+            self.parts.push(Part::Bytes(bytes));
+        }
     }
 
     /// Appends a message as a field.
@@ -109,42 +130,47 @@ impl Api {
         Slices(self.handle.sliced(caller, range))
     }
 
-    /// Reads a long range in slices. Other long reads get their turn between two slices.
-    pub(super) async fn long_range(
+    /// Reads the keys of a response in slices. Other long reads get their turn between two slices.
+    pub(super) async fn long_range<M: Default>(
         &self,
         caller: &Caller,
+        of: LaterOf,
         range: Box<dyn LongRange>,
-    ) -> Result<Response<pb::RangeResponse>, Status> {
+    ) -> Result<Response<M>, Status> {
         let mut memory = self.handle.unfinished_response();
         let header = self.header(range.revision());
-        let draft = self.draft_range(caller, range, header, &mut memory).await?;
+        let draft = self.draft_range(caller, of, range, header, &mut memory).await?;
         Ok(self.send(caller, draft, memory))
     }
 
     async fn draft_range(
         &self,
         caller: &Caller,
+        of: LaterOf,
         range: Box<dyn LongRange>,
         header: Option<pb::ResponseHeader>,
         memory: &mut UnfinishedResponse,
     ) -> Result<Draft, Status> {
         let mut draft = Draft::default();
-        let head = pb::RangeResponse { header, ..pb::RangeResponse::default() };
-        draft.push(head.encode_to_vec().into());
-        let (mut fits, mut has_rest) = (true, false);
+        draft.push(head(of, header));
+        // A transaction may have thousands of ranges, so even the first slice stays only if there is memory.
+        let (mut fits, mut has_rest) = (memory.add(0), false);
         let mut range = self.slices(caller, range);
         loop {
             let begins_rest = !fits && !has_rest;
             let slice = move |range: &mut dyn LongRange| {
                 let rest = begins_rest.then(|| range.fork());
                 Ok(match range.slice()? {
-                    Slice::Keys(kvs) => (rest, keys(kvs), false),
-                    Slice::End { count, more } => (rest, end(count, more), true),
+                    Slice::Keys(kvs) => (rest, keys(of, kvs), false),
+                    Slice::End { count, more } if of == LaterOf::Range => {
+                        (rest, end(count, more), true)
+                    }
+                    Slice::End { .. } => (rest, Bytes::new(), true),
                 })
             };
             let (rest, bytes, is_end) = range.next(slice).await?;
             if let Some(rest) = rest {
-                draft.parts.push(Part::Keys(rest));
+                draft.parts.push(Part::Keys(of, rest));
                 has_rest = true;
             }
             if is_end {
@@ -172,7 +198,7 @@ impl Api {
         if parts.iter().all(|part| matches!(part, Part::Bytes(_))) {
             let pieces = parts.into_iter().filter_map(|part| match part {
                 Part::Bytes(bytes) => Some(bytes),
-                Part::Keys(_) => None,
+                Part::Keys(..) => None,
             });
             return encoded_response(Encoded::new(pieces.collect()).keeping(memory));
         }
@@ -197,15 +223,15 @@ impl Api {
     ) -> Result<(), Option<Status>> {
         let mut patience = Patience::new(self.handle.runtime());
         for part in parts {
-            let mut range = match part {
+            let (of, mut range) = match part {
                 Part::Bytes(bytes) => {
                     patience.send(pieces, bytes.len(), Ok(bytes)).await?;
                     continue;
                 }
-                Part::Keys(range) => self.slices(caller, range),
+                Part::Keys(of, range) => (of, self.slices(caller, range)),
             };
-            let slice = |range: &mut dyn LongRange| match range.slice()? {
-                Slice::Keys(kvs) => Ok(Some(keys(kvs))),
+            let slice = move |range: &mut dyn LongRange| match range.slice()? {
+                Slice::Keys(kvs) => Ok(Some(keys(of, kvs))),
                 // The last part of the range is already encoded.
                 Slice::End { .. } => Ok(None),
             };
@@ -251,21 +277,24 @@ impl Api {
                 let mut op = Draft::default();
                 match response {
                     OpOutcome::Later(later) => {
-                        let range = later.begin();
-                        let header = convert::inner_header(range.revision().0);
-                        let range = self.draft_range(caller, range, header, memory).await?;
-                        op.field(RESPONSE_RANGE, range);
+                        let header = convert::inner_header(later.revision().0);
+                        let inner = self
+                            .draft_range(caller, later.of, later.begin(), header, memory)
+                            .await?;
+                        let tag = match later.of {
+                            LaterOf::Range => RESPONSE_RANGE,
+                            LaterOf::Put => RESPONSE_PUT,
+                            LaterOf::DeleteRange(_) => RESPONSE_DELETE_RANGE,
+                        };
+                        op.field(tag, inner);
                     }
                     OpOutcome::Txn(inner) if inner.has_later() => {
                         let header = convert::inner_header(0);
                         let inner = self.draft_txn(caller, inner, header, memory).await?;
                         op.field(RESPONSE_TXN, inner);
                     }
-                    response => {
-                        let encode = move || convert::op_response(response).encode_to_vec();
-                        let encoded = self.handle.slice(caller, encode).await.map_err(fail)?;
-                        op.push(encoded.into());
-                    }
+                    // The store limits what a transaction reads at once.
+                    response => op.push(convert::op_response(response).encode_to_vec().into()),
                 }
                 draft.field(RESPONSES, op);
             }
@@ -359,7 +388,7 @@ mod tests {
         drafted.push(header_only.encode_to_vec().into());
         for key in ["a", "b"] {
             let kv = KeyValue { key: key.into(), mod_revision: Revision(3), ..KeyValue::default() };
-            drafted.push(keys(vec![kv]));
+            drafted.push(keys(LaterOf::Range, vec![kv]));
         }
         drafted.push(end(9, true));
         let (mut op, mut txn) = (Draft::default(), Draft::default());
@@ -372,7 +401,7 @@ mod tests {
             .iter()
             .flat_map(|part| match part {
                 Part::Bytes(bytes) => bytes.to_vec(),
-                Part::Keys(_) => unreachable!("everything is in memory"),
+                Part::Keys(..) => unreachable!("everything is in memory"),
             })
             .collect();
         assert_eq!(txn.bytes, bytes.len());

@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 use super::convert;
 use super::patience::Patience;
 use super::{Api, Kind, fail};
-use crate::command::{LongRange, Op, Outcome, RangeOutcome, Slice, SortOrder, SortTarget};
+use crate::command::{LaterOf, LongRange, Op, Outcome, RangeOutcome, Slice, SortOrder, SortTarget};
 use crate::mvcc::Read;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::kv_server::Kv;
@@ -54,7 +54,7 @@ impl Kv for Api {
                 Ok(Response::new(convert::range_response(outcome, header)))
             }
             // The box keeps the future of the usual, short reads small. It is copied for each request.
-            Ok(Read::Long(read)) => Box::pin(self.long_range(&caller, read)).await,
+            Ok(Read::Long(read)) => Box::pin(self.long_range(&caller, LaterOf::Range, read)).await,
             Err(error) => Err(fail(error)),
         };
         self.note_read(
@@ -125,6 +125,9 @@ impl Kv for Api {
         match self.handle.propose(&caller, Op::DeleteRange(delete)).await.map_err(fail)? {
             Outcome::DeleteRange { revision, deleted, prevs } => {
                 self.delete_response(&caller, self.header(revision), deleted, prevs).await
+            }
+            Outcome::Later(later) => {
+                Box::pin(self.long_range(&caller, later.of, later.begin())).await
             }
             other => Err(unexpected(&other)),
         }

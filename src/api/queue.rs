@@ -354,7 +354,7 @@ impl Api {
     /// Runs a transaction that may write.
     pub(super) async fn write(&self, caller: &Caller, txn: Txn) -> Result<TxnOutcome, Status> {
         match self.handle.propose(caller, Op::Txn(txn)).await.map_err(fail)? {
-            Outcome::Txn(outcome) => Ok(outcome),
+            Outcome::Txn(outcome) => self.settled(caller, outcome).await,
             other => Err(Status::internal(format!("mainstay: {other:?}"))),
         }
     }

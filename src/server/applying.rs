@@ -110,12 +110,13 @@ fn lock(hub: &Mutex<Hub>) -> MutexGuard<'_, Hub> {
 impl Applier {
     pub(super) fn new(
         runtime: &Runtime,
-        machine: Machine,
+        mut machine: Machine,
         hub: Arc<Mutex<Hub>>,
         store_writer: StoreWriter,
         events: mpsc::UnboundedSender<Event>,
         settings: &Settings,
     ) -> Self {
+        machine.respond_to(settings.id, settings.boot);
         Self {
             runtime: runtime.clone(),
             reader: machine.reader(),

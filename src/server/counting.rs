@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::command::{Event, OpOutcome, Outcome, TxnOutcome};
+use crate::command::{Event, Later, LaterOf, OpOutcome, Outcome, TxnOutcome};
 use crate::lease::Change;
 use crate::machine::{Applied, Changes};
 use crate::metrics::Metrics;
@@ -34,9 +34,25 @@ impl Ops {
                 ops.add_txn(txn);
                 ops
             }
+            Outcome::Later(later) => {
+                let mut ops = Self::default();
+                ops.add_later(later);
+                ops
+            }
             // etcd looks up its stored position in this case.
             Outcome::Compact { .. } => Self { ranges: 1, ..Self::default() },
             _ => Self::default(),
+        }
+    }
+
+    fn add_later(&mut self, later: &Later) {
+        match later.of {
+            LaterOf::Range => self.ranges += 1,
+            LaterOf::Put => self.puts += 1,
+            LaterOf::DeleteRange(deleted) => {
+                self.deletes += 1;
+                self.deleted += deleted;
+            }
         }
     }
 
@@ -44,7 +60,8 @@ impl Ops {
         self.compares += txn.compared;
         for response in &txn.responses {
             match response {
-                OpOutcome::Range(_) | OpOutcome::Later(_) => self.ranges += 1,
+                OpOutcome::Range(_) => self.ranges += 1,
+                OpOutcome::Later(later) => self.add_later(later),
                 OpOutcome::Put { .. } => self.puts += 1,
                 OpOutcome::DeleteRange { deleted, .. } => {
                     self.deletes += 1;

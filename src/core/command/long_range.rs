@@ -7,7 +7,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::{KeyValue, RangeOutcome, Refusal};
+use super::{KeyValue, OpOutcome, RangeOutcome, Refusal};
 use crate::types::Revision;
 
 /// A range that is being read.
@@ -60,30 +60,56 @@ impl RangeOutcome {
     }
 }
 
-/// A range in a transaction that takes long to read. Its result is already determined when the transaction is
-/// applied, and nothing in the log depends on it. So only the member that answers the client reads it, after
-/// the transaction.
+/// Keys that only the response to a write or a transaction needs. They are already determined when the entry is
+/// applied, and nothing in the log depends on them. So only the member that answers the client reads them, afterwards.
 #[derive(Clone)]
-pub struct Later(Arc<dyn LongRange>);
+pub struct Later {
+    range: Arc<dyn LongRange>,
+    /// The operation whose response contains the keys.
+    pub of: LaterOf,
+}
+
+/// The kinds of responses that contain keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LaterOf {
+    /// The result of a range.
+    Range,
+    /// The previous state of a key that was written.
+    Put,
+    /// The previous states of this many deleted keys.
+    DeleteRange(u64),
+}
 
 impl Later {
     /// Makes it from a range whose keys do not change while this value exists.
-    pub fn new(range: impl LongRange + 'static) -> Self {
-        Self(Arc::new(range))
+    pub fn new(range: impl LongRange + 'static, of: LaterOf) -> Self {
+        Self { range: Arc::new(range), of }
+    }
+
+    /// Returns the revision after the operation.
+    pub fn revision(&self) -> Revision {
+        self.range.revision()
     }
 
     /// Starts to read the range.
     pub fn begin(&self) -> Box<dyn LongRange> {
-        self.0.fork()
+        self.range.fork()
     }
 
     /// Reads the whole range.
     ///
     /// # Errors
     /// [`Refusal::Damaged`].
-    pub fn read(&self) -> Result<RangeOutcome, Refusal> {
-        let mut range = self.begin();
-        RangeOutcome::from_slices(range.revision(), || range.slice())
+    pub fn read(&self) -> Result<OpOutcome, Refusal> {
+        let (mut range, revision) = (self.begin(), self.revision());
+        let mut read = RangeOutcome::from_slices(revision, || range.slice())?;
+        Ok(match self.of {
+            LaterOf::Range => OpOutcome::Range(read),
+            LaterOf::Put => OpOutcome::Put { revision, prev: read.kvs.pop() },
+            LaterOf::DeleteRange(deleted) => {
+                OpOutcome::DeleteRange { revision, deleted, prevs: read.kvs }
+            }
+        })
     }
 }
 

@@ -37,7 +37,7 @@ use crate::types::{LeaseId, NodeId, Term};
 pub use auth::{Access, AuthOp, Permission, Secret};
 pub use codec::DecodeError;
 pub use foreign::from_etcd;
-pub use long_range::{Later, LongRange, Slice};
+pub use long_range::{Later, LaterOf, LongRange, Slice};
 pub use outcome::{Event, KeyValue, OpOutcome, Outcome, RangeOutcome, Refusal, RowId, TxnOutcome};
 pub use range::{KeyRange, RangeEnd};
 

@@ -1,7 +1,8 @@
 //! The results of a command: the outcome for the caller, and the events for watchers.
 //!
 //! Invariants
-//! - An outcome only depends on the log, so every member computes the same one.
+//! - An outcome only depends on the log, so every member computes the same one. But only the member with the waiting
+//!   client reads the keys in it.
 //! - A refused command has changed nothing.
 //! - The events of one entry have the same revision and are in the order of their sub numbers.
 
@@ -170,7 +171,7 @@ pub enum OpOutcome {
     },
     /// The result of a nested transaction.
     Txn(TxnOutcome),
-    /// The result of a range that is read later. See [`Later`].
+    /// A result whose keys are read later. See [`Later`].
     Later(Later),
 }
 
@@ -191,7 +192,7 @@ impl TxnOutcome {
     pub fn settled(mut self) -> Result<Self, Refusal> {
         for response in &mut self.responses {
             match response {
-                OpOutcome::Later(later) => *response = OpOutcome::Range(later.read()?),
+                OpOutcome::Later(later) => *response = later.read()?,
                 OpOutcome::Txn(inner) => *inner = std::mem::take(inner).settled()?,
                 _ => {}
             }
@@ -219,6 +220,8 @@ pub enum Outcome {
         /// The previous states of the keys, if they were requested.
         prevs: Vec<KeyValue>,
     },
+    /// The result of a delete whose previous states are read later.
+    Later(Later),
     /// The result of a transaction.
     Txn(TxnOutcome),
     /// The result of a compaction.
@@ -287,6 +290,22 @@ impl Outcome {
             | Self::Done { revision }
             | Self::Refused(_, revision) => *revision,
             Self::Txn(txn) => txn.revision,
+            Self::Later(later) => later.revision(),
+        }
+    }
+
+    /// Reads the keys that were left for later.
+    #[cfg(test)]
+    pub(crate) fn settled(self) -> Self {
+        match self {
+            Self::Txn(txn) => Self::Txn(txn.settled().expect("nothing is damaged")),
+            Self::Later(later) => match later.read() {
+                Ok(OpOutcome::DeleteRange { revision, deleted, prevs }) => {
+                    Self::DeleteRange { revision, deleted, prevs }
+                }
+                other => panic!("a delete came to {other:?}"),
+            },
+            other => other,
         }
     }
 }

@@ -206,13 +206,18 @@ impl Step<'_> {
             return self.refuse_gated(&command.op, refusal);
         }
         match &command.op {
-            Op::Put(put) => self.write_keys(joins, |writer, leases| writer.put(put, &leases)),
-            Op::DeleteRange(delete) => {
-                self.write_keys(joins, |writer, _| writer.delete_range(delete))
+            Op::Put(put) => {
+                self.write_keys(command.id, joins, |writer, leases| writer.put(put, &leases))
             }
-            Op::Txn(txn) => self.write_keys(joins, |writer, leases| writer.txn(txn, &leases)),
+            Op::DeleteRange(delete) => {
+                self.write_keys(command.id, joins, |writer, _| writer.delete_range(delete))
+            }
+            Op::Txn(txn) => {
+                self.write_keys(command.id, joins, |writer, leases| writer.txn(txn, &leases))
+            }
             Op::Compact { revision, .. } => {
-                let outcome = self.write_keys(joins, |writer, _| writer.compact(*revision));
+                let outcome =
+                    self.write_keys(command.id, joins, |writer, _| writer.compact(*revision));
                 self.out.compacted |= matches!(outcome, Outcome::Compact { .. });
                 outcome
             }
@@ -307,6 +312,7 @@ impl Step<'_> {
     /// Writes the changes of the entry to keys. If the entry `joins` the group, its commit may wait for later entries.
     fn write_keys(
         &mut self,
+        id: RequestId,
         joins: bool,
         write: impl FnOnce(&mut Writer<'_>, &dyn Fn(LeaseId) -> bool) -> Outcome,
     ) -> Outcome {
@@ -315,6 +321,7 @@ impl Step<'_> {
         }
         let begin = || self.store.postponing_writer(self.position, self.postpone);
         let writer = self.group.get_or_insert_with(begin);
+        writer.respond(self.machine.responds_to == Some((id.member, id.boot)));
         let outcome = write(writer, &|id| self.machine.shared.read().leases.get(id).is_some());
         match joins.then(|| writer.pause()).flatten() {
             Some(events) => self.out.list(events),

@@ -21,7 +21,8 @@
 //!
 //! - **Nothing local has an influence.** An outcome, a revision or a hash depends only on the earlier entries.
 //!   It does not depend on the clock, or on this member's role, id, flags or free space. The progress of its
-//!   flush and scrub does not matter either, and neither does the size of a batch of entries.
+//!   flush and scrub does not matter either, and neither does the size of a batch of entries. Only the keys in an outcome
+//!   are left out where no client waits for them ([`Machine::respond_to`]).
 //! - **Replay is idempotent.** An entry at or below the applied position is skipped. So each entry takes effect
 //!   once. Request ids are only used to find the waiting caller.
 //! - **Every entry changes the position**, in the same change set as its effect. This includes entries without
@@ -111,6 +112,8 @@ pub struct Machine {
     name_due: bool,
     /// The work for each key of a deletion is postponed if there are about this many. This affects no outcome.
     erased_keys_min: u64,
+    /// The member and the start whose clients wait for outcomes here.
+    responds_to: Option<(NodeId, u64)>,
 }
 
 /// With fewer keys, an ordinary deletion takes only some milliseconds.
@@ -194,7 +197,13 @@ impl Machine {
         let mut state = tables::State::load(storage)?;
         let name_due = state.name(options.cluster_id)?;
         let shared = Arc::new(LockedState::new(state));
-        Ok(Self { shared, applied, name_due, erased_keys_min: ERASED_KEYS_MIN })
+        Ok(Self { shared, applied, name_due, erased_keys_min: ERASED_KEYS_MIN, responds_to: None })
+    }
+
+    /// Names the start of this member. Only the outcomes of its own proposals contain keys, because nobody waits here for
+    /// those of other members or for replayed ones.
+    pub fn respond_to(&mut self, member: NodeId, boot: u64) {
+        self.responds_to = Some((member, boot));
     }
 
     /// Returns the position of the last applied entry.

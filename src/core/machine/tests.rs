@@ -71,6 +71,7 @@ impl World {
         let storage = open_storage(self.dir.path());
         self.machine =
             Some(Machine::open(storage, MachineOptions { cluster_id: CLUSTER }).unwrap());
+        self.machine().respond_to(crate::types::NodeId(0), 0);
     }
 
     /// Crashes and opens the machine again. Data that was not durable is lost.
@@ -109,6 +110,32 @@ pub(super) fn command(id: u64, op: Op) -> Payload {
 
 pub(super) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
+}
+
+#[test]
+fn only_the_member_with_the_client_reads_for_a_response_and_little_of_it_at_once() {
+    use crate::command::{DeleteRange, KeyRange, Outcome, Put, Range, Txn, TxnOp};
+    const VALUE: usize = 300_000;
+    let value = Bytes::from(vec![7; VALUE]);
+    let put = |key| Put { key: bytes(key), value: value.clone(), prev_kv: true, ..Put::default() };
+    let reads =
+        [KeyRange::all(), KeyRange::One(bytes("a"))].map(|it| TxnOp::Range(Range::newest(it)));
+    let mut success = vec![TxnOp::Put(put("a")), TxnOp::Put(put("b"))];
+    success.extend(reads.into_iter().cycle().take(20));
+    success.push(TxnOp::DeleteRange(DeleteRange { range: KeyRange::all(), prev_kv: true }));
+    let respond = |boot| {
+        let mut world = World::new();
+        world.machine().respond_to(crate::types::NodeId(0), boot);
+        world.apply_op(Op::Put(put("a")));
+        world.apply_op(Op::Put(put("b")));
+        let txn = Op::Txn(Txn { success: success.clone(), ..Txn::default() });
+        let Some((_, Outcome::Txn(txn))) = world.apply_op(txn).outcomes.pop() else {
+            panic!("it is refused")
+        };
+        (txn.data_bytes() / VALUE, txn.settled().expect("nothing is damaged").data_bytes() / VALUE)
+    };
+    assert_eq!(respond(0), (1, 34));
+    assert_eq!(respond(1), (0, 0), "the entry is from another start");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::ops::Bound;
 
 use super::codec::{self, Body};
 use super::counts::Plan;
-use super::frame::{Damage, Frame, Unbroken, decode_row, span};
+use super::frame::{ALL_ROWS, Damage, Frame, Unbroken, decode_row, span};
 use super::gather::{BATCH_BYTES, BATCH_KEYS, Gather};
 use super::read::{Overtaking, Stop};
 use super::recent::Since;
@@ -72,9 +72,7 @@ impl Count {
             return Self::Done(before(now, gained));
         }
         if buggify!("read_counts_by_walking") || now < since.after.0.abs_diff(at.0) {
-            let request = Range { keys_only: true, ..Range::newest(range.clone()) };
-            let gather = Gather::counting(&request);
-            return Self::Walk(Box::new((request, gather)));
+            return Self::walk(range, ALL_ROWS);
         }
         Self::Rows(Rows {
             now,
@@ -84,6 +82,13 @@ impl Count {
             next: RowId::new(at.next(), 0),
             unbroken: Unbroken::above(at),
         })
+    }
+
+    /// Starts to count with a walk, which sees this many rows of its revision.
+    pub(super) fn walk(range: &KeyRange, rows: u32) -> Self {
+        let request = Range { keys_only: true, ..Range::newest(range.clone()) };
+        let gather = Gather::counting(&request, rows);
+        Self::Walk(Box::new((request, gather)))
     }
 
     /// Does a part of the work in one view. Returns the count when it is complete.

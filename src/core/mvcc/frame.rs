@@ -107,11 +107,16 @@ impl PendingKey {
     }
 }
 
+/// The value of [`Frame::rows`] for a whole revision.
+pub(super) const ALL_ROWS: u32 = u32::MAX;
+
 /// The keys at one revision.
 pub(super) struct Frame<'v, 's> {
     pub view: &'v View<'s>,
     pub pending: Option<&'v Pending>,
     pub at: Revision,
+    /// The number of rows of this revision that are visible. A transaction's reads see only its earlier writes.
+    pub rows: u32,
     /// The compact revision when the view was taken.
     pub compact: Option<Revision>,
     /// The number of keys that the walk with this frame must find.
@@ -176,11 +181,12 @@ impl<'v> Frame<'v, '_> {
 
     /// Follows the chain from the newest state of a key to its state at the frame's revision.
     pub(super) fn resolve(&self, state: &KeyState) -> Result<Option<Found<'v>>, Damage> {
-        if state.id.main <= self.at {
+        let end = RowId::new(self.at, self.rows);
+        if state.id < end {
             let KeyState { id, create, version, lease, .. } = *state;
             return Ok((!state.tombstone).then(|| Found::in_index(id, create, version, lease)));
         }
-        let beyond = |id: &&RowId| id.main > self.at;
+        let beyond = |id: &&RowId| **id >= end;
         // The oldest anchor that is still newer than the revision. The list is ordered from the newest to the
         // oldest.
         let mut here = state.chain.anchors.iter().rev().find(beyond).copied().unwrap_or(state.id);
@@ -189,7 +195,7 @@ impl<'v> Frame<'v, '_> {
             let row = decode_row(here, data.as_slice())?;
             match (row.chain.anchors.iter().rev().find(beyond), row.prev) {
                 (Some(anchor), _) => here = *anchor,
-                (None, Some(prev)) if prev.main > self.at => here = prev,
+                (None, Some(prev)) if prev >= end => here = prev,
                 (None, Some(prev)) => match self.row_data(prev) {
                     Some(data) => break (prev, data),
                     None => {

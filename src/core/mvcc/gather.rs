@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::counts::Counts;
-use super::frame::{Copier, Damage, Flow, Found, Frame, Way, bounds_after};
+use super::frame::{ALL_ROWS, Copier, Damage, Flow, Found, Frame, Way, bounds_after};
 use super::ledger::Ledger;
 use super::sorting::{Order, Selection};
 use crate::command::{KeyRange, KeyValue, Range, SortOrder, SortTarget};
@@ -20,6 +20,8 @@ pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// The state of a walk between two batches. It borrows nothing, so the read can pause.
 #[derive(Clone, Debug)]
 pub(super) struct Gather {
+    /// See [`Frame::rows`].
+    pub rows: u32,
     way: Way,
     filtered: bool,
     /// The number of matching keys after which the walk stops.
@@ -56,6 +58,7 @@ impl Gather {
         let selection = |order| Selection::new(order, limit.unwrap_or(usize::MAX), sorting_bytes);
         let selection = sorted.map(|order| Box::new(selection(order)));
         Self {
+            rows: ALL_ROWS,
             way: if request.sort == (SortOrder::Descend, SortTarget::Key) {
                 Way::Down
             } else {
@@ -75,8 +78,8 @@ impl Gather {
     }
 
     /// Starts a walk that only counts.
-    pub(super) fn counting(request: &Range) -> Self {
-        Self { discard: true, want: usize::MAX, ..Self::new(request, 0) }
+    pub(super) fn counting(request: &Range, rows: u32) -> Self {
+        Self { rows, discard: true, want: usize::MAX, ..Self::new(request, 0) }
     }
 
     /// Tells whether the walk may pass more than this number of keys, if the range has them.
@@ -122,6 +125,7 @@ impl Gather {
         keys_max: usize,
         bytes_max: usize,
     ) -> Result<(), Damage> {
+        let frame = &Frame { rows: self.rows, ..*frame };
         let after = self.last.take();
         let stop_bytes = self.copier.bytes.saturating_add(bytes_max);
         let (way, mut heavy) = (self.way, None);

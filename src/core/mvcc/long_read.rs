@@ -1,15 +1,41 @@
 //! A read that takes long. It pauses between its slices, so that other work can come in between.
 
+use super::frame::ALL_ROWS;
 use super::gather::Gather;
 use super::read::{Begun, Overtaking, Stop};
 use super::scrub::Reading;
 use super::store::Store;
 use crate::buggify;
-use crate::command::{KeyRange, Later, LongRange, Range, Refusal, Slice};
+use crate::command::{KeyRange, KeyValue, LongRange, Range, Refusal, Slice};
 use crate::types::Revision;
 
 /// In a transaction, a range with more keys than this is read later.
 const LONG_KEYS: u64 = 1000;
+
+/// A transaction reads about this many bytes of its response at once. The rest is read later, while the client takes it.
+const PROMPT_BYTES: usize = 256 << 10;
+
+/// The memory for a key in a response, apart from its name and value.
+const KEY_BYTES: usize = 128;
+
+/// The bytes that one transaction may still read at once.
+#[derive(Clone, Copy)]
+pub(super) struct Allowance(usize);
+
+impl Allowance {
+    pub(super) fn new() -> Self {
+        Self(buggify!("response_is_read_later", 0, PROMPT_BYTES))
+    }
+
+    pub(super) fn is_spent(self) -> bool {
+        self.0 == 0
+    }
+
+    pub(super) fn spend(&mut self, kvs: &[KeyValue]) {
+        let bytes = kvs.iter().map(|kv| kv.key.len() + kv.value.len() + KEY_BYTES).sum();
+        self.0 = self.0.saturating_sub(bytes);
+    }
+}
 
 /// A read keeps about this much in memory to sort a result. See `sorting.rs`.
 const SORTING_BYTES: usize = 32 << 20;
@@ -25,6 +51,8 @@ pub struct LongRead {
     store: Store,
     request: Range,
     at: Revision,
+    /// See [`Frame::rows`](super::frame::Frame::rows).
+    rows: u32,
     current: Revision,
     _reading: Reading,
     /// `None` before the first batch.
@@ -40,7 +68,12 @@ impl LongRead {
         current: Revision,
         reading: Reading,
     ) -> Self {
-        Self { store, request, at, current, _reading: reading, begun: None }
+        Self { store, request, at, rows: ALL_ROWS, current, _reading: reading, begun: None }
+    }
+
+    /// Lets the read see only the first rows of its revision. Its [`Reading`] must keep the revision before.
+    pub(super) fn within(self, rows: u32) -> Self {
+        Self { rows, ..self }
     }
 
     /// Continues after a first batch.
@@ -49,10 +82,12 @@ impl LongRead {
     }
 
     fn next(&mut self) -> Result<Slice, Stop> {
-        let Self { store, request, at, .. } = self;
+        let Self { store, request, at, rows, .. } = self;
         if self.begun.is_none() {
             let published = store.inner.published();
-            self.begun = Some(store.begin(request, *at, published, sorting_bytes())?);
+            let mut gather = Gather::new(request, sorting_bytes());
+            gather.rows = *rows;
+            self.begun = Some(store.begin(request, *at, published, gather)?);
         }
         let begun = self.begun.as_mut().expect("the read has begun");
         begun.slice(store, request, *at, Overtaking::Harmless)
@@ -81,12 +116,5 @@ impl Store {
             && !request.count_only
             && self.about(&request.range) > keys
             && Gather::new(request, 0).may_pass(keys)
-    }
-
-    /// Postpones a range of a transaction. The caller makes sure that the revision is readable, or that it will be
-    /// when the transaction is applied.
-    pub(super) fn later(&self, request: &Range, at: Revision, current: Revision) -> Later {
-        let reading = self.reading(at);
-        Later::new(LongRead::new(self.clone(), request.clone(), at, current, reading))
     }
 }

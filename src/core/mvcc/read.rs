@@ -5,15 +5,14 @@
 //! are a *slice* ([`Begun::slice`]). A read with more than one batch can continue as a [`LongRead`], which pauses
 //! between its slices.
 //!
-//! A read within a write has a loop of its own (`write.rs`), because it also sees the changes that its entry has made
-//! so far.
+//! A write reads only single keys for its response. Its other reads follow after the commit (`write/response.rs`).
 //!
 //! A compaction beyond this revision can come between two batches. If the client asked for this revision, it
 //! gets an error. If it asked for the newest revision, the read starts again. A [`LongRead`] is not disturbed,
 //! because the rows that it needs stay until it ends.
 
 use super::counting::{Count, Counting};
-use super::frame::{Damage, Frame};
+use super::frame::{ALL_ROWS, Damage, Frame};
 use super::gather::{BATCH_BYTES, BATCH_KEYS, Gather};
 use super::long_read::{LongRead, sorting_bytes};
 use super::store::{Published, Store};
@@ -183,7 +182,8 @@ impl Store {
             let current = published.revision;
             let at = read_at(request.revision, current, published.compact)?;
             let stopped = |stop| self.stopped(stop, request.revision <= 0);
-            let begun = self.begin(request, at, published, sorting_bytes()).map_err(stopped)?;
+            let gather = Gather::new(request, sorting_bytes());
+            let begun = self.begin(request, at, published, gather).map_err(stopped)?;
             if begun.is_short(at) {
                 return self.complete(request, begun, at, current).map(Read::Done).map_err(stopped);
             }
@@ -206,7 +206,7 @@ impl Store {
         current: Revision,
         published: std::sync::RwLockReadGuard<'_, Published>,
     ) -> Result<RangeOutcome, Stop> {
-        let begun = self.begin(request, at, published, usize::MAX)?;
+        let begun = self.begin(request, at, published, Gather::new(request, usize::MAX))?;
         self.complete(request, begun, at, current)
     }
 
@@ -216,15 +216,14 @@ impl Store {
         request: &Range,
         at: Revision,
         published: std::sync::RwLockReadGuard<'_, Published>,
-        sorting_bytes: usize,
+        mut gather: Gather,
     ) -> Result<Begun, Stop> {
         let current = published.revision;
         assert!(at <= current, "a read at {at} begins before its revision exists: {current}");
-        let mut gather = Gather::new(request, sorting_bytes);
+        // The counts know only whole revisions.
+        let counts = (gather.is_limited() || request.count_only) && gather.rows == ALL_ROWS;
         let mut counting = match &request.range {
-            KeyRange::Span { start, end }
-                if (gather.is_limited() || request.count_only) && !request.range.is_empty() =>
-            {
+            KeyRange::Span { start, end } if counts && !request.range.is_empty() => {
                 let plan = published.counts.plan(start, end);
                 Some(Counting { plan, since: published.recent.since(at, &request.range) })
             }
@@ -253,7 +252,7 @@ impl Store {
     }
 
     /// Reads the rest of a range without a pause.
-    fn complete(
+    pub(super) fn complete(
         &self,
         request: &Range,
         mut begun: Begun,
@@ -307,7 +306,7 @@ impl Begun {
     }
 
     /// Tells whether the rest of the result only needs data in memory.
-    fn is_short(&self, at: Revision) -> bool {
+    pub(super) fn is_short(&self, at: Revision) -> bool {
         let counted = |(counting, _): &(Counting, u64)| counting.since.after <= at;
         let is_whole = self.gather.done && !self.gather.is_partial();
         is_whole && self.counting.as_ref().is_none_or(counted)
@@ -319,6 +318,7 @@ impl Begun {
             Some((counting, now)) if request.count_only || self.gather.full() => {
                 Count::at(&request.range, at, &counting.since, *now)
             }
+            None if self.gather.full() => Count::walk(&request.range, self.gather.rows),
             _ => Count::Done(self.gather.seen),
         }
     }

@@ -395,7 +395,7 @@ impl<'s> Entered<'s> {
     /// Returns the keys at a revision.
     pub(super) fn frame(&self, at: Revision) -> Frame<'_, 's> {
         let compact = self.compact;
-        Frame { view: &self.view, pending: None, at, compact, ledger: None }
+        Frame { view: &self.view, pending: None, at, rows: frame::ALL_ROWS, compact, ledger: None }
     }
 }
 

@@ -17,13 +17,14 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use super::frame::{Copier, Damage, Flow, Found, Frame, Way};
-use super::gather::BATCH_KEYS;
+use super::frame::{Damage, Flow, Found, Frame, Way};
+use super::gather::{BATCH_KEYS, Gather};
+use super::long_read::{Allowance, LongRead};
 use super::read::{Pace, Retry, patiently};
 use super::store::{Entered, Store};
 use crate::command::{
-    Compare, CompareResult, CompareTarget, OpOutcome, Operand, Range, Refusal, Txn, TxnOp,
-    TxnOutcome,
+    Compare, CompareResult, CompareTarget, KeyRange, Later, LaterOf, OpOutcome, Operand, Range,
+    Refusal, Txn, TxnOp, TxnOutcome,
 };
 use crate::types::Revision;
 
@@ -140,7 +141,7 @@ fn holds_for(frame: &Frame<'_, '_>, compare: &Compare, found: &Found<'_>) -> Res
             Operand::Value(value) => value.as_ref(),
             _ => &[],
         };
-        frame.key_value(found, &mut Copier::default())?.value.as_ref().cmp(operand)
+        frame.value(found)?.cmp(operand)
     } else {
         let properties = Properties {
             version: found.version,
@@ -234,7 +235,8 @@ impl Store {
                 TxnOp::Range(range) => check_range(range, current, compact),
                 _ => Ok(()),
             })?;
-            self.run_read_only(txn, &path, current, pace, true)
+            let outcome = self.run_read_only(txn, &path, current, pace, &mut Allowance::new())?;
+            Ok(TxnOutcome { revision: current, ..outcome })
         })
     }
 
@@ -244,35 +246,36 @@ impl Store {
         path: &Path,
         current: Revision,
         pace: Pace,
-        outer: bool,
+        allowance: &mut Allowance,
     ) -> Result<TxnOutcome, Retry> {
         let mut nested = path.nested.iter();
         let mut responses = Vec::new();
         for op in branch(txn, path.succeeded) {
             responses.push(match op {
-                TxnOp::Range(range) => self.range_pinned(range, current, pace)?,
+                TxnOp::Range(range) => self.range_pinned(range, current, pace, allowance)?,
                 TxnOp::Txn(inner) => {
                     let path = nested.next().expect("the path has every nested transaction");
-                    OpOutcome::Txn(self.run_read_only(inner, path, current, pace, false)?)
+                    OpOutcome::Txn(self.run_read_only(inner, path, current, pace, allowance)?)
                 }
                 TxnOp::Put(_) | TxnOp::DeleteRange(_) => unreachable!("the caller looked"),
             });
         }
-        let revision = if outer { current } else { Revision(0) };
         let Path { succeeded, compared, .. } = *path;
-        Ok(TxnOutcome { revision, succeeded, compared, responses })
+        Ok(TxnOutcome { revision: Revision(0), succeeded, compared, responses })
     }
 
-    /// Reads a range as if `current` were the current revision. If the range is long, the caller reads it later.
+    /// Reads a range as if `current` were the current revision. If the range is long, or the response is already large, the
+    /// caller reads it later.
     fn range_pinned(
         &self,
         request: &Range,
         current: Revision,
         pace: Pace,
+        allowance: &mut Allowance,
     ) -> Result<OpOutcome, Retry> {
         let newest = request.revision <= 0;
         let at = if newest { current } else { Revision(request.revision) };
-        let long = self.is_long(request);
+        let long = allowance.is_spent() || self.is_long(request);
         let published = self.inner.published();
         if let Some(compact) = published.compact
             && at < compact
@@ -280,12 +283,25 @@ impl Store {
             let refusal = Refusal::Compacted(compact);
             return Err(if newest { Retry::Again(refusal) } else { Retry::Never(refusal) });
         }
+        let later = |reading| {
+            let read = LongRead::new(self.clone(), request.clone(), at, current, reading);
+            OpOutcome::Later(Later::new(read, LaterOf::Range))
+        };
         if long {
-            return Ok(OpOutcome::Later(self.later(request, at, current)));
+            return Ok(later(self.reading(at)));
         }
         pace.permits(|| self.is_postponed(&request.range))?;
-        let read = self.range_with(request, at, current, published);
-        read.map(OpOutcome::Range).map_err(|stop| self.stopped(stop, newest))
+        // A span of few keys may still have large values. Only its first batch shows that.
+        let reading = matches!(request.range, KeyRange::Span { .. }).then(|| self.reading(at));
+        let stopped = |stop| self.stopped(stop, newest);
+        let gather = Gather::new(request, usize::MAX);
+        let begun = self.begin(request, at, published, gather).map_err(stopped)?;
+        if let Some(reading) = reading.filter(|_| !begun.is_short(at)) {
+            return Ok(later(reading));
+        }
+        let read = self.complete(request, begun, at, current).map_err(stopped)?;
+        allowance.spend(&read.kvs);
+        Ok(OpOutcome::Range(read))
     }
 }
 

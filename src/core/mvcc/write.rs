@@ -15,6 +15,7 @@
 mod deleting;
 mod erasing;
 mod group;
+mod response;
 
 use std::collections::btree_map::Entry;
 
@@ -25,19 +26,18 @@ use erasing::Erasure;
 use group::Group;
 
 use super::codec::{self, KeyState};
-use super::counting::Counting;
 use super::counts::{self, Counts};
-use super::frame::{Before, Copier, Damage, Flow, Frame, Pending, PendingKey, Way, span};
-use super::gather::{BATCH_BYTES, BATCH_KEYS, Gather};
-use super::read::read_at;
+use super::frame::{ALL_ROWS, Before, Copier, Damage, Flow, Frame, Pending, PendingKey, Way, span};
+use super::gather::BATCH_KEYS;
+use super::long_read::Allowance;
 use super::recent;
 use super::store::{
     META_COMPACT, META_REVISION, Publish, Store, count_writes, empty_set, revision_write,
 };
 use super::txn::{Frames, Path, branch, check_path, check_range, decide};
 use crate::command::{
-    DeleteRange, Event, KeyRange, KeyValue, Later, OpOutcome, Outcome, Put, Range, RangeEnd,
-    RangeOutcome, Refusal, RowId, Txn, TxnOp, TxnOutcome,
+    DeleteRange, Event, KeyRange, KeyValue, OpOutcome, Outcome, Put, RangeEnd, Refusal, RowId, Txn,
+    TxnOp, TxnOutcome,
 };
 use crate::storage::{ChangeSet, Table, View, Write};
 use crate::types::{LeaseId, LogPosition, Revision};
@@ -105,6 +105,8 @@ pub struct Writer<'s> {
     lease_changes: Vec<LeaseChange>,
     compaction: Option<(Revision, Option<Revision>)>,
     erasure: Option<Erasure>,
+    /// `None` if no client of this member waits for the outcome of the entry.
+    allowance: Option<Allowance>,
     buf: BytesMut,
 }
 
@@ -135,6 +137,7 @@ impl Store {
             lease_changes: Vec::new(),
             compaction: None,
             erasure: None,
+            allowance: Some(Allowance::new()),
             buf: BytesMut::new(),
         }
     }
@@ -168,7 +171,7 @@ impl Writer<'_> {
     /// Writes a key.
     pub fn put(&mut self, put: &Put, leases: &dyn LeaseLookup) -> Outcome {
         let result = match check_lease(put, leases) {
-            Ok(()) => self.do_put(put),
+            Ok(()) => self.do_put(put, true),
             Err(refusal) => Err(refusal.into()),
         };
         match result {
@@ -179,10 +182,12 @@ impl Writer<'_> {
 
     /// Deletes a range.
     pub fn delete_range(&mut self, delete: &DeleteRange) -> Outcome {
-        match self.delete_or_erase(delete, true) {
-            Ok((deleted, prevs)) => {
-                Outcome::DeleteRange { revision: self.revision(), deleted, prevs }
+        match self.delete_op(delete, true) {
+            Ok(OpOutcome::DeleteRange { revision, deleted, prevs }) => {
+                Outcome::DeleteRange { revision, deleted, prevs }
             }
+            Ok(OpOutcome::Later(later)) => Outcome::Later(later),
+            Ok(other) => unreachable!("a deletion came to {other:?}"),
             Err(failure) => self.refused(failure),
         }
     }
@@ -195,9 +200,8 @@ impl Writer<'_> {
             if at % BATCH_KEYS == 0 {
                 self.rest();
             }
-            let one = DeleteRange { range: KeyRange::One(key.clone()), prev_kv: false };
-            match self.do_delete(&one) {
-                Ok((more, _)) => deleted += more,
+            match self.do_delete(&KeyRange::One(key.clone())) {
+                Ok(more) => deleted += more,
                 Err(failure) => {
                     self.refused(failure);
                 }
@@ -397,6 +401,7 @@ impl Writer<'_> {
             view: self.view.as_ref().expect("a writer reads with a view"),
             pending: Some(&self.pending),
             at: self.revision(),
+            rows: ALL_ROWS,
             compact: self.compact,
             ledger: None,
         }
@@ -420,7 +425,9 @@ impl Writer<'_> {
         }
     }
 
-    fn do_put(&mut self, put: &Put) -> Result<Option<KeyValue>, Failure> {
+    /// Writes a key. If `reads_prev` is set, it returns the previous state to a waiting client that has asked for it.
+    fn do_put(&mut self, put: &Put, reads_prev: bool) -> Result<Option<KeyValue>, Failure> {
+        let prev_kv = put.prev_kv && reads_prev && self.allowance.is_some();
         if put.key.is_empty() {
             return Err(Refusal::KeyNotProvided.into());
         }
@@ -431,7 +438,7 @@ impl Writer<'_> {
             return Err(Refusal::KeyNotFound.into());
         }
         let old = match alive {
-            Some(alive) if put.prev_kv || put.ignore_value => {
+            Some(alive) if prev_kv || put.ignore_value => {
                 let data = frame.row_data(alive.id).ok_or(Damage::MissingRow(alive.id))?;
                 Some(Copier::default().key_value(alive.id, data)?)
             }
@@ -461,7 +468,7 @@ impl Writer<'_> {
             self.lease_changes.push(LeaseChange { key, from: old_lease, to: lease });
         }
         self.write(state, false, kv)?;
-        Ok(old.filter(|_| put.prev_kv))
+        Ok(old.filter(|_| prev_kv))
     }
 
     /// Detaches a key from its lease, because the key is deleted.
@@ -497,19 +504,12 @@ impl Writer<'_> {
         while let Some(op) = ops.next() {
             let rest = Rest { ops: ops.as_slice(), outer };
             responses.push(match op {
-                TxnOp::Range(range) => match self.later(range, &rest) {
-                    Some(later) => OpOutcome::Later(later),
-                    None => OpOutcome::Range(self.do_range(range)?),
-                },
+                TxnOp::Range(range) => self.range_op(range, &rest)?,
                 TxnOp::Put(put) => {
                     check_lease(put, leases)?;
-                    let prev = self.do_put(put)?;
-                    OpOutcome::Put { revision: self.revision(), prev }
+                    self.put_op(put)?
                 }
-                TxnOp::DeleteRange(delete) => {
-                    let (deleted, prevs) = self.delete_or_erase(delete, rest.is_empty())?;
-                    OpOutcome::DeleteRange { revision: self.revision(), deleted, prevs }
-                }
+                TxnOp::DeleteRange(delete) => self.delete_op(delete, rest.is_empty())?,
                 TxnOp::Txn(inner) => {
                     let path = nested.next().expect("the path has every nested transaction");
                     OpOutcome::Txn(self.run(inner, path, leases, Some(&rest))?)
@@ -518,79 +518,6 @@ impl Writer<'_> {
         }
         let Path { succeeded, compared, .. } = *path;
         Ok(TxnOutcome { revision: Revision(0), succeeded, compared, responses })
-    }
-
-    /// Postpones a long range. This is only possible if the range looks the same after the transaction. So `rest`,
-    /// the operations that follow, must not change it.
-    fn later(&self, request: &Range, rest: &Rest<'_>) -> Option<Later> {
-        if !self.store.is_long(request) {
-            return None;
-        }
-        let at = if request.revision == 0 { self.revision() } else { Revision(request.revision) };
-        let certain = (Revision(1)..=self.base).contains(&at)
-            || (at == self.revision() && !rest.changes(&request.range));
-        certain.then(|| self.store.later(request, at, self.revision()))
-    }
-
-    /// Reads a range as this entry sees it.
-    fn do_range(&mut self, request: &Range) -> Result<RangeOutcome, Failure> {
-        let current = self.revision();
-        let at = read_at(request.revision, current, self.compact)?;
-        let mut gather = Gather::new(request, usize::MAX);
-        while !request.count_only && !gather.done {
-            let frame = Frame { at, ..self.frame() };
-            gather.step(request, &frame, BATCH_KEYS, BATCH_BYTES)?;
-            if !gather.done {
-                self.rest();
-            }
-        }
-        let frame = Frame { at, ..self.frame() };
-        let count = if !request.count_only && !gather.full() {
-            gather.seen
-        } else if let KeyRange::Span { start, end } = &request.range
-            && !request.range.is_empty()
-        {
-            self.count(start, end, at, &frame)?
-        } else {
-            frame.count(&request.range)?
-        };
-        let more = gather.has_more(request);
-        let kvs = if gather.is_sorted() {
-            gather.read_sorted(request, &frame, usize::MAX, usize::MAX)?
-        } else {
-            gather.take(request)
-        };
-        Ok(RangeOutcome { kvs, count, more, revision: current })
-    }
-
-    fn count(
-        &self,
-        start: &Bytes,
-        end: &RangeEnd,
-        at: Revision,
-        frame: &Frame<'_, '_>,
-    ) -> Result<u64, Damage> {
-        let range = span(start.clone(), end.clone());
-        let published = self.store.inner.published();
-        let since = published.recent.since(at, &range);
-        if since.after > at {
-            drop(published);
-            return frame.count(&range);
-        }
-        let counting = Counting { plan: published.counts.plan(start, end), since };
-        drop(published);
-        let base = Frame { pending: None, at: self.base, ..*frame };
-        let mut count = counting.now(&base)?;
-        let gained = if at > self.base {
-            let bounds = range.bounds();
-            let written = self.pending.keys.range::<[u8], _>(bounds);
-            let deltas = written.filter_map(|(_, key)| key.delta());
-            deltas.map(|delta| i64::from(delta.live)).sum()
-        } else {
-            -counting.since.gained(&range)
-        };
-        count = count.checked_add_signed(gained).expect("a range never had fewer than no keys");
-        Ok(count)
     }
 
     /// Buffers one change of one key.

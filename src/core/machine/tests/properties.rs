@@ -265,6 +265,12 @@ pub(super) fn picture(machine: &Machine) -> Vec<String> {
     lines
 }
 
+/// Reads the keys that the outcomes have left for later, so that they no longer keep the store open.
+pub(super) fn settled(mut applied: Applied) -> Applied {
+    applied.outcomes = applied.outcomes.into_iter().map(|(id, it)| (id, it.settled())).collect();
+    applied
+}
+
 pub(super) fn scrub(world: &mut World, rows: usize) {
     let machine = world.machine();
     let store = machine.reader().store();
@@ -285,7 +291,7 @@ proptest! {
         let mut calm = World::new();
         calm.log = log.clone();
         let calm_told: Vec<Applied> =
-            log.iter().map(|entry| calm.machine().apply(std::slice::from_ref(entry))).collect();
+            log.iter().map(|entry| settled(calm.machine().apply(std::slice::from_ref(entry)))).collect();
         calm.machine().check();
 
         let mut busy = World::new();
@@ -296,7 +302,7 @@ proptest! {
         for (batch, disturbance) in local {
             let (now, later) = rest.split_at(batch.min(rest.len()));
             rest = later;
-            busy_told.push(busy.machine().apply(now));
+            busy_told.push(settled(busy.machine().apply(now)));
             match disturbance {
                 0 => {
                     busy.flush();
@@ -337,7 +343,7 @@ proptest! {
     ) {
         let results = [1, page].map(|page| {
             let mut world = World::new();
-            let applied: Vec<_> = log.chunks(page).map(|page| world.machine().apply(page)).collect();
+            let applied: Vec<_> = log.chunks(page).map(|page| settled(world.machine().apply(page))).collect();
             world.machine().check();
             let store = world.machine().reader().store();
             let read = |revision, count_only| {
@@ -358,7 +364,7 @@ proptest! {
         let wanted = picture(whole.machine());
         for durable in 0..=log.len() {
             let mut world = World::new();
-            let first = world.machine().apply(&log[..durable]);
+            let first = settled(world.machine().apply(&log[..durable]));
             let position = world.flush();
             prop_assert_eq!(position, first.position);
             // These entries were applied and reported, and then lost.

@@ -339,8 +339,9 @@ proptest! {
         let mut copy = Machine::open(storage, MachineOptions { cluster_id: CLUSTER }).unwrap();
         copy.check();
         prop_assert_eq!(picture(&copy), picture(world.machine()));
-        let told_there = copy.apply(after);
-        let told_here = world.machine().apply(after);
+        copy.respond_to(crate::types::NodeId(0), 0);
+        let told_there = super::properties::settled(copy.apply(after));
+        let told_here = super::properties::settled(world.machine().apply(after));
         prop_assert_eq!(told(&[told_there]), told(&[told_here]));
         copy.check();
         prop_assert_eq!(picture(&copy), picture(world.machine()));

@@ -46,6 +46,12 @@ impl Member {
 
     /// Applies the next entry. Returns its outcome and the events for watchers.
     pub fn apply(&mut self, op: Op) -> (Outcome, Vec<Event>) {
+        let (outcome, events) = self.apply_unsettled(op);
+        (outcome.settled(), events)
+    }
+
+    /// Like [`Member::apply`], but does not read the keys that the outcome leaves for later.
+    pub fn apply_unsettled(&mut self, op: Op) -> (Outcome, Vec<Event>) {
         self.log.push(op.clone());
         let index = u64::try_from(self.log.len()).expect("few");
         self.apply_at(&op, index)

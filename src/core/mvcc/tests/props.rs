@@ -222,7 +222,7 @@ impl World {
             Step::ReadOnly(txn) => {
                 let (got, expected) =
                     (self.member.store().txn_read_only(&txn), self.model.txn_read_only(&txn));
-                assert_eq!(got, expected, "{txn:?}");
+                assert_eq!(got.and_then(crate::command::TxnOutcome::settled), expected, "{txn:?}");
             }
             Step::Count(range, place) => {
                 let at = place.of(current).max(1);
@@ -501,7 +501,7 @@ fn a_long_read_keeps_its_revision_while_the_store_is_changed_and_compacted() {
 }
 
 #[test]
-fn a_long_range_after_the_writes_of_its_transaction_is_read_later_unless_others_follow() {
+fn a_long_range_after_the_writes_of_its_transaction_sees_none_that_follow() {
     let mut member = Member::new();
     for n in 0..3000 {
         member.apply(Op::Put(Put { key: bytes(&format!("k{n:04}")), ..Put::default() }));
@@ -509,10 +509,12 @@ fn a_long_range_after_the_writes_of_its_transaction_is_read_later_unless_others_
     let all = || TxnOp::Range(Range::newest(KeyRange::all()));
     let put = |key| TxnOp::Put(Put { key: bytes(key), ..Put::default() });
     let success = vec![put("a"), all(), put("b"), all()];
-    let (outcome, _) = member.apply(Op::Txn(Txn { success, ..Txn::default() }));
+    let (outcome, _) = member.apply_unsettled(Op::Txn(Txn { success, ..Txn::default() }));
     let Outcome::Txn(outcome) = outcome else { panic!("{outcome:?}") };
-    assert!(matches!(outcome.responses[1], OpOutcome::Range(_)), "a write follows");
-    assert!(matches!(outcome.responses[3], OpOutcome::Later(_)));
+    assert!(matches!(outcome.responses[1], OpOutcome::Later(_)));
+    member.apply(Op::Compact { revision: 3002, physical: true });
+    member.flush();
+    assert_eq!(member.scrub(1000, 100), ScrubProgress::Paused, "the rows are still needed");
     member.apply(Op::Put(Put { key: bytes("c"), ..Put::default() }));
     let settled = outcome.settled().expect("nothing is damaged");
     let counts = settled.responses.iter().filter_map(|response| match response {
@@ -533,7 +535,7 @@ fn a_long_range_within_a_transaction_is_read_later_and_finds_what_was_there() {
     let expected = member.store().range(&all).expect("the newest revision can be read");
     let delete = DeleteRange { range: KeyRange::all(), prev_kv: false };
     let success = vec![TxnOp::Range(all.clone()), TxnOp::DeleteRange(delete), TxnOp::Range(all)];
-    let (outcome, _) = member.apply(Op::Txn(Txn { success, ..Txn::default() }));
+    let (outcome, _) = member.apply_unsettled(Op::Txn(Txn { success, ..Txn::default() }));
     let Outcome::Txn(outcome) = outcome else { panic!("{outcome:?}") };
     assert!(outcome.has_later());
     member.apply(Op::Compact { revision: 3002, physical: true });
@@ -544,6 +546,24 @@ fn a_long_range_within_a_transaction_is_read_later_and_finds_what_was_there() {
     let OpOutcome::Range(after) = &settled.responses[2] else { panic!("it sees the deletion") };
     assert_eq!((after.count, after.revision), (0, Revision(3002)));
     assert_eq!(member.scrub(1000, 100), ScrubProgress::Idle);
+}
+
+#[test]
+fn a_transaction_that_only_reads_holds_little_of_a_large_response() {
+    let mut member = Member::new();
+    for key in ["a", "b", "c"] {
+        member.apply(Op::Put(Put {
+            key: bytes(key),
+            value: vec![0; 1 << 20].into(),
+            ..Put::default()
+        }));
+    }
+    let reads =
+        [KeyRange::all(), KeyRange::One(bytes("a"))].map(|it| TxnOp::Range(Range::newest(it)));
+    let txn = Txn { success: reads.into_iter().cycle().take(10).collect(), ..Txn::default() };
+    let outcome = member.store().txn_read_only(&txn).expect("it can be read");
+    assert_eq!(outcome.data_bytes() >> 20, 1);
+    assert_eq!(outcome.settled().expect("nothing is damaged").data_bytes() >> 20, 20);
 }
 
 #[test]

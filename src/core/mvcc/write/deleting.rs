@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 
 use super::{Failure, Writer};
-use crate::command::{DeleteRange, KeyRange, KeyValue};
+use crate::command::{KeyRange, KeyValue};
 use crate::mvcc::codec::KeyState;
 use crate::mvcc::frame::{Before, Copier, Damage, Flow, PendingKey, Way, bounds_after};
 use crate::mvcc::gather::BATCH_KEYS;
@@ -17,17 +17,11 @@ use crate::mvcc::gather::BATCH_KEYS;
 pub(super) const ROWS_BUFFER: usize = 64 << 10;
 
 impl Writer<'_> {
-    /// Deletes the existing keys of a range. Returns their number, and their previous states if they are requested.
-    pub(super) fn do_delete(
-        &mut self,
-        delete: &DeleteRange,
-    ) -> Result<(u64, Vec<KeyValue>), Failure> {
-        let (mut deleted, mut prevs, mut copier) = (0, Vec::new(), Copier::default());
-        if let KeyRange::One(key) = &delete.range {
+    /// Deletes the existing keys of a range. Returns their number.
+    pub(super) fn do_delete(&mut self, range: &KeyRange) -> Result<u64, Failure> {
+        let mut deleted = 0;
+        if let KeyRange::One(key) = range {
             if let Some(state) = self.frame().state(key)?.filter(|state| !state.tombstone) {
-                if delete.prev_kv {
-                    prevs.push(self.previous(&state, &mut copier)?);
-                }
                 self.detach(key, &state);
                 self.write(
                     Some(state),
@@ -36,24 +30,19 @@ impl Writer<'_> {
                 )?;
                 deleted = 1;
             }
-            return Ok((deleted, prevs));
+            return Ok(deleted);
         }
         let mut after = None;
         let mut doomed = Vec::new();
         let mut written = Vec::new();
         loop {
-            after = self.next_doomed(&delete.range, after.as_deref(), &mut doomed)?;
-            if delete.prev_kv {
-                for (_, state) in &doomed {
-                    prevs.push(self.previous(state, &mut copier)?);
-                }
-            }
+            after = self.next_doomed(range, after.as_deref(), &mut doomed)?;
             if after.is_some() && deleted == 0 {
                 self.buf = BytesMut::with_capacity(ROWS_BUFFER);
             }
             deleted += u64::try_from(doomed.len()).expect("counts fit");
             if after.is_some() && written.is_empty() {
-                let keys = usize::try_from(self.store.about(&delete.range)).unwrap_or(0);
+                let keys = usize::try_from(self.store.about(range)).unwrap_or(0);
                 written.reserve(keys);
                 self.pending.rows.reserve(keys);
                 self.events.reserve(keys);
@@ -76,7 +65,7 @@ impl Writer<'_> {
             // The keys are in ascending order, so building a map of them is much faster than adding each one.
             self.pending.keys.append(&mut BTreeMap::from_iter(written));
         }
-        Ok((deleted, prevs))
+        Ok(deleted)
     }
 
     /// Finds the next keys to delete. Returns the last key that it has passed if there may be more.
@@ -102,10 +91,5 @@ impl Writer<'_> {
             Ok(Flow::Stop)
         })?;
         Ok(last)
-    }
-
-    fn previous(&self, state: &KeyState, copier: &mut Copier) -> Result<KeyValue, Damage> {
-        let data = self.frame().row_data(state.id).ok_or(Damage::MissingRow(state.id))?;
-        copier.key_value(state.id, data)
     }
 }

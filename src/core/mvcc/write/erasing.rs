@@ -16,7 +16,7 @@ use super::{Failure, LeaseChange, Writer, next_row};
 use crate::command::{DeleteRange, KeyRange, KeyValue, RangeEnd, RowId};
 use crate::mvcc::codec;
 use crate::mvcc::counts;
-use crate::mvcc::frame::{Copier, Damage, Flow, Frame, Way, span};
+use crate::mvcc::frame::{ALL_ROWS, Copier, Damage, Flow, Frame, Way, span};
 use crate::mvcc::store::Inner;
 use crate::storage::{KeptView, Part, Postponed, Storage, Table, View, Write};
 use crate::types::Revision;
@@ -50,14 +50,14 @@ impl Writer<'_> {
         &mut self,
         delete: &DeleteRange,
         is_last: bool,
-    ) -> Result<(u64, Vec<KeyValue>), Failure> {
+    ) -> Result<u64, Failure> {
         if is_last
             && self.revision() == self.base
             && let Some(leased) = (self.postpone)(delete)
         {
-            return Ok((self.erase(&delete.range, leased)?, Vec::new()));
+            return Ok(self.erase(&delete.range, leased)?);
         }
-        self.do_delete(delete)
+        self.do_delete(&delete.range)
     }
 
     /// Deletes a range of keys, and postpones the work for each key. Returns the number of keys. This must be the only
@@ -130,7 +130,8 @@ fn writes(
     main: Revision,
     count: usize,
 ) -> Result<Vec<Write>, Damage> {
-    let frame = Frame { view, pending: None, at: main, compact: None, ledger: None };
+    let frame =
+        Frame { view, pending: None, at: main, rows: ALL_ROWS, compact: None, ledger: None };
     let mut writes = Vec::with_capacity(2 * count);
     let mut states = Vec::with_capacity(count);
     let (mut buf, mut copier) = (BytesMut::with_capacity(ROWS_BUFFER), Copier::default());

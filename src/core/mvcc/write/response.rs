@@ -1,0 +1,119 @@
+//! The keys in the response to a write: the results of a transaction's ranges, and previous states.
+//!
+//! Every member applies every entry, and applies it again after a crash. So an entry does only what changes the state.
+//! Its reads are for one client, and a small request can ask for the whole store many times.
+//!
+//! Invariants:
+//! - A member without the waiting client reads nothing for the response.
+//! - The member with the client reads only single keys while it applies the entry, up to an [`Allowance`]. It reads all
+//!   others after the commit, while the client takes the response ([`Later`]).
+//! - A read sees exactly the earlier writes of its transaction, whenever it runs.
+
+use super::{Failure, Rest, Writer};
+use crate::command::{DeleteRange, KeyRange, Later, LaterOf, OpOutcome, Put, Range, RangeOutcome};
+use crate::mvcc::frame::{ALL_ROWS, Frame};
+use crate::mvcc::gather::{BATCH_BYTES, BATCH_KEYS, Gather};
+use crate::mvcc::long_read::{Allowance, LongRead};
+use crate::types::Revision;
+
+/// A state between two operations of an entry: a revision, and the number of its rows so far.
+type Moment = (Revision, u32);
+
+impl Writer<'_> {
+    /// Says whether a client of this member waits for the outcome of the current entry. Otherwise, the outcome has no keys.
+    pub fn respond(&mut self, is_awaited: bool) {
+        self.allowance = is_awaited.then(Allowance::new);
+    }
+
+    /// Runs a range of a transaction. `rest` are the operations after it.
+    pub(super) fn range_op(
+        &mut self,
+        request: &Range,
+        rest: &Rest<'_>,
+    ) -> Result<OpOutcome, Failure> {
+        if self.allowance.is_none() {
+            return Ok(OpOutcome::Range(RangeOutcome::default()));
+        }
+        let moment = match request.revision {
+            1.. => (Revision(request.revision), ALL_ROWS),
+            _ if rest.changes(&request.range) => self.moment(),
+            // With a whole revision, the read can use the counts.
+            _ => (self.revision(), ALL_ROWS),
+        };
+        if self.reads_later(&request.range) {
+            return Ok(self.later(request.clone(), moment, LaterOf::Range));
+        }
+        self.read_key(request, moment.0).map(OpOutcome::Range)
+    }
+
+    /// Runs a put of a transaction.
+    pub(super) fn put_op(&mut self, put: &Put) -> Result<OpOutcome, Failure> {
+        let before = self.moment();
+        let is_later = put.prev_kv && self.allowance.is_some_and(Allowance::is_spent);
+        let prev = self.do_put(put, !is_later)?;
+        if is_later {
+            return Ok(self.later(
+                Range::newest(KeyRange::One(put.key.clone())),
+                before,
+                LaterOf::Put,
+            ));
+        }
+        if let Some(allowance) = &mut self.allowance {
+            allowance.spend(prev.as_slice());
+        }
+        Ok(OpOutcome::Put { revision: self.revision(), prev })
+    }
+
+    /// Runs a deletion. `is_last` tells whether it ends its entry.
+    pub(super) fn delete_op(
+        &mut self,
+        delete: &DeleteRange,
+        is_last: bool,
+    ) -> Result<OpOutcome, Failure> {
+        let before = self.moment();
+        let wanted = delete.prev_kv && self.allowance.is_some();
+        let is_later = wanted && self.reads_later(&delete.range);
+        let request = || Range::newest(delete.range.clone());
+        let prevs =
+            if wanted && !is_later { self.read_key(&request(), before.0)?.kvs } else { Vec::new() };
+        let deleted = self.delete_or_erase(delete, is_last)?;
+        if is_later && deleted > 0 {
+            return Ok(self.later(request(), before, LaterOf::DeleteRange(deleted)));
+        }
+        Ok(OpOutcome::DeleteRange { revision: self.revision(), deleted, prevs })
+    }
+
+    fn moment(&self) -> Moment {
+        match self.own_rows().len() {
+            0 => (self.base, ALL_ROWS),
+            rows => (self.base.next(), u32::try_from(rows).expect("an entry has fewer changes")),
+        }
+    }
+
+    fn reads_later(&self, range: &KeyRange) -> bool {
+        matches!(range, KeyRange::Span { .. }) || self.allowance.is_some_and(Allowance::is_spent)
+    }
+
+    fn later(&self, request: Range, (at, rows): Moment, of: LaterOf) -> OpOutcome {
+        // A compaction at the new revision would remove the rows that this entry replaces.
+        let reading = self.store.reading(at.min(self.base));
+        let read = LongRead::new(self.store.clone(), request, at, self.revision(), reading);
+        OpOutcome::Later(Later::new(read.within(rows), of))
+    }
+
+    /// Reads a single key as this entry sees it.
+    fn read_key(&mut self, request: &Range, at: Revision) -> Result<RangeOutcome, Failure> {
+        let frame = Frame { at, ..self.frame() };
+        let mut gather = Gather::new(request, usize::MAX);
+        gather.step(request, &frame, BATCH_KEYS, BATCH_BYTES)?;
+        let kvs = if gather.is_sorted() {
+            gather.read_sorted(request, &frame, BATCH_KEYS, BATCH_BYTES)?
+        } else {
+            gather.take(request)
+        };
+        if let Some(allowance) = &mut self.allowance {
+            allowance.spend(&kvs);
+        }
+        Ok(RangeOutcome { kvs, count: gather.seen, more: false, revision: self.revision() })
+    }
+}
