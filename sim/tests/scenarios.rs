@@ -46,6 +46,7 @@ scenarios! {
     a_member_that_lost_what_it_acknowledged_says_so = "forgotten-write",
     a_follower_catches_up_by_a_snapshot_that_takes_long = "slow-snapshot",
     an_entry_that_takes_long_causes_no_election = "long-entry",
+    a_slow_write_delays_no_renewal = "renewal-behind-slow-write",
     a_watch_begins_after_what_its_client_has_read = "read-then-watch",
     an_old_token_is_refused_as_soon_as_the_new_password_is_applied = "changed-password",
     a_member_with_a_wrong_value_is_named_and_rebuilt = "wrong-value",

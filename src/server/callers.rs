@@ -32,7 +32,7 @@ use crate::command::{Command, Op};
 use crate::machine::{Applied, Reader};
 use crate::metrics::Metrics;
 use crate::raft::{
-    Entry, Node, Payload, Proposal, ReadFailure, Ready, Refusal, RefusedProposal, Role,
+    Entry, Node, Payload, Proposal, ReadFailure, ReadId, Ready, Refusal, RefusedProposal, Role,
 };
 use crate::runtime::{Instant, Runtime};
 use crate::types::{ConnectionId, Index, Term};
@@ -159,9 +159,20 @@ impl Callers {
         self.proposals.refused(id, for_good);
     }
 
+    /// Returns the request for a read index that all new read barriers and renewals share, if there are any.
+    pub(super) fn ask_for_read(&mut self, now: Instant) -> Option<ReadId> {
+        let id = self
+            .reads
+            .ask(now)
+            .or_else(|| self.leases.needs_quorum().then(|| self.reads.next_id()))?;
+        self.leases.quorum_asked(id);
+        Some(id)
+    }
+
     /// Handles the node's answers to requests for a read index. Only the entries up to `applied` are applied.
     pub(super) fn reads_answered(&mut self, ready: &Ready, applied: Index, now: Instant) {
         for read in &ready.reads {
+            self.leases.quorum_confirmed(read.id, &mut self.replies);
             if buggify!("driver_asks_for_reads_again") {
                 self.reads.failed(read.id, now + READ_RETRY);
             } else {
@@ -171,6 +182,7 @@ impl Callers {
         self.reads.applied(applied, &mut self.replies);
         for failed in &ready.failed_reads {
             self.metrics.reads_failed.inc();
+            self.leases.quorum_failed(failed.id);
             let pause = match failed.reason {
                 ReadFailure::LeaderChanged => NEXT_LEADER_RETRY,
                 ReadFailure::NoLeader | ReadFailure::Timeout => READ_RETRY,
@@ -188,17 +200,15 @@ impl Callers {
         node: &Node,
         now: Instant,
     ) {
-        for change in &applied.leases {
-            self.leases.on(change, now);
-        }
+        self.leases.applied(&applied.leases, applied.position.index, now);
         let leads = node.role() == Role::Leader;
         if leads {
-            self.leases.lead_if_first(reader, entries, node.term(), now);
+            self.leases.lead_if_first(reader, entries, node, now);
         }
         let hold = applied.membership_changed && leads && reader.members().is_removed(node.id());
         let outcomes = std::mem::take(&mut applied.outcomes).into_iter();
         for (id, outcome) in outcomes.filter(|(id, _)| self.ids.made(*id)) {
-            self.leases.resolved(id, &outcome, now);
+            self.leases.resolved(id);
             self.membership_changes.applied(id, &outcome, reader, hold);
             self.proposals.resolve(id, outcome, &mut self.replies);
         }

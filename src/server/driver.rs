@@ -186,7 +186,10 @@ impl Driver {
                     () = sleep => {}
                 }
             }
-            for _ in 0..buggify!("driver_one_event_a_turn", 1, EVENTS_PER_TURN_MAX) {
+            // The clock must see all renewals that have arrived before it ends leases.
+            let leases_due = self.callers.leases().wake_at().is_some_and(|at| at <= now);
+            let queued = if leases_due { self.mailbox.len() } else { 0 };
+            for _ in 0..buggify!("driver_one_event_a_turn", 1, EVENTS_PER_TURN_MAX).max(queued) {
                 let Ok(event) = self.mailbox.try_recv() else { break };
                 self.on(event);
             }
@@ -262,7 +265,7 @@ impl Driver {
             self.tick(now);
         }
         if !buggify!("driver_asks_for_reads_later")
-            && let Some(id) = self.callers.reads().ask(now)
+            && let Some(id) = self.callers.ask_for_read(now)
         {
             self.consensus.ask_for_read(id);
         }
@@ -281,6 +284,7 @@ impl Driver {
             is_done = self.pump();
         }
         self.callers.count();
+        is_done &= !self.callers.leases().needs_quorum();
         if cfg!(debug_assertions) && is_done && self.member.failure().is_none() {
             self.check();
         }
@@ -390,7 +394,9 @@ impl Driver {
             Event::Read { reply } => {
                 self.callers.reads().add(reply, now + self.settings.request_timeout);
             }
-            Event::Renew { id, reply } => self.callers.leases().renew(id, now, reply),
+            Event::Renew { id, arrived, reply } => {
+                self.callers.leases().renew(id, arrived, now, reply)
+            }
             Event::Remaining { id, reply } => self.callers.leases().remaining(id, now, reply),
             Event::Deadlines { after, reply } => {
                 let _ = reply.send(Ok(self.callers.leases().deadlines(after)));
@@ -511,6 +517,8 @@ impl Driver {
         if let Some(soft) = ready.soft_state {
             self.on_soft_state(soft, now);
         }
+        let (reader, applied) = (self.applier.reader(), self.applier.applied().index);
+        self.callers.leases().look_ahead(reader, self.consensus.node(), applied, now);
         self.consensus.send_and_write(&mut ready);
         if let Some(meta) = ready.install.take() {
             match self.snapshots.take_staged(&meta) {

@@ -10,9 +10,9 @@ use super::log_writer::LogReport;
 use super::{proposals, reads};
 use crate::cluster::{Change, Member};
 use crate::command::RequestId;
-use crate::lease::Renewal;
 use crate::machine::snapshot::Sender;
 use crate::raft::Envelope;
+use crate::runtime::Instant;
 use crate::storage::{FlushJob, StorageError};
 use crate::types::{ConnectionId, Index, LeaseId, LogPosition, NodeId};
 
@@ -30,7 +30,7 @@ pub(crate) enum Event {
     /// A linearizable read waits until this member has applied everything that is committed now.
     Read { reply: reads::Reply },
     /// A client renews a lease. Only the leader's clock can answer.
-    Renew { id: LeaseId, reply: oneshot::Sender<Result<Renewal, ServeError>> },
+    Renew { id: LeaseId, arrived: Instant, reply: super::leases::RenewReply },
     /// A client asks for the remaining milliseconds of a lease. The answer is `None` if the lease does not exist.
     Remaining { id: LeaseId, reply: oneshot::Sender<Result<Option<u64>, ServeError>> },
     /// A client asks for all leases. The leader's clock knows when each one ends. The answer contains only the first

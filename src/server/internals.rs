@@ -32,7 +32,7 @@ use super::status::NodeStatus;
 use super::stream_waker::wake_in_turns;
 use crate::cluster::{self, Change, Member, Membership, Reachable, UnsafeChange};
 use crate::command::{Command, Op, Outcome, Refusal};
-use crate::lease::{self, Lease, Leases, Renewal};
+use crate::lease::{self, Lease, Leases};
 use crate::machine::Reader;
 use crate::machine::snapshot::Sender;
 use crate::metrics::Metrics;
@@ -395,17 +395,20 @@ impl Internals {
 
     /// Renews a lease at this member, which must lead.
     pub async fn lease_renew_here(&self, id: LeaseId) -> Result<i64, ServeError> {
-        // The clock may renew a lease only if this member still led after the request came in. The read barrier
-        // proves that.
-        self.read_barrier().await?;
-        match self.ask(|reply| Event::Renew { id, reply }).await? {
-            Renewal::Renewed { ttl } => {
-                self.shared.metrics.leases_renewed.inc();
-                Ok(ttl)
-            }
-            Renewal::Gone => Ok(0),
-            Renewal::NotLeader | Renewal::Wait => Err(ServeError::NotPrimaryLessor),
+        let arrived = self.shared.runtime.now();
+        let renew = || self.ask(|reply| Event::Renew { id, arrived, reply: self.reply(reply) });
+        let mut renewed = renew().await;
+        if renewed == Err(ServeError::NotPrimaryLessor)
+            && self.shared.status.borrow().leader == Some(self.shared.id)
+        {
+            // The clock of a new leader starts when it has applied the entries of its predecessors.
+            self.read_barrier().await?;
+            renewed = renew().await;
         }
+        if renewed.as_ref().is_ok_and(|ttl| *ttl > 0) {
+            self.shared.metrics.leases_renewed.inc();
+        }
+        renewed
     }
 
     /// Asks the leader for the remaining milliseconds of a lease. Returns `None` if there is no such lease.

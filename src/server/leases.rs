@@ -3,24 +3,33 @@
 //! [`lease::Clock`] makes the decisions. This module gives it the time, sends its proposals to Raft, and reports
 //! their results to it. It also keeps the callers whose renewal has to wait for an entry.
 //!
+//! A renewal does not wait for the machine, because any slow write would then end other clients' leases:
+//! 1. The clock decides when the renewal arrives. It knows the applied entries, and this module looks ahead at the
+//!    committed ones. Only an entry about the same lease with an unknown effect makes the renewal wait.
+//! 2. The answer leaves when a quorum has confirmed that this member still leads. This needs no log entry.
+//!
 //! Invariants:
+//! - This module sees each committed entry before any other member or client can learn of the commit.
 //! - The clock runs only while this member leads and has applied the first entry of its own term.
 //! - Every waiting renewal is tried again when its lease changes, and at the latest when its lease expires.
 //! - Thousands of leases can exist and thousands of renewals can wait, for example after another member has become the
 //!   leader. So no entry and no request is handled with a loop over all of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
 use super::error::ServeError;
-use crate::command::{Op, Outcome, RequestId};
+use super::replies::{Replies, Reply};
+use crate::auth::Identity;
+use crate::cluster::alarms;
+use crate::command::{AuthOp, Command, Op, RequestId};
 use crate::lease::{self, Clock, ClockOptions, Proposal, Renewal};
 use crate::machine::Reader;
-use crate::raft::Entry;
+use crate::raft::{Entry, Node, Payload, ReadId};
 use crate::runtime::Instant;
-use crate::types::{LeaseId, Term};
+use crate::types::{Index, LeaseId, Term};
 
 /// The minimum time between two polls of the clock. It lets many leases share one turn.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -31,7 +40,28 @@ const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of leases in one answer to a request for all of them.
 pub(super) const LEASES_PER_PAGE: usize = 4096;
 
-type RenewReply = oneshot::Sender<Result<Renewal, ServeError>>;
+/// The channel for the TTL of a renewed lease in seconds, or 0 if there is no such lease.
+pub(crate) type RenewReply = Reply<i64>;
+
+/// The entries that are committed and not applied, as far as they concern leases.
+#[derive(Default)]
+struct Ahead {
+    /// The last entry that was looked at.
+    seen: Index,
+    /// The last entry that may create or end each lease, and whether the lease is certainly gone after it.
+    leases: BTreeMap<LeaseId, (Index, bool)>,
+    /// All such entries, oldest first.
+    order: VecDeque<(Index, LeaseId)>,
+    /// The last entry that may change whether a lease can be ended: an alarm, or a change of permissions.
+    rules: Index,
+}
+
+impl Ahead {
+    fn add(&mut self, index: Index, id: LeaseId, is_gone: bool) {
+        self.leases.insert(id, (index, is_gone));
+        self.order.push_back((index, id));
+    }
+}
 
 /// The lease clock and the callers that wait for it. See the module's text.
 pub(crate) struct LeaderLeases {
@@ -39,7 +69,13 @@ pub(crate) struct LeaderLeases {
     /// The clock is not polled before this time.
     next_poll: Instant,
     in_flight: BTreeMap<RequestId, Proposal>,
+    ahead: Ahead,
+    /// The renewals that wait for an entry.
     waiting: BTreeMap<LeaseId, Vec<RenewReply>>,
+    /// The answers for which no quorum was asked yet.
+    decided: Vec<(RenewReply, i64)>,
+    /// The answers that wait for a quorum.
+    unconfirmed: BTreeMap<ReadId, Vec<(RenewReply, i64)>>,
 }
 
 impl LeaderLeases {
@@ -49,7 +85,10 @@ impl LeaderLeases {
             clock,
             next_poll: Instant::default(),
             in_flight: BTreeMap::new(),
+            ahead: Ahead::default(),
             waiting: BTreeMap::new(),
+            decided: Vec::new(),
+            unconfirmed: BTreeMap::new(),
         }
     }
 
@@ -57,9 +96,8 @@ impl LeaderLeases {
     pub(crate) fn follow(&mut self) {
         self.clock.stop();
         self.in_flight.clear();
-        for reply in std::mem::take(&mut self.waiting).into_values().flatten() {
-            let _ = reply.send(Ok(Renewal::NotLeader));
-        }
+        self.ahead = Ahead::default();
+        self.reject_all(&ServeError::NotPrimaryLessor);
     }
 
     /// Starts the clock once an entry of the leader's own term is applied.
@@ -67,33 +105,143 @@ impl LeaderLeases {
         &mut self,
         reader: &Reader,
         applied: &[Entry],
-        term: Term,
+        node: &Node,
         now: Instant,
     ) {
-        if self.clock.leads() != Some(term) && applied.iter().any(|entry| entry.term == term) {
+        let term = node.term();
+        if let Some(last) = applied.last().filter(|last| last.term == term)
+            && self.clock.leads() != Some(term)
+        {
             reader.with_leases(|leases| self.clock.lead(term, now.0, leases));
+            self.ahead = Ahead { seen: last.index, ..Ahead::default() };
+            self.look_ahead(reader, node, last.index, now);
         }
     }
 
-    /// Updates the clock after a change of a lease was applied.
-    pub(crate) fn on(&mut self, change: &lease::Change, now: Instant) {
-        self.clock.on(change, now.0);
-        self.ask_again(change.lease(), now);
+    /// Looks at the entries that were committed since the last call. Those up to `applied` are applied.
+    pub(crate) fn look_ahead(
+        &mut self,
+        reader: &Reader,
+        node: &Node,
+        applied: Index,
+        now: Instant,
+    ) {
+        while self.clock.leads() == Some(node.term()) && self.ahead.seen < node.commit() {
+            let index = self.ahead.seen.next();
+            self.ahead.seen = index;
+            let entry = node.entry_at(index).expect("the log keeps entries until they are applied");
+            if let Payload::Command(bytes) = &entry.payload
+                && !Command::writes_keys(bytes)
+                && let Ok(command) = Command::decode(bytes)
+            {
+                self.committed(entry, command, reader, applied, now);
+            }
+        }
     }
 
-    /// Tries the waiting renewals of a lease again.
+    fn committed(
+        &mut self,
+        entry: &Entry,
+        command: Command,
+        reader: &Reader,
+        applied: Index,
+        now: Instant,
+    ) {
+        let may_end = self.ahead.rules <= applied && !reader.has_alarm(alarms::CORRUPT);
+        match command.op {
+            Op::LeaseGrant { id, .. } => self.ahead.add(entry.index, id, false),
+            Op::LeaseRevoke { id } => {
+                let who = Identity { user: command.user, revision: command.auth_revision };
+                self.ahead.add(
+                    entry.index,
+                    id,
+                    may_end && reader.auth().permits_admin(&who).is_ok(),
+                );
+                self.ask_again(id, now);
+            }
+            Op::LeaseExpire { term, leases } if term == entry.term => {
+                for lease in leases {
+                    let is_meant = !self.ahead.leases.contains_key(&lease.id)
+                        && reader.lease(lease.id).is_some_and(|it| it.mark.0 == lease.mark);
+                    self.ahead.add(entry.index, lease.id, may_end && is_meant);
+                    self.ask_again(lease.id, now);
+                }
+            }
+            Op::LeaseCheckpoint { term, leases, .. } if term == entry.term => {
+                for lease in leases {
+                    self.clock
+                        .checkpointed((lease.id, Index(lease.mark), lease.remaining_millis), now.0);
+                    self.ask_again(lease.id, now);
+                }
+            }
+            Op::Auth(AuthOp::Authenticate { .. }) => {}
+            Op::Auth(_) | Op::Alarm { .. } => self.ahead.rules = entry.index,
+            _ => {}
+        }
+    }
+
+    /// Updates the clock with the changes of the entries up to `applied`.
+    pub(crate) fn applied(&mut self, changes: &[lease::Change], applied: Index, now: Instant) {
+        changes.iter().for_each(|change| self.clock.on(change, now.0));
+        while let Some(&(index, id)) =
+            self.ahead.order.front().filter(|(index, _)| *index <= applied)
+        {
+            self.ahead.order.pop_front();
+            if self.ahead.leases.get(&id).is_some_and(|(last, _)| *last == index) {
+                self.ahead.leases.remove(&id);
+                self.ask_again(id, now);
+            }
+        }
+    }
+
+    /// Tries the waiting renewals of a lease again. The clock remembers whether they arrived in time.
     fn ask_again(&mut self, id: LeaseId, now: Instant) {
         for reply in self.waiting.remove(&id).unwrap_or_default() {
-            self.renew(id, now, reply);
+            self.renew(id, now, now, reply);
         }
     }
 
-    /// Renews a lease, or lets the caller wait. The caller must have passed a read barrier after its request came
-    /// in. This proves that this member led at that moment.
-    pub(crate) fn renew(&mut self, id: LeaseId, now: Instant, reply: RenewReply) {
-        match self.clock.renew(id, now.0) {
+    /// Renews a lease for a request that has `arrived` at this member, or lets the caller wait.
+    pub(crate) fn renew(&mut self, id: LeaseId, arrived: Instant, now: Instant, reply: RenewReply) {
+        let renewal = match self.ahead.leases.get(&id) {
+            None => self.clock.renew(id, arrived.0, now.0),
+            Some((_, true)) => Renewal::Gone,
+            Some((_, false)) => {
+                self.clock.hold(id, arrived.0);
+                Renewal::Wait
+            }
+        };
+        match renewal {
+            Renewal::Renewed { ttl } => self.decided.push((reply, ttl)),
+            Renewal::Gone => self.decided.push((reply, 0)),
             Renewal::Wait => self.waiting.entry(id).or_default().push(reply),
-            answer => drop(reply.send(Ok(answer))),
+            Renewal::NotLeader => reply.send(Err(ServeError::NotPrimaryLessor)),
+        }
+    }
+
+    /// Tells whether answers need a request for a read index.
+    pub(crate) fn needs_quorum(&self) -> bool {
+        !self.decided.is_empty()
+    }
+
+    /// Lets the answers so far wait for a request for a read index. The node must get the request afterwards.
+    pub(crate) fn quorum_asked(&mut self, id: ReadId) {
+        if self.needs_quorum() {
+            self.unconfirmed.insert(id, std::mem::take(&mut self.decided));
+        }
+    }
+
+    /// Sends the answers that a quorum has confirmed.
+    pub(crate) fn quorum_confirmed(&mut self, id: ReadId, replies: &mut Replies) {
+        for (reply, ttl) in self.unconfirmed.remove(&id).unwrap_or_default() {
+            replies.renewal(reply, ttl);
+        }
+    }
+
+    /// Handles a request for a read index that has failed. The callers ask again.
+    pub(crate) fn quorum_failed(&mut self, id: ReadId) {
+        for (reply, _) in self.unconfirmed.remove(&id).unwrap_or_default() {
+            reply.send(Err(ServeError::NotLeader));
         }
     }
 
@@ -169,15 +317,9 @@ impl LeaderLeases {
         }
     }
 
-    /// Handles an applied proposal. The clock already knows its effect from the changes of the leases.
-    pub(crate) fn resolved(&mut self, id: RequestId, _outcome: &Outcome, now: Instant) {
-        match self.in_flight.remove(&id) {
-            Some(Proposal::Expire { id, .. }) => self.ask_again(id, now),
-            Some(Proposal::Checkpoint { leases, .. }) => {
-                leases.iter().for_each(|(id, ..)| self.ask_again(*id, now));
-            }
-            None => {}
-        }
+    /// Forgets an applied proposal. The clock already knows its effect.
+    pub(crate) fn resolved(&mut self, id: RequestId) {
+        self.in_flight.remove(&id);
     }
 
     /// Asserts the invariants at the end of a turn. `leads` is the term that this member leads, if it does.
@@ -185,14 +327,20 @@ impl LeaderLeases {
         let clock = self.clock.leads();
         assert!(clock.is_none() || clock == leads, "the clock runs for {clock:?}, not {leads:?}");
         assert!(clock.is_some() || self.in_flight.is_empty(), "a stopped clock waits for entries");
-        let waits = self.waiting.len();
+        let waits = self.waiting.len() + self.decided.len() + self.unconfirmed.len();
         assert!(clock.is_some() || waits == 0, "{waits} leases are renewed without a clock");
     }
 
     /// Answers all waiters, because the member stops.
     pub(crate) fn stop(&mut self) {
-        for reply in std::mem::take(&mut self.waiting).into_values().flatten() {
-            let _ = reply.send(Err(ServeError::Stopped));
+        self.reject_all(&ServeError::Stopped);
+    }
+
+    fn reject_all(&mut self, error: &ServeError) {
+        let unconfirmed = std::mem::take(&mut self.unconfirmed).into_values().flatten();
+        let decided = unconfirmed.chain(self.decided.drain(..)).map(|(reply, _)| reply);
+        for reply in decided.chain(std::mem::take(&mut self.waiting).into_values().flatten()) {
+            reply.send(Err(error.clone()));
         }
     }
 }

@@ -56,8 +56,7 @@ impl Reads {
         if self.new.is_empty() {
             return None;
         }
-        self.next += 1;
-        let id = ReadId(self.next);
+        let id = self.next_id();
         let mut asking = std::mem::take(&mut self.new);
         if crate::buggify!("reads_share_no_question") {
             self.new = asking.split_off(1);
@@ -65,6 +64,12 @@ impl Reads {
         let before = self.asked.insert(id, asking);
         assert!(before.is_none(), "two requests have the id {id:?}");
         Some(id)
+    }
+
+    /// Returns the id for another request to Raft.
+    pub(crate) fn next_id(&mut self) -> ReadId {
+        self.next += 1;
+        ReadId(self.next)
     }
 
     /// Handles Raft's answer. The reads of this request continue once `index` is applied.

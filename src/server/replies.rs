@@ -8,7 +8,7 @@
 //! A measurement with 1,000 concurrent puts showed the effect: system calls per put fell from 2.3 to 0.3, and
 //! processor time per put fell by a third.
 //!
-//! Only frequent answers are collected: outcomes of commands, and opened read barriers. The driver sends all other
+//! Only frequent answers are collected: outcomes of commands, opened read barriers, and renewals. The driver sends all other
 //! answers immediately.
 //!
 //! Invariants:
@@ -50,6 +50,7 @@ impl<T> Reply<T> {
 enum Answer {
     Outcome(proposals::Reply, Result<Outcome, ServeError>),
     Read(reads::Reply),
+    Renewal(Reply<i64>, i64),
 }
 
 /// The answers of a turn for the callers on one thread.
@@ -89,6 +90,11 @@ impl Replies {
         self.batches[to.thread].turn.push(Answer::Read(to));
     }
 
+    /// Collects the TTL of a renewed lease.
+    pub(crate) fn renewal(&mut self, to: Reply<i64>, ttl: i64) {
+        self.batches[to.thread].turn.push(Answer::Renewal(to, ttl));
+    }
+
     /// Asserts that no answer waits for the next turn.
     pub(crate) fn check(&self) {
         let left: usize = self.batches.iter().map(|batch| batch.turn.len()).sum();
@@ -118,6 +124,7 @@ fn give(turn: Vec<Answer>) {
         match answer {
             Answer::Outcome(to, outcome) => to.send(outcome),
             Answer::Read(to) => to.send(Ok(())),
+            Answer::Renewal(to, ttl) => to.send(Ok(ttl)),
         }
     }
 }

@@ -19,6 +19,7 @@ mod lost_writes;
 mod read_then_watch;
 mod removed;
 mod removed_leader;
+mod renewal_behind_slow_write;
 mod replaced;
 mod slow_snapshot;
 mod snapshot;
@@ -65,6 +66,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("forgotten-write", forgotten_write::run),
     ("slow-snapshot", slow_snapshot::run),
     ("long-entry", long_entry::run),
+    ("renewal-behind-slow-write", renewal_behind_slow_write::run),
     ("read-then-watch", read_then_watch::run),
     ("changed-password", changed_password::run),
     ("wrong-value", wrong_value::of_follower),

@@ -77,6 +77,12 @@ impl Command {
         request.encode_to_vec().into()
     }
 
+    /// Tells quickly that an entry is a put, a deletion or a transaction. The operation is the first field, because fields
+    /// are stored in the order of their numbers. For entries of etcd, the result may be `false` in any case.
+    pub fn writes_keys(stored: &[u8]) -> bool {
+        matches!(prost::encoding::decode_key(&mut &*stored), Ok((4..=6, _)))
+    }
+
     /// Decodes a command from the log.
     ///
     /// # Errors

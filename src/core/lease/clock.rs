@@ -16,7 +16,8 @@
 //! ```
 //!
 //! Invariants
-//! - A lease in state *ending* or after its deadline is not renewed.
+//! - A lease in state *ending* is not renewed, and neither is one whose renewal arrived after its deadline.
+//! - A lease does not end while a renewal waits that arrived in time.
 //! - A lease is not renewed if the table contains an end for it, or may soon contain one. Otherwise, a new
 //!   leader would use this end and end the lease too early.
 //! - The report queue contains each lease exactly once that is not ending and has no end in the table.
@@ -100,8 +101,8 @@ pub enum Renewal {
     },
     /// There is no such lease. The client gets TTL 0.
     Gone,
-    /// Not decided yet, because an entry about the lease must be applied first. Poll, and ask again after the
-    /// next [`Change`] of this lease.
+    /// Not decided yet, because an entry about the lease comes first. Poll, and ask again after the next [`Change`] or
+    /// checkpoint of this lease.
     Wait,
     /// This member does not lead.
     NotLeader,
@@ -130,6 +131,8 @@ struct Timer {
     report_at: Duration,
     /// The number of pending checkpoints with its end.
     reporting: u32,
+    /// Whether a renewal that arrived in time has no answer yet.
+    awaited: bool,
     /// Whether a renewal waits for a reset, which is either needed or pending.
     reset: Reset,
 }
@@ -209,7 +212,8 @@ impl Clock {
             Change::Revoked(id) => {
                 self.remove(*id);
             }
-            Change::Checkpointed(id, lease) => self.on_checkpoint(*id, lease, now),
+            // The clock has known it since the commit, see `checkpointed`.
+            Change::Checkpointed(..) => {}
             Change::Spared(id) => self.revive(*id, now),
         }
     }
@@ -236,17 +240,25 @@ impl Clock {
         }
     }
 
-    /// Renews a lease, or says why this is not possible yet. The caller must have verified that this member
-    /// still leads, after the request came in.
-    pub fn renew(&mut self, id: LeaseId, now: Duration) -> Renewal {
+    /// Keeps a lease alive until [`renew`](Self::renew) is called, if its renewal has `arrived` in time.
+    pub fn hold(&mut self, id: LeaseId, arrived: Duration) {
+        if let Some(timer) = self.timers.get_mut(&id) {
+            timer.awaited |= timer.state == State::Alive && arrived < timer.deadline;
+        }
+    }
+
+    /// Renews a lease for a request that has `arrived` at or before `now`, or says why this is not possible yet. Before the
+    /// caller passes the answer on, it must verify that this member still leads.
+    pub fn renew(&mut self, id: LeaseId, arrived: Duration, now: Duration) -> Renewal {
         if self.term.is_none() {
             return Renewal::NotLeader;
         }
         let Some(timer) = self.timers.get_mut(&id) else { return Renewal::Gone };
-        let over = timer.state == State::Ending || timer.deadline <= now;
+        let over = timer.state == State::Ending || (timer.deadline <= arrived && !timer.awaited);
         if over {
             return Renewal::Wait;
         }
+        timer.awaited = true;
         if timer.reported || timer.reporting > 0 || timer.reset != Reset::No {
             if timer.reset == Reset::No {
                 timer.reset = Reset::Wanted;
@@ -254,6 +266,7 @@ impl Clock {
             }
             return Renewal::Wait;
         }
+        timer.awaited = false;
         let (old_due, old_report) = (timer.due, timer.report_at);
         timer.deadline = now + timer.ttl;
         timer.due = timer.deadline;
@@ -313,17 +326,8 @@ impl Clock {
     /// Returns what should be proposed now. The clock then treats it as pending.
     pub fn poll(&mut self, now: Duration) -> Vec<Proposal> {
         let Some(term) = self.term else { return Vec::new() };
-        let mut proposals = Vec::new();
         // Resets come first, because a client waits for each of them.
-        let resets: Vec<_> = std::mem::take(&mut self.resets)
-            .into_iter()
-            .filter_map(|id| {
-                let timer = self.timers.get_mut(&id)?;
-                timer.reset = Reset::InFlight;
-                Some((id, timer.mark, 0))
-            })
-            .collect();
-        self.push_checkpoints(term, now, resets, &mut proposals);
+        let mut proposals = self.due_resets(term, now);
         let most = crate::buggify!("lease_ends_one_by_one", 1, self.options.expiries_per_poll_max);
         for _ in 0..most {
             let Some(&(due, id)) = self.expiries.first() else { break };
@@ -332,6 +336,11 @@ impl Clock {
             }
             self.expiries.pop_first();
             let timer = self.timers.get_mut(&id).expect("a queued lease has a timer");
+            if timer.awaited {
+                timer.due = now + self.options.expiry_retry;
+                self.expiries.insert((timer.due, id));
+                continue;
+            }
             timer.state = State::Ending;
             self.reports.remove(&(timer.report_at, id));
             proposals.push(Proposal::Expire { term, id, mark: timer.mark });
@@ -354,7 +363,7 @@ impl Clock {
         let mut leases = Vec::new();
         for (id, timer) in &mut self.timers {
             let rest = timer.deadline.saturating_sub(now);
-            if timer.state == State::Ending || timer.reset != Reset::No {
+            if timer.state == State::Ending || timer.awaited {
                 continue;
             }
             // If the end is in the table, the lease time is enough.
@@ -366,7 +375,7 @@ impl Clock {
                 leases.push((*id, timer.mark, millis));
             }
         }
-        let mut proposals = Vec::new();
+        let mut proposals = self.due_resets(term, now);
         if leases.is_empty() && !self.reported.is_empty() {
             self.push_checkpoint(term, now, leases, &mut proposals);
         } else {
@@ -380,6 +389,10 @@ impl Clock {
         assert!(self.term.is_some() || self.timers.is_empty(), "a stopped clock has timers");
         let (mut alive, mut waiting, mut known) = (0, 0, 0);
         for (id, timer) in &self.timers {
+            assert!(
+                timer.awaited || timer.reset == Reset::No,
+                "{id}: nobody wants the reset: {timer:?}"
+            );
             assert!(timer.due >= timer.deadline, "{id}: due before its time: {timer:?}");
             let queued = self.expiries.contains(&(timer.due, *id));
             assert_eq!(
@@ -419,6 +432,7 @@ impl Clock {
             reported,
             report_at: report_at(now, ttl, &self.options),
             reporting: 0,
+            awaited: false,
             reset: Reset::No,
         };
         self.expiries.insert((deadline, id));
@@ -454,10 +468,14 @@ impl Clock {
         }
     }
 
-    fn on_checkpoint(&mut self, id: LeaseId, lease: &Lease, now: Duration) {
-        let Some(timer) = self.timers.get_mut(&id) else { return };
+    /// Handles a part of this clock's checkpoint as soon as it is committed. Its effect is certain then, so no renewal has
+    /// to wait until the entries before it are applied.
+    pub fn checkpointed(&mut self, (id, mark, millis): (LeaseId, Index, u64), now: Duration) {
+        let Some(timer) = self.timers.get_mut(&id).filter(|timer| timer.mark == mark) else {
+            return;
+        };
         self.reports.remove(&(timer.report_at, id));
-        timer.reported = lease.until.is_some();
+        timer.reported = millis > 0;
         if timer.reported {
             timer.reporting = timer.reporting.saturating_sub(1);
         } else {
@@ -478,6 +496,20 @@ impl Clock {
         }
     }
 
+    fn due_resets(&mut self, term: Term, now: Duration) -> Vec<Proposal> {
+        let resets: Vec<_> = std::mem::take(&mut self.resets)
+            .into_iter()
+            .filter_map(|id| {
+                let timer = self.timers.get_mut(&id)?;
+                timer.reset = Reset::InFlight;
+                Some((id, timer.mark, 0))
+            })
+            .collect();
+        let mut proposals = Vec::new();
+        self.push_checkpoints(term, now, resets, &mut proposals);
+        proposals
+    }
+
     fn due_reports(&mut self, now: Duration) -> Vec<(LeaseId, Index, u64)> {
         let mut leases = Vec::new();
         while let Some(&(at, id)) = self.reports.first() {
@@ -492,7 +524,7 @@ impl Clock {
             let rest = timer.deadline.saturating_sub(now);
             // NB: Propose no end while a renewal waits for a reset. Otherwise, the renewal could find a new end
             // after the reset and would have to wait again and again.
-            if timer.reset == Reset::No
+            if !timer.awaited
                 && timer.reporting == 0
                 && let Some(millis) = remainder(rest, timer.ttl)
             {

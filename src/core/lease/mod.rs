@@ -46,14 +46,15 @@
 //! - **Only the current leader ends leases.** An expiry takes effect only if its entry has the term in which it
 //!   was proposed, and only for the same grant of the lease. A leader that was paused or cut off cannot end
 //!   leases, because its entries are not committed, and its forwarded proposals get another term.
-//! - If the time of a lease is over but its end is not in the log yet, a renewal is neither granted nor
+//! - **A renewal counts when it arrives.** If it reaches the leader in time, the lease does not end before it is answered.
+//! - If the time of a lease is over but its end is not committed yet, a renewal is neither granted nor
 //!   refused. It waits for the outcome.
 //!
 //! The delay for leases in use cannot be shorter without more log entries. If a renewal is answered without an
 //! entry, every later leader has to assume that such a renewal happened.
 //!
 //! Left out: permissions and the choice of ids (`api` does both), and the proof that this member still leads
-//! when it answers a renewal. The server waits for a read barrier after the renewal has arrived.
+//! when it answers a renewal. The server gets that proof from a quorum after the clock has decided.
 
 pub mod clock;
 #[cfg(test)]

@@ -80,7 +80,10 @@ impl World {
                 self.leases.advance(position, term, time_millis, &mut writes);
                 for entry in leases {
                     match self.leases.checkpoint(position, term, entry, &mut writes) {
-                        Some(lease) => changes.push(Change::Checkpointed(entry.0, lease)),
+                        Some(lease) => {
+                            self.clock.checkpointed(entry, self.now);
+                            changes.push(Change::Checkpointed(entry.0, lease));
+                        }
                         None => out.push_str(&format!("{} not written\n", entry.0)),
                     }
                 }
@@ -144,7 +147,9 @@ impl Interpreter for World {
                 self.leases = Leases::load(rows.into_iter()).expect("the rows are ours");
             }
             "renew" => {
-                out = match self.clock.renew(id(), self.now) {
+                let arrived =
+                    Duration::from_secs_f64(line.number("arrived", self.now.as_secs_f64()));
+                out = match self.clock.renew(id(), arrived, self.now) {
                     Renewal::Renewed { ttl } => format!("renewed for {ttl}s"),
                     other => format!("{other:?}").to_lowercase(),
                 }
@@ -243,7 +248,8 @@ fn entries(count: i64, ttl: i64, renew_every: Option<Duration>, lasting: Duratio
         world.now += Duration::from_millis(50);
         for (last, id) in renewed.iter_mut().zip(1..) {
             if renew_every.is_some_and(|every| world.now >= *last + every)
-                && let Renewal::Renewed { .. } = world.clock.renew(LeaseId(id), world.now)
+                && let Renewal::Renewed { .. } =
+                    world.clock.renew(LeaseId(id), world.now, world.now)
             {
                 *last = world.now;
             }

@@ -1,0 +1,66 @@
+//! The leader needs several TTLs to apply one entry. Meanwhile, it must answer renewals at once, and correctly: a follower
+//! has already acknowledged a revoke that the leader has not applied.
+
+use std::time::Duration;
+
+use checker::op::{LeaseGrant, LeaseKeepAlive, LeaseRevoke, Operation, Reply};
+
+use super::{Held, calm, must, play};
+use crate::run::Options;
+use crate::time::sleep;
+use crate::trace::lock;
+use crate::workload::endpoint::Answer;
+
+/// More operations than a driver applies itself.
+const KEYS: u32 = 1_500;
+
+const TTL: i64 = 3;
+const PATIENCE: Duration = Duration::from_millis(500);
+
+pub(super) fn run(options: &Options) -> Held {
+    play(calm(3, 17), options, async |scene| {
+        scene.unrecorded = true;
+        scene.raise().await?;
+        let leader = scene.leader().await?;
+        let follower =
+            scene.names.iter().find(|name| **name != leader).expect("there are three").clone();
+        for i in 0..KEYS {
+            must(scene.put(&leader, &format!("k{i:04}")).await, "a healthy cluster takes puts")?;
+        }
+        let mut client = scene.world.endpoint("director");
+        let mut call = async |at: &str, op| match client.call(at, &op, PATIENCE).await {
+            Answer::Ok(reply) => Some(reply),
+            _ => None,
+        };
+        let (kept, revoked, expired) = (1, 2, 3);
+        for id in [kept, revoked, expired] {
+            let grant = call(&leader, Operation::LeaseGrant(LeaseGrant { id, ttl: TTL })).await;
+            must(grant.is_some(), "a healthy cluster grants leases")?;
+        }
+        let slow = scene.at(&leader);
+        lock(&scene.world.slots[slow].machine).computing =
+            (Duration::from_secs(20), Duration::from_secs(20));
+        must(scene.admin.delete_from(&follower, "k").await.is_ok(), "the follower deletes")?;
+        let revoke = call(&follower, Operation::LeaseRevoke(LeaseRevoke { id: revoked })).await;
+        must(revoke.is_some(), "the follower revokes")?;
+        // After a long pause, the end of the lease is in the log, and the renewal has to remove it.
+        for (round, pause) in [500, 2_400, 900, 2_400, 2_400, 900].into_iter().enumerate() {
+            sleep(Duration::from_millis(pause)).await;
+            let at = [&leader, &follower][round % 2];
+            for (id, ttl) in [(kept, TTL), (revoked, 0), (expired, 0)] {
+                if id == expired && round < 2 {
+                    continue;
+                }
+                let reply = call(at, Operation::LeaseKeepAlive(LeaseKeepAlive { id })).await;
+                let is_right = matches!(&reply, Some(Reply::LeaseKeepAlive(it)) if it.ttl == ttl);
+                must(is_right, format!("renewal {round} of lease {id} at {at} came to {reply:?}"))?;
+            }
+        }
+        let behind =
+            scene.admin.status(&leader).await.map(|it| it.raft_index - it.raft_applied_index);
+        must(behind.is_ok_and(|behind| behind > 0), "the entry did not take long")?;
+        lock(&scene.world.slots[slow].machine).computing = (Duration::ZERO, Duration::ZERO);
+        sleep(Duration::from_secs(15)).await;
+        Ok(())
+    })
+}
