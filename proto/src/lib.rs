@@ -18,8 +18,7 @@
 //! - An enum field is an `i32`, so an unknown number is preserved. `try_from` or the getter returns the Rust
 //!   enum. The getter (such as `compare.result()`) returns the default for an unknown number. Use the `i32` if
 //!   you have to distinguish the two.
-//! - Decoding drops unknown fields. If a field must not be ignored, another field contains its number
-//!   (`Extension::command_number`).
+//! - Decoding drops unknown fields. If they must not be ignored, as in the log, call [`unknown_field`] afterwards.
 //! - The number of a field that was ever sent or stored is never used again.
 //!
 //! Left out: the reflection service, which etcd does not serve either. The JSON gateway uses the [`descriptors`].
@@ -31,6 +30,7 @@ extern crate self as proto;
 mod codec;
 mod encoded;
 mod nested;
+mod unknown;
 
 #[cfg(test)]
 mod tests;
@@ -42,6 +42,7 @@ use prost_reflect::DescriptorPool;
 pub use codec::Codec;
 pub use encoded::{EVENTS_FIELD, EncodedWatchResponse, WatchHead, watch_server};
 pub use nested::TXN_DEPTH_MAX;
+pub use unknown::unknown_field;
 
 /// Returns the descriptors of all services and messages, with the names from the .proto files.
 pub fn descriptors() -> &'static DescriptorPool {

@@ -19,6 +19,7 @@ use super::{state_copy, status};
 use crate::cluster::UnsafeChange;
 use crate::codec::chunks::decode_chunk;
 use crate::config::ETCD_VERSION;
+use crate::machine::snapshot::ReceiveError;
 use crate::metrics::Transfer;
 use crate::proto::internal as wire;
 use crate::proto::internal::peer_server::Peer;
@@ -68,14 +69,21 @@ impl PeerApi {
         .map_err(|error| Status::unavailable(error.to_string()))?;
         let mut message = None;
         while let Some(chunk) = chunks.message().await? {
-            let (chunk, envelope) =
-                decode_chunk(chunk).map_err(|error| Status::invalid_argument(error.to_string()))?;
+            let (chunk, envelope) = decode_chunk(chunk).map_err(|error| {
+                self.unreadable(transfer.as_ref(), &error);
+                Status::invalid_argument(error.to_string())
+            })?;
             message = message.or(envelope);
             if let (None, Some(message)) = (&transfer, &message) {
                 let peer = self.internals.metrics().known_peer(message.from);
                 *transfer = peer.map(|peer| Transfer::begin(&peer.snapshots_received));
             }
             if let Err(error) = incoming.take(chunk).await {
+                if let IncomingError::Receive(ReceiveError::Format(_) | ReceiveError::Table(_)) =
+                    error
+                {
+                    self.unreadable(transfer.as_ref(), &error);
+                }
                 if let IncomingError::NoSpace(free) = error {
                     warn!(free, "the disk has no space for a snapshot from the leader");
                     drop(incoming);
@@ -91,6 +99,13 @@ impl PeerApi {
             .finish(message)
             .await
             .map_err(|error| Status::failed_precondition(error.to_string()))
+    }
+
+    /// Stops this member if it does not understand the snapshot of a known peer. It could never catch up.
+    fn unreadable(&self, transfer: Option<&Transfer>, error: &dyn std::error::Error) {
+        if transfer.is_some() {
+            self.inbox.unreadable(format!("the leader's snapshot cannot be decoded: {error}"));
+        }
     }
 
     fn same_cluster(&self, cluster_id: u64) -> Result<(), Status> {

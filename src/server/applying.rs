@@ -204,7 +204,11 @@ impl Applier {
             let page = entries.make_contiguous();
             let (mut applied, mut done) = machine.apply_short(page);
             if done == 0 {
-                (applied, done) = (machine.apply(&page[..1]), 1);
+                match machine.try_apply(&page[0]) {
+                    Ok(long) => (applied, done) = (long, 1),
+                    // The member stops, so it does not need the machine back.
+                    Err(error) => return drop(events.send(Event::Unreadable(error.to_string()))),
+                }
             }
             counting::count(&metrics, &applied);
             let finish = move || {

@@ -212,9 +212,9 @@ impl Driver {
             while self.applier.is_lent() {
                 match self.mailbox.recv().await {
                     Some(Event::AppliedApart(back)) => drop(self.applier.take_back(*back)),
+                    Some(Event::Unreadable(_)) | None => return,
                     // Everybody who waits for an answer already has one.
                     Some(_) => {}
-                    None => return,
                 }
             }
             let _ = self.applier.store_everything().await;
@@ -421,6 +421,9 @@ impl Driver {
             Event::Messages(messages) => self.consensus.receive(messages),
             Event::Unreachable(peer) => self.consensus.peer_unreachable(peer),
             Event::ToldRemoved => self.member.removed(now),
+            Event::Unreadable(what) => self.fail(&format!(
+                "{what}. Another member probably runs a newer release. Upgrade this member to that release"
+            )),
             Event::ConnectionLost(peer) => self.consensus.connection_lost(peer),
             Event::Log(LogReport::Durable(tickets, marked)) => {
                 self.consensus.written(tickets, marked);

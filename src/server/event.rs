@@ -61,6 +61,8 @@ pub(crate) enum Event {
     /// A peer reports that this member was removed. This member's log may not contain the removal, because the
     /// other members stopped sending entries to it.
     ToldRemoved,
+    /// This member cannot follow the cluster, because it does not understand an entry or a snapshot. The text says which.
+    Unreadable(String),
     /// The log writer reports what is durable, or an error.
     Log(LogReport),
     /// The worker has applied a long entry and returns the machine.

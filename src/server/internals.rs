@@ -258,6 +258,14 @@ impl Internals {
         self.shared.peers.connected()
     }
 
+    /// Returns a member's version of Mainstay, if that member has told it.
+    pub fn release_of(&self, member: NodeId) -> Option<String> {
+        if member == self.id() {
+            return Some(env!("CARGO_PKG_VERSION").to_owned());
+        }
+        self.metrics().known_peer(member)?.release()
+    }
+
     async fn ask<T>(
         &self,
         event: impl FnOnce(oneshot::Sender<Result<T, ServeError>>) -> Event,

@@ -90,6 +90,10 @@ impl Inbox for Mailbox {
         let _ = self.events.send(Event::ConnectionLost(peer));
     }
 
+    fn unreadable(&self, what: String) {
+        let _ = self.events.send(Event::Unreadable(what));
+    }
+
     fn removed(&self) {
         let _ = self.events.send(Event::ToldRemoved);
     }

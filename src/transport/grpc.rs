@@ -13,7 +13,7 @@
 //! - [`send`](Transport::send) never waits. If the queue is full, the message is lost, and the inbox is
 //!   notified.
 //! - Before the hello of a stream was accepted ([`Inbox::admit`]), nothing else is read from the stream, in
-//!   either direction. The hello is checked again when the members have changed.
+//!   either direction. The hello is checked again when the members have changed. Its version must fit too ([`protocol`]).
 //! - Both sides close a connection after a time without data from the other side ([`Silence`]). Otherwise, the
 //!   kernel could deliver a request long after its caller was told that it failed.
 //! - Each side reports a broken stream to its inbox once.
@@ -36,10 +36,10 @@ use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
-use super::{Hello, Inbox, PeerAddress, REMOVED};
+use super::{Hello, Inbox, PeerAddress, REMOVED, protocol};
 use crate::buggify;
 use crate::codec::chunks::encode_chunk;
-use crate::codec::messages;
+use crate::codec::messages::{self, CodecError};
 use crate::config::Url;
 use crate::machine::snapshot::Chunk;
 use crate::metrics::{Metrics, PeerFigures, Transfer};
@@ -146,11 +146,27 @@ impl Inner {
             to_member_id: to.0,
             name: own.name.clone(),
             peer_urls: own.peer_urls.clone(),
-            version: crate::config::ETCD_VERSION.to_owned(),
-            min_version: "3.7.0".to_owned(),
+            version: protocol::VERSION.to_owned(),
+            min_version: protocol::VERSION_MIN.to_owned(),
             store_id: own.store_id,
             boot: own.boot,
+            release: env!("CARGO_PKG_VERSION").to_owned(),
         }
+    }
+
+    /// Decides whether the sender of a hello may send messages to this member, and notes its release.
+    fn admit(&self, wire: &wire::PeerHello) -> Result<Hello, Status> {
+        let hello = read_hello(wire);
+        self.inbox.admit(&hello).map_err(Status::failed_precondition)?;
+        protocol::check(wire).map_err(|error| {
+            let remote_peer_id = hex(hello.member_id);
+            self.problems.log(&remote_peer_id, "version", |since, left_out| {
+                warn!(remote_peer_id, error, since, left_out, "rejected stream from remote peer");
+            });
+            Status::failed_precondition(error)
+        })?;
+        self.metrics.peer(hello.member_id).set_release(&wire.release);
+        Ok(hello)
     }
 
     /// Passes a peer's batch on to the inbox.
@@ -174,6 +190,8 @@ impl Inner {
                         );
                     });
                 }
+                // The leader would repeat this entry forever.
+                Err(error @ CodecError::Entry(..)) => self.inbox.unreadable(error.to_string()),
                 // The message may come from a newer release. It counts as lost.
                 Err(error) => {
                     figures.received_failures.inc();
@@ -647,9 +665,10 @@ impl Dialer {
     /// Handles messages from the peer on the stream that this member has opened. Each such batch has a hello.
     fn hear(&self, batch: wire::PeerBatch) {
         // NB: A member that lost its data is refused when it dials. Refuse its messages here too.
-        let admitted = batch.hello.as_ref().map(read_hello).is_some_and(|hello| {
-            hello.member_id == self.id && self.inner.inbox.admit(&hello).is_ok()
-        });
+        let admitted = batch
+            .hello
+            .as_ref()
+            .is_some_and(|hello| hello.member_id == self.id.0 && self.inner.admit(hello).is_ok());
         if admitted {
             self.inner.deliver(self.id, &self.figures, batch);
         }
@@ -701,9 +720,8 @@ pub(crate) async fn serve_exchange(
     let hello = first.as_ref().and_then(|batch| batch.hello.as_ref());
     let hello =
         hello.ok_or_else(|| Status::invalid_argument("the stream begins without a hello"))?;
-    let hello = read_hello(hello);
+    let hello = transport.inner.admit(hello)?;
     let from = hello.member_id;
-    inbox.admit(&hello).map_err(Status::failed_precondition)?;
     transport.introduce(from, hello.peer_urls.clone());
     let figures = transport.inner.metrics.peer(from);
     let (alive, back) = mpsc::channel(CONNECTION_BATCHES_MAX);

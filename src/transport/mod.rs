@@ -12,6 +12,7 @@
 //! There is no guarantee that they arrive.
 
 pub mod grpc;
+mod protocol;
 
 pub(crate) use grpc::Transport;
 
@@ -61,6 +62,9 @@ pub trait Inbox: Send + Sync + 'static {
 
     /// A connection from or to this peer has broken.
     fn connection_lost(&self, peer: NodeId);
+
+    /// A peer has sent an entry or a snapshot that this program does not understand. The member must stop.
+    fn unreadable(&self, what: String);
 
     /// A peer refused this member's stream, because this member was removed from the cluster. This is
     /// permanent.

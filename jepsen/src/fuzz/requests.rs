@@ -114,12 +114,14 @@ pub fn entries() -> Vec<Vec<u8>> {
         kind(&mut request);
         request.encode_to_vec()
     };
-    let origin = mainstay_core::proto::internal::RequestOrigin { member: 5, boot: 3, sequence: 9 };
-    let extension = mainstay_core::proto::internal::Extension {
-        origin: Some(origin),
-        command_number: 0,
-        command: None,
+    let origin = mainstay_core::proto::internal::RequestOrigin {
+        member: 5,
+        boot: 3,
+        sequence: 9,
+        knows_enums: true,
     };
+    let extension =
+        mainstay_core::proto::internal::Extension { origin: Some(origin), ..Default::default() };
     let ours = pb::InternalRaftRequest {
         mainstay: Some(extension),
         put: Some(put("a")),

@@ -315,9 +315,15 @@ fn our_own_log_commands_sit_in_field_20000() {
         leases: vec![internal::LeaseMark { id: 7, granted_index: 9 }],
     };
     let extension = internal::Extension {
-        origin: Some(internal::RequestOrigin { member: 1, boot: 2, sequence: 3 }),
+        origin: Some(internal::RequestOrigin {
+            member: 1,
+            boot: 2,
+            sequence: 3,
+            ..Default::default()
+        }),
         command_number: 10,
         command: Some(internal::extension::Command::LeaseRevokeIf(revoke)),
+        ..Default::default()
     };
     let request = pb::InternalRaftRequest { mainstay: Some(extension), ..Default::default() };
     golden(request, "82 e2 09 14 0a 06 08 01 10 02 18 03 10 0a 52 08 08 04 12 04 08 07 10 09");

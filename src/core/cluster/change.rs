@@ -12,8 +12,11 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::member::{Member, to_go_json};
+use super::member::{Member, to_go_json, unknown_field};
 use crate::types::NodeId;
+
+/// The fields that a context may have beside those of the member. `machine` adds and reads the last two.
+const CONTEXT_FIELDS: &[&str] = &["isPromote", "learnersMax", "requestID", "client"];
 
 /// The effect of an entry on the Raft configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +54,7 @@ pub enum Change {
     },
 }
 
-/// The context of an entry is invalid. Such an entry changes nothing.
+/// Why an entry is not a valid change of the membership.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// The context is not the record of a member.
@@ -60,6 +63,9 @@ pub enum ChangeError {
     /// The context belongs to another member.
     #[error("the context of a membership entry for {0} is about {1}")]
     OtherMember(NodeId, NodeId),
+    /// The context has a field that this program does not know.
+    #[error("the context of a membership entry for {0} has the unknown field {1:?}")]
+    UnknownField(NodeId, String),
     /// The id of the member is 0.
     #[error("a membership entry for member 0")]
     NoId,
@@ -117,16 +123,18 @@ impl Change {
     /// Decodes the change of an entry. The bytes are not trusted, because a peer of another version may have
     /// written them.
     pub fn parse(kind: ChangeKind, id: NodeId, context: &[u8]) -> Result<Self, ChangeError> {
-        if id.0 == 0 {
-            return Err(ChangeError::NoId);
+        if let Some(field) = unknown_field(context, CONTEXT_FIELDS) {
+            return Err(ChangeError::UnknownField(id, field));
         }
-        if kind == ChangeKind::Remove {
-            return Ok(Self::Remove(id));
-        }
+        let context =
+            if context.is_empty() && kind == ChangeKind::Remove { b"{}" } else { context };
         let context: Context =
             serde_json::from_slice(context).map_err(|_| ChangeError::NotARecord(id))?;
         let Context { mut member, promote, learners_max } = context;
-        if member.id != id {
+        if id.0 == 0 {
+            return Err(ChangeError::NoId);
+        }
+        if member.id != id && kind != ChangeKind::Remove {
             return Err(ChangeError::OtherMember(id, member.id));
         }
         Ok(match kind {
@@ -136,7 +144,7 @@ impl Change {
                 Self::Add { member, learners_max }
             }
             ChangeKind::Update => Self::Update { id, peer_urls: member.peer_urls },
-            ChangeKind::Remove => unreachable!("returned above"),
+            ChangeKind::Remove => Self::Remove(id),
         })
     }
 }

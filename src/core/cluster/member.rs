@@ -61,6 +61,14 @@ impl Member {
     }
 }
 
+/// Returns the first field of a JSON object that is neither in the record of a member nor among `others`.
+pub(super) fn unknown_field(json: &[u8], others: &[&str]) -> Option<String> {
+    const FIELDS: [&str; 5] = ["id", "peerURLs", "isLearner", "name", "clientURLs"];
+    let object: serde_json::Map<String, serde_json::Value> = serde_json::from_slice(json).ok()?;
+    let is_known = |name: &str| FIELDS.contains(&name) || others.contains(&name);
+    object.into_iter().map(|(name, _)| name).find(|name| !is_known(name))
+}
+
 /// Writes JSON and escapes the characters that only Go's encoder escapes. They only occur within strings, so
 /// they can be replaced in the finished text.
 pub(super) fn to_go_json(value: &impl Serialize) -> String {

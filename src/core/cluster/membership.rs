@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::change::Change;
 use super::identity;
-use super::member::Member;
+use super::member::{Member, unknown_field};
 use super::version::{self, Undowngradable, Version};
 use crate::storage::{Table, Write};
 use crate::types::{ClusterId, NodeId};
@@ -69,7 +69,7 @@ pub enum MembershipError {
 
 /// A stored row is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("row {key:?} of table {} is damaged", table.name())]
+#[error("row {key:?} of table {} is damaged, or a newer release of Mainstay wrote it", table.name())]
 pub struct RowError {
     /// The table.
     pub table: Table,
@@ -94,7 +94,7 @@ impl Membership {
 
     fn load_row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Option<()> {
         match table {
-            Table::Members => {
+            Table::Members if unknown_field(value, &[]).is_none() => {
                 let id = read_hex(key)?;
                 let member = Member::from_json(value).filter(|member| member.id == id)?;
                 self.members.insert(id, member);
@@ -115,8 +115,10 @@ impl Membership {
                 let id = read_hex(&key[ROW_STORE.len()..])?;
                 self.stores.insert(id, u64::from_be_bytes(value.try_into().ok()?));
             }
-            // Ignore rows of later versions, but leave them in the table.
-            _ => {}
+            // The machine reads these rows.
+            Table::Cluster if key == b"confState" || key == b"imported" => {}
+            // Other members may act on a row of a newer release, so this member must not ignore it.
+            _ => return None,
         }
         Some(())
     }

@@ -31,7 +31,7 @@ mod tests;
 pub mod version;
 
 pub use alarms::{Alarm, Alarms};
-pub use change::{Change, ChangeKind};
+pub use change::{Change, ChangeError, ChangeKind};
 pub use identity::added_member_id;
 pub use member::Member;
 pub use membership::{Membership, MembershipError};

@@ -48,7 +48,8 @@ impl World {
     fn load(&self) -> (Membership, Alarms) {
         let rows =
             self.rows.iter().map(|((table, key), value)| (*table, key.clone(), value.clone()));
-        let membership = Membership::load(rows.clone()).expect("the rows are ours");
+        let membership = Membership::load(rows.clone().filter(|row| row.0 != Table::Alarms))
+            .expect("the rows are ours");
         let alarms = rows.filter(|row| row.0 == Table::Alarms).map(|(_, key, value)| (key, value));
         (membership, Alarms::load(alarms).expect("the rows are ours"))
     }
@@ -210,6 +211,8 @@ fn damaged_rows_are_named_and_not_guessed() {
         (Table::Members, bytes(b"zz"), bytes(b"{}")),
         (Table::Members, bytes(b"8"), bytes(b"{")),
         (Table::Members, bytes(b"8"), bytes(br#"{"id":9}"#)),
+        (Table::Members, bytes(b"8"), bytes(br#"{"id":8,"isWitness":true}"#)),
+        (Table::Cluster, bytes(b"quorum"), bytes(b"2")),
         (Table::MembersRemoved, bytes(b"-1"), bytes(b"removed")),
         (Table::Cluster, bytes(b"clusterVersion"), bytes(b"three")),
         (Table::Cluster, bytes(b"clusterID"), bytes(b"1234567")),

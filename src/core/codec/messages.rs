@@ -13,7 +13,7 @@ use prost::Message as _;
 
 use crate::proto::internal as wire;
 use crate::proto::internal::append_response::Outcome;
-use crate::proto::raftpb;
+use crate::proto::{raftpb, unknown_field};
 use crate::raft::{
     AppendResponse, ConfChange, ConfChangeItem, ConfChangeKind, ConfState, Entry, Envelope,
     Message, Payload, Proposal, ProposalId, Refusal, SnapshotMeta,
@@ -32,6 +32,9 @@ pub enum CodecError {
     /// A number is unknown or not allowed here.
     #[error("unknown value in {0}")]
     Unknown(&'static str),
+    /// An entry of the leader's log cannot be decoded, so this member cannot follow that log.
+    #[error("entry {0} cannot be decoded: {1}")]
+    Entry(LogPosition, Box<CodecError>),
 }
 
 /// The type of a normal entry in `raftpb`.
@@ -100,7 +103,10 @@ fn item(kind: Option<i32>, node: Option<u64>) -> Result<Option<ConfChangeItem>, 
 }
 
 fn decode_change(data: Bytes) -> Result<ConfChange, CodecError> {
-    let message = raftpb::ConfChange::decode(data)?;
+    let message = raftpb::ConfChange::decode(data.clone())?;
+    if unknown_field("raftpb.ConfChange", &message, &data).is_some() {
+        return Err(CodecError::Unknown("change"));
+    }
     let context = message.context.unwrap_or_default();
     Ok(match item(message.r#type, message.node_id)? {
         Some(item) => ConfChange::member(item, context),
@@ -141,11 +147,11 @@ fn encode_entry(entry: &Entry) -> raftpb::Entry {
 }
 
 fn decode_entry(entry: raftpb::Entry) -> Result<Entry, CodecError> {
-    Ok(Entry {
-        term: Term(entry.term.unwrap_or(0)),
-        index: Index(entry.index.unwrap_or(0)),
-        payload: decode_payload(entry.r#type.unwrap_or(NORMAL), entry.data.unwrap_or_default())?,
-    })
+    let (term, index) = (Term(entry.term.unwrap_or(0)), Index(entry.index.unwrap_or(0)));
+    match decode_payload(entry.r#type.unwrap_or(NORMAL), entry.data.unwrap_or_default()) {
+        Ok(payload) => Ok(Entry { term, index, payload }),
+        Err(error) => Err(CodecError::Entry(LogPosition::new(index, term), Box::new(error))),
+    }
 }
 
 fn position(at: LogPosition) -> Option<wire::Position> {
@@ -388,6 +394,16 @@ mod tests {
             let bytes = encode(&sent).encode_to_vec();
             let read = wire::RaftEnvelope::decode(bytes.as_slice()).expect("it was just encoded");
             assert_eq!(decode(read), Ok(sent));
+        }
+    }
+
+    #[test]
+    fn a_change_of_an_unknown_type_or_with_an_unknown_field_names_its_entry() {
+        for change in [&b"\x10\x09\x18\x07"[..], b"\x10\x00\x18\x07\x28\x01"] {
+            let (term, index, data) = (Some(3), Some(5), Some(Bytes::from_static(change)));
+            let entry = raftpb::Entry { r#type: Some(CONF_CHANGE), term, index, data };
+            let expected = CodecError::Entry(at(5, 3), Box::new(CodecError::Unknown("change")));
+            assert_eq!(decode_entry(entry), Err(expected));
         }
     }
 

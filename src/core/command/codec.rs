@@ -2,8 +2,12 @@
 //! extension field.
 //!
 //! A log entry from etcd is decoded as the same command, if this program knows the command. Anything else is an
-//! error: an unknown command, no operation or two operations, or an empty operation in a transaction. This
-//! program must not guess, because other members may know the command.
+//! error: an unknown command, an unknown field or enum value at any depth, no operation or two operations, or an empty
+//! operation in a transaction. This program must not guess, because other members may know the command.
+//!
+//! Invariant: every encoded command can be decoded, so no client can stop a member. A command has no place for the unknown
+//! fields of a request. It does keep unknown enum values, because etcd gives them a meaning. Its entry then says that the
+//! proposer did not know them either (`RequestOrigin::knows_enums`).
 //!
 //! Left out: requests that change nothing. Mainstay never writes them to its log, although etcd does (a range or a
 //! list of users, for example).
@@ -21,7 +25,7 @@ use super::{
 use crate::proto::authpb;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::internal::{self, extension};
-use crate::proto::membershippb;
+use crate::proto::{membershippb, unknown_field};
 use crate::types::{LeaseId, NodeId, Term};
 
 /// Why the payload of an entry is not a command.
@@ -39,6 +43,9 @@ pub enum DecodeError {
     /// This program does not know the operation.
     #[error("a command of an unknown kind: {0}")]
     Unknown(&'static str),
+    /// This program does not know a part of the command.
+    #[error("a command with an unknown part: {0}")]
+    UnknownPart(String),
     /// An operation in a transaction is empty.
     #[error("an empty operation in a transaction")]
     EmptyTxnOp,
@@ -56,6 +63,16 @@ impl Txn {
         });
         1 + inner.max().unwrap_or(0)
     }
+
+    fn has_unknown_enum(&self) -> bool {
+        let is_unknown = |compare: &Compare| {
+            matches!(compare.result, CompareResult::Unknown(_))
+                || matches!(compare.target, CompareTarget::Unknown(_))
+        };
+        let is_nested = |op: &TxnOp| matches!(op, TxnOp::Txn(txn) if txn.has_unknown_enum());
+        self.compares.iter().any(is_unknown)
+            || self.success.iter().chain(&self.failure).any(is_nested)
+    }
 }
 
 impl Command {
@@ -70,8 +87,9 @@ impl Command {
         };
         let mut request = pb::InternalRaftRequest { header: Some(header), ..Default::default() };
         self.op.to_wire(&mut request);
-        if member.0 != 0 {
-            let origin = internal::RequestOrigin { member: member.0, boot, sequence };
+        let knows_enums = !self.op.has_unknown_enum();
+        if member.0 != 0 || !knows_enums {
+            let origin = internal::RequestOrigin { member: member.0, boot, sequence, knows_enums };
             request.mainstay.get_or_insert_default().origin = Some(origin);
         }
         request.encode_to_vec().into()
@@ -86,11 +104,34 @@ impl Command {
     /// Decodes a command from the log.
     ///
     /// # Errors
-    /// If the bytes are not exactly one command that this program knows.
+    /// If the bytes are not exactly one command that this program knows completely.
     pub fn decode(stored: &Bytes) -> Result<Self, DecodeError> {
         // NB: The request has a field for each kind of command, so it is too large to move around.
         let mut request = pb::InternalRaftRequest::default();
         request.merge(stored.clone()).map_err(|error| DecodeError::Malformed(error.to_string()))?;
+        let mut knows_enums = true;
+        if let Some(extension) = &request.mainstay {
+            let number = extension.command_number;
+            if number != extension.command.as_ref().map_or(0, command_number) {
+                return Err(DecodeError::UnknownPart(format!("operation {number}")));
+            }
+            knows_enums = extension.origin.as_ref().is_none_or(|origin| origin.knows_enums);
+        }
+        if let Some(field) = unknown_field("etcdserverpb.InternalRaftRequest", &request, stored) {
+            return Err(DecodeError::UnknownPart(field));
+        }
+        let command = Self::from_wire(&mut request)?;
+        if knows_enums && command.op.has_unknown_enum() {
+            return Err(DecodeError::UnknownPart(format!(
+                "an enum value in {}",
+                command.op.kind()
+            )));
+        }
+        Ok(command)
+    }
+
+    /// Takes the command out of a request. It accepts unknown enum values, as etcd does.
+    pub(super) fn from_wire(request: &mut pb::InternalRaftRequest) -> Result<Self, DecodeError> {
         let header = request.header.take().unwrap_or_default();
         let origin = request.mainstay.as_ref().and_then(|extension| extension.origin.as_ref());
         // Like an entry of etcd, an origin without a member names nobody.
@@ -108,12 +149,27 @@ impl Command {
             id,
             user: header.username,
             auth_revision: header.auth_revision,
-            op: Op::from_wire(&mut request)?,
+            op: Op::from_wire(request)?,
         })
     }
 }
 
 impl Op {
+    /// Tells whether the operation has an enum value that this program does not define.
+    fn has_unknown_enum(&self) -> bool {
+        match self {
+            Self::Txn(txn) => txn.has_unknown_enum(),
+            Self::Alarm { action, alarm, .. } => {
+                matches!(action, AlarmAction::Unknown(_))
+                    || pb::AlarmType::try_from(*alarm).is_err()
+            }
+            Self::Auth(AuthOp::RoleGrantPermission { permission: Some(permission), .. }) => {
+                matches!(permission.access, Access::Unknown(_))
+            }
+            _ => false,
+        }
+    }
+
     fn to_wire(&self, request: &mut pb::InternalRaftRequest) {
         match self {
             Self::Put(put) => request.put = Some(put.to_wire()),
@@ -168,9 +224,9 @@ impl Op {
                 let command = self.to_extension();
                 let command_number = command_number(&command);
                 request.mainstay = Some(internal::Extension {
-                    origin: None,
                     command_number,
                     command: Some(command),
+                    ..Default::default()
                 });
             }
         }

@@ -245,3 +245,54 @@ fn transactions_read_back_as_deep_as_they_are_let_in() {
     let command = command(Op::Txn(txn));
     assert_eq!(Command::decode(&command.encode()), Ok(command));
 }
+
+/// Encodes a field that contains a message.
+fn field(number: u32, content: &[u8]) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    prost::encoding::bytes::encode(number, &content.to_vec(), &mut encoded);
+    encoded
+}
+
+/// Returns entries that a newer release could write, each with the part that is unknown here.
+fn entries_of_a_newer_release() -> Vec<(Vec<u8>, &'static str)> {
+    let put = field(1, b"k");
+    let new_put = [put.clone(), field(99, b"")].concat();
+    let nested = |txn: &[u8]| field(6, &field(3, &field(4, txn)));
+    vec![
+        ([field(4, &put), field(12, b"")].concat(), "field 12 of etcdserverpb.InternalRaftRequest"),
+        (field(4, &new_put), "field 99 of etcdserverpb.PutRequest"),
+        (nested(&field(2, &field(2, &new_put))), "field 99 of etcdserverpb.PutRequest"),
+        ([field(4, &put), field(20000, b"\x10\x63")].concat(), "operation 99"),
+        (nested(&field(1, b"\x08\x09")), "an enum value in Txn"),
+        (nested(&field(1, b"\x10\x09")), "an enum value in Txn"),
+        (field(10, b"\x08\x09"), "an enum value in Alarm"),
+        (field(10, b"\x08\x01\x18\x09"), "an enum value in Alarm"),
+        (field(1203, &field(2, b"\x08\x09")), "an enum value in AuthRoleGrantPermission"),
+    ]
+}
+
+#[test]
+fn an_unknown_part_is_an_error_at_any_depth() {
+    let origin = internal::RequestOrigin { member: 1, knows_enums: true, ..Default::default() };
+    let origin = field(20000, &field(1, &origin.encode_to_vec()));
+    for (entry, part) in entries_of_a_newer_release() {
+        for entry in [[&entry[..], &origin].concat(), entry] {
+            assert_eq!(Command::decode(&entry.into()), Err(DecodeError::UnknownPart(part.into())));
+        }
+    }
+}
+
+#[test]
+fn what_clients_have_put_into_older_logs_is_still_decoded() {
+    // Earlier releases wrote an origin without `knows_enums`.
+    let origin = field(20000, &field(1, b"\x08\x01"));
+    for (entry, part) in entries_of_a_newer_release() {
+        if part.contains("enum") {
+            Command::decode(&[&entry[..], &origin].concat().into()).expect(part);
+        }
+        let imported = crate::command::from_etcd(&entry.into()).expect(part);
+        Command::decode(&imported).expect(part);
+    }
+    // A field with an explicit zero makes the entry longer, but it is known.
+    Command::decode(&field(4, b"\x0a\x01k\x18\x00").into()).expect("a put without a lease");
+}

@@ -4,12 +4,14 @@
 //! commands of this program too. This file deals with the others:
 //! - Requests that change nothing, such as a list of users. Mainstay never logs them.
 //! - Requests in the form of etcd's first API. etcd 3.5 still publishes members in this form.
+//! - Requests with unknown fields or enum values. etcd logs whatever a client has sent, and ignores the unknown fields.
 
 use bytes::Bytes;
 use prost::Message;
 use serde::Deserialize;
 
 use super::{Command, DecodeError, Op, RequestId};
+use crate::proto::etcdserverpb as pb;
 use crate::types::NodeId;
 
 /// The requests that change no data. The remaining time of a lease is among them, because a member that takes over
@@ -55,13 +57,16 @@ struct OldAttributes {
 /// # Errors
 /// If this program cannot apply the request as etcd does.
 pub fn from_etcd(stored: &Bytes) -> Result<Bytes, DecodeError> {
-    match Command::decode(stored) {
+    let request = pb::InternalRaftRequest::decode(stored.clone());
+    let request = request.map_err(|error| DecodeError::Malformed(error.to_string()));
+    match request.and_then(|mut request| Command::from_wire(&mut request)) {
         Ok(Command { op: Op::LeaseGrant { id, ttl }, user, auth_revision, id: request })
             if ttl < LEASE_SECONDS_MIN =>
         {
             let op = Op::LeaseGrant { id, ttl: LEASE_SECONDS_MIN };
             Ok(Command { id: request, user, auth_revision, op }.encode())
         }
+        Ok(command) if Command::decode(stored).is_err() => Ok(command.encode()),
         Ok(_) => Ok(stored.clone()),
         Err(DecodeError::Unknown(name)) if WITHOUT_EFFECT.contains(&name) => Ok(Bytes::new()),
         Err(error @ (DecodeError::Malformed(_) | DecodeError::Empty)) => {
@@ -100,7 +105,6 @@ fn old_op(old: &OldRequest) -> Result<Option<Op>, DecodeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::etcdserverpb as pb;
     use crate::types::LeaseId;
 
     #[test]

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use super::reader::{lease_key_from, lease_keys, lease_keys_up_to, leased_keys};
-use super::{Applied, Changes, Machine, conf, tables};
+use super::{Applied, Changes, Machine, UnknownEntry, conf, tables};
 use crate::auth::{self, Auth, Identity};
 use crate::buggify;
-use crate::cluster::{Alarm, MembershipError, Version, alarms};
+use crate::cluster::{self, Alarm, ChangeError, MembershipError, Version, alarms};
 use crate::command::{
-    AlarmAction, AuthOp, Command, DecodeError, DeleteRange, KeyRange, LeaseMark, LeaseRemaining,
-    Op, Outcome, Refusal, RequestId, Txn, TxnOp,
+    AlarmAction, AuthOp, Command, DeleteRange, KeyRange, LeaseMark, LeaseRemaining, Op, Outcome,
+    Refusal, RequestId, Txn, TxnOp,
 };
 use crate::lease::{self, Change, GrantError};
 use crate::mvcc::{Finished, LeaseChange, Postpone, Store, Writer};
@@ -21,24 +21,43 @@ impl Machine {
     /// Applies committed entries in order. It skips entries that are already applied.
     ///
     /// # Panics
-    /// If an entry is missing before one of these, if this program does not know the kind of an entry, or if
+    /// If an entry is missing before one of these, if this program does not fully understand an entry, or if
     /// the store is damaged. If the member continued, its state would differ from that of the other members.
     pub fn apply(&mut self, entries: &[Entry]) -> Applied {
-        self.apply_while(entries, false).0
+        let (applied, _, unknown) = self.apply_while(entries, false);
+        unknown.map_or(applied, |unknown| panic!("{unknown}"))
+    }
+
+    /// Applies one committed entry, however long that takes.
+    ///
+    /// # Errors
+    /// If this program does not fully understand the entry. Then nothing has changed, and the member must stop.
+    ///
+    /// # Panics
+    /// If an entry is missing before this one, or if the store is damaged.
+    pub fn try_apply(&mut self, entry: &Entry) -> Result<Applied, UnknownEntry> {
+        let (applied, _, unknown) = self.apply_while(std::slice::from_ref(entry), false);
+        unknown.map_or(Ok(applied), Err)
     }
 
     /// Applies committed entries up to the first one that may take longer than a few milliseconds. Returns how
-    /// many were applied. This number differs between members, but the effect of an entry never depends on it.
+    /// many were applied. This number differs between members, but the effect of an entry never depends on it. It also stops
+    /// before an entry that this program does not understand, which [`Machine::try_apply`] then reports.
     ///
     /// # Panics
-    /// As [`Machine::apply`].
+    /// As [`Machine::try_apply`].
     pub fn apply_short(&mut self, entries: &[Entry]) -> (Applied, usize) {
-        self.apply_while(entries, true)
+        let (applied, done, _) = self.apply_while(entries, true);
+        (applied, done)
     }
 
-    fn apply_while(&mut self, entries: &[Entry], short: bool) -> (Applied, usize) {
+    fn apply_while(
+        &mut self,
+        entries: &[Entry],
+        short: bool,
+    ) -> (Applied, usize, Option<UnknownEntry>) {
         let mut applied = Applied::default();
-        let mut done = entries.len();
+        let (mut done, mut unknown) = (entries.len(), None);
         let (store, erased_keys_min) = (self.shared.read().store.clone(), self.erased_keys_min);
         let postpone = |delete: &DeleteRange| leased_if_erased(&store, delete, erased_keys_min);
         let mut step = Step {
@@ -59,8 +78,10 @@ impl Machine {
             assert!(entry.index == next, "entry {} where {next} should be", entry.position());
             assert!(entry.term >= last.term, "term regression at {}", entry.position());
             step.position = entry.position();
-            if !step.run(&entry.payload, short) {
+            let ran = step.run(&entry.payload, short);
+            if ran != Ok(true) {
                 done = at;
+                unknown = ran.err().map(|why| UnknownEntry { position: entry.position(), why });
                 break;
             }
             step.machine.applied = entry.position();
@@ -72,7 +93,7 @@ impl Machine {
         if buggify!("machine_checks_itself") {
             self.check();
         }
-        (applied, done)
+        (applied, done, unknown)
     }
 }
 
@@ -135,38 +156,37 @@ struct Step<'m> {
 
 impl Step<'_> {
     /// Applies the entry. If `short` is set and the entry may take long, it does nothing and returns `false`.
-    fn run(&mut self, payload: &Payload, short: bool) -> bool {
+    ///
+    /// # Errors
+    /// If this program does not understand the entry. Other members may understand it, so it must not be skipped.
+    fn run(&mut self, payload: &Payload, short: bool) -> Result<bool, String> {
         match payload {
             Payload::Empty => self.commit_tables(Vec::new()),
             Payload::ConfChange(change) => {
+                let read = match conf::read(change) {
+                    Ok(read) => Ok(read),
+                    // A client can ask to change member 0.
+                    Err(ChangeError::NoId) => Err(Refusal::MemberNotFound),
+                    Err(error) => return Err(error.to_string()),
+                };
                 self.commit_group();
-                self.change_members(change);
+                self.change_members(change, read);
             }
-            Payload::Command(bytes) => match Command::decode(bytes) {
-                Ok(command) => {
-                    let joins = may_join_group(&command.op);
-                    if !joins {
-                        self.commit_group();
-                    }
-                    if short && self.may_take_long(&command.op) {
-                        return false;
-                    }
-                    let outcome = self.command(&command, joins);
-                    self.out.count(command.op.kind(), &outcome);
-                    self.out.outcomes.push((command.id, outcome));
+            Payload::Command(bytes) => {
+                let command = Command::decode(bytes).map_err(|error| error.to_string())?;
+                let joins = may_join_group(&command.op);
+                if !joins {
+                    self.commit_group();
                 }
-                Err(error @ DecodeError::Unknown(_)) => {
-                    panic!("entry {} cannot be applied by this version: {error}", self.position);
+                if short && self.may_take_long(&command.op) {
+                    return Ok(false);
                 }
-                // No member can decode these bytes, so the entry has no effect on any member.
-                Err(error) => {
-                    let at = self.position;
-                    tracing::error!(index = at.index.0, %error, "an entry cannot be decoded and is ignored");
-                    self.commit_tables(Vec::new());
-                }
-            },
+                let outcome = self.command(&command, joins);
+                self.out.count(command.op.kind(), &outcome);
+                self.out.outcomes.push((command.id, outcome));
+            }
         }
-        true
+        Ok(true)
     }
 
     fn may_take_long(&self, op: &Op) -> bool {
@@ -529,9 +549,9 @@ impl Step<'_> {
         outcome
     }
 
-    fn change_members(&mut self, change: &ConfChange) {
+    fn change_members(&mut self, change: &ConfChange, read: Result<cluster::Change, Refusal>) {
         let mut writes = Vec::new();
-        let result = self.try_change_members(change, &mut writes);
+        let result = read.and_then(|read| self.try_change_members(change, &read, &mut writes));
         if result.is_err() {
             writes.clear();
         }
@@ -546,12 +566,12 @@ impl Step<'_> {
     fn try_change_members(
         &self,
         change: &ConfChange,
+        read: &cluster::Change,
         writes: &mut Vec<Write>,
     ) -> Result<(), Refusal> {
-        let read = conf::read(change)?;
         let mut state = self.machine.shared.write();
         let mut membership = (*state.membership).clone();
-        membership.apply(&read, writes).map_err(|error| conf::refusal(error, &read))?;
+        membership.apply(read, writes).map_err(|error| conf::refusal(error, read))?;
         let conf_state = state.conf_state.changed(change).map_err(|error| {
             let at = self.position;
             tracing::warn!(index = at.index.0, %error, "a membership entry does not fit the configuration");

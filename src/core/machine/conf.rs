@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
-use crate::cluster::{Change, ChangeKind, MembershipError, membership};
+use crate::cluster::{Change, ChangeError, ChangeKind, MembershipError, membership};
 use crate::command::{Refusal, RequestId};
 use crate::raft::{ConfChange, ConfChangeItem, ConfChangeKind, ConfState, Entry, Payload};
 use crate::types::{ClusterId, Index, NodeId, Term};
@@ -49,7 +49,7 @@ pub fn bootstrap_entries(
 }
 
 /// Returns the membership change of an entry.
-pub(super) fn read(change: &ConfChange) -> Result<Change, Refusal> {
+pub(super) fn read(change: &ConfChange) -> Result<Change, ChangeError> {
     let (kind, id) = match &change.kind {
         ConfChangeKind::Update => {
             let id = serde_json::from_slice::<Value>(&change.context).ok();
@@ -60,10 +60,7 @@ pub(super) fn read(change: &ConfChange) -> Result<Change, Refusal> {
         ConfChangeKind::Member(ConfChangeItem::AddLearner(id)) => (ChangeKind::AddLearner, *id),
         ConfChangeKind::Member(ConfChangeItem::Remove(id)) => (ChangeKind::Remove, *id),
     };
-    Change::parse(kind, id, &change.context).map_err(|error| {
-        tracing::error!(%error, "a membership entry cannot be decoded and is ignored");
-        Refusal::MemberNotFound
-    })
+    Change::parse(kind, id, &change.context)
 }
 
 /// Encodes the id of a proposal: its three parts, or only the number if the id has no member.

@@ -28,8 +28,9 @@
 //! - **Every entry changes the position**, in the same change set as its effect. This includes entries without
 //!   effect.
 //! - A refused command or a refused membership change only changes the position.
-//! - Applying returns no errors that a caller could ignore. If every member would meet the same problem, it is
-//!   an outcome. An entry of an unknown kind or damage makes the member panic.
+//! - If every member would meet the same problem, it is an outcome. Damage makes the member panic.
+//! - **No entry is skipped or applied in part.** The position stays before an entry that this program does not fully
+//!   understand ([`UnknownEntry`]), so a newer release can apply the entry.
 //! - The data in memory and the stored tables are equal at every position.
 //!
 //! # Alarms
@@ -102,6 +103,14 @@ pub enum MachineError {
         /// The applied position.
         applied: LogPosition,
     },
+}
+
+/// This program does not fully understand a committed entry.
+#[derive(Debug, thiserror::Error)]
+#[error("this release of Mainstay cannot apply entry {position}: {why}")]
+pub struct UnknownEntry {
+    position: LogPosition,
+    why: String,
 }
 
 /// The state machine of one member.

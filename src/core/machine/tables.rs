@@ -179,6 +179,7 @@ fn decode_conf_state(row: &[u8]) -> Option<ConfState> {
 }
 
 #[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct ConfStateRecord {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     voters: Vec<u64>,

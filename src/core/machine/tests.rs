@@ -165,6 +165,36 @@ fn an_entry_that_may_take_long_is_left_to_somebody_else_and_does_the_same_there(
     world.machine().check();
 }
 
+#[test]
+fn the_machine_stops_before_an_entry_that_it_does_not_understand() {
+    use crate::raft::ConfChangeItem::{AddVoter, Remove};
+    let change = |item, context| Payload::ConfChange(ConfChange::member(item, bytes(context)));
+    let member = crate::types::NodeId(7);
+    for unknown in [
+        Payload::Command(Bytes::from_static(b"\xff\xff\xff")),
+        // A put with field 15.
+        Payload::Command(Bytes::from_static(b"\x22\x05\x0a\x01k\x78\x01")),
+        change(AddVoter(member), r#"{"id":7,"isWitness":true}"#),
+        change(Remove(member), r#"{"force":true}"#),
+        change(Remove(member), "no JSON"),
+        Payload::ConfChange(ConfChange::update(bytes("no JSON"))),
+    ] {
+        let mut world = World::new();
+        let put = || command(1, Op::Put(Put { key: bytes("a"), ..Put::default() }));
+        for payload in [put(), unknown, put()] {
+            world.log.push(world.entry(payload));
+        }
+        let log = world.log.clone();
+        let (applied, done) = world.machine().apply_short(&log);
+        assert_eq!((done, applied.outcomes.len()), (1, 1), "{:?}", log[1]);
+        let error = world.machine().try_apply(&log[1]).expect_err("it is unknown");
+        assert!(error.to_string().contains("cannot apply entry i2@t1"), "{error}");
+        world.flush();
+        world.crash();
+        assert_eq!(world.machine().applied(), log[0].position());
+    }
+}
+
 /// All machines delete the same keys. One of them does not end its transaction with that, so it cannot postpone the work.
 #[test]
 fn a_postponed_deletion_has_the_effect_of_an_ordinary_one() {

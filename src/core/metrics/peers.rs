@@ -1,6 +1,6 @@
 //! The metrics about the communication with one other member.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::{Buckets, Counter, Gauge, Histogram};
@@ -32,6 +32,20 @@ pub struct PeerFigures {
     pub snapshots_received: Arc<Transfers>,
     /// The round-trip time.
     pub round_trip: Histogram,
+    release: Mutex<String>,
+}
+
+impl PeerFigures {
+    /// Returns the other member's version of Mainstay, if its last hello had one.
+    pub fn release(&self) -> Option<String> {
+        let release = self.release.lock().unwrap_or_else(PoisonError::into_inner);
+        (!release.is_empty()).then(|| release.clone())
+    }
+
+    /// Notes the version of Mainstay in a hello of the other member.
+    pub fn set_release(&self, release: &str) {
+        release.clone_into(&mut self.release.lock().unwrap_or_else(PoisonError::into_inner));
+    }
 }
 
 impl Default for PeerFigures {
@@ -46,6 +60,7 @@ impl Default for PeerFigures {
             snapshots_sent: Arc::default(),
             snapshots_received: Arc::default(),
             round_trip: Histogram::new(ROUND_TRIP),
+            release: Mutex::default(),
         }
     }
 }

@@ -66,6 +66,19 @@ pub(super) fn network(page: &mut Page, internals: &Internals) {
         &own,
         internals.reader().members().members().filter_map(|member| dialled(member.id)),
     );
+    let release = |id| Some((hex(id), internals.release_of(id)?));
+    let releases: Vec<_> =
+        internals.reader().members().members().filter_map(|member| release(member.id)).collect();
+    page.family(
+        (
+            "mainstay_member_version",
+            "gauge",
+            "Each member's version of Mainstay, as far as it is known here.",
+        ),
+        releases
+            .iter()
+            .map(|(id, release)| ([("member", id.as_str()), ("version", release.as_str())], 1_u64)),
+    );
     let peers = metrics.peers();
     let broken = peers.iter().map(|(id, peer)| (*id, peer.disconnected.get()));
     pairs(

@@ -105,13 +105,14 @@ fn members(internals: &Internals) -> String {
             name_of(internals, member.id),
             role.to_owned(),
             connection,
+            internals.release_of(member.id).unwrap_or_else(|| "unknown".to_owned()),
             id,
             member.client_urls.join(" "),
         ]
     };
     let mut rows: Vec<_> = internals.reader().members().members().map(row).collect();
     rows.sort();
-    card("", &table(["Member", "Role", "Connection", "ID", "Client URLs"], rows))
+    card("", &table(["Member", "Role", "Connection", "Version", "ID", "Client URLs"], rows))
 }
 
 fn cards(it: &Figures) -> String {

@@ -9,7 +9,7 @@ use super::*;
 
 /// Sends one request over HTTP/1.1 and returns the whole response. `head` contains the method and the path, and
 /// may contain more headers after them.
-async fn ask(rt: &Runtime, server: &Server, head: &str, body: &str) -> String {
+pub(super) async fn ask(rt: &Runtime, server: &Server, head: &str, body: &str) -> String {
     let mut stream = rt.connect(&server.client_addresses()[0]).await.expect("connect");
     let (line, headers) = head.split_once('\n').unwrap_or((head, "Host: x"));
     let length = body.len();

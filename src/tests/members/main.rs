@@ -31,6 +31,7 @@ mod gateway;
 mod installer;
 mod lock;
 mod rebuild;
+mod releases;
 mod traces;
 
 fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {

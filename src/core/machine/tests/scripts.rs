@@ -2,8 +2,6 @@
 
 use std::fmt::Write as _;
 
-use bytes::Bytes;
-
 use super::super::{Applied, Changes, conf};
 use super::{World, bytes};
 use crate::cluster::{Change, Member};
@@ -133,7 +131,6 @@ fn change(line: &Line) -> Option<ConfChange> {
         "promote" => Change::Promote(id()),
         "remove" => Change::Remove(id()),
         "update" => Change::Update { id: id(), peer_urls: urls() },
-        "nonsense" => return Some(ConfChange::update(Bytes::from_static(b"\xff"))),
         _ => return None,
     };
     Some(conf::conf_change(&change, request))
@@ -199,10 +196,6 @@ impl Interpreter for World {
         } else {
             match line.name.as_str() {
                 "noop" => print(&self.apply(Payload::Empty), &mut out),
-                "garbage" => {
-                    let payload = Payload::Command(Bytes::from_static(b"\xff\xff\xff"));
-                    print(&self.apply(payload), &mut out);
-                }
                 "term" => self.term = Term(line.arg(0).parse().expect("a term")),
                 "flush" => {
                     let _ = writeln!(out, "durable {}", self.flush());
