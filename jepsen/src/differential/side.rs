@@ -305,7 +305,7 @@ impl Stream {
         }
         if let (true, Some(created)) = (compacted, created) {
             said.extend(self.control(PATIENCE / 3).await);
-            // A real client does the same. Until then, the stream gets no progress notices.
+            // A real client does the same. Until then, etcd sends no progress notices on the stream.
             self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest {
                 watch_id: created.watch_id,
             }));

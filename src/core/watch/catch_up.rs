@@ -196,8 +196,10 @@ impl Hub {
             self.waiting.remove(&(next, key));
             let watcher = self.watcher_mut(key);
             watcher.state = State::Compacted;
-            let (stream, range) = (watcher.stream, watcher.range.clone());
+            let (stream, id, range) = (watcher.stream, watcher.id, watcher.range.clone());
             self.behind.remove(&range, key);
+            // Later progress reports come after the cancellation, so they promise nothing to this watcher.
+            self.stream(stream).unsure.remove(&id);
             self.push(stream, Item::Compacted { watcher: key, compact });
         }
     }

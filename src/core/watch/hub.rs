@@ -124,9 +124,9 @@ pub(super) struct Stream {
     pub wake: Arc<dyn Wake>,
     pub queue: Queue,
     pub watchers: BTreeMap<i64, WatcherKey>,
-    /// The ids of the watchers that may stand in the way of a progress report. All others are level and have reached their start.
-    /// So a request does not look at each watcher, while the applying thread waits for the hub.
-    unsure: BTreeSet<i64>,
+    /// The ids of the watchers that may stand in the way of a progress report. All others are level and have reached their start,
+    /// or are cancelled. So a request does not look at each watcher, while the applying thread waits for the hub.
+    pub unsure: BTreeSet<i64>,
     next_id: i64,
     /// Whether the stream was woken and has not called `take` since.
     pub woken: bool,
@@ -492,7 +492,7 @@ impl Hub {
     }
 
     /// Handles a client's request for the progress of its stream. There is an answer only if every watcher of
-    /// the stream is level and has reached its start revision. Otherwise, or if the stream has no watchers, the
+    /// the stream is cancelled, or is level and has reached its start revision. Otherwise, or if the stream has no watchers, the
     /// request is dropped. While the store is ahead of the hub, the request waits.
     pub fn request_progress(&mut self, id: StreamId) {
         let revision = self.revision;
@@ -639,7 +639,9 @@ impl Hub {
             "watcher {key}: behind index"
         );
         assert!(
-            watcher.may_report(self.revision) || self.streams[&stream].unsure.contains(&id),
+            watcher.state == State::Compacted
+                || watcher.may_report(self.revision)
+                || self.streams[&stream].unsure.contains(&id),
             "watcher {key} would get a wrong progress report"
         );
         let waits = self.waiting.contains(&(watcher.next, key));

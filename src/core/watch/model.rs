@@ -261,7 +261,7 @@ impl World {
                     Self::report(&self.store, watcher, revision);
                 }
                 Delivery::StreamProgress { revision } => {
-                    for watcher in watchers.values_mut() {
+                    for watcher in watchers.values_mut().filter(|watcher| !watcher.over) {
                         assert!(revision.0 >= watcher.spec.start, "reported before it begins");
                         Self::report(&self.store, watcher, revision);
                     }
