@@ -29,6 +29,9 @@ use crate::watch::{Hub, HubOptions, Past, catch_up};
 /// yet has the same limit.
 const PROPOSALS_MAX: usize = 5000;
 
+/// A level watcher that falls behind has at least this long to catch up before a compaction cancels it, and at most twice as long.
+const CATCH_UP_GRACE: Duration = Duration::from_secs(5);
+
 /// The parts that [`assemble`] makes, except the driver.
 pub(super) struct Assembled {
     /// The interface for each thread that serves clients.
@@ -76,9 +79,14 @@ pub(super) fn assemble(
     );
     transport.set_peers(crate::server::peer_addresses(&reader.members(), id));
     let behind = Arc::new(Notify::new());
-    let hub = Hub::new(reader.store().revision(), HubOptions::default(), behind.clone());
+    let mut hub = Hub::new(reader.store().revision(), HubOptions::default(), behind.clone());
+    let history = reader.clone();
+    hub.guard_history_with(Box::new(move |from| {
+        Some(Box::new(history.store().guard_history(from)?))
+    }));
     let hub = Arc::new(Mutex::new(hub));
     start_catching_up(runtime, &hub, &reader, behind);
+    start_expiring_guards(runtime, &hub);
     let (status, published) = latest::channel(NodeStatus::new(machine.applied()));
     let ahead = restored.entries.iter().filter(|entry| entry.index > restored.applied);
     let alarm = disk_space::found(id, &reader.alarms(), ahead.map(|entry| &entry.payload));
@@ -194,9 +202,26 @@ fn start_catching_up(
     drop(runtime.spawn(Lane::Serve, "watch catch-up", task));
 }
 
+/// Starts a task that limits how long slow watchers keep compacted history.
+fn start_expiring_guards(runtime: &Runtime, hub: &Arc<Mutex<Hub>>) {
+    let (hub, clock) = (Arc::downgrade(hub), runtime.clone());
+    let task = async move {
+        loop {
+            clock.sleep(CATCH_UP_GRACE).await;
+            let Some(hub) = hub.upgrade() else { return };
+            hub.lock().expect("a panic with this lock held ends the process").expire_guards();
+        }
+    };
+    drop(runtime.spawn(Lane::Serve, "watch guards", task));
+}
+
 fn read_past(reader: &Reader, from: Revision) -> Result<Past, Revision> {
-    match reader.store().history(from, crate::mvcc::Budget::default()) {
-        Ok(batch) => Ok(Past::new(batch.revisions, batch.next)),
+    let store = reader.store();
+    match store.retained_history(from, crate::mvcc::Budget::default()) {
+        Ok(batch) => {
+            let compact = store.compact_revision().unwrap_or_default();
+            Ok(Past::new(batch.revisions, batch.next).compacted_at(compact))
+        }
         Err(Refusal::Compacted(revision)) => Err(revision),
         // The store is damaged. It has already told the driver, so the member is stopping.
         Err(_) => Ok(Past::new(Vec::new(), from.next())),

@@ -10,7 +10,7 @@
 //!   store is damaged. At the compact revision itself, all rows still exist. Each of them is either the newest
 //!   of its key, or a tombstone. Tombstones stay until the next compaction for this reason.
 //! - The compact revision comes from the view of the batch. So a start below it is always refused, and a later
-//!   compaction cannot remove rows while the batch is read.
+//!   compaction cannot remove rows while the batch is read. Only [`Store::retained_history`] reads below it, under a guard.
 
 use std::ops::Bound;
 
@@ -53,9 +53,32 @@ impl Store {
     /// # Errors
     /// [`Refusal::Compacted`] with the compact revision if `from` is below it. [`Refusal::Damaged`].
     pub fn history(&self, from: Revision, budget: Budget) -> Result<HistoryBatch, Refusal> {
+        self.read_history(from, budget, false)
+    }
+
+    /// Like [`Store::history`], but it also reads compacted revisions as long as all their rows exist.
+    ///
+    /// # Errors
+    /// As [`Store::history`].
+    pub fn retained_history(
+        &self,
+        from: Revision,
+        budget: Budget,
+    ) -> Result<HistoryBatch, Refusal> {
+        let guard = self.guard_history(from);
+        self.read_history(from, budget, guard.is_some())
+    }
+
+    fn read_history(
+        &self,
+        from: Revision,
+        budget: Budget,
+        is_guarded: bool,
+    ) -> Result<HistoryBatch, Refusal> {
         let entered = self.enter();
         let upto = entered.revision;
-        if let Some(compact) = entered.compact
+        let compact = if is_guarded { entered.compact.min(Some(from)) } else { entered.compact };
+        if let Some(compact) = compact
             && from < compact
         {
             return Err(Refusal::Compacted(compact));
@@ -68,7 +91,7 @@ impl Store {
         let mut copier = Copier::default();
         let from = codec::row_key(RowId::new(start, 0));
         let rows = entered.view.scan(Table::Rows, Bound::Included(&from), Bound::Unbounded);
-        let solid = entered.compact.unwrap_or_default().max(Revision(1));
+        let solid = compact.unwrap_or_default().max(Revision(1));
         for (key, stored) in rows {
             let read = next_event(&key, stored, &mut copier);
             let (id, event) = read.map_err(|damage| self.damaged(damage))?;

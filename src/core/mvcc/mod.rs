@@ -85,6 +85,6 @@ pub use history::Budget;
 pub use inspect::{StoredFacts, StoredKey, StoredRow, stored_count};
 pub use read::Read;
 pub use rebuild::{CountsBuilder, ForeignRow};
-pub use scrub::{Hold, ScrubProgress};
+pub use scrub::{HistoryGuard, Hold, ScrubProgress};
 pub use store::{Store, StoreError};
 pub use write::{Erased, Finished, LeaseChange, Postpone, Writer};

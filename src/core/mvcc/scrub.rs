@@ -22,6 +22,7 @@
 //!   durable. Then nobody can ask for its hash any more, not even after a crash.
 //! - Each row is read before a later row causes its deletion, so the row that it replaces is never forgotten.
 //! - While a [`Hold`] exists, nothing is deleted. While a [`Reading`] exists, the rows of its revision stay.
+//!   While a [`HistoryGuard`] exists, all rows from its revision on stay.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -106,9 +107,16 @@ impl Drop for Reading {
     }
 }
 
+/// Keeps the history from one revision on, even if a compaction passes it. Hold it only for a limited time.
+pub struct HistoryGuard {
+    _reading: Reading,
+}
+
 /// The state of the scrub.
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
+    /// The newest compaction of which some rows may be deleted. The history is complete from this revision on.
+    deleting: Option<Revision>,
     scrubbed: Option<Revision>,
     /// The compactions to scrub, oldest first, each with the previous one.
     pending: VecDeque<(Revision, Option<Revision>)>,
@@ -131,7 +139,7 @@ enum Work {
 impl Scrub {
     /// Reads the stored state of the scrub.
     pub(super) fn load(view: &View<'_>, compact: Option<Revision>) -> Result<Self, Damage> {
-        let mut scrub = Self { scrubbed: scrubbed_in(view)?, ..Self::default() };
+        let mut scrub = Self { scrubbed: scrubbed_in(view)?, deleting: compact, ..Self::default() };
         for (key, stored) in view.scan_prefix(Table::Meta, META_COMPACTION) {
             let (previous, _) = parse(&key, &stored)?;
             scrub.pending.push_back((suffix(META_COMPACTION, &key)?, previous));
@@ -226,6 +234,13 @@ impl Store {
     /// revision is not compacted yet.
     pub(super) fn reading(&self, at: Revision) -> Reading {
         Reading::new(&self.inner, at)
+    }
+
+    /// Keeps the history from a revision on until the result is dropped. Returns `None` if some of it may be deleted already.
+    pub fn guard_history(&self, from: Revision) -> Option<HistoryGuard> {
+        // NB: The lock keeps the deletion from beginning between the check and the reading.
+        let scrub = self.inner.scrub();
+        (scrub.deleting <= Some(from)).then(|| HistoryGuard { _reading: self.reading(from) })
     }
 
     /// Returns the hashes of the latest compactions, as far as they are computed. The newest one comes first.
@@ -344,10 +359,13 @@ impl Store {
         mut next: RowId,
         rows_max: usize,
     ) -> Result<ScrubProgress, Damage> {
+        let mut scrub = self.inner.scrub();
         if self.is_held(target) || buggify!("scrub_is_held") {
-            self.inner.scrub().work = Some(Work::Delete(next));
+            scrub.work = Some(Work::Delete(next));
             return Ok(ScrubProgress::Paused);
         }
+        scrub.deleting = scrub.deleting.max(Some(target));
+        drop(scrub);
         let mut rows = Vec::new();
         let mut keys = Vec::new();
         let mut seen = 0;

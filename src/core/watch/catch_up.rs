@@ -14,6 +14,10 @@
 //! - The store is compacted. The history was already read.
 //! - A snapshot is installed. The history from the old store is the same.
 //! - A watcher is cancelled. It then gets nothing.
+//!
+//! A level watcher can fall behind although its client reads at once, because one revision may exceed the limits of its queue or
+//! of the ring. A compaction must not cancel it for that. So it gets a *guard*, which keeps its history in the store until the
+//! watcher is level again. A guard expires, because a slow client must not keep compacted rows ([`Hub::expire_guards`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -42,6 +46,8 @@ pub struct Past {
     revisions: Vec<(Revision, Changes)>,
     /// The first revision that is not covered.
     next: Revision,
+    /// The compact revision. Earlier history is only for watchers with a guard.
+    compact: Revision,
 }
 
 /// The changes of one revision.
@@ -63,11 +69,46 @@ impl Past {
             }
         };
         let revisions = revisions.into_iter();
-        Self { revisions: revisions.map(|(main, events)| (main, encoded(events))).collect(), next }
+        let revisions = revisions.map(|(main, events)| (main, encoded(events))).collect();
+        Self { revisions, next, compact: Revision(0) }
+    }
+
+    /// Notes the store's compact revision, for history that may begin before it.
+    #[must_use]
+    pub fn compacted_at(self, compact: Revision) -> Self {
+        Self { compact, ..self }
     }
 }
 
+/// Keeps the store's history from a revision on until the result is dropped. Returns `None` if it is too late for that.
+pub type GuardHistory = Box<dyn Fn(Revision) -> Option<Box<dyn Send>> + Send>;
+
+/// Keeps the history that a watcher needs.
+pub(super) struct Guard {
+    _kept: Box<dyn Send>,
+    /// Whether the guard existed at the last call of [`Hub::expire_guards`].
+    is_old: bool,
+}
+
 impl Hub {
+    /// Lets the hub keep history for the level watchers that fall behind.
+    pub fn guard_history_with(&mut self, guard_history: GuardHistory) {
+        self.guard_history = guard_history;
+    }
+
+    /// Drops the guards that already existed at the previous call. Call this at regular intervals.
+    pub fn expire_guards(&mut self) {
+        self.guards.retain(|_, guard| !std::mem::replace(&mut guard.is_old, true));
+    }
+
+    /// Gives a guard to a watcher that has just missed the published events from `next` on.
+    pub(super) fn guard(&mut self, key: WatcherKey, next: Revision) {
+        match (self.guard_history)(next) {
+            Some(kept) => self.guards.insert(key, Guard { _kept: kept, is_old: false }),
+            None => self.guards.remove(&key),
+        };
+    }
+
     /// Returns the revision from which history should be read next, or `None` if no watcher needs history.
     pub fn plan(&mut self) -> Option<Revision> {
         self.deepest_next = !self.deepest_next ^ buggify!("hub_serves_another_first");
@@ -79,7 +120,12 @@ impl Hub {
     /// the compact revision.
     pub fn supply(&mut self, from: Revision, past: Result<Past, Revision>) {
         match past {
-            Ok(past) => self.hand_out(from, &past),
+            Ok(past) => {
+                if from < past.compact {
+                    self.cut_off(past.compact);
+                }
+                self.hand_out(from, &past);
+            }
             Err(compact) => self.cut_off(compact),
         }
     }
@@ -188,11 +234,14 @@ impl Hub {
     }
 
     /// Handles a compaction at `compact`. Watchers that need older history are told about it and get nothing
-    /// more.
+    /// more, unless they have a guard.
     fn cut_off(&mut self, compact: Revision) {
         let lost: Vec<(Revision, WatcherKey)> =
             self.waiting.range(..(compact, WatcherKey::MIN)).copied().collect();
         for (next, key) in lost {
+            if self.guards.contains_key(&key) {
+                continue;
+            }
             self.waiting.remove(&(next, key));
             let watcher = self.watcher_mut(key);
             watcher.state = State::Compacted;
@@ -205,6 +254,7 @@ impl Hub {
     }
 
     fn become_level(&mut self, key: WatcherKey, next: Revision) {
+        self.guards.remove(&key);
         let watcher = self.watcher_mut(key);
         watcher.state = State::Level;
         watcher.next = next;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::catch_up::is_many;
+use super::catch_up::{Guard, GuardHistory, is_many};
 use super::event::Encoded;
 use super::index::{Index, WatcherKey};
 use super::queue::{Item, Queue};
@@ -155,6 +155,9 @@ pub struct Hub {
     pub(super) behind: Index,
     /// The watchers that are behind and can get history now, ordered by the first revision that they need.
     pub(super) waiting: BTreeSet<(Revision, WatcherKey)>,
+    /// The guards of watchers that are behind.
+    pub(super) guards: BTreeMap<WatcherKey, Guard>,
+    pub(super) guard_history: GuardHistory,
     /// The streams with queued ring events, ordered by the oldest revision of these events.
     heads: BTreeSet<(Revision, StreamId)>,
     catch_up: Arc<dyn Wake>,
@@ -181,6 +184,8 @@ impl Hub {
             level: Index::default(),
             behind: Index::default(),
             waiting: BTreeSet::new(),
+            guards: BTreeMap::new(),
+            guard_history: Box::new(|_| None),
             heads: BTreeSet::new(),
             catch_up,
             deepest_next: true,
@@ -343,6 +348,7 @@ impl Hub {
             State::Behind => {
                 self.behind.remove(&watcher.range, key);
                 self.waiting.remove(&(watcher.next, key));
+                self.guards.remove(&key);
             }
             State::Compacted => {}
         }
@@ -397,7 +403,9 @@ impl Hub {
         };
         for slot in 0..self.watchers.len() {
             if self.watchers[slot].as_ref().is_some_and(concerned) {
-                self.fall_behind(WatcherKey::try_from(slot).expect("keys fit 32 bits"), revision);
+                let key = WatcherKey::try_from(slot).expect("keys fit 32 bits");
+                self.fall_behind(key, revision);
+                self.guard(key, revision);
             }
         }
         self.answer_progress_requests();
@@ -534,6 +542,8 @@ impl Hub {
         );
         let first_missing = self.revision.next();
         self.revision = revision;
+        // The guards belong to the old store.
+        self.guards.clear();
         for slot in 0..self.watchers.len() {
             let Some(watcher) = &mut self.watchers[slot] else { continue };
             if watcher.state != State::Level {
@@ -615,6 +625,9 @@ impl Hub {
         }
         assert_eq!(self.heads.len(), self.streams.values().filter(|s| s.head.is_some()).count());
         self.ring.check(&references);
+        for key in self.guards.keys() {
+            assert_eq!(self.watcher(*key).state, State::Behind, "watcher {key} needs no guard");
+        }
         let watchers = self.watchers.iter().flatten().count();
         assert_eq!(watchers, self.counts().watchers, "a watcher has no stream");
     }
@@ -685,8 +698,9 @@ impl Hub {
                 }
             }
             // It is told about the compaction anyway, so nothing changes.
-            State::Compacted => {}
+            State::Compacted => return,
         }
+        self.guard(key, first);
     }
 
     /// Appends an item to the queue of a stream and wakes the stream.
@@ -717,6 +731,7 @@ impl Hub {
         let most = self.options.stream_events_max.min(self.share() / size_of::<Item>());
         if queued > most || buggify!("hub_lets_fall_behind") {
             self.fall_behind(key, revision);
+            self.guard(key, revision);
             return;
         }
         for (_, place) in group {

@@ -27,7 +27,8 @@
 //!
 //! - *Ordered, unique, reliable, resumable*: a watcher gets every event from its start revision on that matches
 //!   its range and filters. It gets each event once, in the order of revisions. If compaction removes history
-//!   that it needs, the hub reports the compact revision and sends nothing more to this watcher.
+//!   that it needs, the hub reports the compact revision and sends nothing more to this watcher. A watcher that
+//!   was level has some seconds to catch up before that (`catch_up.rs`).
 //! - *Atomic*: all events of one revision are in one delivery. So the ring is only cut between revisions, and
 //!   queues are only filled and emptied between revisions.
 //! - *Bookmarkable*: a progress report for revision r comes after all events up to r and before all later ones.
@@ -68,7 +69,7 @@ mod spec;
 #[cfg(test)]
 mod tests;
 
-pub use catch_up::{Past, catch_up};
+pub use catch_up::{GuardHistory, Past, catch_up};
 pub use event::Encoded;
 pub use hub::{Hub, HubOptions, StreamId};
 pub use spec::{Delivery, RegisterError, Registered, Taken, Wake, WatchSpec};

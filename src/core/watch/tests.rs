@@ -457,6 +457,43 @@ fn queues_that_nobody_reads_share_the_budget_too() {
     hub.check();
 }
 
+/// Each of these first revisions makes a level watcher fall behind: many changes, a full queue, and a full ring.
+#[test]
+fn a_compaction_cancels_a_level_watcher_only_after_its_guard_has_expired() {
+    let default = HubOptions::default();
+    let small_queue = HubOptions { stream_events_max: 5, ..default };
+    let small_ring = HubOptions { ring_bytes: 1000, ..default };
+    for (options, keys) in [(default, 3000), (small_queue, 10), (small_ring, 10)] {
+        for intervals in [1, 2] {
+            let (mut store, guards) = (Store::new(), Arc::new(()));
+            let mut hub = Hub::new(store.revision(), options, Arc::new(Silent));
+            let counted = Arc::downgrade(&guards);
+            hub.guard_history_with(Box::new(move |_| Some(Box::new(counted.upgrade()))));
+            let [level, late] = [(); 2].map(|()| hub.open_stream(Arc::new(Silent)));
+            let all = WatchSpec::new(KeyRange::all());
+            hub.register(level, all.clone()).expect("a watcher");
+            for keys in [keys, 1, 1] {
+                store.commit((0..keys).map(|at| (format!("k{at:04}").into(), None)).collect());
+                hub.publish(store.revision(), store.events(store.revision()));
+            }
+            hub.register(late, WatchSpec { start: 2, ..all }).expect("a watcher");
+            (0..intervals).for_each(|_| hub.expire_guards());
+            while let Some(from) = hub.plan() {
+                hub.supply(from, store.read(from, 10).map(|past| past.compacted_at(Revision(4))));
+                hub.check();
+            }
+            let [level, late] = [level, late].map(|stream| print(&hub.take(stream, usize::MAX)));
+            assert_eq!(late, "w0 compacted at r4\n");
+            if intervals == 1 {
+                assert_eq!(level.matches(" del ").count(), keys + 2, "{level}");
+            } else {
+                assert_eq!(level, late);
+            }
+            assert_eq!(Arc::strong_count(&guards), 1, "a guard is left");
+        }
+    }
+}
+
 struct Silent;
 
 impl Wake for Silent {

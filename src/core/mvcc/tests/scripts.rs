@@ -29,7 +29,7 @@ use crate::command::{
     Operand, Outcome, Put, Range, RangeOutcome, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
 };
 use crate::mvcc::codec::{KeyState, Row, parse_row_key};
-use crate::mvcc::{Budget, Hold};
+use crate::mvcc::{Budget, HistoryGuard, Hold};
 use crate::storage::Table;
 use crate::types::{LeaseId, Revision};
 
@@ -65,7 +65,7 @@ fn scripts_print_what_they_did() {
 }
 
 fn play(script: &str) -> String {
-    let mut world = World { member: Member::new(), hold: None };
+    let mut world = World { member: Member::new(), hold: None, guard: None };
     let mut out = String::new();
     let mut printed = String::new();
     let mut skipping = false;
@@ -96,6 +96,7 @@ fn play(script: &str) -> String {
 struct World {
     member: Member,
     hold: Option<Hold>,
+    guard: Option<HistoryGuard>,
 }
 
 /// The words of a command. Some have the form `name=value`.
@@ -170,7 +171,15 @@ impl World {
                 let _ = writeln!(out, "scrub: {progress:?}, {done} done");
             }
             "hold" => self.hold = Some(self.member.store().hold_scrub()),
-            "release" => self.hold = None,
+            "release" => (self.hold, self.guard) = (None, None),
+            "guard" => {
+                let from = crate::types::Revision(words.0[0].parse().expect("a revision"));
+                self.guard = self.member.store().guard_history(from);
+                let _ = match self.member.store().retained_history(from, Budget::default()) {
+                    Ok(batch) => writeln!(out, "{} revisions", batch.revisions.len()),
+                    Err(refusal) => writeln!(out, "{refusal:?}"),
+                };
+            }
             "history" => self.history(&words, &mut out),
             "hash" => {
                 for revision in &words.0 {
