@@ -30,7 +30,9 @@ use crate::net::tls::TlsError;
 use crate::net::traces::Tracer;
 use crate::net::{Connections, Endpoint, Options, Serving, Threads, serve, serve_on};
 use crate::raft;
-use crate::runtime::{Address, BoxFuture, Disk, Lane, Listener, Lock, LogLimit, Runtime, latest};
+use crate::runtime::{
+    Address, BoxFuture, Disk, Lane, Listener, Lock, LogLimit, Runtime, latest, timeout,
+};
 use crate::server::auto_compaction::{self, Retention};
 use crate::server::corruption::{self, Check};
 use crate::server::{
@@ -72,6 +74,9 @@ mod traces;
 
 /// The time that running requests get to end when the member stops.
 const DRAIN: Duration = Duration::from_secs(2);
+
+/// The time in which the remaining requests get their errors after the driver has stopped.
+const LAST_RESPONSES: Duration = Duration::from_millis(200);
 
 /// The number of file descriptors that clients cannot use. It is the same as in etcd.
 const DESCRIPTORS_RESERVED: usize = 150;
@@ -189,12 +194,12 @@ impl Server {
         stop_of(&mut self.stopped)
     }
 
-    /// Transfers leadership, waits for running requests, and stops.
+    /// Sends clients away, finishes their running requests, transfers leadership, and stops. Each step has a time limit.
     pub fn stop(self) -> BoxFuture<'static, ()> {
         Box::pin(self.end())
     }
 
-    async fn end(self) {
+    async fn end(mut self) {
         let MemberName { name, data_dir, peer_urls, client_urls } = self.name;
         info!(
             name,
@@ -203,6 +208,14 @@ impl Server {
             advertise_client_urls = ?client_urls,
             "closing etcd server"
         );
+        // NB: GOAWAY comes before the end of the streams. Otherwise, clients would open them again on the same connection.
+        self.clients.iter().for_each(Serving::drain);
+        // An error means that the driver has stopped by itself, which ends the streams too.
+        let _ = self.events.send(Event::Drain);
+        let drained = futures_util::future::join_all(self.clients.iter_mut().map(Serving::drained));
+        if timeout(self.internals.runtime(), DRAIN, drained).await.is_err() {
+            info!("stopping although some clients are still connected");
+        }
         let (done, is_done) = oneshot::channel();
         if self.events.send(Event::Stop { done }).is_ok() {
             // An error means that the driver has stopped by itself.
@@ -212,7 +225,7 @@ impl Server {
         // ended, does this here.
         info!("server has stopped; stopping cluster version's monitor");
         for serving in self.clients {
-            serving.shutdown(DRAIN).await;
+            serving.shutdown(LAST_RESPONSES).await;
         }
         for serving in self.peers {
             let address = serving.address().to_string();

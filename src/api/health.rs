@@ -64,7 +64,7 @@ impl Health for Api {
                     biased;
                     () = updates.closed() => return,
                     changed = member.changed() => {
-                        if changed.is_err() || member.borrow().stopped.is_some() {
+                        if changed.is_err() || member.borrow().is_ending() {
                             return;
                         }
                     }

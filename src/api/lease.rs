@@ -16,7 +16,7 @@ use crate::net::grpc::sized;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::lease_server::Lease;
 use crate::runtime::Lane;
-use crate::server::{Caller, ServeError};
+use crate::server::{Caller, NodeStatus, ServeError};
 use crate::types::{LeaseId, Revision};
 
 /// The cost of encoding the id of a lease, expressed in bytes.
@@ -59,7 +59,9 @@ impl Lease for Api {
         let caller = self.admit(&request, Kind::Voter).await?;
         let connection = request.extensions().get::<Arc<ConnectionInfo>>();
         let overlap = connection.map(|it| it.overlap.clone()).unwrap_or_default();
-        let requests = request.into_inner();
+        let mut member = self.handle.watch_status();
+        let ending = Box::pin(async move { member.wait_for(NodeStatus::is_ending).await });
+        let requests = request.into_inner().take_until(ending);
         let (responses, stream) = mpsc::channel(16);
         let api = self.clone();
         self.handle.runtime().spawn(Lane::Serve, "lease keep-alive", async move {
@@ -71,6 +73,9 @@ impl Lease for Api {
                 if responses.send(response).await.is_err() || failed {
                     return;
                 }
+            }
+            if api.handle.is_ending() {
+                let _ = responses.send(Err(fail(ServeError::Stopped))).await;
             }
         });
         Ok(Response::new(Box::pin(super::watch::Receiver(stream))))

@@ -204,7 +204,7 @@ impl Changes {
                 biased;
                 () = self.due.notified() => {}
                 changed = self.member.changed() => {
-                    if changed.is_err() || self.member.borrow().stopped.is_some() {
+                    if changed.is_err() || self.member.borrow().is_ending() {
                         return Err(fail(ServeError::Stopped));
                     }
                 }

@@ -197,11 +197,7 @@ impl Session {
                 },
                 () = self.due.notified() => self.deliver().await,
                 changed = member.changed() => {
-                    let end = if changed.is_err() || member.borrow().stopped.is_some() {
-                        Err(ServeError::Stopped)
-                    } else {
-                        self.api.handle.trust()
-                    };
+                    let end = if changed.is_err() { Err(ServeError::Stopped) } else { self.may_continue() };
                     self.end_on(end).await
                 }
                 () = clock.sleep(wake - now) => {
@@ -225,6 +221,11 @@ impl Session {
 
     async fn send(&self, response: impl Into<EncodedWatchResponse>) -> Result<(), Gone> {
         self.responses.send(Ok(response.into())).await.map_err(|_| Gone)
+    }
+
+    /// Returns an error if the client has to continue at another member.
+    fn may_continue(&self) -> Result<(), ServeError> {
+        if self.api.handle.is_ending() { Err(ServeError::Stopped) } else { self.api.handle.trust() }
     }
 
     /// Ends the stream if there is an error.
@@ -320,7 +321,7 @@ impl Session {
             let most = crate::buggify!("watch_takes_little", 1, TAKE_BYTES);
             let (taken, ended) = self.watchers.take(most);
             // A busy stream may never come to look at the member's status.
-            self.end_on(self.api.handle.trust()).await?;
+            self.end_on(self.may_continue()).await?;
             for (watch_id, refusal) in ended {
                 self.send(WatchHead {
                     canceled: true,

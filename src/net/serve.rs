@@ -108,10 +108,20 @@ impl Serving {
         &self.stats
     }
 
+    /// Stops accepting connections, and tells the clients to disconnect when their requests have ended.
+    pub fn drain(&self) {
+        self.phase.send_modify(|phase| *phase = Phase::Drain);
+    }
+
+    /// Waits until all connections have ended after [`Serving::drain`].
+    pub async fn drained(&mut self) {
+        self.gone.recv().await;
+    }
+
     /// Stops accepting connections. Running requests may finish within the time `drain`, and the others are
     /// dropped. Returns whether all connections ended on their own.
     pub async fn shutdown(mut self, drain: Duration) -> bool {
-        self.phase.send_modify(|phase| *phase = Phase::Drain);
+        self.drain();
         let drained = timeout(&self.runtime, drain, self.gone.recv()).await.is_ok();
         self.phase.send_modify(|phase| *phase = Phase::Abort);
         if !drained && timeout(&self.runtime, ABORT_WAIT, self.gone.recv()).await.is_err() {

@@ -449,6 +449,7 @@ impl Driver {
             }
             Event::SnapshotArrived(arrived) => self.snapshot_arrived(*arrived),
             Event::SnapshotOpened(opened) => self.with_machine(Task::Install(*opened)),
+            Event::Drain => self.member.drain(),
             Event::Stop { done } => self.start_stop(done, now),
         }
     }
@@ -459,8 +460,7 @@ impl Driver {
 
     /// Begins to stop. A leader first transfers leadership.
     fn start_stop(&mut self, done: oneshot::Sender<()>, now: Instant) {
-        let node = self.consensus.node();
-        if let Some(heir) = self.transfers.start_stop(done, now, &self.settings, node) {
+        if let Some(heir) = self.transfers.start_stop(done, now, &self.consensus) {
             for op in self.callers.leases().hand_over(now) {
                 self.propose_own(op);
             }

@@ -79,6 +79,8 @@ pub(crate) enum Event {
     SnapshotArrived(Box<super::snapshots::Arrived>),
     /// The store directory was switched to the staged snapshot, or the switch failed.
     SnapshotOpened(Box<super::snapshots::Opened>),
+    /// This member is about to stop. See [`NodeStatus::is_draining`](super::NodeStatus::is_draining).
+    Drain,
     /// This member has to stop. If it leads, it transfers leadership first.
     Stop { done: oneshot::Sender<()> },
 }

@@ -217,6 +217,11 @@ impl Handle {
         self.internals.watch_status()
     }
 
+    /// See [`NodeStatus::is_ending`].
+    pub fn is_ending(&self) -> bool {
+        self.internals.shared.status.borrow().is_ending()
+    }
+
     /// Returns the state of this member and the size of its store.
     ///
     /// # Errors

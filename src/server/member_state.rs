@@ -164,6 +164,11 @@ impl MemberState {
         }
     }
 
+    /// Publishes that this member is about to stop.
+    pub(super) fn drain(&self) {
+        self.status.send_modify(|status| status.is_draining = true);
+    }
+
     /// Publishes why this member has stopped.
     pub(super) fn stopped(&self, reason: &StopReason) {
         self.close_barrier();

@@ -26,6 +26,8 @@ pub struct NodeStatus {
     /// Whether a read barrier would open at once. This member is the only one, and it has applied all committed entries, with
     /// one of its own term (Ongaro 2014, §6.4). The driver clears this before anybody can learn of another commit.
     pub(crate) barrier_is_open: bool,
+    /// Whether the member is about to stop. It still finishes requests, but it ends the streams and waits that have no end.
+    pub is_draining: bool,
     /// Why the member has stopped, if it has.
     pub stopped: Option<StopReason>,
 }
@@ -43,8 +45,14 @@ impl NodeStatus {
             leader_changes: 0,
             is_corrupt: false,
             barrier_is_open: false,
+            is_draining: false,
             stopped: None,
         }
+    }
+
+    /// Tells whether clients have to continue their streams at another member.
+    pub fn is_ending(&self) -> bool {
+        self.is_draining || self.stopped.is_some()
     }
 
     /// Updates the status from the Raft node. Returns whether to wake the tasks that wait for a change. Another

@@ -19,6 +19,9 @@ use crate::raft::{Node, Role};
 use crate::runtime::Instant;
 use crate::types::NodeId;
 
+/// How long a leader that stops waits for the next one. A transfer that works takes milliseconds.
+const STOP_TRANSFER_MAX: Duration = Duration::from_secs(2);
+
 /// A transfer that an operator waits for.
 struct Transfer {
     to: NodeId,
@@ -79,21 +82,23 @@ impl Transfers {
         }
     }
 
-    /// Begins to stop. Returns the voter with the most entries if this member leads. The caller first transfers leadership
+    /// Begins to stop. Returns the connected voter with the most entries if this member leads. The caller first transfers leadership
     /// to it.
     pub(super) fn start_stop(
         &mut self,
         done: oneshot::Sender<()>,
         now: Instant,
-        settings: &Settings,
-        node: &Node,
+        consensus: &Consensus,
     ) -> Option<NodeId> {
+        let (node, connected) = (consensus.node(), consensus.transport().connected());
         let status = node.status();
         let heir = status
             .peers
             .iter()
             .filter(|(id, _)| status.conf_state.is_voter(**id))
-            .max_by_key(|(id, peer)| (peer.matched, std::cmp::Reverse(**id)))
+            .max_by_key(|(id, peer)| {
+                (connected.contains_key(*id), peer.matched, std::cmp::Reverse(**id))
+            })
             .map(|(id, _)| *id);
         let mut to = None;
         match (status.role, heir) {
@@ -113,7 +118,7 @@ impl Transfers {
                 "skipped leadership transfer; local server is not leader"
             ),
         }
-        let transfer = to.map(|_| (now, now + settings.request_timeout));
+        let transfer = to.map(|_| (now, now + STOP_TRANSFER_MAX));
         self.stopping = Some(Stopping { transfer, done });
         to
     }

@@ -200,3 +200,43 @@ fn the_only_voter_cannot_be_promoted() {
         server.stop().await;
     });
 }
+
+#[test]
+fn a_member_that_stops_ends_its_streams_and_finishes_accepted_writes() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let server = start(config(dir.path(), &[]), rt.clone()).await.expect("started");
+        let address = server.client_addresses()[0].clone();
+        let channel = Channel::new(&rt, ChannelOptions::new(address.clone()));
+        let mut watch = pb::watch_client::WatchClient::new(channel.clone());
+        let watch = watch.watch(futures_util::stream::pending()).await;
+        let mut lease = pb::lease_client::LeaseClient::new(channel);
+        let renewals = lease.lease_keep_alive(futures_util::stream::pending()).await;
+        let (mut watch, mut renewals) =
+            (watch.expect("a stream").into_inner(), renewals.expect("a stream").into_inner());
+
+        // The member asks for the body of the put, so it has accepted the request.
+        let body = r#"{"key":"YQ=="}"#;
+        let mut put = BufReader::new(rt.connect(&address).await.expect("connect"));
+        let length = body.len();
+        let head = format!(
+            "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: {length}\r\n\r\n"
+        );
+        put.write_all(head.as_bytes()).await.expect("write");
+        let mut response = String::new();
+        put.read_line(&mut response).await.expect("a line");
+        assert_eq!(response, "HTTP/1.1 100 Continue\r\n");
+
+        let client = async {
+            assert_eq!(watch.message().await.expect_err("it ends").code(), Code::Unavailable);
+            assert_eq!(renewals.message().await.expect_err("it ends").code(), Code::Unavailable);
+            put.write_all(body.as_bytes()).await.expect("write");
+            put.read_to_string(&mut response).await.expect("a response");
+        };
+        tokio::join!(server.stop(), client);
+        assert!(
+            response.contains("200 OK") && response.contains(r#""revision":"2""#),
+            "{response}"
+        );
+    });
+}
