@@ -60,6 +60,10 @@ impl Election for Api {
         let caller = self.admit(&request, Kind::Voter).await?;
         let pb::ProclaimRequest { leader, value } = request.into_inner();
         let pb::LeaderKey { key, rev, lease, .. } = leader_key(leader)?;
+        // A key that does not exist has the create revision 0. So the comparison would hold, and the put would make a leader.
+        if rev == 0 {
+            return Err(Status::unknown(NOT_LEADER));
+        }
         let lease = self.lease_of(&caller, lease).await.map_err(relayed)?;
         let proclaim = if_created_at(&key, rev, vec![TxnOp::Put(put(&key, value, lease))]);
         let proclaimed = self.write(&caller, proclaim).await.map_err(relayed)?;

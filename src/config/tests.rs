@@ -441,6 +441,11 @@ fn complaints_of_the_listeners_are_fatal() {
             "--auto-compaction-mode revision --auto-compaction-retention x",
             "error parsing CompactionRetention: time: invalid duration \"x\"",
         ),
+        (
+            "--auto-compaction-mode revision --auto-compaction-retention 5m",
+            "--auto-compaction-retention=5m is a duration, but --auto-compaction-mode=revision needs a number of \
+             revisions. Give a number, or set --auto-compaction-mode=periodic",
+        ),
         ("--auth-token x", "auth: invalid auth options"),
         ("--auth-token jwt,a", "auth: invalid auth options"),
         ("--auth-token jwt,a=1,a=2", "auth: invalid auth options"),

@@ -327,13 +327,19 @@ pub(super) fn auto_compaction(raw: &Raw) -> Result<AutoCompaction, Complaint> {
     let amount = match text.parse::<i64>() {
         Ok(hours) if hours >= 0 && periodic => hours.saturating_mul(3_600_000_000_000),
         Ok(revisions) if revisions >= 0 => revisions,
-        // NB: In the mode `revision`, etcd reads a duration as a number of nanoseconds, and keeps so many revisions.
         _ => goflag::parse_duration(text)
             .map_err(|why| Complaint::Start(format!("error parsing CompactionRetention: {why}")))?,
     };
     Ok(match (amount, periodic) {
         (..=0, _) => AutoCompaction::Off,
         (_, true) => AutoCompaction::Periodic(duration(amount)),
+        // etcd reads a duration as a number of nanoseconds and keeps so many revisions, so it never compacts.
+        (_, false) if text.parse::<i64>().is_err() => {
+            return Err(Complaint::Start(format!(
+                "--auto-compaction-retention={text} is a duration, but --auto-compaction-mode=revision needs a number of \
+                 revisions. Give a number, or set --auto-compaction-mode=periodic"
+            )));
+        }
         (_, false) => AutoCompaction::Revision(amount),
     })
 }

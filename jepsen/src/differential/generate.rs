@@ -374,7 +374,9 @@ impl Generator {
         let revision = match self.random.random_range(0..20) {
             0 => self.revision + 1,
             1 => self.compacted,
-            2 => self.pick(&[-1, 0, i64::MAX, i64::MIN]),
+            // Revision 0 is only sent when both servers reject it. After a compaction there, etcd's hash of the current
+            // revision never changes again. Mainstay differs on purpose.
+            2 => self.pick(&[-1, self.compacted.min(0), i64::MAX, i64::MIN]),
             3..8 => self.revision,
             _ => self.past(),
         };

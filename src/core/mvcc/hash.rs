@@ -79,7 +79,8 @@ impl Store {
     pub fn hash_job(&self, revision: i64) -> Result<HashJob, Refusal> {
         let hold = self.hold_scrub();
         let (present, remembered) = self.remembered(revision);
-        match remembered {
+        // NB: 0 means the current revision, even if there was a compaction at revision 0.
+        match remembered.filter(|_| revision != 0) {
             Some(remembered) => Ok(self.remembered_job(remembered, present, hold)),
             None => self.plain_hash_job(revision, hold),
         }

@@ -154,6 +154,10 @@ fn an_observer_sees_each_leader_and_its_proposals() {
             leader: Some(leader.clone()),
             value: "two".into(),
         };
+        let outsider = LeaderKey { key: "n/outsider".into(), rev: 0, ..first.clone() };
+        let rejected =
+            election().proclaim(proclaim(&outsider)).await.expect_err("it has not campaigned");
+        assert_eq!(told(&rejected), (Code::Unknown, "election: not leader"));
         election().proclaim(proclaim(&first)).await.expect("it leads");
         let resign = ResignRequest { leader: Some(first.clone()) };
         election().resign(resign.clone()).await.expect("it leads");

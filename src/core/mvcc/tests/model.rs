@@ -157,7 +157,9 @@ impl Model {
     }
 
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Refusal> {
-        if let Some(hash) = self.hashes.iter().find(|hash| hash.hash_revision == revision) {
+        if let Some(hash) =
+            self.hashes.iter().find(|hash| revision != 0 && hash.hash_revision == revision)
+        {
             return Ok(*hash);
         }
         if revision < 0 {
