@@ -38,7 +38,7 @@
 //! - The store is below its quota by a tenth or 64 MiB, whichever is less.
 //!
 //! The distance between the two limits prevents the alarm from being raised and cleared again and again. An alarm
-//! that a client raised under this member's id stays. With `--auto-disarm-nospace=false`, every alarm stays, as in
+//! that a client raised under this member's id stays, also after a restart, because the table of alarms has its origin. With `--auto-disarm-nospace=false`, every alarm stays, as in
 //! etcd. The leader clears the alarms of removed members, because they cannot do it themselves.
 //!
 //! Invariants:
@@ -138,14 +138,11 @@ pub struct DiskSpace {
     short: AtomicBool,
     /// This member refuses writes, because the disk is short and the cluster needs this member.
     refuses: AtomicBool,
-    /// This member itself raised the alarm under its id.
-    raised: AtomicBool,
     look: Notify,
 }
 
 impl DiskSpace {
-    /// Creates the state at the start of the member. If the alarm is on ([`found`]), the member raised it before
-    /// the restart, and the disk may still be short.
+    /// Creates the state at the start of the member. If the alarm is on ([`found`]), the disk may still be short.
     pub(crate) fn new(alarm_is_on: bool, shares: Shares) -> Self {
         Self {
             shares,
@@ -155,7 +152,6 @@ impl DiskSpace {
             // A restart does not end the shortage. The disk must first have enough free space again.
             short: AtomicBool::new(alarm_is_on),
             refuses: AtomicBool::new(false),
-            raised: AtomicBool::new(alarm_is_on),
             look: Notify::new(),
         }
     }
@@ -179,11 +175,6 @@ impl DiskSpace {
     /// Returns the free bytes at the last check, or `None` before the first one.
     pub fn free_bytes(&self) -> Option<u64> {
         Some(self.free.load(Ordering::Relaxed)).filter(|free| *free != u64::MAX)
-    }
-
-    /// Remembers that this member raises the alarm. So this member may also clear it.
-    fn raised(&self) {
-        self.raised.store(true, Ordering::Relaxed);
     }
 
     /// Records that the log grew. Called once per batch. Requests an early check if the space may be used up.
@@ -230,7 +221,7 @@ pub(crate) fn found<'a>(
         let Payload::Command(bytes) = payload else { return on };
         match Command::decode(bytes).map(|command| command.op) {
             Ok(Op::Alarm { action, member, alarm: NOSPACE }) if member == own.0 => match action {
-                AlarmAction::Activate => true,
+                AlarmAction::Activate | AlarmAction::ActivateAutomatic => true,
                 AlarmAction::Deactivate => false,
                 AlarmAction::Get | AlarmAction::Unknown(_) => on,
             },
@@ -311,8 +302,7 @@ pub(super) async fn check_write(internals: &Internals, op: &Op) -> Result<(), Se
     if over {
         warn!(quota, "message exceeded backend quota; raising alarm");
     }
-    disk_space.raised();
-    let alarm = Op::Alarm { action: AlarmAction::Activate, member: own, alarm: NOSPACE };
+    let alarm = Op::Alarm { action: AlarmAction::ActivateAutomatic, member: own, alarm: NOSPACE };
     internals.submit(ConnectionId(0), String::new(), 0, alarm).await?;
     refused
 }
@@ -410,18 +400,18 @@ impl Watched {
         if disk_space.is_out() {
             return Some(());
         }
-        if refuses {
-            // This also applies to an alarm that is already on, because it now stands for this disk.
-            disk_space.raised();
-        }
+        let is_automatic =
+            || internals.reader().is_automatic(Alarm { kind: NOSPACE, member: own.0 });
         if refuses && !on {
-            set(&internals, AlarmAction::Activate, own.0).await;
-        } else if on && !refuses && self.clears && disk_space.raised.load(Ordering::Relaxed) {
+            set(&internals, AlarmAction::ActivateAutomatic, own.0).await;
+        } else if !refuses && self.clears && is_automatic() {
             let used = internals.reader().store().storage().quota_bytes();
+            // After a restart, the entries that are not applied yet may contain an operator's alarm.
             if used < clear_below(quota(&internals))
+                && internals.read_barrier().await.is_ok()
+                && is_automatic()
                 && set(&internals, AlarmAction::Deactivate, own.0).await
             {
-                disk_space.raised.store(false, Ordering::Relaxed);
                 info!(used, free, "there is room again: the alarm is taken back");
             }
         }

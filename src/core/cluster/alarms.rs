@@ -1,10 +1,12 @@
 //! Alarms: problems that a member has reported to the whole cluster. They stay until a client clears them.
 //!
 //! Invariants
-//! - Raising an active alarm or clearing an inactive one changes nothing.
+//! - Raising an active alarm or clearing an inactive one does not change which alarms are on.
+//! - An alarm is *automatic* if its member has raised it and no client has. Only then may the member clear it by itself.
+//!   The mark changes no outcome, because early releases do not store it.
 //! - Alarms with an unknown number are stored too. Number 0 is no alarm and is never stored.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
@@ -24,32 +26,45 @@ pub const NOSPACE: i32 = 1;
 /// The number of the alarm for members with different data.
 pub const CORRUPT: i32 = 2;
 
+/// The value in the row of an automatic alarm. Other alarms have an empty value.
+const AUTOMATIC: &[u8] = b"automatic";
+
 /// All active alarms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alarms {
-    on: BTreeSet<Alarm>,
+    /// Each alarm, and whether it is automatic.
+    on: BTreeMap<Alarm, bool>,
 }
 
 impl Alarms {
     /// Reads the alarms from their stored rows. An error contains the invalid row.
     pub fn load(rows: impl Iterator<Item = (Bytes, Bytes)>) -> Result<Self, Bytes> {
-        let on = rows.map(|(key, _)| decode(&key).ok_or(key)).collect::<Result<_, _>>()?;
+        let read = |(key, value): (Bytes, Bytes)| match (decode(&key), &value[..]) {
+            (Some(alarm), AUTOMATIC | []) => Ok((alarm, !value.is_empty())),
+            _ => Err(key),
+        };
+        let on = rows.map(read).collect::<Result<_, _>>()?;
         Ok(Self { on })
     }
 
     /// Tells whether any member has raised this alarm.
     pub fn any(&self, kind: i32) -> bool {
-        self.on.iter().any(|alarm| alarm.kind == kind)
+        self.on.keys().any(|alarm| alarm.kind == kind)
     }
 
     /// Tells whether this alarm is on.
     pub fn has(&self, alarm: Alarm) -> bool {
-        self.on.contains(&alarm)
+        self.on.contains_key(&alarm)
+    }
+
+    /// Tells whether this alarm is on and automatic.
+    pub fn is_automatic(&self, alarm: Alarm) -> bool {
+        self.on.get(&alarm) == Some(&true)
     }
 
     /// Returns the alarms of one kind, or all alarms for kind 0.
     pub fn list(&self, kind: i32) -> Vec<Alarm> {
-        self.on.iter().filter(|alarm| kind == 0 || alarm.kind == kind).copied().collect()
+        self.on.keys().filter(|alarm| kind == 0 || alarm.kind == kind).copied().collect()
     }
 
     /// Raises an alarm and returns it, even if it was already active. Returns `None` for kind 0.
@@ -57,28 +72,39 @@ impl Alarms {
         if alarm.kind == 0 {
             return None;
         }
-        if self.on.insert(alarm) {
-            writes.push(row(alarm, true));
+        if self.on.insert(alarm, false) != Some(false) {
+            writes.push(row(alarm, Some(&[])));
         }
+        Some(alarm)
+    }
+
+    /// Like [`Alarms::activate`], but the alarm is automatic unless a client has raised it before.
+    pub fn activate_automatic(&mut self, alarm: Alarm, writes: &mut Vec<Write>) -> Option<Alarm> {
+        if alarm.kind == 0 {
+            return None;
+        }
+        self.on.entry(alarm).or_insert_with(|| {
+            writes.push(row(alarm, Some(AUTOMATIC)));
+            true
+        });
         Some(alarm)
     }
 
     /// Clears an alarm. Returns it if it was active.
     pub fn deactivate(&mut self, alarm: Alarm, writes: &mut Vec<Write>) -> Option<Alarm> {
-        self.on.remove(&alarm).then(|| {
-            writes.push(row(alarm, false));
+        self.on.remove(&alarm).map(|_| {
+            writes.push(row(alarm, None));
             alarm
         })
     }
 }
 
-/// Makes the row of an alarm. The key is the member followed by the kind, both big-endian, and there is no
-/// value.
-fn row(alarm: Alarm, on: bool) -> Write {
+/// Makes the row of an alarm. The key is the member followed by the kind, both big-endian. Without a value, the row is deleted.
+fn row(alarm: Alarm, value: Option<&'static [u8]>) -> Write {
     let mut key = Vec::with_capacity(12);
     key.extend_from_slice(&alarm.member.to_be_bytes());
     key.extend_from_slice(&alarm.kind.to_be_bytes());
-    Write { table: Table::Alarms, key: Bytes::from(key), value: on.then(Bytes::new) }
+    Write { table: Table::Alarms, key: Bytes::from(key), value: value.map(Bytes::from_static) }
 }
 
 fn decode(key: &[u8]) -> Option<Alarm> {

@@ -223,3 +223,19 @@ fn damaged_rows_are_named_and_not_guessed() {
     }
     assert!(Alarms::load([(bytes(b"1234"), Bytes::new())].into_iter()).is_err());
 }
+
+#[test]
+fn an_alarm_is_automatic_only_if_no_client_has_raised_it() {
+    let alarm = super::Alarm { kind: super::alarms::NOSPACE, member: 7 };
+    let (member, client) = (true, false);
+    for raisers in [&[member][..], &[client], &[member, client], &[client, member]] {
+        let (mut alarms, mut writes) = (Alarms::default(), Vec::new());
+        for is_member in raisers {
+            let raise = if *is_member { Alarms::activate_automatic } else { Alarms::activate };
+            raise(&mut alarms, alarm, &mut writes);
+        }
+        assert_eq!(alarms.is_automatic(alarm), raisers == [member], "{raisers:?}");
+        let row = writes.pop().map(|write| (write.key, write.value.expect("it is on")));
+        assert_eq!(Alarms::load(row.into_iter()), Ok(alarms));
+    }
+}

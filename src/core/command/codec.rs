@@ -189,6 +189,10 @@ impl Op {
                 let action = match action {
                     AlarmAction::Get => 0,
                     AlarmAction::Activate => 1,
+                    AlarmAction::ActivateAutomatic => {
+                        request.mainstay.get_or_insert_default().automatic_alarm = true;
+                        1
+                    }
                     AlarmAction::Deactivate => 2,
                     AlarmAction::Unknown(number) => *number,
                 };
@@ -305,6 +309,9 @@ impl Op {
         if let Some(pb::AlarmRequest { action, member_id: member, alarm }) = request.alarm {
             let action = match action {
                 0 => AlarmAction::Get,
+                1 if request.mainstay.as_ref().is_some_and(|it| it.automatic_alarm) => {
+                    AlarmAction::ActivateAutomatic
+                }
                 1 => AlarmAction::Activate,
                 2 => AlarmAction::Deactivate,
                 number => AlarmAction::Unknown(number),

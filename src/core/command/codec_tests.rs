@@ -133,6 +133,7 @@ fn op() -> impl Strategy<Value = Op> {
     let action = prop_oneof![
         Just(AlarmAction::Get),
         Just(AlarmAction::Activate),
+        Just(AlarmAction::ActivateAutomatic),
         Just(AlarmAction::Deactivate),
         (3..9i32).prop_map(AlarmAction::Unknown),
     ];

@@ -214,6 +214,8 @@ pub enum AlarmAction {
     Get,
     /// Raises an alarm.
     Activate,
+    /// Raises an alarm that the named member may clear by itself. Clients cannot send this.
+    ActivateAutomatic,
     /// Clears an alarm.
     Deactivate,
     /// An unknown number. `api` refuses it before it is proposed. If a log contains one, it has no effect.

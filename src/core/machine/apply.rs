@@ -477,6 +477,9 @@ impl Step<'_> {
             AlarmAction::Activate => {
                 state.alarms.activate(alarm, &mut writes).into_iter().collect()
             }
+            AlarmAction::ActivateAutomatic => {
+                state.alarms.activate_automatic(alarm, &mut writes).into_iter().collect()
+            }
             AlarmAction::Deactivate => {
                 state.alarms.deactivate(alarm, &mut writes).into_iter().collect()
             }

@@ -78,6 +78,11 @@ impl Reader {
         self.shared.read().alarms.any(kind)
     }
 
+    /// Tells whether an alarm is on, and its member may clear it by itself.
+    pub fn is_automatic(&self, alarm: Alarm) -> bool {
+        self.shared.read().alarms.is_automatic(alarm)
+    }
+
     /// Tells whether the alarm CORRUPT names this member.
     pub fn is_corrupt(&self, member: NodeId) -> bool {
         self.shared.read().alarms.has(Alarm { kind: CORRUPT, member: member.0 })

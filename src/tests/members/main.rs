@@ -154,6 +154,34 @@ fn entries_that_take_longer_than_the_flag_says_are_counted_as_slow() {
 }
 
 #[test]
+fn a_restarted_member_clears_its_own_alarm_and_not_that_of_an_operator() {
+    use mainstay_core::command::{AlarmAction, Op};
+    for (action, stays) in [(AlarmAction::Activate, true), (AlarmAction::ActivateAutomatic, false)]
+    {
+        let dir = tempfile::tempdir().expect("dir");
+        let keeping = config(dir.path(), &["--auto-disarm-nospace=false"]);
+        run(|rt| async move {
+            let server = start(keeping, rt).await.expect("started");
+            let alarm = Op::Alarm { action, member: server.internals().id().0, alarm: 1 };
+            server.internals().propose(alarm).await.expect("the alarm is on");
+            server.stop().await;
+        });
+        run(|rt| async move {
+            let server = start(config(dir.path(), &[]), rt.clone()).await.expect("started");
+            let cleared = async {
+                while !server.internals().reader().alarms().is_empty() {
+                    rt.sleep(Duration::from_millis(10)).await;
+                }
+            };
+            // The member looks at its disk twice a second.
+            let limit = Duration::from_secs(if stays { 1 } else { 30 });
+            assert_eq!(timeout(&rt, limit, cleared).await.is_err(), stays, "{action:?}");
+            server.stop().await;
+        });
+    }
+}
+
+#[test]
 fn two_processes_are_never_one_member() {
     let dir = tempfile::tempdir().expect("dir");
     let member = |data: &str, socket: &str| {
