@@ -87,6 +87,11 @@ impl Consensus {
         &self.transport
     }
 
+    /// Lets the log's worker check that no segment is gone.
+    pub(super) fn check_log_files(&self) {
+        self.log.check_files();
+    }
+
     /// Tells the node that the time between two heartbeats has passed.
     pub(super) fn tick(&mut self) {
         self.node.step(Input::Tick);

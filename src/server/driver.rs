@@ -37,6 +37,7 @@ use super::defragment::Defragmentation;
 use super::disk_space::has_space;
 use super::error::ServeError;
 use super::event::Event;
+use super::file_check::FileCheck;
 use super::imported::{Imported, Step};
 use super::lateness::Lateness;
 use super::log_writer::{LogReport, LogWriter};
@@ -87,6 +88,7 @@ pub(crate) struct Driver {
     callers: Callers,
     snapshots: Snapshots,
     defragmentation: Defragmentation,
+    file_check: FileCheck,
     /// Set while this member was imported from etcd and does not have the state of the cluster.
     imported: Option<Imported>,
     transfers: Transfers,
@@ -141,6 +143,7 @@ impl Driver {
             mailbox,
             requests,
             callers,
+            file_check: FileCheck::new(runtime, &stores, events.clone()),
             defragmentation: Defragmentation::new(
                 runtime,
                 [store_writer.worker(), reading.clone()],
@@ -318,6 +321,9 @@ impl Driver {
         });
         self.transfers.expire(now);
         self.seek_state(now);
+        if self.file_check.start_if_due(now) {
+            self.consensus.check_log_files();
+        }
         if let Some(damage) = self.applier.reader().store().damage() {
             self.fail(&format!("the store is damaged: {damage}"));
         }
@@ -429,6 +435,7 @@ impl Driver {
                 self.consensus.written(tickets, marked);
             }
             Event::Log(LogReport::Failed(error)) => self.fail(&error.to_string()),
+            Event::FilesGone(reason) => self.fail(&reason),
             Event::AppliedApart(back) => {
                 let (entries, applied, took) = self.applier.take_back(*back);
                 self.finish(&entries, applied, took);

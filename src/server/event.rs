@@ -65,6 +65,8 @@ pub(crate) enum Event {
     Unreadable(String),
     /// The log writer reports what is durable, or an error.
     Log(LogReport),
+    /// A file of this member was deleted, moved or replaced. The text names it.
+    FilesGone(String),
     /// The worker has applied a long entry and returns the machine.
     AppliedApart(Box<super::applying::AppliedApart>),
     /// The store's worker has written a batch.

@@ -124,6 +124,17 @@ impl LogWriter {
         });
     }
 
+    /// Stops the member if a segment of the log is gone.
+    pub(crate) fn check_files(&self) {
+        let shared = self.shared.clone();
+        self.worker.run(move || {
+            let checked = shared.timed(|| lock(&shared.log).check_files());
+            if let Err(error) = checked {
+                fail(&shared, error);
+            }
+        });
+    }
+
     /// If no hand-over is waiting, writes a seal after the last batch. The seal proves that the batch was durable.
     /// So a later start can distinguish damage to the batch from an interrupted write.
     fn seal_if_idle(shared: &Arc<QueuedLog>) {

@@ -86,6 +86,7 @@ pub(crate) mod disk_space;
 mod driver;
 mod error;
 mod event;
+mod file_check;
 mod handle;
 mod imported;
 mod internals;

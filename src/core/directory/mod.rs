@@ -2,6 +2,7 @@
 //!
 //! - [`import`] takes over the directory of a stopped etcd member, by the steps in [`takeover`].
 //! - [`rebuild`] replaces the state of a member with a copy from another one.
+//! - [`presence`] notices that files of a running member are gone.
 //! - [`lone_member`] makes a member the only one of its cluster.
 //!
 //! # Start
@@ -61,6 +62,7 @@
 
 pub mod import;
 pub mod lone_member;
+pub mod presence;
 pub mod rebuild;
 pub mod takeover;
 
@@ -515,8 +517,11 @@ pub fn boot(
     })
 }
 
+/// The file in `member/` with the store id.
+const STORE_ID: &str = "store-id";
+
 fn store_id_path(places: &Places) -> PathBuf {
-    places.member.join("store-id")
+    places.member.join(STORE_ID)
 }
 
 /// A text after the store id. It decides whether a directory without a log counts as fresh.

@@ -4,11 +4,11 @@
 //! preallocation (the log writes zeros itself), memory maps, and direct I/O.
 
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{Disk, DiskFile, Lock, OpenHow};
+use super::{Disk, DiskFile, FileId, Lock, OpenHow};
 
 /// The kernel's file system.
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +71,19 @@ impl Disk for Files {
 
     fn exists(&self, path: &Path) -> bool {
         path.exists()
+    }
+
+    fn file_id(&self, path: &Path) -> io::Result<FileId> {
+        // NB: Ask for no timestamps. Otherwise, Linux 6.13 and later update the inode at the next write.
+        #[cfg(target_os = "linux")]
+        {
+            use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
+            if let Ok(stat) = statx(CWD, path, AtFlags::empty(), StatxFlags::INO) {
+                let device = makedev(stat.stx_dev_major, stat.stx_dev_minor);
+                return Ok(FileId { device, inode: stat.stx_ino });
+            }
+        }
+        std::fs::metadata(path).map(|stat| FileId { device: stat.dev(), inode: stat.ino() })
     }
 
     fn lock(&self, path: &Path) -> io::Result<Lock> {

@@ -498,6 +498,11 @@ pub trait Disk: Send + Sync + 'static {
     /// Tells whether the path exists.
     fn exists(&self, path: &Path) -> bool;
 
+    /// Returns the identity of the file that a path names now. The default only tells existing files from missing ones.
+    fn file_id(&self, path: &Path) -> io::Result<FileId> {
+        if self.exists(path) { Ok(FileId::default()) } else { Err(io::ErrorKind::NotFound.into()) }
+    }
+
     /// Takes an exclusive lock on a file, which is created if necessary. The error is `WouldBlock` if another
     /// process has the lock.
     fn lock(&self, path: &Path) -> io::Result<Lock>;
@@ -541,6 +546,31 @@ impl Lock {
     /// Makes a lock from the value that holds it.
     pub fn new(held: impl Any + Send + Sync) -> Self {
         Self { _held: Box::new(held) }
+    }
+}
+
+/// The identity of a file. It survives a rename, and a copy has another one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FileId {
+    /// The file system.
+    pub device: u64,
+    /// The file in that file system.
+    pub inode: u64,
+}
+
+impl FileId {
+    /// Checks that `path` still names this file. Writes to an open file succeed after it was deleted, moved or replaced,
+    /// but the next start does not find them.
+    pub fn check(self, disk: &dyn Disk, path: &Path) -> io::Result<()> {
+        let what = match disk.file_id(path) {
+            Ok(id) if id == self => return Ok(()),
+            Ok(_) => "replaced",
+            Err(error) if error.kind() == io::ErrorKind::NotFound => "deleted or moved",
+            Err(error) => return Err(error),
+        };
+        Err(io::Error::other(format!(
+            "the file was {what} while the member was running; put the original back, or replace this member"
+        )))
     }
 }
 

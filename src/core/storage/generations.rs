@@ -43,6 +43,11 @@ pub fn current(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     Ok(path)
 }
 
+/// Returns the current directory, if there is one, and changes nothing.
+pub fn peek(disk: &dyn Disk, dir: &Path) -> io::Result<Option<PathBuf>> {
+    Ok(read_current(disk, dir)?.map(|number| path(dir, number)))
+}
+
 /// Creates an empty directory for a new generation, and its parent if necessary. If the directory above is new
 /// too, the caller has to make it durable.
 pub fn fresh(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {

@@ -24,6 +24,7 @@
 //!   next one.
 //! - Opening the log makes everything durable that it has read, before it writes anything else. If a process
 //!   was killed, its last batch may only be in the page cache, and no durable batch may follow such a batch.
+//! - A batch counts as durable only if its segment still has its name after the sync. This costs one `statx` per batch.
 //! - After a failed write or sync, nothing more is written ([`LogError::Poisoned`]). After a failed sync, the
 //!   kernel may have dropped the pages, and the next sync may report success nevertheless.
 //!
@@ -81,7 +82,7 @@ pub use recover::Recovered;
 pub use spare::SpareJob;
 
 use crate::buggify;
-use crate::runtime::{Disk, DiskFile, Lock, OpenHow};
+use crate::runtime::{Disk, DiskFile, FileId, Lock, OpenHow};
 use crate::types::{Index, LogPosition};
 use bytes::Bytes;
 use error::At;
@@ -168,6 +169,7 @@ struct SegmentInfo {
 struct Current {
     file: Box<dyn DiskFile>,
     path: PathBuf,
+    id: FileId,
     seed: u32,
     /// The offset of the next batch.
     tail: u64,
@@ -442,6 +444,24 @@ impl Log {
         self.spares.job(&*self.disk, &self.dir, self.options.segment_bytes)
     }
 
+    /// Checks that the next start would find all segments. After an error, the log refuses all writes.
+    pub fn check_files(&mut self) -> Result<(), LogError> {
+        self.check_poison()?;
+        let found = self.check_current().and_then(|()| {
+            self.segments.iter().try_for_each(|&SegmentInfo { number, .. }| {
+                let exists = self.disk.exists(&segment_path(&self.dir, number));
+                let missing = || LogError::MissingSegment { dir: self.dir.clone(), number };
+                exists.then_some(()).ok_or_else(missing)
+            })
+        });
+        self.keep(found)
+    }
+
+    fn check_current(&self) -> Result<(), LogError> {
+        let Current { id, path, .. } = &self.current;
+        id.check(&*self.disk, path).at(path)
+    }
+
     /// Asserts the invariants between two calls.
     pub fn check(&self) {
         assert!(self.synced.marked() <= self.synced.last, "the mark passes the last entry");
@@ -486,6 +506,7 @@ impl Log {
             self.current.tail = end;
             self.chain = crc;
         } else {
+            self.check_current()?;
             let number = self.segments.back().expect("one is being written").number + 1;
             let begin = Begin {
                 number,
@@ -502,6 +523,7 @@ impl Log {
             self.current = begun.current;
             self.chain = begun.chain;
         }
+        self.check_current()?;
         self.seq += 1;
         let written = self.segments.back_mut().expect("one is being written");
         // This may include entries that were truncated since. A value that is too high only delays the
@@ -607,7 +629,8 @@ fn begin_segment(
     if !options.unsynced {
         disk.sync_dir(dir).at(dir)?;
     }
-    Ok(Begun { current: Current { file, path, seed, tail, end }, chain })
+    let id = disk.file_id(&path).at(&path)?;
+    Ok(Begun { current: Current { file, path, id, seed, tail, end }, chain })
 }
 
 /// Opens the last segment for writing at its end, and makes the data durable that was read.
@@ -627,7 +650,8 @@ fn reopen(
     file.sync_data().at(&path)?;
     disk.sync_dir(dir).at(dir)?;
     let end = options.segment_bytes.max(tail.offset);
-    Ok(Current { file, path, seed: tail.seed, tail: tail.offset, end })
+    let id = disk.file_id(&path).at(&path)?;
+    Ok(Current { file, path, id, seed: tail.seed, tail: tail.offset, end })
 }
 
 /// Adds an entry to the list of the first positions of each term.

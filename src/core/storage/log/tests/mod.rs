@@ -368,3 +368,43 @@ fn a_spare_takes_no_room_that_is_needed() {
     assert!(job.run().expect("there is room"));
     assert_eq!(names(&disk).len(), before.len() + 1);
 }
+
+#[test]
+fn nothing_is_durable_in_a_segment_that_was_deleted_moved_or_replaced() {
+    let accidents: [fn(&Path) -> io::Result<()>; 4] = [
+        |dir| std::fs::remove_dir_all(dir),
+        |dir| std::fs::rename(dir, dir.with_extension("old")),
+        |dir| std::fs::remove_file(segment_path(dir, 1)),
+        |dir| {
+            std::fs::copy(segment_path(dir, 1), dir.join("copy"))?;
+            std::fs::rename(dir.join("copy"), segment_path(dir, 1))
+        },
+    ];
+    // The larger entry begins a new segment.
+    for (accident, len) in accidents.into_iter().flat_map(|it| [(it, 10), (it, 5000)]) {
+        let top = tempfile::tempdir().expect("a directory");
+        let dir = top.path().join("segments");
+        let disk = crate::runtime::files::Files;
+        let mut log = Log::create(&disk, &dir, OPTIONS, (1, 2), 3, None).expect("created");
+        log.check_files().expect("all files are there");
+        accident(&dir).expect("done");
+        let entries = [entry(1, 1, len)];
+        log.append(LogBatch { entries: &entries, ..LogBatch::default() }).expect("appended");
+        let error = log.sync().expect_err("no start would find the entry").to_string();
+        assert!(error.contains("while the member was running"), "{error}");
+        assert_eq!(log.last(), Index(0));
+    }
+}
+
+#[test]
+fn an_idle_log_notices_that_an_older_segment_is_gone() {
+    let disk = MemDisk::default();
+    let mut log = Log::create(&disk, dir(), OPTIONS, (1, 2), 3, None).expect("created");
+    let entries = [entry(1, 1, 5000)];
+    log.append(LogBatch { entries: &entries, ..LogBatch::default() }).expect("appended");
+    log.sync().expect("synced");
+    log.check_files().expect("all files are there");
+    disk.remove_file(&segment(1)).expect("it was there");
+    assert!(matches!(log.check_files(), Err(LogError::MissingSegment { number: 1, .. })));
+    assert!(matches!(log.sync(), Err(LogError::Poisoned(_))));
+}

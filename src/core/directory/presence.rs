@@ -1,0 +1,101 @@
+//! Notices that the store or the store id of a running member was deleted, moved or replaced. The log checks its own files.
+//!
+//! NB: A file that is overwritten in place keeps its identity, so this check does not see it.
+
+use std::io::{Error, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::{BootError, STORE_ID, io};
+use crate::runtime::{Disk, FileId};
+use crate::storage::generations;
+
+/// The files that the last check has found.
+pub struct Presence {
+    disk: Arc<dyn Disk>,
+    stores: PathBuf,
+    seen: Vec<(PathBuf, FileId)>,
+}
+
+impl Presence {
+    /// Watches the member whose generations are in `stores`. The first check learns the identities of the files.
+    pub fn new(disk: Arc<dyn Disk>, stores: &Path) -> Self {
+        Self { disk, stores: stores.to_owned(), seen: Vec::new() }
+    }
+
+    /// Checks that the next start would find the files that the member uses.
+    pub fn check(&mut self) -> Result<(), BootError> {
+        let disk = &*self.disk;
+        // A failed read does not show that a file is gone, and the next check reads again.
+        let Ok(current) = generations::peek(disk, &self.stores) else { return Ok(()) };
+        let gone = |path: &Path| {
+            let text = "its data was deleted or moved while the member was running; \
+                        put the original back, or replace this member";
+            io(path)(Error::new(ErrorKind::NotFound, text))
+        };
+        let Some(dir) = &current else { return Err(gone(&self.stores)) };
+        let mut seen = Vec::new();
+        for path in [self.stores.with_file_name(STORE_ID), dir.join("data.mdb")] {
+            let known = self.seen.iter().find(|(known, _)| *known == path);
+            let found = match known {
+                Some(&(_, id)) => id.check(disk, &path).map(|()| id).map_err(io(&path)),
+                None => disk.file_id(&path).map_err(|_| gone(&path)),
+            };
+            match found {
+                Ok(id) => seen.push((path, id)),
+                Err(error) => {
+                    // The member may have switched to another generation meanwhile, and deleted this one.
+                    let is_same =
+                        generations::peek(disk, &self.stores).is_ok_and(|now| now == current);
+                    return if is_same { Err(error) } else { Ok(()) };
+                }
+            }
+        }
+        self.seen = seen;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::files::Files;
+
+    fn switch(stores: &Path) -> PathBuf {
+        let dir = generations::fresh(&Files, stores).expect("made");
+        std::fs::write(dir.join("data.mdb"), "rows").expect("written");
+        generations::switch(&Files, stores, &dir).expect("switched");
+        dir
+    }
+
+    #[test]
+    fn a_switch_is_accepted_and_a_lost_or_replaced_file_is_not() {
+        let data = "store/0000000000000002/data.mdb";
+        let cases = [
+            (STORE_ID, false),
+            (STORE_ID, true),
+            (data, false),
+            (data, true),
+            ("store/CURRENT", false),
+            ("store", false),
+        ];
+        for (name, is_replaced) in cases {
+            let member = tempfile::tempdir().expect("a directory");
+            let stores = member.path().join("store");
+            std::fs::write(member.path().join(STORE_ID), "id").expect("written");
+            let old = switch(&stores);
+            let mut presence = Presence::new(Files.share(), &stores);
+            presence.check().expect("all files are there");
+            switch(&stores);
+            std::fs::remove_dir_all(old).expect("removed");
+            presence.check().expect("the member has switched");
+            let (path, away) = (member.path().join(name), member.path().join("away"));
+            std::fs::rename(&path, &away).expect("moved");
+            if is_replaced {
+                std::fs::copy(&away, &path).expect("copied");
+            }
+            let error = presence.check().expect_err(name).to_string();
+            assert!(error.contains("while the member was running"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Checks once a second that the member's files are still in their places, so that an idle member notices a loss too.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+
+use super::event::Event;
+use crate::directory::presence::Presence;
+use crate::runtime::{Instant, Runtime, Worker};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The schedule of the checks, and the worker that runs them.
+pub(super) struct FileCheck {
+    worker: Worker,
+    presence: Arc<Mutex<Presence>>,
+    events: mpsc::UnboundedSender<Event>,
+    due: Instant,
+}
+
+impl FileCheck {
+    pub(super) fn new(
+        runtime: &Runtime,
+        stores: &Path,
+        events: mpsc::UnboundedSender<Event>,
+    ) -> Self {
+        let presence = Arc::new(Mutex::new(Presence::new(runtime.disk(), stores)));
+        Self { worker: runtime.worker("file check"), presence, events, due: runtime.now() }
+    }
+
+    /// Starts a check if one is due and the last one has ended. Returns whether it did.
+    pub(super) fn start_if_due(&mut self, now: Instant) -> bool {
+        if now < self.due || Arc::strong_count(&self.presence) > 1 {
+            return false;
+        }
+        self.due = now + INTERVAL;
+        let (presence, events) = (self.presence.clone(), self.events.clone());
+        self.worker.run(move || {
+            if let Err(error) = presence.lock().expect("a panic ends the process").check() {
+                // An error means that the driver has ended.
+                let _ = events.send(Event::FilesGone(error.to_string()));
+            }
+        });
+        true
+    }
+}
