@@ -82,7 +82,7 @@ like "it is put back when etcd's files are gone" '\.wal' "$(ls "$dir/data/member
 run "$etcd"; ( sleep 15; kill "$pid" ) 2>/dev/null & guard=$!
 wait "$pid"; code=$?; pid=; kill "$guard" 2>/dev/null
 like "etcd refuses it alone" '^(1|2)$' "$code"
-rm -rf "$dir/data/member/wal"/*
+rm -rf "$dir/data/member/wal"/* "$dir/data/member/snap"
 run "$etcd"; sleep 4; halt KILL
 if ls "$dir/data/member/wal"/*.wal >/dev/null 2>&1; then
     run "$ours"; ( sleep 15; kill "$pid" ) 2>/dev/null & guard=$!

@@ -62,6 +62,7 @@
 
 pub mod import;
 pub mod lone_member;
+mod markers;
 pub mod presence;
 pub mod rebuild;
 pub mod takeover;
@@ -171,6 +172,12 @@ pub enum BootError {
          meanwhile, it has voted as this member, so replace this member by a new one", .0.display()
     )]
     Revived(PathBuf),
+    /// etcd has created a cluster of its own in the directory of a member.
+    #[error(
+        "etcd has run in the data directory of this member and has written its own data. To continue without \
+         that data, stop etcd and run `mv {path} {path}.etcd`", path = .0.display()
+    )]
+    SharedWithEtcd(PathBuf),
     /// The store ends before the log begins.
     #[error(
         "database file ({path} index {store}) does not match with snapshot (index {log}): \
@@ -257,7 +264,7 @@ pub fn refuse_foreign(disk: &dyn Disk, places: &Places) -> Result<(), BootError>
     let (wal, snap) = (places.member.join("wal"), places.member.join("snap"));
     let found = [
         (&wal, holds(&wal, ".wal")),
-        (&snap, holds(&snap, "db") || holds(&snap, ".snap")),
+        (&snap, markers::has_etcd_database(disk, places) || holds(&snap, ".snap")),
         (&places.log, holds(&places.log, ".wal")),
     ];
     match found.into_iter().find(|(_, there)| *there) {
@@ -341,7 +348,8 @@ pub fn restore<E: From<BootError>>(
             create_with(disk, places, new_member, log_options, random, crash_point, fill)
         })
         // From now on, a start without the right `--wal-dir` is refused.
-        .and_then(|()| Ok(mark_log(disk, places)?));
+        .and_then(|()| Ok(mark_log(disk, places)?))
+        .and_then(|()| Ok(markers::place(disk, places)?));
     restored.inspect_err(|_| {
         // If this fails too, a start refuses the rest, and the next restore removes it.
         let _ = remove_unrestored(disk, places);
@@ -450,6 +458,7 @@ pub fn boot(
     let store_id = read_store_id(disk, places)?;
     let (mut log, mut recovered) = Log::open(disk, &places.log, log_options)?;
     mark_log(disk, places)?;
+    markers::place(disk, places)?;
     if let Some(torn) = &recovered.repaired {
         warn!(segment = %torn.segment.display(), offset = torn.offset, "cut a torn tail off the log");
     }

@@ -237,7 +237,7 @@ fn write_whole(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<
 }
 
 /// The file in `member/` with the description of the barrier.
-const DESCRIPTION: &str = "taken-over";
+pub(super) const DESCRIPTION: &str = "taken-over";
 
 fn describe(disk: &dyn Disk, places: &Places, barrier: &Barrier) -> Result<(), BootError> {
     write_whole(disk, &places.member, DESCRIPTION, description(barrier).as_bytes())

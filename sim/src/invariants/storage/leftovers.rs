@@ -33,6 +33,7 @@ impl Inventory {
                 ["lock" | "store-id"] | ["log", "lock"] | ["store", "CURRENT"] => {}
                 // After an import, the files of etcd stay, and keep etcd from starting.
                 ["taken-over"] | ["snap", "db"] => {}
+                ["snap", "db.before-import"] | ["snap", "db", "README"] => {}
                 ["wal", name] if name.ends_with(".wal") => {}
                 ["snap", name] if name.ends_with(".snap") => {}
                 ["store", "CURRENT.new"] => found.switches += 1,

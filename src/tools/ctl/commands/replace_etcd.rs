@@ -376,7 +376,7 @@ impl Plan {
         match step {
             Step::Done => format!(
                 "All {all} members run Mainstay, serve, and have equal data. The replacement is complete.\n\n\
-                 When you do not need etcd's old files any more, free their space on each machine:\n    rm -r {}/member/snap\n",
+                 When you do not need etcd's old files any more, free their space on each machine:\n    rm {}/member/snap/db.before-import\n",
                 self.data_dir
             ),
             Step::Wait { members } => format!(

@@ -1,0 +1,85 @@
+//! Occupies etcd's paths in the directory of a member, because other programs rely on them.
+//!
+//! `member/snap/db` is a directory. So etcd cannot open its database and exits, wherever its `--wal-dir` is. A job that
+//! copies the file fails instead of saving old data. Installers find this path and `member/wal`, and conclude that the
+//! machine has joined. So the markers are placed only after the log exists.
+
+use std::path::PathBuf;
+
+use tracing::warn;
+
+use super::{BootError, Places, takeover};
+use crate::runtime::{Disk, OpenHow};
+
+const README: &str = "This member runs Mainstay. This directory keeps etcd from starting here.\n\
+                      For a backup, run `mainstayctl snapshot save FILE`.\n";
+
+fn database(places: &Places) -> PathBuf {
+    places.member.join("snap/db")
+}
+
+/// Tells whether `member/snap/db` is a file, as etcd makes it.
+pub(super) fn has_etcd_database(disk: &dyn Disk, places: &Places) -> bool {
+    let path = database(places);
+    disk.exists(&path) && disk.list(&path).is_err()
+}
+
+/// Places the markers that are missing. After an import, etcd's database stays as `db.before-import`.
+pub(super) fn place(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
+    let (path, wal) = (database(places), places.member.join("wal"));
+    let (snap, readme) = (places.member.join("snap"), path.join("README"));
+    if disk.exists(&readme) && disk.exists(&wal) {
+        return Ok(());
+    }
+    let has_database = has_etcd_database(disk, places);
+    if has_database && !disk.exists(&places.member.join(takeover::DESCRIPTION)) {
+        return Err(BootError::SharedWithEtcd(snap));
+    }
+    let write = || {
+        if has_database {
+            disk.rename(&path, &snap.join("db.before-import"))?;
+        }
+        disk.create_dir_all(&path)?;
+        disk.sync_dir(&snap)?;
+        disk.create_dir_all(&wal)?;
+        disk.sync_dir(&places.member)?;
+        let file = disk.open(&readme, OpenHow::Create)?;
+        file.write_at(README.as_bytes(), 0)?;
+        file.sync_data()?;
+        disk.sync_dir(&path)
+    };
+    // A member must be able to start on a full disk. The next start tries again.
+    if let Err(error) = write() {
+        warn!(%error, path = %path.display(), "could not create the directory that keeps etcd from starting here");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::files::Files;
+
+    #[test]
+    fn etcds_database_becomes_a_directory_unless_etcd_has_run_beside_the_member() {
+        for (has_database, is_imported) in [(false, false), (true, true), (true, false)] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let places = Places::new(dir.path(), None);
+            let snap = places.member.join("snap");
+            std::fs::create_dir_all(&snap).expect("made");
+            if has_database {
+                std::fs::write(database(&places), "etcd").expect("written");
+            }
+            if is_imported {
+                std::fs::write(places.member.join(takeover::DESCRIPTION), "").expect("written");
+            } else if has_database {
+                assert!(matches!(place(&Files, &places), Err(BootError::SharedWithEtcd(_))));
+                std::fs::rename(&snap, dir.path().join("away")).expect("moved");
+            }
+            place(&Files, &places).expect("placed");
+            assert!(database(&places).is_dir() && places.member.join("wal").is_dir());
+            assert_eq!(snap.join("db.before-import").exists(), is_imported);
+            super::super::refuse_foreign(&Files, &places).expect("markers are not etcd's data");
+        }
+    }
+}
