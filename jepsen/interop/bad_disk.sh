@@ -261,7 +261,7 @@ stop TERM
 # damaged NAME: copies that directory; $segment is its log, and $batches the place where the log's batches begin.
 damaged() {
     rm -rf "$dir/$1.etcd"; cp -a "$dir/hurt.etcd" "$dir/$1.etcd"
-    segment=$(find "$dir/$1.etcd/member/log" -name '*.log' | sort | tail -1)
+    segment=$(find "$dir/$1.etcd/member/log" -name '*.raft' | sort | tail -1)
     mapfile -t batches < <(LC_ALL=C grep -abo MLB1 "$segment" | cut -d: -f1)
 }
 # scribble OFFSET BYTES: writes random bytes over the log.
@@ -270,13 +270,13 @@ data=$(find "$dir/hurt.etcd/member/store" -name data.mdb)
 damaged middle
 like "the log has several batches" '^[0-9]{1,3}$' "$((${#batches[@]} - 3))"
 scribble $((batches[1] + 50)) 8
-refuses "rot in the middle of the log" 1 'the log is damaged in .*\.log at byte [0-9]+' --data-dir "$dir/middle.etcd"
+refuses "rot in the middle of the log" 1 'the log is damaged in .*\.raft at byte [0-9]+' --data-dir "$dir/middle.etcd"
 damaged half
 truncate -s "${batches[1]}" "$segment"
 refuses "half of the log cut off" 1 'the log is damaged in .*the file ends here, and once was longer' --data-dir "$dir/half.etcd"
 damaged header
 scribble 8 8
-refuses "rot in the log's header" 1 'the log is damaged in .*\.log at byte 0' --data-dir "$dir/header.etcd"
+refuses "rot in the log's header" 1 'the log is damaged in .*\.raft at byte 0' --data-dir "$dir/header.etcd"
 damaged store
 dd if=/dev/urandom of="${data/hurt.etcd/store.etcd}" bs=8192 count=1 conv=notrunc status=none
 refuses "rot in the store's header" 1 'is not a readable LMDB environment' --data-dir "$dir/store.etcd"

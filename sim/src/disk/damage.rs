@@ -134,7 +134,7 @@ impl HostDisk {
 /// one.
 pub(super) fn is_log(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    name.ends_with(".log") || name.starts_with("spare.") || name.starts_with("new.")
+    name.ends_with(".raft") || name.starts_with("spare.") || name.starts_with("new.")
 }
 
 /// Flips one bit of data that is not empty. `noise` decides which one.

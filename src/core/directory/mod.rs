@@ -287,7 +287,7 @@ pub fn take(disk: &dyn Disk, places: &Places) -> Result<Lock, BootError> {
 
 /// Tells whether the disk holds a member.
 pub fn exists(disk: &dyn Disk, places: &Places) -> bool {
-    disk.list(&places.log).is_ok_and(|names| names.iter().any(|name| name.ends_with(".log")))
+    disk.list(&places.log).is_ok_and(|names| names.iter().any(|name| log::is_segment(name)))
 }
 
 /// Creates a new member on an empty disk. `random` and `crash_point` come from the runtime.

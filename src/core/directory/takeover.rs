@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 
 use super::{self as directory, BootError, Places, io};
 use crate::runtime::{Disk, OpenHow};
-use crate::storage::log::{HardState, Log, LogBatch, LogOptions, LogRecord};
+use crate::storage::log::{HardState, Log, LogBatch, LogOptions, LogRecord, is_segment};
 use crate::storage::{Storage, generations};
 use crate::types::{ClusterId, LogPosition, NodeId};
 
@@ -130,7 +130,7 @@ pub fn take_over<E: From<BootError>>(
 pub fn finish(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
     let aside = aside(places);
     let names = disk.list(&aside).map_err(io(&aside))?;
-    let segments: Vec<&String> = names.iter().filter(|name| name.ends_with(".log")).collect();
+    let segments: Vec<&String> = names.iter().filter(|name| is_segment(name)).collect();
     let [name] = segments.as_slice() else {
         let text = format!("it should hold one segment of the log, and holds {}", segments.len());
         return Err(io(&aside)(std::io::Error::new(std::io::ErrorKind::InvalidData, text)));

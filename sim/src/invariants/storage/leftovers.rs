@@ -42,7 +42,7 @@ impl Inventory {
                 }
                 ["log", name] if name.starts_with("spare.") => found.spares += 1,
                 ["log", name] if name.starts_with("new.") => found.being_filled += 1,
-                ["log", name] => match name.strip_suffix(".log").and_then(hex) {
+                ["log", name] => match name.strip_suffix(".raft").and_then(hex) {
                     Some(number) => found.segments.push(number),
                     None => found.unknown.push(file.clone()),
                 },
@@ -104,6 +104,6 @@ mod tests {
             ["leftovers"]
         );
         assert_eq!(with(false, &["store/snapshot.tmp"]), ["leftovers"]);
-        assert_eq!(with(false, &["log/00000000000000f0.log"]), ["leftovers"]);
+        assert_eq!(with(false, &["log/00000000000000f0.raft"]), ["leftovers"]);
     }
 }

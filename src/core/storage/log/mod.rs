@@ -204,6 +204,7 @@ impl Log {
             }
         }
         let lock = lock(disk, dir)?;
+        upgrade_names(disk, dir)?;
         if !segment_numbers(disk, dir)?.is_empty() {
             return Err(LogError::Exists(dir.to_owned()));
         }
@@ -249,6 +250,7 @@ impl Log {
             return Err(LogError::Missing(dir.to_owned()));
         }
         let lock = lock(disk, dir)?;
+        upgrade_names(disk, dir)?;
         let numbers = segment_numbers(disk, dir)?;
         if numbers.is_empty() {
             return Err(LogError::Missing(dir.to_owned()));
@@ -679,18 +681,45 @@ pub fn is_without_data(name: &str) -> bool {
 }
 
 fn segment_path(dir: &Path, number: u64) -> PathBuf {
-    dir.join(format!("{number:016x}.log"))
+    dir.join(format!("{number:016x}{SUFFIX}"))
+}
+
+/// The end of a segment's name. Log cleaners and the usual exclusions of backups do not match it.
+const SUFFIX: &str = ".raft";
+
+/// The end of a segment's name in older releases.
+const OLD_SUFFIX: &str = ".log";
+
+fn segment_number(name: &str, suffix: &str) -> Option<u64> {
+    u64::from_str_radix(name.strip_suffix(suffix).filter(|hex| hex.len() == 16)?, 16).ok()
+}
+
+/// Tells whether a file is a segment of this release or an older one.
+pub fn is_segment(name: &str) -> bool {
+    [SUFFIX, OLD_SUFFIX].iter().any(|suffix| segment_number(name, suffix).is_some())
+}
+
+/// Renames the segments of an older release. After a crash, the next start renames the rest. The oldest goes first, so an
+/// older release never finds a log without its end.
+fn upgrade_names(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
+    for name in disk.list(dir).at(dir)? {
+        let Some(number) = segment_number(&name, OLD_SUFFIX) else { continue };
+        let path = segment_path(dir, number);
+        if disk.exists(&path) {
+            let text =
+                format!("{name} is there too; move the older of the two out of the directory");
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, text)).at(&path);
+        }
+        disk.rename(&dir.join(name), &path).at(&path)?;
+        disk.sync_dir(dir).at(dir)?;
+    }
+    Ok(())
 }
 
 /// Returns the numbers of the segments in a directory in ascending order.
 fn segment_numbers(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, LogError> {
-    let mut numbers: Vec<u64> = disk
-        .list(dir)
-        .at(dir)?
-        .iter()
-        .filter_map(|name| name.strip_suffix(".log").filter(|hex| hex.len() == 16))
-        .filter_map(|hex| u64::from_str_radix(hex, 16).ok())
-        .collect();
+    let mut numbers: Vec<u64> =
+        disk.list(dir).at(dir)?.iter().filter_map(|name| segment_number(name, SUFFIX)).collect();
     numbers.sort_unstable();
     Ok(numbers)
 }
