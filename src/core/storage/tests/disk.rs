@@ -267,6 +267,9 @@ impl Disk for MemDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let world = self.world();
+        if world.find(dir).is_ok_and(|inode| inode != DIR) {
+            return Err(io::ErrorKind::NotADirectory.into());
+        }
         let inside = world.names.keys().filter(|path| path.parent() == Some(dir));
         Ok(inside.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect())
     }
