@@ -1068,6 +1068,12 @@ fn timing_follows_from_ticks() {
 }
 
 #[test]
+fn members_compare_their_keys_unless_it_is_turned_off() {
+    assert_eq!(config("").corrupt_check_time, Some(std::time::Duration::from_secs(300)));
+    assert_eq!(config("--corrupt-check-time 0").corrupt_check_time, None);
+}
+
+#[test]
 fn zeros_and_extremes_stand_for_defaults() {
     let c = config(
         "--snapshot-count 0 --snapshot-catchup-entries 0 --quota-backend-bytes 0 --name m \

@@ -4,7 +4,8 @@
 //! not get this far, because each row has a checksum, and the store stops the member.
 //!
 //! There are two checks. Every member runs both tasks, but only the leader does anything:
-//! - [`Check::Keys`] hashes all keys at the newest revision (`--corrupt-check-time`).
+//! - [`Check::Keys`] hashes all keys at the newest revision (`--corrupt-check-time`). It is on by default. The members
+//!   hash in slices that take turns with client requests, and a large store is hashed less often ([`pause`]).
 //! - [`Check::Compactions`] compares the hashes that each member computes during a compaction (`CompactHashCheck`).
 //!   It costs almost nothing.
 //!
@@ -44,6 +45,9 @@ const ROUNDS_MAX: usize = 3;
 
 /// The pause before a member that may not lead tries to give leadership away again.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
+
+/// The pause after a comparison is at least this many times as long as the leader needed for its hash.
+const PAUSE_PER_HASH: u32 = 50;
 
 /// What the members compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,9 +147,10 @@ pub(crate) async fn run(runtime: Runtime, internals: Internals, check: Check, in
     drop(internals);
     // The newest compaction at which all members had the same hash.
     let mut verified = 0;
+    let mut hashing = Duration::ZERO;
     let cycle = async {
         loop {
-            runtime.sleep(interval).await;
+            runtime.sleep(pause(interval, std::mem::take(&mut hashing))).await;
             let Some(internals) = shared.upgrade().map(|shared| Internals { shared }) else {
                 return;
             };
@@ -154,7 +159,7 @@ pub(crate) async fn run(runtime: Runtime, internals: Internals, check: Check, in
                 continue;
             }
             let done = match check {
-                Check::Keys => compare_keys(&internals).await,
+                Check::Keys => compare_keys(&internals, &mut hashing).await,
                 Check::Compactions => compare_compactions(&internals, &mut verified).await,
             };
             if let Err(error) = done {
@@ -168,6 +173,11 @@ pub(crate) async fn run(runtime: Runtime, internals: Internals, check: Check, in
         _ = status.wait_for(|status| status.stopped.is_some()) => {}
         () = cycle => {}
     }
+}
+
+/// Returns the time until the next comparison. It limits the share of CPU and disk time, however large the store is.
+fn pause(interval: Duration, hashing: Duration) -> Duration {
+    interval.max(hashing.saturating_mul(PAUSE_PER_HASH))
 }
 
 /// Gives leadership away whenever this member leads although an alarm names it.
@@ -262,14 +272,16 @@ async fn ask(internals: &Internals, of: HashOf, own: HashKv) -> Answers {
     answers
 }
 
-/// Compares all keys at the newest revision.
-async fn compare_keys(internals: &Internals) -> Result<(), ServeError> {
+/// Compares all keys at the newest revision. Adds the time for this member's hashes to `hashing`.
+async fn compare_keys(internals: &Internals, hashing: &mut Duration) -> Result<(), ServeError> {
     for _ in 0..ROUNDS_MAX {
         internals.read_barrier().await?;
         let store = internals.reader().store();
         let refused = |refusal| ServeError::Refused(refusal, store.revision());
         let job = store.keyspace_hash_job(0).map_err(refused)?;
+        let began = internals.runtime().now();
         let own = internals.hash(ConnectionId(0), job).await?.map_err(refused)?;
+        *hashing += internals.runtime().now() - began;
         let answers = ask(internals, HashOf::Revision(own.hash_revision), own).await;
         let compact = store.compact_revision().map_or(-1, |compact| compact.0);
         if !answers.are_complete() && compact != own.compact_revision {
@@ -380,6 +392,13 @@ mod tests {
         assert_eq!(verdict(&[Some(2), Some(1), Some(1)], 3), wrong(&[1]), "the leader is wrong");
         assert_eq!(verdict(&[Some(1), None, Some(1)], 3), wrong(&[2]), "one lacks a revision");
         assert_eq!(verdict(&[Some(1), Some(2), Some(1), Some(3), Some(1)], 5), wrong(&[2, 4]));
+    }
+
+    #[test]
+    fn a_large_store_is_compared_less_often() {
+        let seconds = Duration::from_secs;
+        assert_eq!(pause(seconds(300), seconds(1)), seconds(300));
+        assert_eq!(pause(seconds(300), seconds(60)), seconds(3000));
     }
 
     #[test]
