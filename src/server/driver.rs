@@ -324,7 +324,9 @@ impl Driver {
         if self.file_check.start_if_due(now) {
             self.consensus.check_log_files();
         }
-        if let Some(damage) = self.applier.reader().store().damage() {
+        let store = self.applier.reader().store();
+        let damage = store.damage().map(ToString::to_string);
+        if let Some(damage) = damage.or_else(|| store.storage().damage().map(str::to_owned)) {
             self.fail(&format!("the store is damaged: {damage}"));
         }
         self.propose_again();

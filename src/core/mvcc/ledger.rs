@@ -11,7 +11,7 @@
 //!   checked, and neither is the bucket in which a limit ends the walk.
 //!
 //! Left out: Ranges within one bucket (about fifty keys) and single keys are not checked. Reads of a write
-//! transaction are not checked either.
+//! transaction are not checked either. For those, `storage` verifies the rows next to a search.
 
 use bytes::Bytes;
 

@@ -84,7 +84,7 @@ pub use hash::{HashJob, HashKv};
 pub use history::Budget;
 pub use inspect::{StoredFacts, StoredKey, StoredRow, stored_count};
 pub use read::Read;
-pub use rebuild::{CountsBuilder, ForeignRow};
+pub use rebuild::{CountsBuilder, ForeignRow, row_id};
 pub use scrub::{HistoryGuard, Hold, ScrubProgress};
 pub use store::{Store, StoreError};
 pub use write::{Erased, Finished, LeaseChange, Postpone, Writer};

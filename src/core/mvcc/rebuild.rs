@@ -17,6 +17,14 @@ use crate::command::RowId;
 use crate::storage::{Table, Write};
 use crate::types::LeaseId;
 
+/// Decodes a key of table `Rows`.
+///
+/// # Errors
+/// If this program cannot have written the key.
+pub fn row_id(key: &[u8]) -> Result<RowId, Damage> {
+    codec::parse_row_key(key).ok_or(Damage::Meta("row key"))
+}
+
 /// A row from outside with a valid checksum. It borrows its bytes.
 #[derive(Debug)]
 pub struct ForeignRow<'a> {
@@ -42,7 +50,7 @@ impl<'a> ForeignRow<'a> {
     /// # Errors
     /// If this program cannot have written the row.
     pub fn read(key: &[u8], stored: &'a [u8]) -> Result<Self, Damage> {
-        let id = codec::parse_row_key(key).ok_or(Damage::Meta("row key"))?;
+        let id = row_id(key)?;
         let row = decode_row(id, stored)?;
         let body = Body::parse(row.body).ok_or(Damage::Row(id))?;
         if body.key.is_empty() {

@@ -25,6 +25,7 @@
 //!   which generation a restart would find.
 //! - A snapshot that is being installed ends the copy ([`Storage::end_copy`]), and no new one begins until it is in
 //!   use. Otherwise, the copy of the old store could replace the installed one.
+//! - Each row is verified before it is copied.
 //! - The copy has as many rows as the store. This finds rows that a damaged page hides from a scan.
 //!
 //! **Cost.** Only the swap of the environments takes the lock that readers and writers need, for a few pointers. A piece
@@ -128,6 +129,7 @@ impl StoreCopy {
             let from = self.last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
             let mut rows = lmdb.cursor(&reader, table, from, Bound::Unbounded, Order::Ascending)?;
             while let Some((key, value)) = rows.next()? {
+                rows.check_current()?;
                 if table != Table::Meta || key[0] != RESERVED {
                     let value = Bytes::copy_from_slice(value);
                     self.loader.batch.put(table, Bytes::copy_from_slice(key), Some(value));
@@ -155,7 +157,9 @@ impl Storage {
             return Err(StorageError::Replaced);
         }
         let data_bytes = self.used_bytes();
-        let loader = BulkLoader::create(dir, StorageOptions { data_bytes, ..options })?;
+        let opaque_rows = self.shared.read().lmdb.has_opaque_rows();
+        let loader =
+            BulkLoader::create(dir, StorageOptions { data_bytes, opaque_rows, ..options })?;
         let (tables, last, changes) = (&Table::ALL[..], None, Vec::new());
         *copying = Copying::Yes(Box::new(StoreCopy { loader, tables, last, changes }));
         Ok(())

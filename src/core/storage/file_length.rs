@@ -23,10 +23,10 @@ use std::path::Path;
 use super::error::StorageError;
 
 /// The length of a page's header.
-const HEADER: usize = 16;
+pub(super) const HEADER: usize = 16;
 
 /// The length of a page's header and of the content of a meta page.
-const META_BYTES: usize = HEADER + 136;
+pub(super) const META_BYTES: usize = HEADER + 136;
 
 const MAGIC: u32 = 0xBEEF_C0DE;
 
@@ -34,13 +34,13 @@ const MAGIC: u32 = 0xBEEF_C0DE;
 const PAGE_BYTES: std::ops::RangeInclusive<u64> = 4096..=65536;
 
 /// The flag of a page that is a branch.
-const BRANCH: u16 = 1;
+pub(super) const BRANCH: u16 = 1;
 
 /// The flag of a node whose value has pages of its own.
-const LARGE: u16 = 1;
+pub(super) const LARGE: u16 = 1;
 
 /// The root of a tree without pages.
-const NO_PAGE: u64 = u64::MAX;
+pub(super) const NO_PAGE: u64 = u64::MAX;
 
 /// Refuses a file that was cut off. It says nothing about a file that is not from LMDB.
 ///
@@ -80,18 +80,18 @@ pub(super) fn check_length(path: &Path) -> Result<(), StorageError> {
 }
 
 /// The content of a meta page, as far as this module needs it.
-struct Meta {
-    page_bytes: u64,
+pub(super) struct Meta {
+    pub page_bytes: u64,
     /// The number of pages in the file.
-    pages: u64,
-    transaction: u64,
+    pub pages: u64,
+    pub transaction: u64,
     /// The root of the list of free pages.
-    free_root: u64,
+    pub free_root: u64,
 }
 
 impl Meta {
     /// Returns `None` if the page is not from LMDB.
-    fn decode(page: &[u8]) -> Option<Self> {
+    pub(super) fn decode(page: &[u8]) -> Option<Self> {
         let content = &page[HEADER..];
         (u32_at(content, 0)? == MAGIC).then_some(Self {
             page_bytes: u64::from(u32_at(content, 24)?),
@@ -139,14 +139,20 @@ impl Meta {
     }
 
     /// Reads a part of a page, and of the pages after it.
-    fn page(&self, file: &File, number: u64, offset: usize, len: usize) -> Option<Vec<u8>> {
+    pub(super) fn page(
+        &self,
+        file: &File,
+        number: u64,
+        offset: usize,
+        len: usize,
+    ) -> Option<Vec<u8>> {
         let begin = number.checked_mul(self.page_bytes)?;
         read(file, begin.checked_add(offset as u64)?, len)
     }
 }
 
 /// Returns `None` if the file is shorter.
-fn read(file: &File, offset: u64, len: usize) -> Option<Vec<u8>> {
+pub(super) fn read(file: &File, offset: u64, len: usize) -> Option<Vec<u8>> {
     // A damaged length must not take all memory.
     let end = offset.checked_add(len as u64)?;
     if end > file.metadata().ok()?.len() {
@@ -157,15 +163,18 @@ fn read(file: &File, offset: u64, len: usize) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
+#[inline]
+pub(super) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_ne_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+#[inline]
+pub(super) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
+#[inline]
+pub(super) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_ne_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
@@ -175,7 +184,7 @@ mod tests {
     use crate::storage::{Storage, StorageOptions, Table};
 
     fn options() -> StorageOptions {
-        StorageOptions { map_bytes: 1 << 28, ..StorageOptions::default() }
+        StorageOptions { map_bytes: 1 << 28, opaque_rows: true, ..StorageOptions::default() }
     }
 
     /// Returns the number of pages that the newer meta page states.

@@ -15,25 +15,18 @@
 //! show logical keys.
 //!
 //! **Damage.** Rows get a checksum when they are written, and it is verified when they are read (`seal.rs` says
-//! which rows). This does not find rows that are missing because a link to their page, an offset in the page or
-//! their own key is damaged. So a scan also checks that keys are strictly ascending. A scan of a whole table
-//! checks that the number of rows is LMDB's count, and that each layer of long keys has the number of rows that
-//! it states. So the tables that are read completely at the start ([`Table::SMALL`], leases and counts) are
-//! complete.
+//! which rows). Three more checks find rows that are missing or outdated:
+//! - Opening a store verifies that no page has two owners, and that the branch pages are intact (`pages.rs`).
+//! - A lookup that finds nothing, the ends of a scan, and a write verify the rows next to them (`neighbours.rs`).
+//! - A scan verifies each page that it enters, and that keys are strictly ascending. A scan of a whole table or
+//!   layer also compares the number of rows with the stated one.
 //!
-//! This file does not notice if a *lookup* or a scan of a *part* of a table finds too few rows. For revisions
-//! and keys, `mvcc` notices most of these cases: revisions have no gaps, rows refer to earlier rows, and the
-//! number of keys between two fences is known. These cases remain:
-//! - a lookup of one key that finds nothing; a scan that ends before the next fence; a scan in a write
-//!   transaction
-//! - the last of several rows of one revision, in the history for a watcher; also in a hash, unless the
-//!   revision creates or deletes a key
-//! - keys of a lease that are missing in [`Table::LeaseKeys`]
-//! - rows at or below the compact revision that are missing at the sender of a snapshot, because the receiver
-//!   only counts the rows that it gets
-//! - an old page of the same table that is consistent in itself
-//! - a page number outside the file, which kills the process with a signal. The usual reason is that the file was cut off, so
-//!   `file_length.rs` checks its length first.
+//! These cases remain:
+//! - The structure of a branch page or of the free list is damaged while the store is open. The next start notices it.
+//! - The offset of a row in a leaf leads to an old copy of the same row, and a lookup finds that copy. Scans and writes
+//!   notice it, and so does a start if the table is small.
+//! - The disk loses a write, so that a page is old but consistent in itself.
+//! - A damaged offset leads outside the file, which kills the process with a signal.
 //!
 //! **Read transactions** are pooled, because beginning one costs more than a lookup. A pooled transaction sees
 //! the newest commit. When a new commit becomes visible, [`Lmdb::forget_old_readers`] empties the pool. So an
@@ -47,6 +40,7 @@
 #![allow(unsafe_code)]
 
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -64,6 +58,7 @@ use super::bucket::Bucket;
 use super::error::StorageError;
 use super::long_keys::{self, Node, Place, ROW_KEY_MAX};
 use super::map_size::map_bytes;
+use super::neighbours::Tree;
 use super::overlay::Generation;
 use super::schema::Table;
 use super::seal::{seal, unseal};
@@ -74,13 +69,13 @@ use super::write_out::write_out;
 const PLAIN_KEY_MAX: usize = ROW_KEY_MAX - 1;
 
 /// The name of the database for the layers of the long keys of all tables.
-const LAYERS: &str = "long_keys";
+pub(super) const LAYERS: &str = "long_keys";
 
 /// The most idle read transactions in the pool. Further ones are ended after use.
 const POOL_MAX: usize = 64;
 
-type Db = Database<'static, Raw, Raw>;
-type Entry<'t> = (&'t [u8], &'t [u8]);
+pub(super) type Db = Database<'static, Raw, Raw>;
+pub(super) type Entry<'t> = (&'t [u8], &'t [u8]);
 
 /// An open environment with its tables.
 pub(super) struct Lmdb {
@@ -88,9 +83,58 @@ pub(super) struct Lmdb {
     tables: [Db; Table::COUNT],
     /// The database for the layers of long keys. An older store has none until the first write.
     layers: OnceLock<Db>,
+    map: Map,
     pool: Mutex<Pool>,
     /// The number of read transactions, with the idle ones.
     begun: Arc<AtomicUsize>,
+}
+
+/// The place of LMDB's file in memory.
+#[derive(Clone, Copy)]
+pub(super) struct Map {
+    start: usize,
+    /// It is 0 if the place is not known. Then no page is verified.
+    len: usize,
+    /// The binary logarithm of the page size.
+    page_shift: u32,
+    /// See [`StorageOptions::opaque_rows`].
+    pub opaque_rows: bool,
+}
+
+impl Map {
+    /// Finds the map through a row of [`Table::Meta`], whose page states its own number.
+    fn find(env: &Env<WithoutTls>, meta: Db, opaque_rows: bool) -> Result<Self, StorageError> {
+        let page_bytes = env.unnamed_database_stat().page_size as usize;
+        let mut map = Self { start: 0, len: 0, page_shift: page_bytes.ilog2(), opaque_rows };
+        // SAFETY: the call has no preconditions. (The function of rustix for this crashes under Valgrind.)
+        let machine_page_bytes = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) });
+        // A file from a machine with larger pages may not be aligned to them.
+        if usize::BITS != 64 || page_bytes > machine_page_bytes.unwrap_or(0) {
+            return Ok(map);
+        }
+        let txn = env.read_txn()?;
+        if let Some((key, _)) = meta.first(&txn)? {
+            let page = key.as_ptr().map_addr(|at| at & !(page_bytes - 1));
+            // SAFETY: a read transaction returns keys in the map, and the map consists of whole, aligned pages.
+            let number = unsafe { page.cast::<usize>().read_unaligned() };
+            (map.start, map.len) = (page.addr() - number * page_bytes, env.info().map_size);
+        }
+        Ok(map)
+    }
+
+    /// Returns the number and the bytes of the page that contains a key from LMDB. Returns `None` if the key is not in
+    /// the map, because a write transaction has changed its page.
+    #[inline]
+    pub(super) fn page_of(self, key: &[u8]) -> Option<(u64, &[u8])> {
+        let offset = key.as_ptr().addr().wrapping_sub(self.start);
+        if offset >= self.len {
+            return None;
+        }
+        let number = offset >> self.page_shift;
+        let page = key.as_ptr().with_addr(self.start + (number << self.page_shift));
+        // SAFETY: the page is in the map, and LMDB does not change it while a key in it is borrowed.
+        Some((number as u64, unsafe { std::slice::from_raw_parts(page, 1 << self.page_shift) }))
+    }
 }
 
 /// The idle read transactions.
@@ -136,7 +180,10 @@ pub(super) enum Found {
 }
 
 /// An environment without databases.
-pub(super) struct Blank(Env<WithoutTls>);
+pub(super) struct Blank {
+    env: Env<WithoutTls>,
+    opaque_rows: bool,
+}
 
 impl Lmdb {
     /// Opens the environment of a directory, creating LMDB's files if there are none.
@@ -162,7 +209,7 @@ impl Lmdb {
         // A reader whose process was killed keeps its slot and its pages in use until they are released here.
         env.clear_stale_readers()?;
         if env.unnamed_database_stat().entries == 0 {
-            return Ok(Found::Empty(Blank(env)));
+            return Ok(Found::Empty(Blank { env, opaque_rows: asked.opaque_rows }));
         }
         let reader = env.read_txn()?;
         let found = env.open_databases_and_commit(reader, |opener, reader| {
@@ -177,17 +224,39 @@ impl Lmdb {
         let (tables, layers) = found.unwrap_commit();
         // An older store has no layers. In a newer store, their absence means that their name is damaged.
         let hidden = layers.is_none() && env.unnamed_database_stat().entries > Table::COUNT;
+        let most_exist = tables.iter().flatten().count() > Table::COUNT / 2;
         match tables.into_iter().collect::<Option<Vec<Db>>>() {
             Some(_) if hidden => Err(rot_in(LAYERS, "is missing")),
-            Some(tables) => Ok(Found::Tables(Box::new(Self::new(env, tables, layers)))),
+            Some(tables) => {
+                Ok(Found::Tables(Box::new(Self::new(env, tables, layers, asked.opaque_rows)?)))
+            }
+            None if most_exist => Err(StorageError::Rot("a table is missing".into())),
             None => Ok(Found::Foreign),
         }
     }
 
-    fn new(env: Env<WithoutTls>, tables: Vec<Db>, layers: Option<Db>) -> Self {
-        let tables = tables.try_into().expect("one database a table");
+    fn new(
+        env: Env<WithoutTls>,
+        tables: Vec<Db>,
+        layers: Option<Db>,
+        opaque_rows: bool,
+    ) -> Result<Self, StorageError> {
+        let tables: [Db; Table::COUNT] = tables.try_into().expect("one database a table");
         let layers = layers.map_or_else(OnceLock::new, OnceLock::from);
-        Self { env, tables, layers, pool: Mutex::default(), begun: Arc::default() }
+        let map = Map::find(&env, tables[Table::Meta.slot()], opaque_rows)?;
+        Ok(Self { env, tables, layers, map, pool: Mutex::default(), begun: Arc::default() })
+    }
+
+    /// See [`StorageOptions::opaque_rows`].
+    pub(super) fn has_opaque_rows(&self) -> bool {
+        self.map.opaque_rows
+    }
+
+    /// Returns the tree of a table, or that of the layers of long keys for `None`.
+    fn tree<'t>(&self, table: Option<Table>, txn: &'t RoTxn<'_>) -> Result<Tree<'t>, StorageError> {
+        let db =
+            table.map_or_else(|| layers(self.layers.get().copied()), |table| Ok(self.db(table)))?;
+        Ok(Tree::new(db, txn, table, self.map))
     }
 
     fn db(&self, table: Table) -> Db {
@@ -265,7 +334,8 @@ impl Lmdb {
         }
         match self.db(table).get(txn, key)? {
             Some(stored) if is_sealed(table, key) => unseal(table, key, stored).map(Some),
-            plain => Ok(plain),
+            Some(plain) => Ok(Some(plain)),
+            None => self.tree(Some(table), txn)?.check_place(key).map(|()| None),
         }
     }
 
@@ -276,13 +346,11 @@ impl Lmdb {
         txn: &'t RoTxn<'_>,
         place: &Place,
     ) -> Result<Option<&'t [u8]>, StorageError> {
-        let stored = self.long_db(table, place)?.get(txn, &place.key)?;
-        stored.map(|stored| unseal(table, &place.key, stored)).transpose()
-    }
-
-    /// Returns the database that contains a row of long keys.
-    fn long_db(&self, table: Table, place: &Place) -> Result<Db, StorageError> {
-        if place.in_layer { layers(self.layers.get().copied()) } else { Ok(self.db(table)) }
+        let tree = self.tree(place.table(table), txn)?;
+        match tree.db.get(txn, &place.key)? {
+            Some(stored) => unseal(table, &place.key, stored).map(Some),
+            None => tree.check_place(&place.key).map(|()| None),
+        }
     }
 
     /// Returns the stored value of a short key, including its seal, if it has one.
@@ -321,7 +389,14 @@ impl Lmdb {
             self.create_layers()?;
         }
         let (txn, failed) = (self.env.write_txn()?, OnceCell::new());
-        Ok(WriteTxn { lmdb: self, txn, failed, sealed: Vec::new(), changes: None })
+        Ok(WriteTxn {
+            lmdb: self,
+            txn,
+            failed,
+            sealed: Vec::new(),
+            changes: None,
+            deleted_in: BTreeSet::new(),
+        })
     }
 
     /// Adds the database for the layers of long keys to an older store. This needs a separate transaction,
@@ -407,7 +482,7 @@ impl Lmdb {
 impl Blank {
     /// Creates the tables and, in the same transaction, the first rows of [`Table::Meta`].
     pub(super) fn create_tables(self, meta: &[(&[u8], &[u8])]) -> Result<Lmdb, StorageError> {
-        let Self(env) = self;
+        let Self { env, opaque_rows } = self;
         let writer = env.write_txn()?;
         let made = env.create_databases_and_commit(writer, |opener, writer| {
             let mut tables = [None; Table::COUNT];
@@ -424,7 +499,7 @@ impl Blank {
         })?;
         let (tables, layers) = made.unwrap_commit();
         let tables = tables.into_iter().collect::<Option<Vec<Db>>>();
-        Ok(Lmdb::new(env, tables.expect("every table was just created"), Some(layers)))
+        Lmdb::new(env, tables.expect("every table was just created"), Some(layers), opaque_rows)
     }
 }
 
@@ -463,6 +538,8 @@ pub struct WriteTxn<'e> {
     sealed: Vec<u8>,
     /// All changes through [`WriteTxn::put`] and [`WriteTxn::delete`], if somebody needs them.
     changes: Option<Generation>,
+    /// The pages of the last commit from which rows were deleted.
+    deleted_in: BTreeSet<u64>,
 }
 
 impl WriteTxn<'_> {
@@ -577,16 +654,29 @@ impl WriteTxn<'_> {
         if key.len() > PLAIN_KEY_MAX {
             return long_keys::set(&mut LongRows { txn: self, table }, key, value);
         }
-        let db = self.lmdb.db(table);
         match value {
-            Some(value) if is_sealed(table, key) => {
-                db.put(&mut self.txn, key, seal(table, key, value, &mut self.sealed))?;
+            Some(value) => {
+                let db = self.checked(Some(table), key)?;
+                Ok(db.put(&mut self.txn, key, stored(table, key, value, &mut self.sealed))?)
             }
-            Some(value) => db.put(&mut self.txn, key, value)?,
-            None => {
-                db.delete(&mut self.txn, key)?;
-            }
+            None => self.remove(Some(table), key),
         }
+    }
+
+    /// Verifies the place of a physical key before a write, and returns its database.
+    fn checked(&self, table: Option<Table>, key: &[u8]) -> Result<Db, StorageError> {
+        let tree = self.lmdb.tree(table, &self.txn)?;
+        tree.check_place(key)?;
+        Ok(tree.db)
+    }
+
+    /// Deletes a physical row.
+    fn remove(&mut self, table: Option<Table>, key: &[u8]) -> Result<(), StorageError> {
+        let db = self.checked(table, key)?;
+        // Only the pages of the last commit are in the map.
+        let committed = self.lmdb.env.read_txn()?;
+        self.lmdb.tree(table, &committed)?.check_siblings(key, &mut self.deleted_in)?;
+        db.delete(&mut self.txn, key)?;
         Ok(())
     }
 
@@ -595,38 +685,34 @@ impl WriteTxn<'_> {
         table: Table,
         entries: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
     ) -> Result<(), StorageError> {
-        let db = self.lmdb.db(table);
         // Append the keys after the last existing one. This needs no search and leaves full pages instead of
         // half-full ones.
-        let last = db.last(&self.txn)?.map(|(key, _)| key.to_vec());
+        let last = self.lmdb.tree(Some(table), &self.txn)?.last()?.map(|(key, _)| key.to_vec());
+        let appends = |(key, value): &(&Bytes, &Option<Bytes>)| {
+            value.is_some()
+                && key.len() <= PLAIN_KEY_MAX
+                && last.as_ref().is_none_or(|last| key[..] > last[..])
+        };
         let mut entries = entries.peekable();
         while entries.peek().is_some() {
-            let mut cursor = db.iter_mut(&mut self.txn)?;
-            while let Some((key, Some(value))) =
-                entries.next_if(|(key, value)| value.is_some() && key.len() <= PLAIN_KEY_MAX)
-            {
-                let append = last.as_ref().is_none_or(|last| key[..] > last[..]);
-                let flags = if append { PutFlags::APPEND } else { PutFlags::empty() };
-                let value = match is_sealed(table, key) {
-                    true => seal(table, key, value, &mut self.sealed),
-                    false => value,
-                };
+            while let Some((key, value)) = entries.next_if(|entry| !appends(entry)) {
+                self.set(table, key, value.as_deref())?;
+            }
+            let mut cursor = self.lmdb.db(table).iter_mut(&mut self.txn)?;
+            while let Some((key, Some(value))) = entries.next_if(appends) {
+                let value = stored(table, key, value, &mut self.sealed);
                 // SAFETY: key and value are in the overlay or in `sealed`, so they are not borrowed from this
                 // environment.
-                unsafe { cursor.put_current_with_options::<Raw>(flags, key, value)? };
-            }
-            drop(cursor);
-            while let Some((key, None)) =
-                entries.next_if(|(key, value)| value.is_none() && key.len() <= PLAIN_KEY_MAX)
-            {
-                db.delete(&mut self.txn, key)?;
-            }
-            while let Some((key, value)) = entries.next_if(|(key, _)| key.len() > PLAIN_KEY_MAX) {
-                self.set(table, key, value.as_deref())?;
+                unsafe { cursor.put_current_with_options::<Raw>(PutFlags::APPEND, key, value)? };
             }
         }
         Ok(())
     }
+}
+
+/// Returns the stored form of the value of a short key.
+fn stored<'b>(table: Table, key: &[u8], value: &'b [u8], buf: &'b mut Vec<u8>) -> &'b [u8] {
+    if is_sealed(table, key) { seal(table, key, value, buf) } else { value }
 }
 
 /// The rows of long keys of one table in a write transaction.
@@ -641,18 +727,17 @@ impl long_keys::Rows for LongRows<'_, '_> {
     }
 
     fn put(&mut self, place: &Place, value: &[u8]) -> Result<(), StorageError> {
-        let WriteTxn { lmdb, txn, sealed, .. } = &mut *self.txn;
-        let sealed = seal(self.table, &place.key, value, sealed);
-        Ok(lmdb.long_db(self.table, place)?.put(txn, &place.key, sealed)?)
+        let db = self.txn.checked(place.table(self.table), &place.key)?;
+        let WriteTxn { txn, sealed, .. } = &mut *self.txn;
+        Ok(db.put(txn, &place.key, seal(self.table, &place.key, value, sealed))?)
     }
 
     fn delete(&mut self, place: &Place) -> Result<(), StorageError> {
-        self.txn.lmdb.long_db(self.table, place)?.delete(&mut self.txn.txn, &place.key)?;
-        Ok(())
+        self.txn.remove(place.table(self.table), &place.key)
     }
 
     fn last_layer(&self) -> Result<u64, StorageError> {
-        let last = layers(self.txn.lmdb.layers.get().copied())?.last(&self.txn.txn)?;
+        let last = self.txn.lmdb.tree(None, &self.txn.txn)?.last()?;
         let Some((key, _)) = last else { return Ok(0) };
         let number =
             key.first_chunk().ok_or_else(|| rot_in(LAYERS, "has a key without a layer"))?;
@@ -675,6 +760,7 @@ pub(super) struct Cursor<'t> {
     /// The layers that the scan is currently in. The innermost one is the last.
     layers: Vec<Level<'t>>,
     layers_db: Option<Db>,
+    map: Map,
     /// The current list, and its entries that the scan has not returned yet.
     open: Option<(Bucket<'t>, std::ops::Range<usize>)>,
     from: Bound<Vec<u8>>,
@@ -684,7 +770,13 @@ pub(super) struct Cursor<'t> {
 
 /// A scan of the physical rows of a table or of one layer.
 struct Level<'t> {
+    tree: Tree<'t>,
+    /// The rows from the start of the scan to the end of the tree. So the first row beyond the scan can be verified.
     rows: Rows<'t>,
+    /// The physical key where the scan ends.
+    end: Bound<Vec<u8>>,
+    /// The latest row, until its checksum is verified here.
+    unchecked: Option<Entry<'t>>,
     /// The physical key of the previous row.
     before: Option<&'t [u8]>,
     /// The number of rows that must still follow, if the scan covers all rows.
@@ -708,26 +800,43 @@ impl<'t> Cursor<'t> {
         to: Bound<&[u8]>,
         order: Order,
     ) -> Result<Self, StorageError> {
-        let db = lmdb.db(table);
+        let tree = lmdb.tree(Some(table), txn)?;
         // LMDB has no empty key. All keys are greater, so an empty lower bound is no bound, and an empty upper
         // bound leaves no keys.
         let from = match from {
             Bound::Included([]) | Bound::Excluded([]) => Bound::Unbounded,
             bound => bound,
         };
-        let rows = match to {
-            Bound::Included([]) | Bound::Excluded([]) => Rows::Nothing,
-            _ => Rows::between(db, txn, physical(from), physical(to), order)?,
-        };
         let missing = match (from, to) {
-            (Bound::Unbounded, Bound::Unbounded) => Some(db.len(txn)?),
+            (Bound::Unbounded, Bound::Unbounded) => Some(tree.db.len(txn)?),
             _ => None,
         };
+        let bounds = (physical(from), physical(to));
         let (from, to) = (long_bound(from), long_bound(to));
         let ends = [&from, &to].map(|bound| key_of(bound).map(Place::top));
-        let top = Level { rows, before: None, missing, ends };
-        let layers_db = lmdb.layers.get().copied();
-        Ok(Self { table, txn, top, layers: Vec::new(), layers_db, open: None, from, to, order })
+        let top = Level::new(tree, bounds, order, missing, ends)?;
+        let (layers_db, map) = (lmdb.layers.get().copied(), lmdb.map);
+        Ok(Self {
+            table,
+            txn,
+            top,
+            layers: Vec::new(),
+            layers_db,
+            map,
+            open: None,
+            from,
+            to,
+            order,
+        })
+    }
+
+    /// Verifies the checksum of the latest entry. Call it if `mvcc` will not decode that entry.
+    #[inline]
+    pub(super) fn check_current(&mut self) -> Result<(), StorageError> {
+        self.top
+            .unchecked
+            .take()
+            .map_or(Ok(()), |(key, stored)| self.top.tree.check_row(key, stored))
     }
 
     /// Returns the next logical entry.
@@ -744,7 +853,7 @@ impl<'t> Cursor<'t> {
                 self.next_in_layer()?;
                 continue;
             }
-            let Some((key, stored)) = self.top.next(self.table, self.order)? else {
+            let Some((key, stored)) = self.top.next(self.order)? else {
                 return Ok(None);
             };
             if key.len() > PLAIN_KEY_MAX {
@@ -752,6 +861,7 @@ impl<'t> Cursor<'t> {
             } else if is_sealed(self.table, key) {
                 return Ok(Some((key, unseal(self.table, key, stored)?)));
             } else {
+                self.top.unchecked = Some((key, stored));
                 return Ok(Some((key, stored)));
             }
         }
@@ -760,7 +870,7 @@ impl<'t> Cursor<'t> {
     /// Goes to the next row of the innermost layer, or leaves the layer.
     fn next_in_layer(&mut self) -> Result<(), StorageError> {
         let Some(level) = self.layers.last_mut() else { return Ok(()) };
-        match level.next(self.table, self.order)? {
+        match level.next(self.order)? {
             Some((key, stored)) => self.open_row(key, stored),
             None => {
                 self.layers.pop();
@@ -791,9 +901,10 @@ impl<'t> Cursor<'t> {
             Some(place) => Bound::Included(&place.key[..]),
             None => Bound::Excluded(&behind[..]),
         };
-        let rows = Rows::between(layers(self.layers_db)?, self.txn, low, high, self.order)?;
+        let tree = Tree::new(layers(self.layers_db)?, self.txn, None, self.map);
         let missing = ends.iter().all(Option::is_none).then_some(layer.rows);
-        self.layers.push(Level { rows, before: None, missing, ends });
+        let level = Level::new(tree, (low, high), self.order, missing, [None, None])?;
+        self.layers.push(Level { ends, ..level });
         Ok(())
     }
 
@@ -823,61 +934,77 @@ impl<'t> Cursor<'t> {
     }
 }
 
-impl<'t> Rows<'t> {
-    fn between(
-        db: Db,
-        txn: &'t RoTxn<'_>,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-        order: Order,
-    ) -> Result<Self, StorageError> {
-        Ok(match order {
-            Order::Ascending => Self::Up(db.range(txn, &(from, to))?),
-            Order::Descending => Self::Down(db.rev_range(txn, &(from, to))?),
-        })
-    }
-}
-
 impl<'t> Level<'t> {
+    fn new(
+        tree: Tree<'t>,
+        (from, to): (Bound<&[u8]>, Bound<&[u8]>),
+        order: Order,
+        missing: Option<u64>,
+        ends: [Option<Place>; 2],
+    ) -> Result<Self, StorageError> {
+        let (start, end) = if order == Order::Ascending { (from, to) } else { (to, from) };
+        let rows = if matches!(to, Bound::Included([]) | Bound::Excluded([])) {
+            Rows::Nothing
+        } else {
+            tree.check_start(start, order)?;
+            match order {
+                Order::Ascending => Rows::Up(tree.db.range(tree.txn, &(start, Bound::Unbounded))?),
+                Order::Descending => {
+                    Rows::Down(tree.db.rev_range(tree.txn, &(Bound::Unbounded, start))?)
+                }
+            }
+        };
+        let end = end.map(<[u8]>::to_vec);
+        Ok(Self { tree, rows, end, unchecked: None, before: None, missing, ends })
+    }
+
     /// Returns the next physical row.
     #[inline]
-    fn next(&mut self, table: Table, order: Order) -> Result<Option<Entry<'t>>, StorageError> {
+    fn next(&mut self, order: Order) -> Result<Option<Entry<'t>>, StorageError> {
         let row = match &mut self.rows {
             Rows::Up(rows) => rows.next().transpose()?,
             Rows::Down(rows) => rows.next().transpose()?,
             Rows::Nothing => None,
         };
-        let Some((key, stored)) = row else {
-            return if self.missing.is_none_or(|missing| missing == 0) {
-                Ok(None)
-            } else {
-                Err(rot_in(table.name(), "has fewer rows than its count"))
+        if let Some((key, stored)) = row {
+            self.tree.check_page(key)?;
+            let is_beyond = match (&self.end, order) {
+                (Bound::Unbounded, _) => false,
+                (Bound::Included(end), Order::Ascending) => key > &end[..],
+                (Bound::Excluded(end), Order::Ascending) => key >= &end[..],
+                (Bound::Included(end), Order::Descending) => key < &end[..],
+                (Bound::Excluded(end), Order::Descending) => key <= &end[..],
             };
-        };
-        self.check_place(table, key, order)?;
-        Ok(Some((key, stored)))
+            if !is_beyond {
+                self.check_place(key, order)?;
+                return Ok(row);
+            }
+            // A damaged key must not end the scan.
+            self.tree.check_row(key, stored)?;
+            self.rows = Rows::Nothing;
+        }
+        if self.missing.is_none_or(|missing| missing == 0) {
+            Ok(None)
+        } else {
+            Err(self.tree.rot("has fewer rows than its count"))
+        }
     }
 
     /// Checks that a row comes after the previous one, and counts it.
     #[inline]
-    fn check_place(
-        &mut self,
-        table: Table,
-        key: &'t [u8],
-        order: Order,
-    ) -> Result<(), StorageError> {
+    fn check_place(&mut self, key: &'t [u8], order: Order) -> Result<(), StorageError> {
         let ordered = self.before.is_none_or(|before| match order {
             Order::Ascending => before < key,
             Order::Descending => before > key,
         });
         if !ordered {
-            return Err(rot_in(table.name(), "is out of order"));
+            return Err(self.tree.rot("is out of order"));
         }
         self.before = Some(key);
         if let Some(missing) = &mut self.missing {
             match missing.checked_sub(1) {
                 Some(rest) => *missing = rest,
-                None => return Err(rot_in(table.name(), "has more rows than its count")),
+                None => return Err(self.tree.rot("has more rows than its count")),
             }
         }
         Ok(())
@@ -885,7 +1012,7 @@ impl<'t> Level<'t> {
 }
 
 #[cold]
-fn rot_in(table: &str, what: &str) -> StorageError {
+pub(super) fn rot_in(table: &str, what: &str) -> StorageError {
     StorageError::Rot(format!("table {table} {what}"))
 }
 
@@ -922,7 +1049,7 @@ fn key_of(bound: &Bound<Vec<u8>>) -> Option<&[u8]> {
 
 /// Tells whether the row of a physical key has a seal.
 #[inline]
-fn is_sealed(table: Table, key: &[u8]) -> bool {
+pub(super) fn is_sealed(table: Table, key: &[u8]) -> bool {
     key.len() > PLAIN_KEY_MAX || !matches!(table, Table::Rows | Table::Keys | Table::Counts)
 }
 

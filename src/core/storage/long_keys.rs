@@ -38,6 +38,7 @@
 
 use super::bucket::{self, Bucket, rot};
 use super::error::StorageError;
+use super::schema::Table;
 
 /// The longest key that LMDB takes. A logical key of this length is a long key already.
 pub(super) const ROW_KEY_MAX: usize = 511;
@@ -62,6 +63,11 @@ pub(super) struct Place {
 }
 
 impl Place {
+    /// Returns the table that contains this row of `table`, or `None` if the row is in a layer.
+    pub(super) fn table(&self, table: Table) -> Option<Table> {
+        (!self.in_layer).then_some(table)
+    }
+
     /// Returns the place in the table at which the search for a long key begins.
     pub(super) fn top(key: &[u8]) -> Self {
         Self { in_layer: false, key: key[..ROW_KEY_MAX].to_vec(), depth: ROW_KEY_MAX }

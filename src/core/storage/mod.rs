@@ -24,8 +24,8 @@
 //! - A generation leaves the overlay only under the write lock, after its commit is visible.
 //! - After a failed write, sync or read of LMDB, nothing more is written ([`StorageError::Poisoned`]). Views
 //!   continue to work with the existing data. Only a restart can find out what is on disk.
-//! - Opening a store reads only the small tables ([`Table::SMALL`]), so the time does not depend on the size of
-//!   the store. Damage in these tables is an error.
+//! - Opening a store reads only the small tables ([`Table::SMALL`]) and the structure of the trees (`pages.rs`). Damage in
+//!   these is an error.
 //!
 //! **Threads.** [`Storage`] is a handle that can be shared. One thread must make all calls of `apply` and
 //! `begin_flush`. One worker must run all calls of [`FlushJob::run`] and [`Storage::maintenance`]. Views can be
@@ -46,7 +46,9 @@ mod lmdb;
 pub mod log;
 mod long_keys;
 mod map_size;
+mod neighbours;
 mod overlay;
+pub(crate) mod pages;
 mod postponed;
 pub mod schema;
 mod seal;
@@ -98,6 +100,8 @@ pub struct StorageOptions {
     pub max_readers: u32,
     /// Whether the kernel decides when a commit reaches the disk. A power loss may then destroy the store.
     pub unsynced: bool,
+    /// Whether the values of `mvcc`'s tables may be any bytes, without its checksum. The tests of storage use this.
+    pub opaque_rows: bool,
     /// A value to keep until the environment is closed, such as the lock on the data directory.
     pub keep: Option<Box<dyn Any + Send + Sync>>,
     /// The runtime's crash points.
@@ -111,6 +115,7 @@ impl Default for StorageOptions {
             data_bytes: 0,
             max_readers: 1024,
             unsynced: false,
+            opaque_rows: false,
             keep: None,
             crash_point: None,
         }
@@ -128,6 +133,8 @@ pub struct Storage {
 struct OpenStore {
     state: RwLock<State>,
     poisoned: OnceLock<String>,
+    /// The first error that has revealed damage.
+    damage: OnceLock<String>,
     crash_point: Option<CrashPoint>,
     /// NB: Never take this lock while you hold the one of the state.
     copying: Mutex<Copying>,
@@ -181,6 +188,7 @@ impl Storage {
             return Err(StorageError::Missing(dir.to_owned()));
         }
         check_length(&data_file(dir))?;
+        pages::check_trees(&data_file(dir))?;
         allocate_lock_file(dir, options.max_readers)?;
         match Lmdb::open(dir, &options)? {
             Found::Tables(lmdb) => Self::from_tables(dir, *lmdb, options, false),
@@ -263,6 +271,7 @@ impl Storage {
         let shared = OpenStore {
             state: RwLock::new(state),
             poisoned: OnceLock::new(),
+            damage: OnceLock::new(),
             crash_point: options.crash_point,
             copying: Mutex::default(),
             unfinished: Unfinished::default(),
@@ -523,6 +532,11 @@ impl Storage {
         self.shared.poisoned.get().map(String::as_str)
     }
 
+    /// Returns the damage that any thread has found in LMDB. The member must stop then, even if it has nothing to write.
+    pub fn damage(&self) -> Option<&str> {
+        self.shared.damage.get().map(String::as_str)
+    }
+
     /// Returns the directory of the environment.
     pub fn dir(&self) -> PathBuf {
         self.shared.read().lmdb.dir().to_owned()
@@ -574,6 +588,9 @@ impl OpenStore {
     /// Stores the first error. After this, the store refuses all writes.
     fn poison(&self, error: &StorageError) {
         let _ = self.poisoned.set(error.to_string());
+        if let StorageError::Rot(damage) = error {
+            let _ = self.damage.set(damage.clone());
+        }
     }
 
     fn check_poison(&self) -> Result<(), StorageError> {

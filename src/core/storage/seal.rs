@@ -21,6 +21,13 @@ fn checksum(table: Table, key: &[u8], value: &[u8]) -> [u8; LEN] {
     crc32c::crc32c_append(crc, value).to_le_bytes()
 }
 
+/// Tells whether a row without a seal is intact. `mvcc` begins its value with a CRC-32C of the key and the rest of the value.
+pub(super) fn has_own_checksum(key: &[u8], stored: &[u8]) -> bool {
+    stored.split_first_chunk::<LEN>().is_some_and(|(found, rest)| {
+        *found == crc32c::crc32c_append(crc32c::crc32c(key), rest).to_le_bytes()
+    })
+}
+
 /// Writes a value and its seal to `buf`.
 pub(super) fn seal<'b>(table: Table, key: &[u8], value: &[u8], buf: &'b mut Vec<u8>) -> &'b [u8] {
     buf.clear();

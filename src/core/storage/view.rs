@@ -265,6 +265,10 @@ impl<'v> Scan<'v> {
             if self.stored_head.is_some_and(|(stored, _)| before(stored, key)) {
                 return self.next_stored();
             }
+            // The caller does not see the stored row now, but its key has decided that the overlay comes first.
+            if let Some(cursor) = &mut self.stored {
+                self.shared.must_read(cursor.check_current());
+            }
             // Skip the entries that older sources have for this key.
             for layer in &mut self.layers {
                 if layer.head.is_some_and(|(k, _)| k == key) {

@@ -14,7 +14,7 @@ use crate::etcdfile::{Changed, HASH_BYTES, Layout, Writer, rows};
 use crate::lease::Leases;
 use crate::machine::Reader;
 use crate::machine::tables::ROW_CONF_STATE;
-use crate::mvcc::{self, Damage, EtcdRow, Hold, Store, StoredFacts};
+use crate::mvcc::{self, Damage, EtcdRow, Hold, Store, StoredFacts, Unbroken};
 use crate::proto::{etcdserverpb, leasepb};
 use crate::storage::{Table, View};
 use crate::types::{LogPosition, Revision};
@@ -69,6 +69,8 @@ pub struct Backup {
     writer: Option<Writer>,
     /// Where the next view starts.
     next: Bound<Bytes>,
+    /// Finds missing revisions in the pass that verifies the rows. A restore would reject such a file.
+    unbroken: Unbroken,
     layout: Option<Layout>,
     hasher: Sha256,
 }
@@ -100,6 +102,7 @@ impl Backup {
             keyless_ahead: facts.keyless.is_some(),
             writer: Some(begin(Writer::measure())),
             next: Bound::Unbounded,
+            unbroken: Unbroken::above(facts.compact.unwrap_or_default()),
             layout: None,
             hasher: Sha256::new(),
         })
@@ -189,6 +192,7 @@ impl Backup {
             let row = if measures {
                 EtcdRow::measure(&key, stored)?
             } else {
+                self.unbroken.see(mvcc::row_id(&key)?)?;
                 EtcdRow::read(&key, stored)?
             };
             if let Some(keyless) = ahead.take_if(|keyless| keyless.key() < row.key()) {
@@ -206,6 +210,9 @@ impl Backup {
             self.next = Bound::Excluded(key);
             self.keyless_ahead = ahead.is_some();
             return Ok(true);
+        }
+        if !measures {
+            self.unbroken.end(self.revision)?;
         }
         self.keyless_ahead = false;
         Ok(ahead.map(each).is_some())

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, stays};
 use crate::buggify;
 use crate::machine::Machine;
-use crate::mvcc::{self, Hold, Store};
+use crate::mvcc::{self, Damage, ForeignRow, Hold, Store, Unbroken};
 use crate::storage::Table;
 
 /// The approximate size of a part in bytes. A part with one large row may be larger.
@@ -32,6 +32,7 @@ pub struct Sender {
     /// Where the next rows begin, and the last possible key of a row of the snapshot.
     next: Bound<Bytes>,
     last: Bytes,
+    unbroken: Unbroken,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +77,18 @@ impl Sender {
         let last = mvcc::last_row_key(header.revision);
         let tally = Tally::begin(&header);
         let next = Bound::Unbounded;
-        Self { store, _hold: hold, header, tally, stage: Stage::Header, tables, next, last }
+        let unbroken = Unbroken::above(header.compact_revision.unwrap_or_default());
+        Self {
+            store,
+            _hold: hold,
+            header,
+            tally,
+            stage: Stage::Header,
+            tables,
+            next,
+            last,
+            unbroken,
+        }
     }
 
     /// Returns the first part. It is also used to offer the snapshot to the receiver.
@@ -86,6 +98,8 @@ impl Sender {
 
     /// Returns the next part, or `None` after the trailer. This reads from the disk, so do not call it on a
     /// thread that must not wait.
+    ///
+    /// If a row is damaged or missing, this member must stop. The snapshot then ends without a trailer, so nobody installs it.
     pub fn next_chunk(&mut self) -> Option<Chunk> {
         loop {
             match self.stage {
@@ -96,7 +110,14 @@ impl Sender {
                 Stage::Tables if self.tables.is_empty() => self.stage = Stage::Rows,
                 Stage::Tables => return Some(Chunk::Tables(self.next_tables())),
                 Stage::Rows => {
-                    let rows = self.next_rows();
+                    let rows = match self.next_rows() {
+                        Ok(rows) => rows,
+                        Err(damage) => {
+                            self.store.damaged(damage);
+                            self.stage = Stage::Done;
+                            return None;
+                        }
+                    };
                     if !rows.is_empty() {
                         return Some(Chunk::Rows(rows));
                     }
@@ -125,7 +146,7 @@ impl Sender {
         rows
     }
 
-    fn next_rows(&mut self) -> Vec<(Bytes, Bytes)> {
+    fn next_rows(&mut self) -> Result<Vec<(Bytes, Bytes)>, Damage> {
         let from = self.next.as_ref().map(|key| &key[..]);
         // Rows never change, so it does not matter that the view has later entries.
         let storage = self.store.storage();
@@ -134,6 +155,7 @@ impl Sender {
         let mut bytes = 0;
         let most = buggify!("snapshot_reads_each_row", 1, VIEW_ROWS_MAX);
         for (key, value) in view.scan(Table::Rows, from, Bound::Included(&self.last)).take(most) {
+            self.unbroken.see(ForeignRow::read(&key, &value)?.id())?;
             let (key, value) = (Bytes::copy_from_slice(&key), value.to_bytes());
             bytes += key.len() + value.len() + ROW_OVERHEAD;
             self.tally.add(&key, &value);
@@ -143,9 +165,10 @@ impl Sender {
             }
         }
         drop(view);
-        if let Some((key, _)) = rows.last() {
-            self.next = Bound::Excluded(key.clone());
+        match rows.last() {
+            Some((key, _)) => self.next = Bound::Excluded(key.clone()),
+            None => self.unbroken.end(self.header.revision)?,
         }
-        rows
+        Ok(rows)
     }
 }

@@ -47,7 +47,7 @@ fn image(file: &[u8]) -> Image {
     image
 }
 
-fn made_of(file: &[u8], bump_revision: u64) -> (Machine, TempDir) {
+pub(super) fn made_of(file: &[u8], bump_revision: u64) -> (Machine, TempDir) {
     let dir = TempDir::new().unwrap();
     let restored =
         restore(&image(file), &dir.path().join("1"), RestoreOptions { bump_revision }).unwrap();

@@ -18,15 +18,18 @@ use crate::mvcc::Damage;
 use crate::storage::{CrashPoint, Storage, StorageOptions, Table};
 use crate::types::{ClusterId, LeaseId};
 
-fn options() -> StorageOptions {
+pub(super) fn options() -> StorageOptions {
     StorageOptions { map_bytes: 1 << 30, ..StorageOptions::default() }
 }
 
-fn chunks(sender: &mut Sender) -> Vec<Chunk> {
+pub(super) fn chunks(sender: &mut Sender) -> Vec<Chunk> {
     std::iter::from_fn(|| sender.next_chunk()).collect()
 }
 
-fn receive(dir: &Path, chunks: impl IntoIterator<Item = Chunk>) -> Result<Storage, ReceiveError> {
+pub(super) fn receive(
+    dir: &Path,
+    chunks: impl IntoIterator<Item = Chunk>,
+) -> Result<Storage, ReceiveError> {
     let mut receiver = Receiver::create(dir, options(), CLUSTER)?;
     for chunk in chunks {
         receiver.take(chunk)?;

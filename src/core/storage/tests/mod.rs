@@ -22,7 +22,12 @@ fn open(dir: &Path) -> Storage {
 }
 
 fn options() -> StorageOptions {
-    StorageOptions { map_bytes: 1 << 28, max_readers: 32, ..StorageOptions::default() }
+    StorageOptions {
+        map_bytes: 1 << 28,
+        max_readers: 32,
+        opaque_rows: true,
+        ..StorageOptions::default()
+    }
 }
 
 fn at(index: u64) -> LogPosition {

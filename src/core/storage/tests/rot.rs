@@ -182,3 +182,91 @@ fn a_start_refuses_rot_in_any_of_its_own_facts() {
         }
     }
 }
+
+/// The rows of [`many_rows`] have the even numbers below this one.
+const NUMBERS: u16 = 800;
+
+/// Returns the file of a store whose table `LeaseKeys` has several leaves, and old copies of them.
+fn many_rows() -> Vec<u8> {
+    let dir = tempfile::tempdir().expect("a directory");
+    let storage = open(dir.path());
+    for value in ["old", "new"] {
+        let put = |n: u16| Write::put(Table::LeaseKeys, format!("key {n:03}"), value);
+        apply(&storage, (0..NUMBERS).step_by(2).map(put).collect());
+        flush(&storage);
+    }
+    storage.close().wait();
+    std::fs::read(dir.path().join("data.mdb")).expect("the file is there")
+}
+
+/// Damages an open store, and asserts that no access to one key succeeds with a wrong result.
+fn assert_never_misled(file: &[u8], at: usize, byte: u8, near: std::ops::Range<u16>) {
+    use std::os::unix::fs::FileExt as _;
+
+    let (dir, storage) = store(file);
+    let lmdb = storage.expect("it is intact").shared.read().lmdb.clone();
+    let data = std::fs::File::options().write(true).open(dir.path().join("data.mdb"));
+    data.expect("opened").write_all_at(&[byte], at as u64).expect("written");
+    let (table, txn) = (Table::LeaseKeys, lmdb.reader().expect("a reader"));
+    let mut writes_refused = 0;
+    for n in near {
+        let key = format!("key {n:03}").into_bytes();
+        let (exists, only) = (n % 2 == 0, Bound::Included(&key[..]));
+        let found = lmdb.get(&txn, table, &key).map(|value| value.is_some());
+        assert!(found.as_ref().map_or(true, |found| *found == exists), "lookup of {n}, byte {at}");
+        for order in [lmdb::Order::Ascending, lmdb::Order::Descending] {
+            let row = lmdb.cursor(&txn, table, only, only, order).and_then(|mut rows| rows.next());
+            assert!(row.map_or(true, |row| row.is_some() == exists), "scan of {n}, byte {at}");
+        }
+        if found.is_err() {
+            for value in [Some(b"x"), None] {
+                let mut writer = lmdb.writer().expect("a writer");
+                match value {
+                    Some(value) => writer.put(table, &key, value),
+                    None => writer.delete(table, &key),
+                }
+                assert!(is_rot(&writer.commit()), "write of {n}, byte {at}");
+            }
+            writes_refused += 1;
+        }
+    }
+    assert!(writes_refused > 0, "byte {at} misleads nothing");
+}
+
+#[test]
+fn damage_never_makes_a_key_look_absent() {
+    let file = many_rows();
+    let row = find(&file, b"key 400new");
+    for at in row..row + 7 {
+        for bit in 0..8 {
+            assert_never_misled(&file, at, file[at] ^ 1 << bit, 350..450);
+        }
+    }
+    // The page loses its last row.
+    let lower = row / PAGE * PAGE + LOWER;
+    assert_never_misled(&file, lower, file[lower] - 2, 0..NUMBERS);
+    // The first key of the page also separates it from the previous one, in the branch page.
+    let page = &file[row / PAGE * PAGE..];
+    let first = &page[usize::from(u16::from_le_bytes([page[HEADER], page[HEADER + 1]])) + 8..][..7];
+    let at = branch_node(&file, first) + 8 + 4;
+    assert_never_misled(&file, at, file[at] + 1, 0..NUMBERS);
+    assert_never_misled(&file, at, file[at] - 1, 0..NUMBERS);
+}
+
+/// Returns the offset of the node with this key in the branch page that is in use.
+fn branch_node(file: &[u8], key: &[u8]) -> usize {
+    let (dir, _) = store(file);
+    let uses = pages::check_trees(&dir.path().join("data.mdb")).expect("it is intact");
+    let mut places = places(file, key).into_iter();
+    places.find(|at| uses[at / PAGE] == pages::PageUse::Other).expect("it is in a branch") - 8
+}
+
+#[test]
+fn a_start_refuses_a_link_to_an_old_copy_of_a_page() {
+    let mut file = many_rows();
+    let page = &file[find(&file, b"key 400new") / PAGE * PAGE..];
+    let first = &page[usize::from(u16::from_le_bytes([page[HEADER], page[HEADER + 1]])) + 8..][..7];
+    let node = branch_node(&file, first);
+    file[node] = u8::try_from(find(&file, b"key 400old") / PAGE).expect("a small file");
+    assert!(is_rot(&store(&file).1));
+}

@@ -1,0 +1,306 @@
+//! Flips random bits in the used pages of stores with small keys, leases and users, one bit at a time.
+//!
+//! Each damaged store has to answer questions, send a snapshot, save a backup, defragment itself, and apply more entries. Each of
+//! these may fail, but none may succeed with a wrong result. A flip in a leaf happens after the start for every second seed,
+//! because a start reads the leaves of small tables only.
+//!
+//! LMDB may crash on a damaged page, so the flips run in a child process. This command runs a thousand:
+//!
+//! ```text
+//! FLIPS=1000 cargo test -p mainstay-core --lib random_flips -- --nocapture
+//! ```
+
+use std::collections::BTreeMap;
+use std::ops::Range as Seeds;
+use std::os::unix::fs::FileExt as _;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use tempfile::TempDir;
+
+use super::backups::made_of;
+use super::properties::told;
+use super::snapshots::{chunks, options, receive};
+use super::{CLUSTER, World, bytes};
+use crate::command::{
+    AuthOp, DeleteRange, KeyRange, Op, Put, Range, Secret, SortOrder, SortTarget,
+};
+use crate::machine::backup::{Backup, Piece};
+use crate::machine::snapshot::Sender;
+use crate::machine::{Machine, MachineOptions};
+use crate::mvcc::{Budget, ScrubProgress};
+use crate::raft::Entry;
+use crate::storage::pages::{PageUse, check_trees};
+use crate::storage::{Copied, Storage};
+use crate::types::LeaseId;
+
+/// The number of different keys, and of the seeds that share a store.
+const KEYS: u32 = 600;
+const SEEDS_PER_STORE: u64 = 100;
+
+#[test]
+fn random_flips_cause_no_wrong_answer_and_do_not_spread() {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let count = number("FLIPS").unwrap_or(40);
+    if let Some(first) = number("FLIPS_CHILD_FROM") {
+        return run(first..count);
+    }
+    let (mut verdicts, dir) = (Vec::new(), TempDir::new().unwrap());
+    while (verdicts.len() as u64) < count {
+        let child = std::process::Command::new(std::env::current_exe().unwrap())
+            .args(["random_flips", "--nocapture"])
+            .env("FLIPS_CHILD_FROM", verdicts.len().to_string())
+            .env("TMPDIR", dir.path())
+            .output()
+            .unwrap();
+        let text = String::from_utf8_lossy(&child.stdout);
+        verdicts.extend(
+            text.lines().filter_map(|line| Some(line.split_once("verdict ")?.1.to_owned())),
+        );
+        match child.status.code() {
+            None => verdicts.push("crashed".to_owned()),
+            Some(code) => assert_eq!(code, 0, "{}", String::from_utf8_lossy(&child.stderr)),
+        }
+    }
+    let mut tally = BTreeMap::<&str, u64>::new();
+    verdicts.iter().for_each(|verdict| *tally.entry(verdict).or_default() += 1);
+    println!("{tally:#?}");
+    assert!(!tally.keys().any(|verdict| verdict.starts_with("WRONG")), "{tally:#?}");
+    assert!(tally.get("noticed") > Some(&(count / 5)), "too few flips matter: {tally:#?}");
+}
+
+fn run(seeds: Seeds<u64>) {
+    let mut sample = None;
+    for seed in seeds {
+        sample.take_if(|_| seed % SEEDS_PER_STORE == 0);
+        let sample = sample.get_or_insert_with(|| Sample::new(seed / SEEDS_PER_STORE));
+        println!("verdict {}", sample.judge(seed));
+    }
+}
+
+/// The answers to all questions. `None` stands for an error or a panic.
+type Answers = Vec<Option<String>>;
+
+/// Something that a member does. It returns no answers if it fails.
+type Trial = fn(&Sample, &mut Machine) -> Option<Answers>;
+
+const TRIALS: [(&str, Trial); 5] = [
+    ("reads", |_, machine| Some(ask(machine))),
+    ("snapshot", |_, machine| snapshot(machine)),
+    ("backup", |_, machine| backup(machine)),
+    ("defragmentation", |_, machine| defragment(machine)),
+    ("writes", |sample, machine| go_on(machine, &sample.later)),
+];
+
+/// An intact store, and the right result of each trial.
+struct Sample {
+    file: Vec<u8>,
+    pages: Vec<PageUse>,
+    later: Vec<Entry>,
+    right: Vec<Answers>,
+}
+
+impl Sample {
+    fn new(seed: u64) -> Self {
+        let (mut rng, mut world) = (StdRng::seed_from_u64(seed), World::new());
+        for n in 1..=8 {
+            let (user, role) = (format!("user{n}"), format!("role{n}"));
+            let password = Secret(bytes("secret"));
+            world.apply_op(Op::LeaseGrant { id: LeaseId(n), ttl: 60 });
+            world.apply_op(Op::Auth(AuthOp::RoleAdd { role: role.clone() }));
+            world.apply_op(Op::Auth(AuthOp::UserAdd {
+                user: user.clone(),
+                password,
+                no_password: false,
+            }));
+            world.apply_op(Op::Auth(AuthOp::UserGrantRole { user, role }));
+        }
+        // Many commits leave old copies of pages in the file.
+        for n in 0..1200 {
+            world.apply_op(random_op(&mut rng));
+            if n == 800 {
+                world.apply_op(Op::Compact { revision: 500, physical: false });
+            }
+            if n % 50 == 49 {
+                settle(world.machine()).unwrap();
+            }
+        }
+        let path = world.dir.path().join("data.mdb");
+        let (file, pages) = (std::fs::read(&path).unwrap(), check_trees(&path).unwrap());
+        let (stored, revision) = (world.log.len(), world.machine().reader().revision().0);
+        for _ in 0..60 {
+            world.apply_op(random_op(&mut rng));
+        }
+        world.apply_op(Op::LeaseRevoke { id: LeaseId(3) });
+        world.apply_op(Op::Compact { revision, physical: false });
+        let mut sample =
+            Self { file, pages, later: world.log.split_off(stored), right: Vec::new() };
+        for (name, trial) in TRIALS {
+            let (_dir, machine) = sample.open(|_| (), |_| ());
+            let right = trial(&sample, &mut machine.unwrap()).expect(name);
+            assert!(right.iter().all(Option::is_some), "{name}");
+            sample.right.push(right);
+        }
+        sample
+    }
+
+    /// Starts on a copy of the file, which the functions may change before and after the start.
+    fn open(&self, before: impl Fn(&Path), after: impl Fn(&Path)) -> (TempDir, Option<Machine>) {
+        let dir = TempDir::new().unwrap();
+        let path = dir.path().join("data.mdb");
+        std::fs::write(&path, &self.file).unwrap();
+        before(&path);
+        let machine = attempt(|| open(Storage::open(dir.path(), options()).ok()?));
+        after(&path);
+        (dir, machine)
+    }
+
+    fn judge(&self, seed: u64) -> String {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let page_bytes = rustix::param::page_size();
+        let (at, page) = loop {
+            let page = rng.random_range(0..self.pages.len());
+            // A quarter of the flips aims at the header and the offsets, which matter most.
+            let within = if rng.random_ratio(1, 4) { 152 } else { page_bytes };
+            if matches!(self.pages[page], PageUse::Leaf | PageUse::Other) {
+                break (page * page_bytes + rng.random_range(0..within), self.pages[page]);
+            }
+        };
+        let byte = self.file[at] ^ 1 << rng.random_range(0..8);
+        let flip = |is_due: bool| {
+            move |path: &Path| {
+                let file = std::fs::File::options().write(true).open(path).unwrap();
+                file.write_all_at(&[byte][..usize::from(is_due)], at as u64).unwrap();
+            }
+        };
+        let is_late = page == PageUse::Leaf && seed % 2 == 1;
+        let mut verdict = "harmless";
+        for ((name, trial), right) in TRIALS.into_iter().zip(&self.right) {
+            let (_dir, machine) = self.open(flip(!is_late), flip(is_late));
+            let Some(mut machine) = machine else { return "refused at the start".to_owned() };
+            // After damage to its newer meta page, a store is one commit behind. A member then replays its log.
+            if machine.applied().index.next() != self.later[0].index {
+                return "one commit behind".to_owned();
+            }
+            let Some(answers) = attempt(|| trial(self, &mut machine)) else {
+                verdict = "noticed";
+                continue;
+            };
+            let is_copy = !matches!(name, "reads" | "writes");
+            for (answer, right) in answers.iter().zip(right).filter(|(a, b)| a != b) {
+                if answer.is_some() || is_copy {
+                    return format!(
+                        "WRONG in {name}, seed {seed}, byte {at}: {answer:.300?} instead of {right:.300?}"
+                    );
+                }
+                verdict = "noticed";
+            }
+        }
+        verdict.to_owned()
+    }
+}
+
+fn key(n: u32) -> bytes::Bytes {
+    bytes(&format!("/k/{n:03}"))
+}
+
+fn random_op(rng: &mut StdRng) -> Op {
+    let n = rng.random_range(0..KEYS);
+    if rng.random_ratio(1, 12) {
+        let range = KeyRange::from_wire(key(n), key(n + 2));
+        return Op::DeleteRange(DeleteRange { range, prev_kv: true });
+    }
+    let lease = LeaseId(rng.random_range(-8..=8).max(0));
+    let value = bytes(&rng.random::<u16>().to_string());
+    Op::Put(Put { key: key(n), value, lease, prev_kv: true, ..Put::default() })
+}
+
+fn attempt<T>(work: impl FnOnce() -> Option<T>) -> Option<T> {
+    catch_unwind(AssertUnwindSafe(work)).ok()?
+}
+
+fn open(storage: Storage) -> Option<Machine> {
+    Machine::open(storage, MachineOptions { cluster_id: CLUSTER }).ok()
+}
+
+/// Asks each question by itself, so that one error does not hide another wrong answer.
+fn ask(machine: &Machine) -> Answers {
+    let (reader, store) = (machine.reader(), machine.reader().store());
+    let (revision, compact) = (store.revision(), store.compact_revision().unwrap_or_default());
+    let range = |range: Range| attempt(|| Some(format!("{:?}", store.range(&range).ok()?)));
+    let mut answers =
+        vec![Some(format!("{revision} {compact} {:?} {:?}", reader.auth(), reader.leases()))];
+    answers.extend((0..=KEYS).map(|n| range(Range::newest(KeyRange::One(key(n))))));
+    for n in (0..KEYS).step_by(5) {
+        let some = || Range::newest(KeyRange::from_wire(key(n), key(n + 7)));
+        answers.push(range(some()));
+        answers.push(range(Range {
+            limit: 2,
+            sort: (SortOrder::Descend, SortTarget::Key),
+            ..some()
+        }));
+        answers.push(range(Range { count_only: true, ..some() }));
+        answers.push(range(Range { revision: compact.0 + 1, ..some() }));
+    }
+    answers.extend(
+        (1..=8).map(|id| attempt(|| Some(format!("{:?}", reader.lease_keys(LeaseId(id)))))),
+    );
+    let all = Budget { revisions: usize::MAX, bytes: usize::MAX };
+    answers.push(attempt(|| Some(format!("{:?}", store.history(compact.next(), all).ok()?))));
+    answers.push(attempt(|| Some(format!("{:?}", store.hash_kv(0).ok()?))));
+    answers
+}
+
+fn snapshot(machine: &Machine) -> Option<Answers> {
+    let dir = TempDir::new().unwrap();
+    let storage = receive(dir.path(), chunks(&mut Sender::new(machine))).ok()?;
+    Some(open(storage).map_or(vec![None], |copy| ask(&copy)))
+}
+
+fn backup(machine: &Machine) -> Option<Answers> {
+    let (mut backup, mut file) = (Backup::new(&machine.reader()).ok()?, Vec::new());
+    let hash = loop {
+        match backup.step().ok()? {
+            Piece::Nothing => {}
+            Piece::Bytes(bytes) => file.extend(bytes),
+            Piece::Hash(hash) => break hash,
+        }
+    };
+    file.extend(hash);
+    // A backup that was saved must restore.
+    Some(attempt(|| Some(ask(&made_of(&file, 0).0))).unwrap_or(vec![None]))
+}
+
+fn defragment(machine: &Machine) -> Option<Answers> {
+    let (storage, dir) = (machine.storage(), TempDir::new().unwrap());
+    storage.begin_copy(dir.path(), options()).ok()?;
+    while storage.copy_piece(10_000).ok()? == Copied::Piece {}
+    storage.finish_copy(|_| Ok(()), || Ok(())).ok()?;
+    Some(ask(machine))
+}
+
+fn go_on(machine: &mut Machine, entries: &[Entry]) -> Option<Answers> {
+    let mut answers = Vec::new();
+    for entry in entries {
+        let outcome =
+            attempt(|| Some(format!("{:?}", told(&[machine.apply(std::slice::from_ref(entry))]))));
+        let has_stopped = outcome.as_ref().is_none_or(|outcome| outcome.contains("Damaged"));
+        answers.push(outcome.filter(|_| !has_stopped));
+        if has_stopped {
+            return Some(answers);
+        }
+    }
+    answers.extend(attempt(|| settle(machine)).map_or(vec![None], |()| ask(machine)));
+    Some(answers)
+}
+
+/// Writes everything to LMDB, and removes the compacted rows.
+fn settle(machine: &Machine) -> Option<()> {
+    let (storage, store) = (machine.storage(), machine.reader().store());
+    storage.begin_flush()?.run().ok()?;
+    while storage.maintenance(|txn| store.scrub_step(txn, 200)).ok()?.ok()? != ScrubProgress::Idle {
+    }
+    Some(())
+}

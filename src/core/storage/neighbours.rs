@@ -1,0 +1,138 @@
+//! Verifies that a search in LMDB has ended at the right place.
+//!
+//! A checksum proves that a row is right, but not that a key is absent. A damaged key misleads the binary search, which then
+//! misses that key and others. But a misled search ends next to the entry that misled it. So the result is right if:
+//! - the rows on both sides have valid checksums, which cover their keys;
+//! - the key lies between them, which fails after a wrong turn in a branch page;
+//! - their pages are intact, so that no row between them is hidden (`pages.rs`).
+//!
+//! This check runs after a lookup that finds nothing, at both ends of a scan, and before a write. A misled write would put a
+//! valid row in a wrong place, or replace the evidence. A lookup that finds its key needs only the checksum of that row.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use heed::RoTxn;
+
+use super::error::StorageError;
+use super::lmdb::{Db, Entry, LAYERS, Map, Order, is_sealed, rot_in};
+use super::pages::Page;
+use super::schema::Table;
+use super::seal::{has_own_checksum, unseal};
+
+/// One LMDB database in one transaction.
+pub(super) struct Tree<'t> {
+    pub db: Db,
+    pub txn: &'t RoTxn<'t>,
+    /// `None` stands for the layers of long keys, which all tables share.
+    table: Option<Table>,
+    map: Map,
+    /// The number of the page that was verified last.
+    verified: Cell<u64>,
+}
+
+impl<'t> Tree<'t> {
+    pub(super) fn new(db: Db, txn: &'t RoTxn<'t>, table: Option<Table>, map: Map) -> Self {
+        Self { db, txn, table, map, verified: Cell::new(0) }
+    }
+
+    /// Verifies the place of a key: its row if it exists, and otherwise the rows on both sides.
+    pub(super) fn check_place(&self, key: &[u8]) -> Result<(), StorageError> {
+        let next = self.db.get_greater_than_or_equal_to(self.txn, key)?;
+        self.check_neighbour(next, |next| next >= key)?;
+        if next.is_some_and(|(next, _)| next == key) {
+            return Ok(());
+        }
+        let previous = match next {
+            Some(_) => self.db.get_lower_than(self.txn, key)?,
+            None => self.last()?,
+        };
+        self.check_neighbour(previous, |previous| previous < key)
+    }
+
+    /// Verifies the place where a scan begins.
+    pub(super) fn check_start(
+        &self,
+        start: Bound<&[u8]>,
+        order: Order,
+    ) -> Result<(), StorageError> {
+        match (start, order) {
+            (Bound::Included(key) | Bound::Excluded(key), _) => self.check_place(key),
+            (Bound::Unbounded, Order::Ascending) => self.check_place(&[0]),
+            (Bound::Unbounded, Order::Descending) => self.last().map(drop),
+        }
+    }
+
+    /// Returns the last row, after verifying it.
+    pub(super) fn last(&self) -> Result<Option<Entry<'t>>, StorageError> {
+        let last = self.db.last(self.txn)?;
+        if last.is_none() && !self.db.is_empty(self.txn)? {
+            return Err(self.rot("has fewer rows than its count"));
+        }
+        self.check_neighbour(last, |_| true)?;
+        Ok(last)
+    }
+
+    /// Verifies the pages on both sides of a key's page, unless that page is in `done`. After a deletion, LMDB may move their rows
+    /// to another page, which would then look intact without the hidden ones.
+    pub(super) fn check_siblings(
+        &self,
+        key: &[u8],
+        done: &mut BTreeSet<u64>,
+    ) -> Result<(), StorageError> {
+        let row = self.db.get_greater_than_or_equal_to(self.txn, key)?;
+        let page = row.and_then(|(key, _)| self.map.page_of(key));
+        let page = page.filter(|(number, _)| done.insert(*number));
+        let Some((first, last)) = page.and_then(|(_, page)| Page(page).ends()) else {
+            return Ok(());
+        };
+        let sides =
+            [self.db.get_lower_than(self.txn, first)?, self.db.get_greater_than(self.txn, last)?];
+        sides.into_iter().flatten().try_for_each(|(key, _)| self.check_page(key))
+    }
+
+    fn check_neighbour(
+        &self,
+        row: Option<Entry<'t>>,
+        is_in_order: impl FnOnce(&[u8]) -> bool,
+    ) -> Result<(), StorageError> {
+        let Some((key, stored)) = row else { return Ok(()) };
+        self.check_page(key)?;
+        self.check_row(key, stored)?;
+        if is_in_order(key) { Ok(()) } else { Err(self.rot("is out of order")) }
+    }
+
+    /// Verifies the page that contains a key from LMDB. A page that this transaction has changed was verified before.
+    #[inline]
+    pub(super) fn check_page(&self, key: &[u8]) -> Result<(), StorageError> {
+        match self.map.page_of(key) {
+            Some((number, page)) if number != self.verified.get() => {
+                if !Page(page).is_intact_leaf(number) {
+                    return Err(self.rot(&format!("has a damaged page {number}")));
+                }
+                self.verified.set(number);
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Verifies the checksum of a physical row.
+    pub(super) fn check_row(&self, key: &[u8], stored: &[u8]) -> Result<(), StorageError> {
+        let is_valid = match self.table {
+            Some(table) if is_sealed(table, key) => unseal(table, key, stored).is_ok(),
+            Some(_) => self.map.opaque_rows || has_own_checksum(key, stored),
+            None => Table::ALL.into_iter().any(|table| unseal(table, key, stored).is_ok()),
+        };
+        if is_valid {
+            return Ok(());
+        }
+        Err(self.rot(&format!("has a row \"{}\" with a wrong checksum", key.escape_ascii())))
+    }
+
+    #[cold]
+    pub(super) fn rot(&self, what: &str) -> StorageError {
+        rot_in(self.table.map_or(LAYERS, Table::name), what)
+    }
+}

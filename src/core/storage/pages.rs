@@ -1,0 +1,254 @@
+//! Verifies the structure of LMDB's pages, which the checksums of rows do not cover.
+//!
+//! **One page.** LMDB packs the nodes of a page without gaps, from a stated offset to the end of the page. A wrong number of
+//! nodes, a wrong offset or a wrong size breaks this layout ([`Page::is_intact`]).
+//!
+//! **The trees.** A wrong page number may lead to an old copy of a page, whose rows have valid checksums. But each page of the file
+//! belongs to one tree or to the free list. So a page with two owners reveals the damage ([`check_trees`]).
+//!
+//! Branch pages name all leaves, and they are less than a hundredth of a large file. So opening a store reads the branch pages
+//! and the free list, but the leaves of small trees only. `neighbours.rs` verifies the other leaves when they are used.
+//!
+//! `file_length.rs` describes the formats.
+
+use std::fs::File;
+use std::path::Path;
+
+use super::error::StorageError;
+use super::file_length::{BRANCH, HEADER, LARGE, META_BYTES, Meta, NO_PAGE, read};
+use super::file_length::{u16_at, u32_at, u64_at};
+
+/// The flag of a page that is a leaf.
+const LEAF: u16 = 2;
+
+/// The flag of a node whose value describes a tree.
+const TREE: u16 = 2;
+
+/// The length of a node's header.
+const NODE_HEADER: usize = 8;
+
+/// The offsets in a meta page of the descriptions of the free list and of the tree that lists the tables.
+const FREE_LIST_AT: usize = HEADER + 24;
+const TABLES_AT: usize = HEADER + 72;
+
+/// The flags that select a tree's order of keys and its kind of values, and the one that the free list has.
+const TREE_FLAGS: u16 = 0x7e;
+const INTEGER_KEYS: u16 = 8;
+
+/// A tree with at most this many leaves is small.
+const SMALL_LEAVES_MAX: u64 = 1024;
+
+/// The bytes of one branch page or leaf page.
+#[derive(Clone, Copy)]
+pub(super) struct Page<'a>(pub &'a [u8]);
+
+/// An entry of a page.
+struct Node<'a> {
+    /// The length of the value in a leaf, or the low bits of the child's number in a branch.
+    low: u32,
+    /// The flags in a leaf, or the high bits of the child's number in a branch.
+    flags: u16,
+    key: &'a [u8],
+    /// The rest of the page after the key.
+    rest: &'a [u8],
+}
+
+impl<'a> Page<'a> {
+    /// Tells whether this is an intact leaf of a table, with this page number.
+    pub(super) fn is_intact_leaf(self, number: u64) -> bool {
+        self.is_intact(number, LEAF, LARGE) == Some(true)
+    }
+
+    /// Returns the first and the last key.
+    pub(super) fn ends(self) -> Option<(&'a [u8], &'a [u8])> {
+        let (first, last) = (self.offsets()?.next()?, self.offsets()?.next_back()?);
+        Some((self.node(first)?.key, self.node(last)?.key))
+    }
+
+    /// Tells whether the header is the expected one, and whether the nodes fill their part of the page exactly. The nodes of a leaf
+    /// may have `node_flags`.
+    fn is_intact(self, number: u64, kind: u16, node_flags: u16) -> Option<bool> {
+        let upper = usize::from(u16_at(self.0, 14)?);
+        // Each node ends where another one begins, so all boundaries cancel out.
+        let (mut filled, mut boundaries, mut flags) = (upper, upper ^ self.0.len(), 0);
+        for offset in self.offsets()? {
+            let header: &[u8; NODE_HEADER] = self.0.get(offset..)?.first_chunk()?;
+            let mut len = NODE_HEADER + usize::from(u16_at(header, 6)?);
+            if kind == LEAF {
+                let own = u16_at(header, 4)?;
+                flags |= own;
+                len +=
+                    if own & LARGE == 0 { usize::try_from(u32_at(header, 0)?).ok()? } else { 8 };
+            }
+            len += len & 1;
+            filled += len;
+            boundaries ^= offset ^ (offset + len);
+        }
+        let is_expected = u64_at(self.0, 0)? == number && u16_at(self.0, 10)? == kind;
+        Some(is_expected && filled == self.0.len() && boundaries == 0 && flags & !node_flags == 0)
+    }
+
+    fn offsets(self) -> Option<impl DoubleEndedIterator<Item = usize> + use<'a>> {
+        let (offsets, odd) = self.0.get(HEADER..usize::from(u16_at(self.0, 12)?))?.as_chunks();
+        odd.is_empty().then(|| offsets.iter().map(|at| usize::from(u16::from_ne_bytes(*at))))
+    }
+
+    fn node(self, offset: usize) -> Option<Node<'a>> {
+        let (header, after) = self.0.get(offset..)?.split_at_checked(NODE_HEADER)?;
+        let (key, rest) = after.split_at_checked(usize::from(u16_at(header, 6)?))?;
+        Some(Node { low: u32_at(header, 0)?, flags: u16_at(header, 4)?, key, rest })
+    }
+}
+
+/// The use of a page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PageUse {
+    /// The page is free, or it holds a large value of a large tree.
+    Unknown,
+    /// The free list names the page.
+    Free,
+    /// A leaf of a table.
+    Leaf,
+    /// Any other page in use.
+    Other,
+}
+
+/// Verifies the trees of LMDB's file, and returns the use of each page. It says nothing about a file that is not from LMDB.
+/// Call it after `check_length`.
+///
+/// # Errors
+/// [`StorageError::Rot`], and errors of the file system.
+pub(crate) fn check_trees(path: &Path) -> Result<Vec<PageUse>, StorageError> {
+    let file = File::open(path)?;
+    let Some((meta, page)) = current_meta(&file) else { return Ok(Vec::new()) };
+    // A file may lack free pages at its end, but each of those takes eight bytes in the free list.
+    let pages = usize::try_from(meta.pages.min(file.metadata()?.len())).expect("64 bits");
+    let mut walk = Walk { file, meta, uses: vec![PageUse::Unknown; pages], at: 0, freed_by: 0 };
+    let intact = walk.claim(0, 2, PageUse::Other).and_then(|()| {
+        walk.tree(&page[FREE_LIST_AT..], Content::FreeList)?;
+        walk.tree(&page[TABLES_AT..], Content::Tables)
+    });
+    let damaged = || format!("page {} of {} does not fit its tree", walk.at, path.display());
+    intact.ok_or_else(|| StorageError::Rot(damaged()))?;
+    Ok(walk.uses)
+}
+
+/// Returns the meta page that LMDB will use. The parity of the highest transaction number selects it.
+fn current_meta(file: &File) -> Option<(Meta, Vec<u8>)> {
+    if usize::BITS != 64 {
+        return None;
+    }
+    let first = Meta::decode(&read(file, 0, META_BYTES)?)?;
+    let second = Meta::decode(&read(file, first.page_bytes, META_BYTES)?)?;
+    let transaction = first.transaction.max(second.transaction);
+    let page = read(file, transaction % 2 * first.page_bytes, META_BYTES)?;
+    Some((Meta { page_bytes: first.page_bytes, transaction, ..Meta::decode(&page)? }, page))
+}
+
+/// What the leaves of a tree contain.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Content {
+    FreeList,
+    Tables,
+    Rows,
+}
+
+/// A walk over all trees. Its methods return `None` if they find damage.
+struct Walk {
+    file: File,
+    meta: Meta,
+    uses: Vec<PageUse>,
+    /// The latest page, for the error message.
+    at: u64,
+    /// The latest key of the free list, which is a transaction number.
+    freed_by: u64,
+}
+
+impl Walk {
+    /// Records the owner of consecutive pages, which must not have one yet.
+    fn claim(&mut self, first: u64, count: u64, owner: PageUse) -> Option<()> {
+        self.at = first;
+        let pages = self.uses.get_mut(usize::try_from(first).ok()?..)?;
+        let pages = pages.get_mut(..usize::try_from(count).ok()?)?;
+        pages.iter().all(|page| *page == PageUse::Unknown).then(|| pages.fill(owner))
+    }
+
+    /// Verifies a tree level by level. Its description has the flags, the depth, the numbers of pages and rows, and the root.
+    fn tree(&mut self, description: &[u8], content: Content) -> Option<()> {
+        let (flags, depth) = (u16_at(description, 4)?, u16_at(description, 6)?);
+        let (leaves, rows) = (u64_at(description, 16)?, u64_at(description, 32)?);
+        let is_plain = match content {
+            Content::FreeList => flags & TREE_FLAGS == INTEGER_KEYS,
+            Content::Tables | Content::Rows => flags == 0,
+        };
+        let mut level = Vec::from_iter(u64_at(description, 40).filter(|root| *root != NO_PAGE));
+        (is_plain && level.is_empty() == (depth == 0)).then_some(())?;
+        for _ in 1..depth {
+            for number in std::mem::take(&mut level) {
+                self.claim(number, 1, PageUse::Other)?;
+                self.each_node(number, BRANCH, 0, |_, node| {
+                    level.push(u64::from(node.low) | u64::from(node.flags) << 32);
+                    Some(())
+                })?;
+            }
+        }
+        (level.len() as u64 == leaves).then_some(())?;
+        let owner = if content == Content::Rows { PageUse::Leaf } else { PageUse::Other };
+        level.iter().try_for_each(|number| self.claim(*number, 1, owner))?;
+        if content == Content::Rows && leaves > SMALL_LEAVES_MAX {
+            return Some(());
+        }
+        let node_flags = if content == Content::Tables { LARGE | TREE } else { LARGE };
+        let mut found = 0;
+        for number in level {
+            self.each_node(number, LEAF, node_flags, |walk, node| {
+                found += 1;
+                walk.row(&node, content)
+            })?;
+        }
+        (found == rows).then_some(())
+    }
+
+    fn each_node(
+        &mut self,
+        number: u64,
+        kind: u16,
+        node_flags: u16,
+        mut each: impl FnMut(&mut Self, Node<'_>) -> Option<()>,
+    ) -> Option<()> {
+        self.at = number;
+        let len = usize::try_from(self.meta.page_bytes).ok()?;
+        let bytes = self.meta.page(&self.file, number, 0, len)?;
+        let page = Page(&bytes);
+        page.is_intact(number, kind, node_flags)?.then_some(())?;
+        page.offsets()?.try_for_each(|offset| each(self, page.node(offset)?))
+    }
+
+    /// Claims the pages that a row refers to.
+    fn row(&mut self, node: &Node<'_>, content: Content) -> Option<()> {
+        let len = usize::try_from(node.low).ok()?;
+        let large = if node.flags & LARGE == 0 { None } else { Some(u64_at(node.rest, 0)?) };
+        if let Some(first) = large {
+            let count = ((HEADER + len) as u64).div_ceil(self.meta.page_bytes);
+            self.claim(first, count, PageUse::Other)?;
+        }
+        match content {
+            Content::Tables if node.flags == TREE => self.tree(node.rest, Content::Rows),
+            Content::Tables | Content::Rows => Some(()),
+            Content::FreeList => {
+                let freed_by = u64_at(node.key, 0)?;
+                (self.freed_by < freed_by && freed_by <= self.meta.transaction).then_some(())?;
+                self.freed_by = freed_by;
+                let list = match large {
+                    Some(first) => self.meta.page(&self.file, first, HEADER, len)?,
+                    None => node.rest.get(..len)?.to_vec(),
+                };
+                let count = usize::try_from(u64_at(&list, 0)?).ok()?;
+                let numbers = list.as_chunks().0.get(1..=count)?.iter();
+                numbers
+                    .copied()
+                    .try_for_each(|n| self.claim(u64::from_ne_bytes(n), 1, PageUse::Free))
+            }
+        }
+    }
+}
