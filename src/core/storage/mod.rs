@@ -82,7 +82,7 @@ use crate::buggify;
 use crate::types::{Index, LogPosition};
 use copying::Copying;
 use file_length::check_length;
-use lmdb::{Found, Lmdb};
+use lmdb::{Found, Lmdb, Order};
 use overlay::{Generation, Layers, Overlay};
 use postponed::Unfinished;
 use schema::{FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING};
@@ -246,6 +246,8 @@ impl Storage {
         for table in Table::SMALL {
             lmdb.verify(&reader, table)?;
         }
+        // A start reads the newest row through a view, which would panic.
+        lmdb.cursor(&reader, Table::Rows, Bound::Unbounded, Bound::Unbounded, Order::Descending)?;
         let meta = |key| lmdb.get(&reader, Table::Meta, key);
         if meta(META_LOADING)?.is_some() && !loading {
             return Err(StorageError::Incomplete(dir.to_owned()));

@@ -42,7 +42,12 @@ impl<'t> Tree<'t> {
         let next = self.db.get_greater_than_or_equal_to(self.txn, key)?;
         self.check_neighbour(next, |next| next >= key)?;
         if next.is_some_and(|(next, _)| next == key) {
-            return Ok(());
+            // After a wrong turn, this search goes on to the next page. A lookup or a write does not.
+            return self
+                .db
+                .get(self.txn, key)?
+                .map(drop)
+                .ok_or_else(|| self.rot("is out of order"));
         }
         let previous = match next {
             Some(_) => self.db.get_lower_than(self.txn, key)?,

@@ -52,6 +52,7 @@ fn random_flips_cause_no_wrong_answer_and_do_not_spread() {
         let child = std::process::Command::new(std::env::current_exe().unwrap())
             .args(["random_flips", "--nocapture"])
             .env("FLIPS_CHILD_FROM", verdicts.len().to_string())
+            .env("RUST_BACKTRACE", "0")
             .env("TMPDIR", dir.path())
             .output()
             .unwrap();

@@ -298,11 +298,15 @@ fn a_snapshot_of_a_store_that_has_lost_a_row_is_refused() {
     let sent = chunks(&mut Sender::new(world.machine()));
     let dir = TempDir::new().unwrap();
     let refused = receive(dir.path(), sent).map(drop);
-    let missing = matches!(
-        refused,
-        Err(ReceiveError::Row(Damage::MissingRevision(_) | Damage::MissingRow(_)))
+    assert!(matches!(refused, Err(ReceiveError::Incomplete)), "{refused:?}");
+    let (reader, sender) = (world.machine().reader(), world.machine().reader().store());
+    let damage = sender.damage();
+    assert!(
+        matches!(damage, Some(Damage::MissingRevision(_) | Damage::MissingRow(_))),
+        "{damage:?}"
     );
-    assert!(missing, "{refused:?}");
+    let mut backup = crate::machine::backup::Backup::new(&reader).unwrap();
+    assert!((0..100).any(|_| backup.step().is_err()), "a backup of this store must fail too");
 }
 
 #[test]

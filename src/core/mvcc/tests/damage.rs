@@ -187,7 +187,9 @@ fn a_store_with_rotten_facts_does_not_open() {
         member.stop();
         let storage = Storage::open(member.dir(), super::options()).expect("the tables open");
         let opened = crate::mvcc::Store::open(storage);
-        assert!(matches!(opened, Err(StoreError::Damage(_))), "{table:?}: {opened:?}");
+        let error = opened.map(drop).expect_err("it is damaged");
+        let is_rot = matches!(error, StoreError::Storage(crate::storage::StorageError::Rot(_)));
+        assert!(is_rot || matches!(error, StoreError::Damage(_)), "{table:?}: {error:?}");
     }
 }
 

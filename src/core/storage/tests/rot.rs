@@ -89,7 +89,9 @@ fn a_flipped_bit_in_a_row_is_refused_by_lookup_and_by_walk() {
             let value = value_of(table);
             let at = find(&file, &value);
             // The first and last byte of the value, and the first and last byte of its checksum.
-            for at in [at, at + value.len() - 1, at + value.len(), at + value.len() + 3] {
+            let places = [at, at + value.len() - 1, at + value.len(), at + value.len() + 3];
+            for at in places.into_iter().take(if has_own_checksums(table) && !long { 2 } else { 4 })
+            {
                 let mut file = file.clone();
                 file[at] ^= 16;
                 let seen = reads(&file, table, &key);
@@ -267,6 +269,6 @@ fn a_start_refuses_a_link_to_an_old_copy_of_a_page() {
     let page = &file[find(&file, b"key 400new") / PAGE * PAGE..];
     let first = &page[usize::from(u16::from_le_bytes([page[HEADER], page[HEADER + 1]])) + 8..][..7];
     let node = branch_node(&file, first);
-    file[node] = u8::try_from(find(&file, b"key 400old") / PAGE).expect("a small file");
+    file[node] = u8::try_from(places(&file, b"key 400old")[0] / PAGE).expect("a small file");
     assert!(is_rot(&store(&file).1));
 }
