@@ -19,6 +19,7 @@ use tokio_rustls::server::TlsStream;
 use tower_service::Service;
 
 use super::cork::{Cork, cork_reading, read_from};
+use super::frames::PREFACE;
 use super::options::{Endpoint, Http2, Options, Protocols, Security, WINDOW_MIN};
 use super::overlap::Overlap;
 use super::pings::Pings;
@@ -91,6 +92,7 @@ pub(super) async fn connection<S, B>(
     };
     let Some((socket, version, ahead)) = opened else { return };
     let secure = caller.secure;
+    let has_preface = ahead.len() >= PREFACE.len();
     let (cork, corked) = cork_reading(socket, ahead, Socket::read_from);
     let runtime = shared.runtime.clone();
     let streams = Streams::new(move || runtime.now());
@@ -106,7 +108,19 @@ pub(super) async fn connection<S, B>(
             let builder = http2_builder(shared, streams.starter());
             let connection = builder.serve_connection(corked, service);
             let go_away = http2::Connection::graceful_shutdown;
-            turns(&cork, pin!(connection), streams, go_away, phases).await
+            // If ALPN or the port has decided the version, nothing was read yet. hyper waits for the preface without a limit.
+            let no_preface = async {
+                shared.runtime.sleep(shared.options.head_timeout).await;
+                if cork.bytes_read() >= PREFACE.len() {
+                    std::future::pending::<()>().await;
+                }
+            };
+            let connection = pin!(connection);
+            tokio::select! {
+                biased;
+                result = turns(&cork, connection, streams, go_away, phases) => result,
+                () = no_preface, if !has_preface => Err("the preface did not arrive in time".into()),
+            }
         }
         _ => {
             let mut builder = http1::Builder::new();

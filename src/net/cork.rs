@@ -94,6 +94,8 @@ struct Shared<S> {
     ahead: Bytes,
     /// The number of bytes that were read in this turn.
     read_in_turn: usize,
+    /// The number of bytes that were read in earlier turns.
+    read_before: usize,
     /// The number of bytes that were written in this turn.
     written_in_turn: usize,
     unwritten: Outgoing,
@@ -134,6 +136,7 @@ pub(super) fn cork_reading<S>(
         read_from,
         ahead,
         read_in_turn: 0,
+        read_before: 0,
         written_in_turn: 0,
         unwritten: Outgoing::default(),
         dirty: false,
@@ -153,6 +156,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
     /// If the socket has failed. The connection cannot be used any more.
     pub fn end_turn(&self, cx: &mut Context<'_>) -> io::Result<()> {
         let mut shared = lock(&self.0);
+        shared.read_before = shared.read_before.saturating_add(shared.read_in_turn);
         (shared.read_in_turn, shared.written_in_turn) = (0, 0);
         drop(shared);
         if buggify!("cork_writes_a_turn_later") {
@@ -191,6 +195,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
     /// Starts to correct the client's authorities. Call this before the first byte.
     pub(super) fn correct_authorities(&self) {
         lock(&self.0).incoming.authorities = Some(Authorities::new());
+    }
+
+    /// Returns the number of bytes that were read in the turns that have ended.
+    pub(super) fn bytes_read(&self) -> usize {
+        lock(&self.0).read_before
     }
 
     /// Tells whether the client has sent pings too often. If so, it queues the last frame for this client.

@@ -1068,3 +1068,72 @@ fn a_client_that_says_url_for_authority_is_understood() {
         old_client(&mut stream.expect("connect")).await;
     });
 }
+
+/// A client stalls at each stage before its first request. Only the limit of that stage is short.
+#[test]
+fn every_stage_before_a_request_has_a_deadline() {
+    /// The beginning of a TLS record.
+    const HELLO: &[u8] = &[22, 3, 1, 2, 0, 1];
+    const HEAD: &[u8] = b"GET /hello HTTP/1.1\r\nHost:";
+    const SHORT: Duration = Duration::from_millis(200);
+    async fn is_closed(
+        rt: &Runtime,
+        mut stream: impl AsyncRead + AsyncWrite + Unpin,
+        sent: &[u8],
+    ) -> bool {
+        stream.write_all(sent).await.expect("write");
+        stream.flush().await.expect("flush");
+        // A reset also means that the connection was closed.
+        timeout(rt, Duration::from_secs(5), stream.read_to_end(&mut Vec::new())).await.is_ok()
+    }
+    run(|rt| async move {
+        let ca = Authority::new("ca");
+        let tls = Arc::new(ServerTls::load(ca.server(), platform()).expect("tls"));
+        let (only, either) = (Security::Tls(tls.clone()), Security::Either(tls));
+        let listen = async |security: &Security, protocols, in_handshake| {
+            let mut options = Options::new(Endpoint::Client, security.clone());
+            options.protocols = protocols;
+            *if in_handshake {
+                &mut options.handshake_timeout
+            } else {
+                &mut options.head_timeout
+            } = SHORT;
+            server(&rt, &Address::tcp("127.0.0.1", 0), options).await
+        };
+        let (both, http2) = (options::Protocols::Both, options::Protocols::Http2);
+        for (stage, security, protocols, in_handshake, sent) in [
+            ("silence", &Security::Plain, both, false, &[][..]),
+            ("silence before TLS", &only, both, true, &[]),
+            ("silence before optional TLS", &either, both, false, &[]),
+            ("handshake", &only, both, true, HELLO),
+            ("optional handshake", &either, both, true, HELLO),
+            ("preface", &Security::Plain, both, false, &PREFACE[..10]),
+            ("preface on a port for gRPC", &Security::Plain, http2, false, &PREFACE[..10]),
+            ("headers", &Security::Plain, both, false, HEAD),
+            (
+                "next request",
+                &Security::Plain,
+                both,
+                false,
+                b"GET /hello HTTP/1.1\r\nHost: x\r\n\r\n",
+            ),
+        ] {
+            let server = listen(security, protocols, in_handshake).await;
+            let stream = rt.connect(server.serving.address()).await.expect("connect");
+            assert!(is_closed(&rt, stream, sent).await, "{stage}");
+        }
+        let server = listen(&only, both, false).await;
+        let to = server.serving.address();
+        for (alpn, sent) in
+            [("h2", &[][..]), ("h2", &PREFACE[..10]), ("http/1.1", &[]), ("http/1.1", HEAD)]
+        {
+            let stream = handshake(&rt, to, &ca, &[alpn]).await.expect("handshake");
+            assert!(is_closed(&rt, stream, sent).await, "{alpn} after {sent:?}");
+        }
+        // A connection that has sent its preface stays open.
+        let mut stream = handshake(&rt, to, &ca, &["h2"]).await.expect("handshake");
+        stream.write_all(&[PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat()).await.expect("write");
+        stream.flush().await.expect("flush");
+        assert!(timeout(&rt, 5 * SHORT, stream.read_to_end(&mut Vec::new())).await.is_err());
+    });
+}
