@@ -74,6 +74,80 @@ fn every_method_accepts_its_own_tokens_and_no_others() {
     }
 }
 
+/// Makes a token with any header and claims.
+fn forge(header: &str, claims: &str, signer: Option<&Jwt>) -> String {
+    let signed = format!("{}.{}", BASE64.encode(header), BASE64.encode(claims));
+    let signature = signer.map(|jwt| jwt.signature(signed.as_bytes()).expect("a private key"));
+    format!("{signed}.{}", BASE64.encode(signature.unwrap_or_default()))
+}
+
+/// The attacks are those of RFC 8725, section 2, and of CVE-2015-9235, CVE-2018-0114 and CVE-2022-21449.
+#[test]
+fn the_published_attacks_fail_with_every_method() {
+    const CLAIMS: &str = r#"{"username":"alice","revision":17,"exp":1900000000}"#;
+    let shared = |key: &[u8]| Jwt::new("HS256", None, Some(key), TTL, provider()).unwrap();
+    let pair = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+    let pem = pair.serialize_pem();
+    let attacker = Jwt::new("EdDSA", None, Some(pem.as_bytes()), TTL, provider()).unwrap();
+    let x = BASE64.encode(pair.public_key_raw());
+    for method in METHODS {
+        let (private, public) = keys(method);
+        let jwt = Jwt::new(method, None, Some(&private), TTL, provider()).unwrap();
+        let header = |alg: &str, more: &str| format!(r#"{{"alg":"{alg}"{more}}}"#);
+        let valid = forge(&header(method, ""), CLAIMS, Some(&jwt));
+        assert_eq!(jwt.verify(&valid, NOW), Some(who()), "{method}");
+        let (signed, signature) = valid.rsplit_once('.').unwrap();
+        let signature = BASE64.decode(signature).unwrap();
+        let with = |signature: &[u8]| format!("{signed}.{}", BASE64.encode(signature));
+
+        let mut forged = vec![signed.to_owned(), format!("{valid}."), format!("{valid}.{valid}")];
+        for alg in ["none", "None", "NONE", "nOnE", ""] {
+            forged.extend([None, Some(&jwt)].map(|by| forge(&header(alg, ""), CLAIMS, by)));
+        }
+        forged.push(forge("{}", CLAIMS, None));
+        // The signature is cut off, extended, or consists of zeros.
+        forged.extend(
+            [0, 1, signature.len() / 2, signature.len() - 1].map(|n| with(&signature[..n])),
+        );
+        forged.extend([with(&[&signature[..], &[0]].concat()), with(&vec![0; signature.len()])]);
+        for alg in ["HS256", method] {
+            // The public key serves as a shared secret.
+            forged.push(forge(&header(alg, ""), CLAIMS, Some(&shared(&public))));
+            // HMAC pads its key with zeros, so this is the empty key.
+            let empty = shared(&[0]);
+            forged.push(forge(&header(alg, r#","kid":"../../dev/null""#), CLAIMS, Some(&empty)));
+        }
+        let jwk = format!(r#","jwk":{{"kty":"OKP","crv":"Ed25519","x":"{x}"}}"#);
+        for more in [&jwk[..], r#","jku":"http://127.0.0.1:1/keys""#] {
+            forged.push(forge(&header("EdDSA", more), CLAIMS, Some(&attacker)));
+        }
+        for claims in [
+            r#"{"username":"alice","revision":17,"exp":1700000000}"#,
+            r#"{"username":"alice","revision":17,"exp":0}"#,
+            r#"{"username":"alice","revision":17,"exp":"1900000000"}"#,
+            r#"{"username":"alice","revision":17,"nbf":1900000000}"#,
+            r#"{"username":"alice","revision":-1}"#,
+            r#"{"username":"alice","username":"root","revision":17}"#,
+            r#"{"username":"alice"}"#,
+            r#"{"revision":17}"#,
+        ] {
+            forged.push(forge(&header(method, ""), claims, Some(&jwt)));
+        }
+        // Only the owner of the key can leave out the expiry.
+        let lasting =
+            forge(&header(method, ""), r#"{"username":"alice","revision":17}"#, Some(&jwt));
+        assert_eq!(jwt.verify(&lasting, NOW), Some(who()), "{method}");
+        forged.push(format!(
+            "{}.{}",
+            lasting.rsplit_once('.').unwrap().0,
+            BASE64.encode(&signature)
+        ));
+        for token in forged {
+            assert_eq!(jwt.verify(&token, NOW), None, "{method}: {token}");
+        }
+    }
+}
+
 #[test]
 fn a_token_ends_with_its_time() {
     let jwt = Jwt::new("HS256", None, Some(b"secret"), TTL, provider()).unwrap();
