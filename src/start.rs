@@ -332,7 +332,9 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     }
     let mut pages = http::routes(internals.clone());
     if config.enable_status_page {
-        pages = pages.merge(http::status::routes(&internals));
+        let is_open = config.listen_metrics_urls.iter().any(|url| !url.is_tls());
+        let hides_keys = is_open && tls.clients_need_certificates();
+        pages = pages.merge(http::status::routes(&internals, hides_keys));
     }
     let mut metrics = Vec::new();
     for (url, listener) in config.listen_metrics_urls.iter().zip(metrics_listeners) {

@@ -349,7 +349,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("auth-token-ttl", AUTH, Uint(|r| &mut r.auth_token_ttl), Fills("auth_token_ttl"), "Seconds for which a simple token is valid."),
     flag("enable-pprof", MONITORING, Bool(|r| &mut r.enable_pprof), Fills("enable_pprof"), "Serve profiles under /debug/pprof/."),
     flag("metrics", MONITORING, Text(|r| &mut r.metrics), Fills("metrics_extensive"), "'basic', or 'extensive' to add a histogram of the durations of gRPC calls."),
-    flag("enable-status-page", MONITORING, Bool(|r| &mut r.enable_status_page), Fills("enable_status_page"), "Serve a read-only page for people at /status of --listen-metrics-urls. It shows the busiest key prefixes, unless authentication is on."),
+    flag("enable-status-page", MONITORING, Bool(|r| &mut r.enable_status_page), Fills("enable_status_page"), "Serve a read-only page for people at /status of --listen-metrics-urls. It shows the busiest key prefixes, unless authentication is on or the port lacks the certificate check that clients must pass."),
     flag("listen-metrics-urls", MONITORING, Urls(|r| &mut r.listen_metrics_urls), Fills("listen_metrics_urls"), "URLs where this member serves only metrics and health checks."),
     flag("logger", LOGGING, Text(|r| &mut r.logger), Parser, "The logging library. 'zap' is the only value."),
     flag("log-outputs", LOGGING, Set(|r| &mut r.log_outputs), Fills("log_outputs"), "Where the log goes: default, stderr, stdout, systemd/journal, or files."),

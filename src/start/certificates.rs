@@ -94,6 +94,11 @@ impl Certificates {
         }
     }
 
+    /// Tells whether a port with TLS admits only clients with a certificate.
+    pub(super) fn clients_need_certificates(&self) -> bool {
+        self.client.as_ref().is_some_and(|tls| tls.asks_for_certificates())
+    }
+
     pub(super) fn peer_security(&self, url: &Url) -> Security {
         match &self.peer {
             Some(tls) if url.is_tls() => Security::Tls(tls.clone()),

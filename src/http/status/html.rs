@@ -159,7 +159,11 @@ fn prefixes(busiest: Option<Vec<Busy>>) -> String {
         None => {
             return card(
                 "",
-                &element("p", "dim", "Key prefixes are hidden, because authentication is on."),
+                &element(
+                    "p",
+                    "dim",
+                    "Key prefixes are hidden, because authentication is on or clients need a certificate.",
+                ),
             );
         }
         Some(rows) if rows.is_empty() => {

@@ -4,7 +4,8 @@
 //! gets the finished page, so readers cost almost nothing. The page needs no quorum, and it loads nothing from elsewhere.
 //!
 //! The busiest prefixes come from the store's history, so a write pays nothing for them. The page hides them while
-//! authentication is on, because a metrics port knows no users.
+//! authentication is on, because a metrics port knows no users. It also hides them if clients need a certificate and a metrics
+//! port does not ask for one.
 
 mod html;
 
@@ -31,16 +32,17 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// Forbids the browser to load anything but the page itself.
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; img-src data:";
 
-/// Starts the task that keeps the page current, and returns the routes that serve it.
-pub fn routes(internals: &Internals) -> Router {
+/// Starts the task that keeps the page current, and returns the routes that serve it. With `hides_keys`, the page never shows
+/// a prefix.
+pub fn routes(internals: &Internals, hides_keys: bool) -> Router {
     let mut looks = Looks::default();
-    let page = Arc::new(Mutex::new(looks.next_page(internals)));
+    let page = Arc::new(Mutex::new(looks.next_page(internals, hides_keys)));
     let (mut member, current) = (Periodic::new(internals), page.clone());
     // The page matters most when the workers for clients are overloaded, so it has its own.
     let worker = internals.runtime().worker("status page");
     drop(internals.runtime().spawn(Lane::Serve, "status page", async move {
         while let Some(internals) = member.after(INTERVAL).await {
-            let made = worker.ask(move || (looks.next_page(&internals), looks));
+            let made = worker.ask(move || (looks.next_page(&internals, hides_keys), looks));
             let Some((text, kept)) = made.await else { return };
             looks = kept;
             *current.lock().unwrap_or_else(PoisonError::into_inner) = text;
@@ -70,9 +72,10 @@ struct Look {
 }
 
 impl Looks {
-    fn next_page(&mut self, internals: &Internals) -> Bytes {
+    fn next_page(&mut self, internals: &Internals, hides_keys: bool) -> Bytes {
         let (at, store) = (internals.runtime().now(), internals.reader().store());
-        let (revision, shows_keys) = (store.revision(), !internals.reader().auth().is_enabled());
+        let revision = store.revision();
+        let shows_keys = !hides_keys && !internals.reader().auth().is_enabled();
         let metrics = Scrape::parse(&super::metrics::text(internals));
         let writes = match self.0.back() {
             Some(last) if shows_keys => sample(&store, last.revision, revision),

@@ -208,6 +208,11 @@ impl ServerTls {
         Ok(Self { options, platform, provider, roots, current: Mutex::new(current) })
     }
 
+    /// Tells whether every client needs a certificate.
+    pub fn asks_for_certificates(&self) -> bool {
+        self.options.asks_for_certificates()
+    }
+
     /// Does the handshake.
     ///
     /// If the handshake fails. The alert was already sent. The error contains the stream if it can still be
