@@ -9,10 +9,11 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use tonic::{Request, Response, Status};
 
-use super::status::refused;
+use super::status::{name_too_long, refused, user_has_no_password};
 use super::{Api, Kind, fail};
 use crate::auth::Identity;
 use crate::command::{AuthOp, KeyRange, Op, Outcome, Permission, Refusal, Secret};
+use crate::machine::backup::NAME_BYTES_MAX;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::auth_server::Auth;
 use crate::server::Caller;
@@ -30,6 +31,11 @@ impl Api {
         caller: &Caller,
         op: AuthOp,
     ) -> Result<Option<pb::ResponseHeader>, Status> {
+        if let AuthOp::UserAdd { user: name, .. } | AuthOp::RoleAdd { role: name } = &op
+            && name.len() > NAME_BYTES_MAX
+        {
+            return Err(name_too_long());
+        }
         match self.handle.propose(caller, Op::Auth(op)).await.map_err(fail)? {
             Outcome::Done { revision } => Ok(self.header(revision)),
             other => Err(Status::internal(format!("mainstay: {other:?}"))),
@@ -192,6 +198,11 @@ impl Api {
             let password = secret(request.password);
             self.handle.hash_password(&caller, password).await.map_err(fail)?
         };
+        let auth = self.handle.auth(&caller, |auth, who| auth.permits_admin(who)).await;
+        let has_none = auth.map_err(fail)?.user(&request.name).is_some_and(|user| user.no_password);
+        if has_none && !password.0.is_empty() {
+            return Err(user_has_no_password());
+        }
         let op = AuthOp::UserChangePassword { user: request.name, password };
         let header = self.change(&caller, op).await?;
         Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))

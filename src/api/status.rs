@@ -10,6 +10,7 @@ use tonic::{Code, Status};
 use crate::auth::jwt::JwtError;
 use crate::cluster::{Undowngradable, UnsafeChange};
 use crate::command::Refusal;
+use crate::machine::backup::NAME_BYTES_MAX;
 use crate::server::ServeError;
 
 /// Makes the status of a failed request.
@@ -18,6 +19,9 @@ pub fn status(error: &ServeError) -> Status {
         ServeError::Refused(refusal, _) => return refused(refusal),
         ServeError::NoSpaceForCopy(..) => {
             return Status::resource_exhausted(format!("mainstay: {error}"));
+        }
+        ServeError::NoBackup(why) => {
+            return Status::failed_precondition(format!("mainstay: {why}"));
         }
         ServeError::NotDefragmented(why) => return Status::unknown(format!("mainstay: {why}")),
         ServeError::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
@@ -187,6 +191,10 @@ pub fn read_back(status: &Status) -> Option<ServeError> {
         Refusal::NotLearner,
         Refusal::LearnerNotReady,
         Refusal::NotEnoughStarted,
+        Refusal::UserEmpty,
+        Refusal::UserNotFound,
+        Refusal::AuthOldRevision,
+        Refusal::PermissionDenied,
     ];
     refusals
         .into_iter()
@@ -197,6 +205,20 @@ pub fn read_back(status: &Status) -> Option<ServeError> {
 /// Makes the status of a request with a malformed list of URLs.
 pub fn bad_member_urls() -> Status {
     Status::invalid_argument("etcdserver: given member URLs are invalid")
+}
+
+/// Makes the status of a new user or role whose name no backup could hold.
+pub fn name_too_long() -> Status {
+    Status::invalid_argument(format!(
+        "mainstay: the name of a user or role must not exceed {NAME_BYTES_MAX} bytes"
+    ))
+}
+
+/// Makes the status of a new password for a user who was added without one.
+pub fn user_has_no_password() -> Status {
+    Status::failed_precondition(
+        "mainstay: this user was added with --no-password and cannot have a password; delete the user and add it again",
+    )
 }
 
 /// Formats a status as Go prints it. Watchers get errors in this form.

@@ -43,7 +43,7 @@ impl BackupStream {
         }
         let (reader, began) = (internals.reader().clone(), internals.runtime().now());
         let backup = internals.slice(of, move || Backup::new(&reader)).await?;
-        let backup = backup.map_err(|why| damaged(&internals, &why))?;
+        let backup = backup.map_err(|why| failed(&internals, &why))?;
         let revision = backup.revision();
         info!(revision = revision.0, "sending database snapshot to client");
         let backup = Sliced::new(&internals, of, backup);
@@ -56,7 +56,7 @@ impl BackupStream {
     /// When the store is damaged, or the member stops.
     pub async fn next(&mut self) -> Result<Piece, ServeError> {
         let piece = self.backup.next(Backup::step).await?;
-        let piece = piece.map_err(|why| damaged(&self.internals, &why))?;
+        let piece = piece.map_err(|why| failed(&self.internals, &why))?;
         if let Piece::Hash(_) = piece {
             self.internals.metrics().last_backup.set_seconds(self.internals.runtime().wall());
             info!(
@@ -97,7 +97,10 @@ fn is_in_the_way(internals: &Internals) -> bool {
     internals.shared.postponed.is_overdue(&internals.reader().store(), internals.runtime().now())
 }
 
-fn damaged(internals: &Internals, why: &BackupError) -> ServeError {
+fn failed(internals: &Internals, why: &BackupError) -> ServeError {
+    if let BackupError::LongName { .. } = why {
+        return ServeError::NoBackup(why.to_string());
+    }
     error!(error = %why, "a backup found damage in the store");
     ServeError::Refused(Refusal::Damaged, internals.reader().revision())
 }

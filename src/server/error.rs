@@ -78,6 +78,9 @@ pub enum ServeError {
          free"
     )]
     NoSpaceForCopy(u64, u64),
+    /// The store contains something that the format of backups cannot hold. The text says what to do.
+    #[error("{0}")]
+    NoBackup(String),
     /// The store could not be defragmented. It continues as it was, unless the member stops.
     #[error("{0}")]
     NotDefragmented(String),

@@ -95,6 +95,7 @@ macro_rules! serve_errors {
 
 serve_errors! {
     Refused(example().0, example().1) => ResourceExhausted, "etcdserver: mvcc: database space exceeded";
+    NoBackup("why".to_owned()) => FailedPrecondition, "mainstay: why";
     NoLeader => Unavailable, "etcdserver: no leader";
     Timeout => Unavailable, "etcdserver: request timed out";
     TimeoutLeaderFailed => Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";

@@ -48,6 +48,7 @@ mod wal;
 mod write;
 
 pub use hash::{FileHash, hash_kv};
+pub use page::KEY_BYTES_MAX;
 pub use read::{FileError, Image};
 pub use status::{FileStatus, key_row, status};
 pub use wal::{MemberLog, Wal, WalEntry};

@@ -19,7 +19,7 @@ pub(super) const ELEMENT_BYTES: usize = 16;
 pub(super) const META_BYTES: usize = 64;
 
 /// The longest key.
-pub(super) const KEY_BYTES_MAX: usize = 32_768;
+pub const KEY_BYTES_MAX: usize = 32_768;
 
 /// The first page that a tree may use. The meta pages come before it.
 pub(super) const FIRST_PAGE: u64 = 2;

@@ -37,3 +37,6 @@ pub use take_over::{EtcdMember, Unfit, take_over};
 
 /// The storage version in the files. etcd 3.6 and later versions accept it. Earlier versions ignore it.
 const STORAGE_VERSION: &str = "3.6.0";
+
+/// The longest name of a user or role. A name is a key in a backup, and etcd's format limits those.
+pub const NAME_BYTES_MAX: usize = crate::etcdfile::KEY_BYTES_MAX;

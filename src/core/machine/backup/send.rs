@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::STORAGE_VERSION;
+use super::{NAME_BYTES_MAX, STORAGE_VERSION};
 use crate::buggify;
 use crate::cluster::Alarms;
 use crate::etcdfile::{Changed, HASH_BYTES, Layout, Writer, rows};
@@ -37,6 +37,17 @@ pub enum BackupError {
     /// A row of a small table is damaged.
     #[error("a row of table {} is damaged", .0.name())]
     Table(Table),
+    /// A user or role has a name that the format cannot hold. Earlier releases accepted such names.
+    #[error(
+        "a backup cannot hold the {kind} whose name begins with {start:?}, because the name exceeds {NAME_BYTES_MAX} bytes; \
+         find it with `mainstayctl {kind} list` and remove it with `mainstayctl {kind} delete`"
+    )]
+    LongName {
+        /// `user` or `role`.
+        kind: &'static str,
+        /// The first bytes of the name.
+        start: String,
+    },
     /// The two passes found different rows.
     #[error(transparent)]
     Changed(#[from] Changed),
@@ -121,7 +132,7 @@ impl Backup {
     /// Does a small part of the work. Call it until it returns the hash, on a thread that may wait for the disk.
     ///
     /// # Errors
-    /// If the store is damaged.
+    /// If the store is damaged, or if a name is too long for the format.
     pub fn step(&mut self) -> Result<Piece, BackupError> {
         let Some(mut writer) = self.writer.take() else {
             return Ok(Piece::Hash(std::mem::take(&mut self.hasher).finalize().into()));
@@ -135,6 +146,12 @@ impl Backup {
         for (name, rows) in &self.small {
             writer.bucket(name);
             for (key, value) in rows {
+                if key.len() > NAME_BYTES_MAX {
+                    // The keys of all other buckets have a fixed length.
+                    let kind = if *name == rows::AUTH_USERS { "user" } else { "role" };
+                    let start = String::from_utf8_lossy(&key[..32]).into_owned();
+                    return Err(BackupError::LongName { kind, start });
+                }
                 writer.row(key, value);
             }
         }
