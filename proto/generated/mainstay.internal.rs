@@ -11,11 +11,24 @@ pub struct Extension {
     /// Belongs to a request that activates an alarm. The named member raises the alarm itself, so it may also clear it.
     #[prost(bool, tag = "9")]
     pub automatic_alarm: bool,
+    /// The proposer. Entries of etcd and of earlier releases have neither field.
+    #[prost(oneof = "extension::Sender", tags = "3, 4")]
+    pub sender: ::core::option::Option<extension::Sender>,
     #[prost(oneof = "extension::Command", tags = "10, 11, 14, 15, 16")]
     pub command: ::core::option::Option<extension::Command>,
 }
 /// Nested message and enum types in `Extension`.
 pub mod extension {
+    /// The proposer. Entries of etcd and of earlier releases have neither field.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Sender {
+        /// A member proposed the command for its own purposes. The value is always true.
+        #[prost(bool, tag = "3")]
+        Own(bool),
+        /// A client sent the command. The value identifies the password of its user, and is 0 if there is none.
+        #[prost(uint32, tag = "4")]
+        ClientCredential(u32),
+    }
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Command {
         #[prost(message, tag = "10")]
@@ -656,12 +669,18 @@ pub struct ForwardLeaseTimeToLiveResponse {
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardMemberPromoteRequest {
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
     #[prost(uint64, tag = "2")]
     pub id: u64,
+    /// The user who asks. It is empty if no user has authenticated.
+    #[prost(string, tag = "3")]
+    pub user: ::prost::alloc::string::String,
+    /// Identifies the password of that user. Earlier releases send neither field.
+    #[prost(uint32, optional, tag = "4")]
+    pub credential: ::core::option::Option<u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardMemberPromoteResponse {

@@ -49,6 +49,7 @@ scenarios! {
     a_slow_write_delays_no_renewal = "renewal-behind-slow-write",
     a_watch_begins_after_what_its_client_has_read = "read-then-watch",
     an_old_token_is_refused_as_soon_as_the_new_password_is_applied = "changed-password",
+    a_lagging_member_does_not_authorise_by_its_old_users = "lagging-authority",
     a_member_with_a_wrong_value_is_named_and_rebuilt = "wrong-value",
     a_leader_with_a_wrong_value_is_named_and_rebuilt = "wrong-value-of-the-leader",
     a_lock_has_one_owner_while_leaders_change = "locks",

@@ -7,10 +7,11 @@ use tonic::Status;
 use super::fail;
 use super::patience::{Patience, too_slow};
 use super::watch::Receiver;
+use crate::auth::Auth;
 use crate::machine::backup::Piece;
 use crate::proto::etcdserverpb as pb;
 use crate::runtime::Lane;
-use crate::server::{BackupStream, Handle};
+use crate::server::{BackupStream, Handle, StreamGuard};
 
 /// The size of a blob, as in etcd.
 const BLOB_BYTES: usize = 32 << 10;
@@ -21,10 +22,14 @@ const MESSAGES_MAX: usize = 4;
 type Message = Result<pb::SnapshotResponse, Status>;
 
 /// Sends a backup. It reads the next piece only when the client has taken the previous one.
-pub(super) fn stream(handle: &Handle, backup: BackupStream) -> Receiver<Message> {
+pub(super) fn stream(
+    handle: &Handle,
+    backup: BackupStream,
+    guard: StreamGuard,
+) -> Receiver<Message> {
     let (messages, stream) = mpsc::channel(MESSAGES_MAX);
     let patience = Patience::new(handle.runtime());
-    let mut sending = Sending { messages, version: backup.version(), patience };
+    let mut sending = Sending { messages, version: backup.version(), patience, guard };
     handle.runtime().spawn(Lane::Serve, "backup", async move {
         if let Err(Some(status)) = sending.run(backup).await {
             // The client may be gone.
@@ -38,6 +43,7 @@ struct Sending {
     messages: mpsc::Sender<Message>,
     version: String,
     patience: Patience,
+    guard: StreamGuard,
 }
 
 /// The reason why a backup ended early, or `None` if the client has gone.
@@ -81,6 +87,7 @@ impl Sending {
         blob: &[u8],
         remaining_bytes: u64,
     ) -> Result<(), Ended> {
+        self.guard.check(Auth::permits_admin).map_err(|error| Some(fail(error)))?;
         let response = pb::SnapshotResponse {
             header: None,
             remaining_bytes,

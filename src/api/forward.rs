@@ -6,6 +6,7 @@ use std::time::Duration;
 use tonic::{Code, Status};
 
 use super::status::read_back;
+use crate::auth::Principal;
 use crate::proto::internal as wire;
 use crate::runtime::{BoxFuture, Instant, timeout};
 use crate::server::{HashOf, PeerCalls, PeerHash, ServeError};
@@ -111,13 +112,20 @@ impl PeerCalls for Forward {
         })
     }
 
-    fn promote(&self, leader: NodeId, id: NodeId) -> BoxFuture<'static, Result<(), ServeError>> {
+    fn promote(
+        &self,
+        leader: NodeId,
+        id: NodeId,
+        by: Principal,
+    ) -> BoxFuture<'static, Result<(), ServeError>> {
         let transport = self.transport.clone();
         Box::pin(async move {
             let mut client = transport.client(leader).ok_or(ServeError::NoLeader)?;
             let request = wire::ForwardMemberPromoteRequest {
                 cluster_id: transport.cluster_id().0,
                 id: id.0,
+                user: by.user,
+                credential: Some(by.credential),
             };
             let call = client.forward_member_promote(request);
             transport

@@ -91,10 +91,13 @@ impl Kv for Api {
             return Err(Status::unimplemented("RangeStream does not support revision filters"));
         }
         let read = self.handle.range(&caller, &range, !serializable).await.map_err(fail)?;
+        let guard = self.handle.stream_guard(&caller).map_err(fail)?;
         let (chunks, stream) = mpsc::channel(2);
         let api = self.clone();
         self.handle.runtime().spawn(Lane::Serve, "range stream", async move {
-            if let Err(status) = api.stream_range(&caller, read, &chunks).await {
+            let permit =
+                || guard.check(|auth, who| auth.permits_read(who, &range.range)).map_err(fail);
+            if let Err(status) = api.stream_range(&caller, read, &chunks, &permit).await {
                 let _ = chunks.send(Err(status)).await;
             }
         });
@@ -225,6 +228,9 @@ impl Api {
 
 type Chunks = mpsc::Sender<Result<pb::RangeStreamResponse, Status>>;
 
+/// Checks that the client may still read the range.
+type Permit<'a> = &'a (dyn Fn() -> Result<(), Status> + Sync);
+
 fn chunk(response: pb::RangeResponse) -> pb::RangeStreamResponse {
     pb::RangeStreamResponse { range_response: Some(response) }
 }
@@ -257,6 +263,7 @@ impl Api {
         caller: &Caller,
         read: Read,
         chunks: &Chunks,
+        permit: Permit<'_>,
     ) -> Result<(), Status> {
         let bytes_max = self.handle.limits().request_bytes_max;
         let mut patience = Patience::new(self.handle.runtime());
@@ -264,7 +271,7 @@ impl Api {
             Read::Done(outcome) => {
                 let header = self.header(outcome.revision);
                 let all = cut(convert::range_response(outcome, header), bytes_max);
-                return send_chunks(all, chunks, &mut patience).await;
+                return send_chunks(all, chunks, &mut patience, permit).await;
             }
             Read::Long(read) => read,
         };
@@ -276,12 +283,12 @@ impl Api {
                 Slice::Keys(kvs) => {
                     let outcome = RangeOutcome { kvs, ..RangeOutcome::default() };
                     let part = cut(convert::range_response(outcome, None), bytes_max);
-                    send_chunks(part, chunks, &mut patience).await?;
+                    send_chunks(part, chunks, &mut patience, permit).await?;
                 }
                 Slice::End { count, more } => {
                     let outcome = RangeOutcome { count, more, ..RangeOutcome::default() };
                     let last = convert::range_response(outcome, header);
-                    return send_chunks(vec![last], chunks, &mut patience).await;
+                    return send_chunks(vec![last], chunks, &mut patience, permit).await;
                 }
             }
             if chunks.is_closed() {
@@ -296,8 +303,10 @@ async fn send_chunks(
     part: Vec<pb::RangeResponse>,
     to: &Chunks,
     patience: &mut Patience,
+    permit: Permit<'_>,
 ) -> Result<(), Status> {
     for response in part {
+        permit()?;
         match patience.send(to, response.encoded_len(), Ok(chunk(response))).await {
             Ok(()) => {}
             Err(Some(status)) => return Err(status),

@@ -131,8 +131,9 @@ impl Maintenance for Api {
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let caller = self.admit(&request, Kind::Anyone).await?;
+        let guard = self.handle.stream_guard(&caller).map_err(fail)?;
         let backup = self.handle.backup(&caller).await.map_err(fail)?;
-        Ok(Response::new(Box::pin(super::backup::stream(&self.handle, backup))))
+        Ok(Response::new(Box::pin(super::backup::stream(&self.handle, backup, guard))))
     }
 
     async fn move_leader(

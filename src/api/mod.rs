@@ -156,7 +156,7 @@ impl Api {
     }
 
     /// Returns the operations for administrators, if the caller is one.
-    fn admin(&self, caller: &Caller) -> Result<Admin<'_>, Status> {
+    fn admin<'a>(&'a self, caller: &'a Caller) -> Result<Admin<'a>, Status> {
         self.handle.admin(caller).map_err(fail)
     }
 

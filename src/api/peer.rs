@@ -16,6 +16,7 @@ use tracing::warn;
 
 use super::watch::Receiver;
 use super::{state_copy, status};
+use crate::auth::Principal;
 use crate::cluster::UnsafeChange;
 use crate::codec::chunks::decode_chunk;
 use crate::config::ETCD_VERSION;
@@ -261,7 +262,10 @@ impl Peer for PeerApi {
     ) -> Result<Response<wire::ForwardMemberPromoteResponse>, Status> {
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
-        self.internals.promote_here(NodeId(request.id)).await.map_err(|error| fail(&error))?;
+        // An earlier release names no user, so its request succeeds only while authentication is off.
+        let by =
+            Principal { user: request.user, credential: request.credential.unwrap_or_default() };
+        self.internals.promote_here(NodeId(request.id), &by).await.map_err(|error| fail(&error))?;
         Ok(Response::new(wire::ForwardMemberPromoteResponse {
             applied_index: self.internals.status().applied.index.0,
         }))

@@ -2,10 +2,15 @@
 //!
 //! Invariant: only [`Handle::admin`](super::Handle::admin) gives a service an [`Admin`], and it checks the caller. If
 //! authentication is off, every caller is an administrator.
+//!
+//! Each operation is also authorised in log order, because this member may lag. The machine checks a replicated operation when
+//! it applies the entry. A local operation is checked behind a read barrier (`Handle::permit_local_admin`).
 
 use super::error::ServeError;
+use super::handle::{Caller, Handle};
 use super::internals::Internals;
 use super::sliced::Sliced;
+use crate::auth::{Auth, Principal};
 use crate::cluster::{self, Change, Member, Membership, Undowngradable, Version};
 use crate::command::{Op, Refusal};
 use crate::machine::backup::FullHash;
@@ -14,14 +19,18 @@ use crate::types::{ConnectionId, NodeId};
 
 /// The operations for one request of an administrator.
 pub struct Admin<'a> {
+    handle: &'a Handle,
     internals: &'a Internals,
+    caller: &'a Caller,
+    /// The user of the caller.
+    by: Principal,
     /// The connection of the caller.
     of: ConnectionId,
 }
 
 impl<'a> Admin<'a> {
-    pub(super) fn new(internals: &'a Internals, of: ConnectionId) -> Self {
-        Self { internals, of }
+    pub(super) fn new(handle: &'a Handle, caller: &'a Caller, by: Principal) -> Self {
+        Self { handle, internals: &handle.internals, caller, by, of: caller.connection }
     }
 
     /// Hashes all keys at a revision, as etcd does.
@@ -29,6 +38,7 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// When the store refuses the revision.
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, ServeError> {
+        self.handle.permit_local_admin(self.caller).await?;
         let store = self.internals.reader().store();
         let refused = |refusal| ServeError::Refused(refusal, store.revision());
         let job = store.hash_job(revision).map_err(refused)?;
@@ -40,6 +50,7 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// When the store is damaged.
     pub async fn hash(&self) -> Result<u32, ServeError> {
+        self.handle.permit_local_admin(self.caller).await?;
         let internals = self.internals;
         let reader = internals.reader().clone();
         let damaged = |_| ServeError::Refused(Refusal::Damaged, internals.reader().revision());
@@ -59,6 +70,7 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// When the disk has no space for the copy, a disk error occurs, or the member stops.
     pub async fn defragment(&self) -> Result<(), ServeError> {
+        self.handle.permit_local_admin(self.caller).await?;
         self.internals.defragment().await
     }
 
@@ -67,6 +79,7 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// When this member does not lead, or when the other member does not take over in time.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ServeError> {
+        self.handle.permit_local_admin(self.caller).await?;
         self.internals.transfer_leader(to).await
     }
 
@@ -87,7 +100,7 @@ impl<'a> Admin<'a> {
         let change = Change::Add { member: member.clone(), learners_max };
         let check =
             |members: &Membership| cluster::may_add(members, learner, &internals.reachable());
-        let members = internals.change_members(&change, check).await?;
+        let members = internals.change_members(&change, &self.by, check).await?;
         Ok((member, members))
     }
 
@@ -98,7 +111,7 @@ impl<'a> Admin<'a> {
     pub async fn member_remove(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
         let internals = self.internals;
         let check = |members: &Membership| cluster::may_remove(members, id, &internals.reachable());
-        internals.change_members(&Change::Remove(id), check).await
+        internals.change_members(&Change::Remove(id), &self.by, check).await
     }
 
     /// Changes the peer URLs of a member. Returns all members.
@@ -110,7 +123,7 @@ impl<'a> Admin<'a> {
         id: NodeId,
         peer_urls: Vec<String>,
     ) -> Result<Vec<Member>, ServeError> {
-        self.internals.change_members(&Change::Update { id, peer_urls }, |_| Ok(())).await
+        self.internals.change_members(&Change::Update { id, peer_urls }, &self.by, |_| Ok(())).await
     }
 
     /// Promotes a learner to a voter. Returns all members.
@@ -118,7 +131,7 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// As for [`Admin::member_add`], and when the learner is not in sync with the leader.
     pub async fn member_promote(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
-        self.internals.promote(id).await?;
+        self.internals.promote(id, &self.by).await?;
         // The answer lists the members that this member knows. The barrier makes sure that it knows the change.
         self.internals.read_barrier().await?;
         Ok(self.internals.reader().members().members().cloned().collect())
@@ -131,12 +144,12 @@ impl<'a> Admin<'a> {
     /// When the target is wrong, a downgrade was already started, or no leader answers in time.
     pub async fn downgrade(&self, target: &str, start: bool) -> Result<Version, ServeError> {
         let target = cluster::downgrade_target(target).map_err(ServeError::Undowngradable)?;
-        self.internals.read_barrier_for_client().await?;
+        self.handle.auth(self.caller, Auth::permits_admin).await?;
         let members = self.internals.reader().members();
         members.may_downgrade(target).map_err(ServeError::Undowngradable)?;
         if start {
             let target = Some(target.to_string());
-            self.internals.propose(Op::DowngradeSet { target }).await?;
+            self.handle.propose(self.caller, Op::DowngradeSet { target }).await?;
         }
         members.version().ok_or(ServeError::Undowngradable(Undowngradable::NoVersion))
     }
@@ -146,12 +159,12 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// When there is no downgrade, or no leader answers in time.
     pub async fn cancel_downgrade(&self) -> Result<Option<Version>, ServeError> {
-        self.internals.read_barrier_for_client().await?;
+        self.handle.auth(self.caller, Auth::permits_admin).await?;
         let members = self.internals.reader().members();
         if members.downgrade_target().is_none() {
             return Err(ServeError::Undowngradable(Undowngradable::NotRunning));
         }
-        self.internals.propose(Op::DowngradeSet { target: None }).await?;
+        self.handle.propose(self.caller, Op::DowngradeSet { target: None }).await?;
         Ok(members.version())
     }
 }

@@ -14,9 +14,9 @@ use super::crew::Crew;
 use super::error::ServeError;
 use crate::auth::jwt::{Jwt, JwtError};
 use crate::auth::{Auth, Change, Identity, Known, TOKEN_LETTERS, Tokens, token_index};
-use crate::command::Secret;
+use crate::command::{Refusal, Secret};
 use crate::runtime::{Instant, Runtime};
-use crate::types::{ConnectionId, Index};
+use crate::types::{ConnectionId, Index, Revision};
 
 /// The maximum length of a password. bcrypt ignores all further bytes.
 const PASSWORD_BYTES_MAX: usize = 72;
@@ -121,7 +121,11 @@ impl Authentication {
             }
             (Proof::Token(_), TokenKind::Disabled) => None,
         };
-        known.ok_or(ServeError::InvalidToken)
+        let who = known.ok_or(ServeError::InvalidToken)?;
+        if auth.has_revoked(&who) {
+            return Err(ServeError::Refused(Refusal::AuthOldRevision, Revision(0)));
+        }
+        Ok(who)
     }
 
     /// Signs a token for a user. Returns `None` if tokens are created through the log instead.

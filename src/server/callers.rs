@@ -26,6 +26,7 @@ use super::reads::Reads;
 use super::replies::Replies;
 use super::request_ids::RequestIds;
 use super::requests::{Proposed, Requests};
+use crate::auth::Principal;
 use crate::buggify;
 use crate::cluster::Change;
 use crate::command::{Command, Op};
@@ -117,7 +118,7 @@ impl Callers {
     pub(super) fn propose_own(&mut self, op: Op) -> Proposal {
         let id = self.ids.next();
         self.leases.proposed(id, &op);
-        let command = Command { id, user: String::new(), auth_revision: 0, op };
+        let command = Command::own(id, op);
         let payload = Payload::Command(command.encode());
         Proposal { id: RequestIds::proposal(id), payload }
     }
@@ -126,6 +127,7 @@ impl Callers {
     pub(super) fn propose_change(
         &mut self,
         change: &Change,
+        by: &Principal,
         reply: MembersReply,
         now: Instant,
         term: Term,
@@ -134,7 +136,7 @@ impl Callers {
             return None;
         }
         let (id, deadline) = (self.ids.next(), now + CHANGE_TIMEOUT);
-        Some(self.membership_changes.add(id, change, reply, deadline, term))
+        Some(self.membership_changes.add(id, change, by, reply, deadline, term))
     }
 
     /// Returns the proposals that were lost, which the node must get again in `term`.

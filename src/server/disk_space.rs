@@ -59,8 +59,9 @@ use tracing::{error, info, warn};
 
 use super::error::ServeError;
 use super::internals::{Internals, OnThread};
+use crate::auth::Identity;
 use crate::cluster::alarms::{Alarm, NOSPACE};
-use crate::command::{AlarmAction, Command, Op, Refusal, Txn, TxnOp};
+use crate::command::{AlarmAction, Command, Op, Refusal, Sender, Txn, TxnOp};
 use crate::directory::Places;
 use crate::raft::{Payload, Role};
 use crate::runtime::{Disk, Runtime, Worker};
@@ -303,7 +304,7 @@ pub(super) async fn check_write(internals: &Internals, op: &Op) -> Result<(), Se
         warn!(quota, "message exceeded backend quota; raising alarm");
     }
     let alarm = Op::Alarm { action: AlarmAction::ActivateAutomatic, member: own, alarm: NOSPACE };
-    internals.submit(ConnectionId(0), String::new(), 0, alarm).await?;
+    internals.submit(ConnectionId(0), Sender::Member, Identity::default(), alarm).await?;
     refused
 }
 
@@ -500,7 +501,7 @@ mod tests {
         let entry = |action, member, alarm| {
             let op = Op::Alarm { action, member, alarm };
             let (id, user) = (RequestId::anonymous(1), String::new());
-            Payload::Command(Command { id, user, auth_revision: 0, op }.encode())
+            Payload::Command(Command { user, ..Command::unmarked(id, op) }.encode())
         };
         let raised = entry(AlarmAction::Activate, 7, NOSPACE);
         let cleared = entry(AlarmAction::Deactivate, 7, NOSPACE);

@@ -409,9 +409,9 @@ impl Driver {
             Event::Deadlines { after, reply } => {
                 let _ = reply.send(Ok(self.callers.leases().deadlines(after)));
             }
-            Event::Member { change, reply } => {
+            Event::Member { change, by, reply } => {
                 let term = self.consensus.node().term();
-                self.consensus.propose(self.callers.propose_change(&change, reply, now, term));
+                self.consensus.propose(self.callers.propose_change(&change, &by, reply, now, term));
             }
             Event::Defragment { reply } => {
                 self.defragmentation.request(reply, self.applier.reader());

@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 use super::error::ServeError;
 use super::log_writer::LogReport;
 use super::{proposals, reads};
+use crate::auth::Principal;
 use crate::cluster::{Change, Member};
 use crate::command::RequestId;
 use crate::machine::snapshot::Sender;
@@ -40,7 +41,7 @@ pub(crate) enum Event {
         reply: oneshot::Sender<Result<Vec<(Duration, LeaseId)>, ServeError>>,
     },
     /// An operator changes the membership.
-    Member { change: Change, reply: MembersReply },
+    Member { change: Change, by: Principal, reply: MembersReply },
     /// An operator wants the store to be defragmented.
     Defragment { reply: super::defragment::Reply },
     /// A run of the defragmentation has ended.

@@ -18,15 +18,15 @@ use super::response_memory::UnfinishedResponse;
 use super::sliced::Sliced;
 use super::status::NodeStatus;
 use super::watch_stream::WatchStream;
-use crate::auth::{Auth, Identity, LeaseKeys, Rights};
+use crate::auth::{Auth, Identity, LeaseKeys, Principal, Rights};
 use crate::cluster::{Alarm, Member, Membership};
 use crate::command::{
-    AuthOp, KeyRange, Op, Outcome, Range, RangeOutcome, Refusal, Secret, Txn, TxnOutcome,
+    AuthOp, KeyRange, Op, Outcome, Range, RangeOutcome, Refusal, Secret, Sender, Txn, TxnOutcome,
 };
 use crate::machine::LeaseInfo;
 use crate::metrics::Metrics;
 use crate::mvcc::Read;
-use crate::runtime::{Runtime, latest};
+use crate::runtime::{Runtime, latest, timeout};
 use crate::types::{ClusterId, ConnectionId, LeaseId, NodeId, Revision, Term};
 
 /// A transaction that reads at most this many keys takes a few milliseconds.
@@ -46,7 +46,7 @@ type LeaseCheck = fn(&Auth, &Identity, LeaseId, LeaseKeys<'_>) -> Result<(), Ref
 pub struct Caller {
     proof: Proof,
     /// Connections take turns where requests have to wait.
-    connection: ConnectionId,
+    pub(super) connection: ConnectionId,
 }
 
 /// The properties of a request that are checked before its content.
@@ -159,13 +159,54 @@ impl Handle {
         if self.internals.status_is_corrupt() { Err(ServeError::CorruptMember) } else { Ok(()) }
     }
 
-    /// Returns the operations for administrators.
+    /// Returns the operations for administrators. This check uses the users that this member knows, which may be outdated. So
+    /// each operation is authorised again in log order.
     ///
     /// # Errors
     /// When the caller is not an administrator.
-    pub fn admin(&self, caller: &Caller) -> Result<Admin<'_>, ServeError> {
-        self.permit(caller, Auth::permits_admin)?;
-        Ok(Admin::new(&self.internals, caller.connection))
+    pub fn admin<'a>(&'a self, caller: &'a Caller) -> Result<Admin<'a>, ServeError> {
+        let by = self.principal(caller, Auth::permits_admin)?;
+        Ok(Admin::new(self, caller, by))
+    }
+
+    /// Like [`Handle::permit`], but returns the user for later checks.
+    fn principal(
+        &self,
+        caller: &Caller,
+        check: impl FnOnce(&Auth, &Identity) -> Result<(), Refusal>,
+    ) -> Result<Principal, ServeError> {
+        let auth = self.internals.reader().auth();
+        let who = self.identify(caller, &auth)?;
+        check(&auth, &who).map_err(|refusal| self.refused(refusal))?;
+        Ok(auth.principal(who.user))
+    }
+
+    /// Authorises an administrator's operation that does not go through the log. The result is that of [`Handle::permit`].
+    ///
+    /// The read barrier makes the check see every acknowledged change of users. But an operator must be able to examine and
+    /// back up a cluster that has lost its quorum. So a member with authentication off continues if no leader answers. Until
+    /// that member learns of a change, anybody can read its keys with a serializable request anyway.
+    pub(super) async fn permit_local_admin(
+        &self,
+        caller: &Caller,
+    ) -> Result<Arc<Auth>, ServeError> {
+        let internals = &self.internals;
+        if self.permit(caller, Auth::permits_admin)?.is_enabled() {
+            self.read_barrier(caller).await?;
+        } else if internals.status().leader.is_some() {
+            let limit = 2 * self.limits().election_timeout;
+            let _ = timeout(self.runtime(), limit, self.read_barrier(caller)).await;
+        }
+        self.permit(caller, Auth::permits_admin)
+    }
+
+    /// Returns a guard for a response that is sent in many messages.
+    ///
+    /// # Errors
+    /// When the caller's token is not valid.
+    pub fn stream_guard(&self, caller: &Caller) -> Result<StreamGuard, ServeError> {
+        let user = self.principal(caller, |_, _| Ok(()))?;
+        Ok(StreamGuard { handle: self.clone(), caller: caller.clone(), user })
     }
 
     /// Refuses a caller who has not signed in.
@@ -385,24 +426,27 @@ impl Handle {
     /// # Errors
     /// As for [`Internals::propose`], and when the caller has no permission.
     pub async fn propose(&self, caller: &Caller, op: Op) -> Result<Outcome, ServeError> {
+        let identify = |auth: &Auth| -> Result<_, ServeError> {
+            let who = self.identify(caller, auth)?;
+            Ok((auth.credential(&who.user), who))
+        };
         let mut auth = self.internals.reader().auth();
-        let mut who = self.identify(caller, &auth)?;
+        let (mut credential, mut who) = identify(&auth)?;
         loop {
-            // Members propose some commands without a user, and the machine accepts them. So this check must refuse
-            // such commands from clients.
+            // A member of an earlier release would take such a command without a user for that of a member.
             auth.permits_anybody_to(&who, &op).map_err(|refusal| self.refused(refusal))?;
-            let (user, revision) = (who.user.clone(), who.revision);
-            let proposed = self.internals.propose_as(caller.connection, user, revision, op.clone());
+            let (of, sender) = (caller.connection, Sender::Client { credential });
+            let proposed = self.internals.propose_as(of, sender, who.clone(), op.clone());
             let outdated = match proposed.await {
                 Err(ServeError::Refused(why, at)) if is_about_identity(&why) => (why, at),
                 result => return result,
             };
             auth = self.internals.reader().auth();
-            let now = self.identify(caller, &auth)?;
-            if now == who {
+            let now = identify(&auth)?;
+            if now == (credential, who) {
                 return Err(ServeError::Refused(outdated.0, outdated.1));
             }
-            who = now;
+            (credential, who) = now;
         }
     }
 
@@ -501,7 +545,7 @@ impl Handle {
     /// When the store is damaged, when the member stops, or when the caller is not an administrator.
     pub async fn backup(&self, caller: &Caller) -> Result<BackupStream, ServeError> {
         self.trust()?;
-        let auth = self.permit(caller, Auth::permits_admin)?;
+        let auth = self.permit_local_admin(caller).await?;
         let backup = BackupStream::open(self.internals.clone(), caller.connection).await?;
         self.still_permit(caller, &auth, Auth::permits_admin)?;
         Ok(backup)
@@ -565,6 +609,7 @@ impl Handle {
         // The remaining time came from the leader's clock. This member reads the lease itself, so its state must
         // be at least as new.
         self.read_barrier(caller).await?;
+        self.anybody(caller)?;
         Ok(left.and_then(|millis| Some((self.internals.reader().lease(id)?, millis))))
     }
 
@@ -618,6 +663,34 @@ impl Handle {
     pub fn members(&self, caller: &Caller) -> Result<Vec<Member>, ServeError> {
         self.anybody(caller)?;
         Ok(self.internals.reader().members().members().cloned().collect())
+    }
+}
+
+/// Checks the permission again before each message of a long response.
+///
+/// The response outlives the expiry of its token and changes to other users. It ends when its user is deleted, gets another
+/// password, or loses the permission.
+pub struct StreamGuard {
+    handle: Handle,
+    caller: Caller,
+    user: Principal,
+}
+
+impl StreamGuard {
+    /// Checks the user against the current users and roles.
+    ///
+    /// # Errors
+    /// When the response must end.
+    pub fn check(
+        &self,
+        check: impl Fn(&Auth, &Identity) -> Result<(), Refusal>,
+    ) -> Result<(), ServeError> {
+        let auth = self.handle.internals.reader().auth();
+        if auth.verify(&self.user).and_then(|who| check(&auth, &who)).is_ok() {
+            return Ok(());
+        }
+        // A certificate may still identify the caller, for example if authentication was off at the start.
+        self.handle.permit(&self.caller, check).map(drop)
     }
 }
 

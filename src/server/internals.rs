@@ -30,8 +30,9 @@ use super::request_ids::RequestIds;
 use super::response_memory::ResponseMemory;
 use super::status::NodeStatus;
 use super::stream_waker::wake_in_turns;
+use crate::auth::{Identity, Principal};
 use crate::cluster::{self, Change, Member, Membership, Reachable, UnsafeChange};
-use crate::command::{Command, Op, Outcome, Refusal};
+use crate::command::{self, Command, Op, Outcome, Refusal};
 use crate::lease::{self, Lease, Leases};
 use crate::machine::Reader;
 use crate::machine::snapshot::Sender;
@@ -73,7 +74,12 @@ pub trait PeerCalls: Send + Sync {
         of: HashOf,
     ) -> BoxFuture<'static, Result<PeerHash, String>>;
     /// Promotes a learner at the leader.
-    fn promote(&self, leader: NodeId, id: NodeId) -> BoxFuture<'static, Result<(), ServeError>>;
+    fn promote(
+        &self,
+        leader: NodeId,
+        id: NodeId,
+        by: Principal,
+    ) -> BoxFuture<'static, Result<(), ServeError>>;
     /// Returns the peers that this member is connected to, and the start of each connection.
     fn connected(&self) -> std::collections::BTreeMap<NodeId, Instant>;
 }
@@ -286,34 +292,34 @@ impl Internals {
         Reply::new(self.shared.number, to)
     }
 
-    /// Proposes a command and returns its outcome.
+    /// Proposes a command of the member itself, which needs no permission. Returns its outcome.
     ///
     /// # Errors
     /// [`ServeError::TooLarge`] comes before anything is proposed. After [`ServeError::Timeout`] and
     /// [`ServeError::Stopped`], the command may still be applied. A write is refused when the store has reached
     /// its quota or the disk is nearly full.
     pub async fn propose(&self, op: Op) -> Result<Outcome, ServeError> {
-        self.propose_as(ConnectionId(0), String::new(), 0, op).await
+        self.propose_as(ConnectionId(0), command::Sender::Member, Identity::default(), op).await
     }
 
-    /// Like [`Internals::propose`], for a user whose permissions were checked at a revision of the auth tables.
+    /// Like [`Internals::propose`], for any sender. The machine checks the permissions of a client.
     pub(super) async fn propose_as(
         &self,
         of: ConnectionId,
-        user: String,
-        auth_revision: u64,
+        sender: command::Sender,
+        who: Identity,
         op: Op,
     ) -> Result<Outcome, ServeError> {
         disk_space::check_write(self, &op).await?;
-        self.submit(of, user, auth_revision, op).await
+        self.submit(of, sender, who, op).await
     }
 
     /// Proposes a command without checking the quota and the disk space.
     pub(super) async fn submit(
         &self,
         of: ConnectionId,
-        user: String,
-        auth_revision: u64,
+        sender: command::Sender,
+        who: Identity,
         op: Op,
     ) -> Result<Outcome, ServeError> {
         let id = self.shared.ids.next();
@@ -322,7 +328,7 @@ impl Internals {
         let kind = op.kind();
         // An operator must be able to list and clear alarms in an overloaded cluster.
         let passes = matches!(op, Op::Alarm { .. });
-        let command = Command { id, user, auth_revision, op };
+        let command = Command { id, sender, user: who.user, auth_revision: who.revision, op };
         let data: Bytes = command.encode();
         if data.len() > self.shared.limits.request_bytes_max {
             return Err(ServeError::TooLarge);
@@ -520,6 +526,7 @@ impl Internals {
     pub(super) async fn change_members(
         &self,
         change: &Change,
+        by: &Principal,
         check: impl Fn(&Membership) -> Result<(), UnsafeChange>,
     ) -> Result<Vec<Member>, ServeError> {
         let deadline = self.shared.runtime.now() + CHANGE_TIMEOUT;
@@ -527,8 +534,8 @@ impl Internals {
             if self.shared.limits.strict_reconfig {
                 check(&self.shared.reader.members()).map_err(ServeError::UnsafeChange)?;
             }
-            let change = change.clone();
-            if let Some(members) = self.ask(|reply| Event::Member { change, reply }).await? {
+            let (change, by) = (change.clone(), by.clone());
+            if let Some(members) = self.ask(|reply| Event::Member { change, by, reply }).await? {
                 return Ok(members);
             }
             if self.shared.runtime.now() >= deadline {
@@ -540,14 +547,14 @@ impl Internals {
 
     /// Promotes a learner to a voter. Asks the leader, because only the leader knows how much of the log the learner
     /// has.
-    pub(super) async fn promote(&self, id: NodeId) -> Result<(), ServeError> {
-        self.on_leader(|leader| self.shared.peers.promote(leader, id), || self.promote_here(id))
-            .await
+    pub(super) async fn promote(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
+        let there = |leader| self.shared.peers.promote(leader, id, by.clone());
+        self.on_leader(there, || self.promote_here(id, by)).await
     }
 
     /// Promotes a learner at this member, which must lead.
-    pub async fn promote_here(&self, id: NodeId) -> Result<(), ServeError> {
-        let promoted = self.try_promote(id).await;
+    pub async fn promote_here(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
+        let promoted = self.try_promote(id, by).await;
         let metrics = &self.shared.metrics;
         match &promoted {
             Ok(()) => metrics.promotions.inc(),
@@ -557,7 +564,7 @@ impl Internals {
         promoted
     }
 
-    async fn try_promote(&self, id: NodeId) -> Result<(), ServeError> {
+    async fn try_promote(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
         let (matched, commit) = self.ask(|reply| Event::Progress { of: id, reply }).await?;
         let check = |members: &Membership| {
             // A learner that was added a moment ago may be in the membership but not yet among the leader's peers.
@@ -570,7 +577,7 @@ impl Internals {
             cluster::may_promote(members, matched.or(absent), commit, strict)
         };
         check(&self.shared.reader.members()).map_err(ServeError::UnsafeChange)?;
-        self.change_members(&Change::Promote(id), check).await.map(drop)
+        self.change_members(&Change::Promote(id), by, check).await.map(drop)
     }
 
     /// Replaces this member's store with a compact copy, while the member serves.

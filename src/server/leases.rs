@@ -22,9 +22,9 @@ use tokio::sync::oneshot;
 
 use super::error::ServeError;
 use super::replies::{Replies, Reply};
-use crate::auth::Identity;
+use crate::auth::Principal;
 use crate::cluster::alarms;
-use crate::command::{AuthOp, Command, Op, RequestId};
+use crate::command::{AuthOp, Command, Op, RequestId, Sender};
 use crate::lease::{self, Clock, ClockOptions, Proposal, Renewal};
 use crate::machine::Reader;
 use crate::raft::{Entry, Node, Payload, ReadId};
@@ -151,12 +151,12 @@ impl LeaderLeases {
         match command.op {
             Op::LeaseGrant { id, .. } => self.ahead.add(entry.index, id, false),
             Op::LeaseRevoke { id } => {
-                let who = Identity { user: command.user, revision: command.auth_revision };
-                self.ahead.add(
-                    entry.index,
-                    id,
-                    may_end && reader.auth().permits_admin(&who).is_ok(),
-                );
+                // The permissions of other users depend on the keys that the lease will have.
+                let auth = reader.auth();
+                let is_admin = matches!(command.sender, Sender::Client { credential }
+                    if auth.verify(&Principal { user: command.user, credential })
+                        .is_ok_and(|who| auth.permits_admin(&who).is_ok()));
+                self.ahead.add(entry.index, id, may_end && is_admin);
                 self.ask_again(id, now);
             }
             Op::LeaseExpire { term, leases } if term == entry.term => {

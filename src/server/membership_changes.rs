@@ -21,9 +21,10 @@
 use super::error::ServeError;
 use super::event::{MembersAnswer, MembersReply};
 use super::request_ids::RequestIds;
+use crate::auth::Principal;
 use crate::cluster::Change;
 use crate::command::{Outcome, RequestId};
-use crate::machine::{Reader, conf_change};
+use crate::machine::{Reader, conf_change_by};
 use crate::raft::{Payload, Proposal, Refusal as RaftRefusal};
 use crate::runtime::Instant;
 use crate::types::Term;
@@ -50,13 +51,14 @@ impl MembershipChanges {
         &mut self,
         id: RequestId,
         change: &Change,
+        by: &Principal,
         reply: MembersReply,
         deadline: Instant,
         term: Term,
     ) -> Proposal {
         assert!(self.waiting.iter().all(|waiter| waiter.id != id), "two callers wait for {id}");
         self.waiting.push(Waiter { id, reply, deadline, taken: Some(term) });
-        let payload = Payload::ConfChange(conf_change(change, Some(id)));
+        let payload = Payload::ConfChange(conf_change_by(change, id, by));
         Proposal { id: RequestIds::proposal(id), payload }
     }
 

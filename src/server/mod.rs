@@ -126,7 +126,7 @@ pub use backup_stream::BackupStream;
 pub use corruption::{HashOf, PeerHash};
 pub use disk_space::{DiskSpace, Shares};
 pub use error::ServeError;
-pub use handle::{Admission, Caller, Handle};
+pub use handle::{Admission, Caller, Handle, StreamGuard};
 pub use internals::{Internals, Limits, PeerCalls};
 pub use response_memory::UnfinishedResponse;
 pub use sliced::Sliced;

@@ -90,8 +90,11 @@ pub fn read(input: &[u8]) -> Result<(), String> {
         }
     };
     let Some(op) = op else { return Ok(()) };
-    let command =
-        Command { id: RequestId::anonymous(1), user: "u".to_owned(), auth_revision: 3, op };
+    let command = Command {
+        user: "u".to_owned(),
+        auth_revision: 3,
+        ..Command::unmarked(RequestId::anonymous(1), op)
+    };
     survives(&command)
 }
 

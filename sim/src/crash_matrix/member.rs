@@ -66,8 +66,7 @@ impl Reference {
             ops.push(put(format!("k{:02}", n % 9), format!("{n}").repeat(300), 0));
         }
         for (n, op) in (1..).zip(ops) {
-            let command =
-                Command { id: RequestId::anonymous(n), user: String::new(), auth_revision: 0, op };
+            let command = Command::unmarked(RequestId::anonymous(n), op);
             add(Payload::Command(command.encode()));
         }
         let newcomer = ClusterMember::new(NodeId(99), vec!["http://m9:2380".to_owned()]);
@@ -77,14 +76,14 @@ impl Reference {
         for n in 30..34 {
             let op = put(format!("k{:02}", n % 9), format!("{n}").repeat(12), 0);
             let id = RequestId::anonymous(n);
-            let command = Command { id, user: String::new(), auth_revision: 0, op };
+            let command = Command::unmarked(id, op);
             add(Payload::Command(command.encode()));
         }
         let role = || "reader".to_owned();
         let changes = [AuthOp::RoleAdd { role: role() }, AuthOp::RoleDelete { role: role() }];
         for (n, change) in (34..).zip(changes) {
             let (id, op) = (RequestId::anonymous(n), Op::Auth(change));
-            let command = Command { id, user: String::new(), auth_revision: 0, op };
+            let command = Command::unmarked(id, op);
             add(Payload::Command(command.encode()));
         }
         let mut reference = Self { cluster, own, entries, pictures: Vec::new() };

@@ -11,6 +11,7 @@ mod durability;
 mod forgotten_write;
 pub mod from_etcd;
 mod full_disk;
+mod lagging_authority;
 mod leader_kill;
 mod learner;
 mod locks;
@@ -69,6 +70,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("renewal-behind-slow-write", renewal_behind_slow_write::run),
     ("read-then-watch", read_then_watch::run),
     ("changed-password", changed_password::run),
+    ("lagging-authority", lagging_authority::run),
     ("wrong-value", wrong_value::of_follower),
     ("wrong-value-of-the-leader", wrong_value::of_leader),
     ("locks", locks::run),

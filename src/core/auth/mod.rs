@@ -22,6 +22,9 @@
 //! - **An identity is valid for one auth revision.** An [`Identity`] contains the auth revision at which the user
 //!   was recognised. After a later change of the table, the identity gives no access to keys, and the member
 //!   determines the user again. It cannot do this for a signed token, so the client signs in again.
+//! - **A token ends with the password.** After a new password, the deletion of its user, or a time without authentication, a
+//!   token permits nothing ([`Epoch`]). A request that is under way has a [`Principal`], which ends with the password too.
+//! - **A missing user never stands for a member.** The entries of clients and those of members have different marks.
 //! - **An identity is renewed only for a user whose permission was checked before.** Only [`Auth::recognise`] makes a
 //!   [`Known`] user, and it checks first. If the user is deleted, and another one gets the same name, the identity is not
 //!   renewed any more.
@@ -58,4 +61,18 @@ pub struct Identity {
     pub user: String,
     /// The auth revision at which the user was recognised. It is 0 if no user has signed in.
     pub revision: u64,
+}
+
+/// A user together with the password that the user had when a request was checked.
+///
+/// Unlike an [`Identity`], it remains valid while other users and roles change. Every member can verify it, so log entries
+/// contain it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Principal {
+    /// The user's name. It is empty if no user has authenticated.
+    pub user: String,
+    /// The checksum of the password's hash, or 0 if there is none. Each hash has its own salt, so the checksum changes even
+    /// if the same password is set again.
+    pub credential: u32,
 }

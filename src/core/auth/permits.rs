@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::Identity;
 use super::rights::{Ranges, Rights};
 use super::table::{Auth, ROOT};
+use super::{Identity, Principal};
 use crate::command::{AuthOp, DeleteRange, KeyRange, Op, Put, RangeEnd, Refusal, Txn, TxnOp};
 use crate::types::LeaseId;
 
@@ -25,6 +25,33 @@ type Pick = fn(&Rights) -> &Ranges;
 type Permitted = Result<(), Refusal>;
 
 impl Auth {
+    /// Returns a user together with the current password.
+    pub fn principal(&self, user: String) -> Principal {
+        Principal { credential: self.credential(&user), user }
+    }
+
+    /// Returns the [`Principal::credential`] that a user has now.
+    pub fn credential(&self, user: &str) -> u32 {
+        self.user(user).map_or(0, |user| crc32c::crc32c(&user.password.0))
+    }
+
+    /// Returns the current identity of a user who was checked earlier, possibly by another member.
+    ///
+    /// # Errors
+    /// [`Refusal::AuthOldRevision`] if the user has been deleted or has another password.
+    pub fn verify(&self, principal: &Principal) -> Result<Identity, Refusal> {
+        self.permits_credential(&principal.user, principal.credential)?;
+        if principal.user.is_empty() {
+            return Ok(Identity::default());
+        }
+        Ok(Identity { user: principal.user.clone(), revision: self.revision() })
+    }
+
+    fn permits_credential(&self, user: &str, credential: u32) -> Permitted {
+        let is_current = !self.is_enabled() || self.credential(user) == credential;
+        if is_current { Ok(()) } else { Err(Refusal::AuthOldRevision) }
+    }
+
     /// Checks that any user has signed in.
     ///
     /// # Errors
@@ -35,8 +62,8 @@ impl Auth {
 
     /// Checks that the user has the role `root`.
     ///
-    /// NB: As in etcd, this function does not check the auth revision. So an old signed token still gives
-    /// administrator rights if its user has the role now.
+    /// NB: This function does not check the auth revision, so an administrator can make several changes with one token. The
+    /// identity must come from a token that is valid in this table, or from [`Auth::verify`].
     ///
     /// # Errors
     /// [`Refusal::UserEmpty`], [`Refusal::UserNotFound`] or [`Refusal::PermissionDenied`].
@@ -196,8 +223,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Checks that a user has signed in, if the command needs this check before it is proposed. Members propose
-    /// such commands without a user, so the machine cannot refuse them for that reason.
+    /// Checks that a user has signed in, for the commands that [`Auth::permits_op`] accepts without a user.
     ///
     /// # Errors
     /// [`Refusal::UserEmpty`].
@@ -226,7 +252,28 @@ impl Auth {
         self.permits_admin(who).or_else(|refusal| if has { Ok(()) } else { Err(refusal) })
     }
 
-    /// Checks a command when it is applied.
+    /// Checks the command of a client when it is applied.
+    ///
+    /// # Errors
+    /// As [`Auth::permits_op`] and [`Auth::verify`].
+    pub fn permits_client(
+        &self,
+        who: &Identity,
+        credential: u32,
+        op: &Op,
+        lease_keys: LeaseKeys<'_>,
+    ) -> Permitted {
+        self.permits_anybody(who)?;
+        self.permits_credential(&who.user, credential)?;
+        match op {
+            Op::DowngradeSet { .. } => self.permits_admin(who),
+            _ => self.permits_op(who, op, lease_keys),
+        }
+    }
+
+    /// Checks a command whose entry does not say whether a client or a member proposed it.
+    ///
+    /// NB: These rules decide the outcomes of entries in old logs, so they must not change.
     ///
     /// # Errors
     /// As [`Auth::permits_admin`] and [`Auth::permits_read`].
@@ -245,12 +292,12 @@ impl Auth {
             }
             Op::Auth(AuthOp::Authenticate { .. }) => Ok(()),
             Op::Auth(_) => self.permits_admin(who),
-            // Members also propose these commands themselves, without a user.
+            // Without a user, such an entry counts as that of a member.
             Op::Compact { .. } | Op::Alarm { .. } if who.user.is_empty() => Ok(()),
             Op::Compact { .. } => self.permits_admin(who),
             Op::Alarm { action: crate::command::AlarmAction::Get, .. } => Ok(()),
             Op::Alarm { .. } => self.permits_admin(who),
-            // Only members propose these commands.
+            // Such an entry never has a user.
             Op::LeaseExpire { .. }
             | Op::LeaseCheckpoint { .. }
             | Op::ClusterVersionSet { .. }

@@ -92,6 +92,7 @@ impl Auth {
             auth.load_row(table, &key, &value).ok_or((table, key))?;
         }
         auth.refresh_all();
+        auth.date_epochs();
         Ok(auth)
     }
 
@@ -203,7 +204,7 @@ impl Auth {
             }
             AuthOp::UserChangePassword { user, password } => {
                 let known = self.users.get_mut(user).ok_or(Refusal::UserNotFound)?;
-                // NB: As in etcd, a user who was created without a password never gets one.
+                // A user who was created without a password never gets one. The API rejects the attempt.
                 if !known.no_password {
                     known.password = password.clone();
                 }
@@ -264,10 +265,18 @@ impl Auth {
             self.refresh(user);
         }
         self.revision += 1;
+        self.date_epochs();
         let value = Some(Bytes::copy_from_slice(&self.revision.to_be_bytes()));
         writes.push(Write { table: Table::Auth, key: Bytes::from_static(ROW_REVISION), value });
         changes.push(Change::Rights);
         Ok(())
+    }
+
+    /// Records the current auth revision as the beginning of all new epochs.
+    fn date_epochs(&mut self) {
+        for user in self.users.values_mut() {
+            user.epoch.date(self.revision);
+        }
     }
 
     /// Returns the names of the users who have a role.

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::Identity;
 use super::table::{Auth, Change};
 use crate::types::Index;
 
@@ -30,10 +31,31 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// authentication is turned off, and when the table is loaded. A snapshot may hide any of these changes.
 ///
 /// It exists only in memory, so all epochs are equal in a comparison with `==`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Epoch(Arc<()>);
+#[derive(Clone, Debug, Default)]
+pub struct Epoch(Arc<()>, Option<u64>);
+
+impl PartialEq for Epoch {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Epoch {}
+
+impl Epoch {
+    /// Records the auth revision at which a new epoch began. An older epoch keeps its revision.
+    pub(super) fn date(&mut self, revision: u64) {
+        self.1.get_or_insert(revision);
+    }
+}
 
 impl Auth {
+    /// Tells whether a signed token was issued before the current epoch of its user, or before its user was deleted.
+    pub fn has_revoked(&self, token: &Identity) -> bool {
+        let began = self.user(&token.user).and_then(|user| user.epoch.1);
+        token.revision < began.unwrap_or(self.revision())
+    }
+
     /// Tells whether a user exists and still has an epoch.
     pub(super) fn has_epoch(&self, user: &str, epoch: &Epoch) -> bool {
         self.user(user).is_some_and(|user| Arc::ptr_eq(&user.epoch.0, &epoch.0))
@@ -167,6 +189,27 @@ mod tests {
             member.apply(&AuthOp::Disable);
             member.apply(&AuthOp::Enable);
             assert_eq!(member.user("z.1", 1), None);
+        }
+    }
+
+    #[test]
+    fn a_signed_token_is_revoked_with_its_epoch() {
+        let change = AuthOp::UserChangePassword { user: "a".into(), password: Secret::default() };
+        let delete = AuthOp::UserDelete { user: "a".into() };
+        for (ops, revoked) in [
+            (vec![change], true),
+            (vec![delete.clone()], true),
+            (vec![delete, add("a")], true),
+            (vec![AuthOp::Disable, AuthOp::Enable], true),
+            (vec![add("c"), AuthOp::UserDelete { user: "b".into() }], false),
+        ] {
+            let mut member = Member::new();
+            let token = Identity { user: "a".into(), revision: member.auth.revision() };
+            assert!(!member.auth.has_revoked(&token));
+            for op in &ops {
+                member.apply(op);
+            }
+            assert_eq!(member.auth.has_revoked(&token), revoked, "{ops:?}");
         }
     }
 

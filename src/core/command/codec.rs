@@ -20,7 +20,7 @@ use prost::Message;
 use super::{
     Access, AlarmAction, AuthOp, Command, Compare, CompareResult, CompareTarget, DeleteRange,
     KeyRange, LeaseMark, LeaseRemaining, Op, Operand, Permission, Put, Range, RequestId, Secret,
-    SortOrder, SortTarget, Txn, TxnOp,
+    Sender, SortOrder, SortTarget, Txn, TxnOp,
 };
 use crate::proto::authpb;
 use crate::proto::etcdserverpb as pb;
@@ -92,6 +92,14 @@ impl Command {
             let origin = internal::RequestOrigin { member: member.0, boot, sequence, knows_enums };
             request.mainstay.get_or_insert_default().origin = Some(origin);
         }
+        let sender = match self.sender {
+            Sender::Unmarked => None,
+            Sender::Member => Some(extension::Sender::Own(true)),
+            Sender::Client { credential } => Some(extension::Sender::ClientCredential(credential)),
+        };
+        if sender.is_some() {
+            request.mainstay.get_or_insert_default().sender = sender;
+        }
         request.encode_to_vec().into()
     }
 
@@ -145,8 +153,14 @@ impl Command {
             // Older entries of etcd have the id outside the header.
             None => RequestId::anonymous(if request.id == 0 { header.id } else { request.id }),
         };
+        let sender = match request.mainstay.as_ref().and_then(|extension| extension.sender) {
+            None | Some(extension::Sender::Own(false)) => Sender::Unmarked,
+            Some(extension::Sender::Own(true)) => Sender::Member,
+            Some(extension::Sender::ClientCredential(credential)) => Sender::Client { credential },
+        };
         Ok(Self {
             id,
+            sender,
             user: header.username,
             auth_revision: header.auth_revision,
             op: Op::from_wire(request)?,

@@ -185,8 +185,11 @@ proptest! {
         let [member, boot, sequence] = id;
         let named = RequestId { member: NodeId(member.max(1)), boot, sequence };
         for id in [named, RequestId::anonymous(sequence)] {
-            let command = Command { id, user: user.clone(), auth_revision, op: op.clone() };
-            prop_assert_eq!(Command::decode(&command.encode()), Ok(command));
+            let clients = [0, 7].map(|credential| Sender::Client { credential });
+            for sender in [Sender::Unmarked, Sender::Member].into_iter().chain(clients) {
+                let command = Command { id, sender, user: user.clone(), auth_revision, op: op.clone() };
+                prop_assert_eq!(Command::decode(&command.encode()), Ok(command));
+            }
         }
     }
 
@@ -197,7 +200,7 @@ proptest! {
 }
 
 fn command(op: Op) -> Command {
-    Command { id: RequestId::anonymous(0x1234), user: String::new(), auth_revision: 0, op }
+    Command::unmarked(RequestId::anonymous(0x1234), op)
 }
 
 #[test]

@@ -60,11 +60,9 @@ pub fn from_etcd(stored: &Bytes) -> Result<Bytes, DecodeError> {
     let request = pb::InternalRaftRequest::decode(stored.clone());
     let request = request.map_err(|error| DecodeError::Malformed(error.to_string()));
     match request.and_then(|mut request| Command::from_wire(&mut request)) {
-        Ok(Command { op: Op::LeaseGrant { id, ttl }, user, auth_revision, id: request })
-            if ttl < LEASE_SECONDS_MIN =>
-        {
+        Ok(command @ Command { op: Op::LeaseGrant { id, ttl }, .. }) if ttl < LEASE_SECONDS_MIN => {
             let op = Op::LeaseGrant { id, ttl: LEASE_SECONDS_MIN };
-            Ok(Command { id: request, user, auth_revision, op }.encode())
+            Ok(Command { op, ..command }.encode())
         }
         Ok(command) if Command::decode(stored).is_err() => Ok(command.encode()),
         Ok(_) => Ok(stored.clone()),
@@ -73,7 +71,7 @@ pub fn from_etcd(stored: &Bytes) -> Result<Bytes, DecodeError> {
             let old = OldRequest::decode(stored.clone()).map_err(|_| error)?;
             let Some(op) = old_op(&old)? else { return Ok(Bytes::new()) };
             let id = RequestId::anonymous(old.id);
-            Ok(Command { id, user: String::new(), auth_revision: 0, op }.encode())
+            Ok(Command::unmarked(id, op).encode())
         }
         Err(error) => Err(error),
     }
@@ -141,7 +139,7 @@ mod tests {
         let grant = |ttl| {
             let op = Op::LeaseGrant { id: LeaseId(5), ttl };
             let id = RequestId::anonymous(1);
-            Command { id, user: "u".into(), auth_revision: 3, op }.encode()
+            Command { user: "u".into(), auth_revision: 3, ..Command::unmarked(id, op) }.encode()
         };
         assert_eq!(from_etcd(&grant(60)), Ok(grant(60)));
         assert_eq!(from_etcd(&grant(1)), Ok(grant(2)));

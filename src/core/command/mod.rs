@@ -80,12 +80,40 @@ impl fmt::Debug for RequestId {
 pub struct Command {
     /// The id of the proposal.
     pub id: RequestId,
+    /// The proposer. It decides which rules authorise the command.
+    pub sender: Sender,
     /// The user who sent the request. Empty without authentication.
     pub user: String,
     /// The revision of the auth data at which the user was checked. 0 without authentication.
     pub auth_revision: u64,
     /// The operation.
     pub op: Op,
+}
+
+impl Command {
+    /// Makes a command that a member proposes for its own purposes.
+    pub fn own(id: RequestId, op: Op) -> Self {
+        Self { sender: Sender::Member, ..Self::unmarked(id, op) }
+    }
+
+    /// Makes a command without a user, in the form that etcd writes.
+    pub fn unmarked(id: RequestId, op: Op) -> Self {
+        Self { id, sender: Sender::Unmarked, user: String::new(), auth_revision: 0, op }
+    }
+}
+
+/// The proposer of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sender {
+    /// The entry comes from etcd or from an earlier release. It keeps the outcome that it had there.
+    Unmarked,
+    /// A member, for its own purposes.
+    Member,
+    /// A client, with or without a user.
+    Client {
+        /// Identifies the password that the user had when the serving member checked the request.
+        credential: u32,
+    },
 }
 
 /// All operations that go through the log. Membership changes are not included, because they have their own

@@ -40,7 +40,7 @@ pub fn stand_alone(booted: &mut Booted) -> Result<(), BootError> {
     // The state of this member is the only one, even if it waited for that of another member.
     let offer = imported.map(|member| {
         let (id, op) = (RequestId::anonymous(0), Op::StateOffer { member });
-        let command = Command { id, user: String::new(), auth_revision: 0, op };
+        let command = Command::own(id, op);
         Payload::Command(command.encode())
     });
     let payloads = changes.map(|change| Payload::ConfChange(conf_change(&change, None)));

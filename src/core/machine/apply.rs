@@ -9,7 +9,7 @@ use crate::buggify;
 use crate::cluster::{self, Alarm, ChangeError, MembershipError, Version, alarms};
 use crate::command::{
     AlarmAction, AuthOp, Command, DeleteRange, KeyRange, LeaseMark, LeaseRemaining, Op, Outcome,
-    Refusal, RequestId, Txn, TxnOp,
+    Refusal, RequestId, Sender, Txn, TxnOp,
 };
 use crate::lease::{self, Change, GrantError};
 use crate::mvcc::{Finished, LeaseChange, Postpone, Store, Writer};
@@ -169,8 +169,11 @@ impl Step<'_> {
                     Err(ChangeError::NoId) => Err(Refusal::MemberNotFound),
                     Err(error) => return Err(error.to_string()),
                 };
+                let client = conf::client(change).map_err(|error| error.to_string())?;
+                let auth = &self.rules.auth;
+                let permitted = client.map_or(Ok(()), |it| auth.permits_admin(&auth.verify(&it)?));
                 self.commit_group();
-                self.change_members(change, read);
+                self.change_members(change, permitted.and(read));
             }
             Payload::Command(bytes) => {
                 let command = Command::decode(bytes).map_err(|error| error.to_string())?;
@@ -297,7 +300,13 @@ impl Step<'_> {
             return Ok(());
         }
         let who = Identity { user: command.user.clone(), revision: command.auth_revision };
-        auth.permits_op(&who, &command.op, &|lease, from| lease_key_from(self.store, lease, from))
+        let (op, keys) =
+            (&command.op, |lease, from: &[u8]| lease_key_from(self.store, lease, from));
+        match command.sender {
+            Sender::Member => Ok(()),
+            Sender::Client { credential } => auth.permits_client(&who, credential, op, &keys),
+            Sender::Unmarked => auth.permits_op(&who, op, &keys),
+        }
     }
 
     /// Returns a refusal if an alarm prevents this operation.

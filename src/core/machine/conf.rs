@@ -1,24 +1,37 @@
 //! Converts between the membership changes of Raft and those of the cluster.
 //!
 //! The context of an entry is JSON: the record of the member as etcd writes it. Mainstay adds the field `requestID`, which
-//! identifies the proposal, so that the waiting caller gets the outcome.
+//! identifies the proposal, so that the waiting caller gets the outcome. If a client asked for the change, the field `client`
+//! names its user, and the machine authorises the change when it applies the entry.
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
+use crate::auth::Principal;
 use crate::cluster::{Change, ChangeError, ChangeKind, MembershipError, membership};
 use crate::command::{Refusal, RequestId};
 use crate::raft::{ConfChange, ConfChangeItem, ConfChangeKind, ConfState, Entry, Payload};
 use crate::types::{ClusterId, Index, NodeId, Term};
 
 const REQUEST: &str = "requestID";
+const CLIENT: &str = "client";
 
-/// Makes the Raft change for one change of the membership. `request` identifies the waiting caller.
+/// Makes the Raft change for a change of the membership that needs no permission. `request` identifies the waiting caller.
 pub fn conf_change(change: &Change, request: Option<RequestId>) -> ConfChange {
+    encode(change, request, None)
+}
+
+/// Makes the Raft change for a change of the membership that a client asks for.
+pub fn conf_change_by(change: &Change, request: RequestId, client: &Principal) -> ConfChange {
+    encode(change, Some(request), Some(client))
+}
+
+fn encode(change: &Change, request: Option<RequestId>, client: Option<&Principal>) -> ConfChange {
     let mut context = change.context();
     if let Some(request) = request {
         let mut object: Map<String, Value> = serde_json::from_slice(&context).unwrap_or_default();
         object.insert(REQUEST.to_owned(), stored(request));
+        object.extend(client.map(|client| (CLIENT.to_owned(), serde_json::json!(client))));
         context = json(&Value::Object(object));
     }
     match item(change) {
@@ -80,6 +93,13 @@ pub(super) fn request(change: &ConfChange) -> Option<RequestId> {
     let [member, boot, sequence] = request.as_array()?.as_slice() else { return None };
     let member = NodeId(member.as_u64()?);
     Some(RequestId { member, boot: boot.as_u64()?, sequence: sequence.as_u64()? })
+}
+
+/// Returns the client that asked for the change, if the entry names one.
+pub(super) fn client(change: &ConfChange) -> serde_json::Result<Option<Principal>> {
+    let context = serde_json::from_slice::<Value>(&change.context).ok();
+    let client = context.and_then(|mut context| context.get_mut(CLIENT).map(Value::take));
+    client.map(serde_json::from_value).transpose()
 }
 
 /// Converts an error of the membership to a refusal for the client.

@@ -5,6 +5,7 @@ mod backups;
 mod flips;
 mod properties;
 mod scripts;
+mod senders;
 mod snapshots;
 
 use std::ops::Bound;
@@ -104,8 +105,7 @@ pub(super) fn open_storage(dir: &std::path::Path) -> Storage {
 }
 
 pub(super) fn command(id: u64, op: Op) -> Payload {
-    let command =
-        Command { id: RequestId::anonymous(id), user: String::new(), auth_revision: 0, op };
+    let command = Command::unmarked(RequestId::anonymous(id), op);
     Payload::Command(command.encode())
 }
 

@@ -179,8 +179,7 @@ mod tests {
         };
         let ops = [put("a"), put("b"), Op::Compact { revision: 3, physical: false }];
         for (n, op) in (1..).zip(ops) {
-            let command =
-                Command { id: RequestId::anonymous(n), user: String::new(), auth_revision: 0, op };
+            let command = Command::unmarked(RequestId::anonymous(n), op);
             let payload = Payload::Command(command.encode());
             machine.apply(&[Entry { term: Term(1), index: Index(n), payload }]);
         }

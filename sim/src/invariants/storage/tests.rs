@@ -52,7 +52,7 @@ impl Story {
         let mut command = |op| {
             number += 1;
             let id = RequestId::anonymous(number);
-            let command = Command { id, user: String::new(), auth_revision: 0, op };
+            let command = Command::unmarked(id, op);
             add(Payload::Command(command.encode()));
         };
         command(Op::LeaseGrant { id: LeaseId(7), ttl: 60 });
