@@ -23,6 +23,7 @@ use mainstay_proto::health::health_client::HealthClient;
 use mainstay_proto::health::{HealthCheckRequest, HealthListRequest};
 use tonic::Code;
 
+mod access;
 mod auth;
 #[path = "../../net/tls/tests/authority.rs"]
 mod authority;
