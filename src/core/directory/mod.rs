@@ -2,6 +2,7 @@
 //!
 //! - [`import`] takes over the directory of a stopped etcd member, by the steps in [`takeover`].
 //! - [`rebuild`] replaces the state of a member with a copy from another one.
+//! - [`salvage`] saves the data of a member that cannot start.
 //! - [`presence`] notices that files of a running member are gone.
 //! - [`lone_member`] makes a member the only one of its cluster.
 //!
@@ -65,6 +66,7 @@ pub mod lone_member;
 mod markers;
 pub mod presence;
 pub mod rebuild;
+pub mod salvage;
 pub mod takeover;
 
 use std::collections::BTreeSet;
@@ -134,7 +136,7 @@ pub enum BootError {
     /// The log has lost entries that were durable in it.
     #[error(
         "the log ends at {log}, and the store has applied {store}: the log has lost its end, with \
-         promises in it; replace this member. If this is a copy of a directory that was in use, copy it again after a stop"
+         promises in it. A copy of a directory that was in use can look like this"
     )]
     LostTail {
         /// The last position that the store has applied.
@@ -145,7 +147,7 @@ pub enum BootError {
     /// The directory belonged to a member, and the log of that member is missing.
     #[error(
         "the data directory {} has had a member, whose log should be in {} and is not: is --wal-dir the \
-         one it was started with? A member whose log is lost must be replaced",
+         one it was started with? If it is, the log is lost",
         data_dir.display(), log.display()
     )]
     LogGone {
@@ -169,7 +171,7 @@ pub enum BootError {
     /// etcd may have run on the directory after its data was taken over.
     #[error(
         "{}: the files of etcd have changed since this member was taken over from it. If etcd has run here \
-         meanwhile, it has voted as this member, so replace this member by a new one", .0.display()
+         meanwhile, it has voted as this member", .0.display()
     )]
     Revived(PathBuf),
     /// etcd has created a cluster of its own in the directory of a member.

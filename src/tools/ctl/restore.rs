@@ -75,6 +75,11 @@ impl Restore {
         Ok(Self { config, member, wal_dir, bump_revision })
     }
 
+    /// Tells whether the new cluster has only this member.
+    pub fn is_alone(&self) -> bool {
+        self.config.initial_cluster.len() == 1
+    }
+
     /// Makes the data directory, and reports the steps on standard error.
     pub fn run(self, runtime: &Runtime, image: &Image, skips_hash: bool) -> Outcome {
         let Self { config, member, wal_dir, bump_revision } = self;

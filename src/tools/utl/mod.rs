@@ -2,7 +2,8 @@
 //!
 //! - `snapshot status FILE` checks a backup and prints its numbers.
 //! - `snapshot restore FILE` creates the data directory of a new cluster's member. Backups of etcd work as well,
-//!   because both servers use the same format.
+//!   because both servers use the same format. FILE can also be a data directory that does not start, whose data is then
+//!   salvaged.
 //! - `import --data-dir DIR` takes over the data directory of a stopped etcd member, which Mainstay then continues.
 //! - `hashkv PATH` computes the hash of the keys in a data directory, a backup or a database of etcd. `endpoint hashkv`
 //!   returns the same number for the same revision.

@@ -1,19 +1,21 @@
 //! `snapshot status` and `snapshot restore`.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use serde_json::Value;
 
-use super::{failed, open, shown};
-use crate::ctl::cli::{Given, integer, switch};
+use super::{failed, log, open, shown};
+use crate::config::LogLevel;
+use crate::ctl::cli::{Given, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::restore::{Restore, with_flags};
 use crate::ctl::show::{Lines, Object, Show, Style};
 use crate::ctl::text::{size, table};
-use crate::etcdfile::{FileStatus, status};
-use crate::runtime::{Disk, Runtime};
+use crate::directory::salvage::Source;
+use crate::etcdfile::{FileStatus, Image, status};
+use crate::runtime::{Disk, OpenHow, Runtime};
 
 pub(super) fn definition() -> Command {
     let file =
@@ -25,7 +27,14 @@ pub(super) fn definition() -> Command {
         .subcommand(
             with_flags(Command::new("restore"))
                 .about("Makes the data directory of a new cluster's member of a backup")
+                .long_about(
+                    "Makes the data directory of a new cluster's member from a backup.\n\n\
+                     FILE can also be the data directory of a member that does not start, or its data.mdb. The command \
+                     then salvages the store and the usable part of the log, and does not change them. It needs about \
+                     twice the size of the store in $TMPDIR.",
+                )
                 .arg(file())
+                .arg(text("source-wal-dir", "the --wal-dir of the data directory to salvage"))
                 .arg(switch(
                     "skip-hash-check",
                     "take a file without a hash, such as one copied out of a data directory",
@@ -99,8 +108,46 @@ impl Show for Status {
 pub(super) fn run_restore(runtime: &Runtime, given: &ArgMatches) -> Outcome<Vec<u8>> {
     let path = path(given, "restore")?;
     let restore = Restore::plan(runtime, given, &BTreeMap::new())?;
-    restore.run(runtime, &open(&*runtime.disk(), path)?, given.flag("skip-hash-check"))?;
+    let disk = &*runtime.disk();
+    let wal_dir = Some(given.string("source-wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
+    match Source::find(disk, path, wal_dir).map_err(|error| unsalvaged(path, error))? {
+        Some(source) => salvage(runtime, restore, &source, path)?,
+        None => restore.run(runtime, &open(disk, path)?, given.flag("skip-hash-check"))?,
+    }
     Ok(Vec::new())
+}
+
+/// Restores the data of a member that does not start, by way of a temporary backup.
+fn salvage(runtime: &Runtime, restore: Restore, source: &Source, path: &Path) -> Outcome {
+    // Founders that are salvaged from different directories would form one cluster with different data.
+    if !restore.is_alone() {
+        return Err(Failure::bad_args(
+            "a salvaged cluster starts with one member: name only this one in --initial-cluster, and add the others \
+             with `mainstayctl member add`",
+        ));
+    }
+    let (disk, scratch) = (runtime.disk(), tempfile::tempdir().map_err(failed)?);
+    let backup = scratch.path().join("backup");
+    let salvaged =
+        source.save(&*disk, scratch.path(), &backup).map_err(|error| unsalvaged(path, error))?;
+    let file = disk.open(&backup, OpenHow::Read).map_err(failed)?;
+    restore.run(runtime, &Image::open(file, path.display().to_string()).map_err(failed)?, false)?;
+    let fields = serde_json::json!({
+        "store-index": salvaged.store.0,
+        "entries-from-log": salvaged.last.0 - salvaged.store.0,
+    });
+    let text = "salvaged the store and the usable part of the log; later writes are lost. If clients may have seen a later \
+                revision, repeat this with --bump-revision and --mark-compacted";
+    log(runtime, LogLevel::Warn, text, &fields);
+    Ok(())
+}
+
+fn unsalvaged(path: &Path, error: impl std::fmt::Display) -> Failure {
+    failed(format!(
+        "cannot salvage {}: {error}. If its store is lost or damaged, give this command the directory of another member, or a \
+         backup",
+        path.display()
+    ))
 }
 
 #[cfg(test)]

@@ -78,7 +78,7 @@ use std::sync::Arc;
 
 pub use error::LogError;
 pub use record::{HardState, LogRecord, Mark, Metadata};
-pub use recover::Recovered;
+pub use recover::{Recovered, salvage};
 pub use spare::SpareJob;
 
 use crate::buggify;
@@ -696,7 +696,11 @@ fn segment_number(name: &str, suffix: &str) -> Option<u64> {
 
 /// Tells whether a file is a segment of this release or an older one.
 pub fn is_segment(name: &str) -> bool {
-    [SUFFIX, OLD_SUFFIX].iter().any(|suffix| segment_number(name, suffix).is_some())
+    any_segment_number(name).is_some()
+}
+
+fn any_segment_number(name: &str) -> Option<u64> {
+    [SUFFIX, OLD_SUFFIX].iter().find_map(|suffix| segment_number(name, suffix))
 }
 
 /// Renames the segments of an older release. After a crash, the next start renames the rest. The oldest goes first, so an

@@ -9,7 +9,7 @@ use super::record::{
     ALIGN, BATCH_HEADER, BATCH_MAGIC, BatchHeader, HardState, LogRecord, Mark, Metadata, Record,
     SEGMENT_HEADER, SegmentHeader, TERMINATOR, take,
 };
-use super::segment_path;
+use super::{any_segment_number, segment_path};
 use crate::runtime::{Disk, DiskFile, OpenHow};
 use crate::types::{Index, LogPosition, Term};
 
@@ -180,7 +180,8 @@ pub(super) fn read_all(
             return Err(LogError::MissingSegment { dir: dir.into(), number });
         }
         replay.segments.push_back((segment.header.number, Index(0)));
-        let mut end = segment.replay(&mut replay, next.as_ref().map(|n| n.header.first_seq))?;
+        let until = next.as_ref().map(|next| next.header.first_seq);
+        let mut end = segment.replay(|record| replay.add(record), until)?;
         if next.is_none() {
             segment.judge(&mut end)?;
             end.batch = segment.read_again(&end)?;
@@ -209,6 +210,68 @@ pub(super) fn read_all(
         return Err(LogError::TooShort { last, known: LogPosition::new(commit, Term(0)) });
     }
     Ok((replay, tail))
+}
+
+/// Returns the entries that follow `after` without a gap, from a log that may be damaged. It changes nothing. Entries before
+/// the mark count as long as their segment exists. The segments of other clusters than `cluster` do not count.
+///
+/// # Errors
+/// If the directory cannot be listed, or if a segment cannot be opened.
+pub fn salvage(
+    disk: &dyn Disk,
+    dir: &Path,
+    cluster: u64,
+    after: LogPosition,
+) -> Result<Vec<LogRecord>, LogError> {
+    let mut segments = VecDeque::new();
+    for name in disk.list(dir).at(dir)? {
+        let Some(number) = any_segment_number(&name) else { continue };
+        let path = dir.join(name);
+        let mut window = Window::new(disk.open(&path, OpenHow::Read).at(&path)?).at(&path)?;
+        let header = SegmentHeader::decode(window.bytes(0, SEGMENT_HEADER).at(&path)?);
+        if let Some((header, seed)) = header.ok().filter(|(header, _)| header.number == number) {
+            segments.push_back(Segment { path, window, header, seed });
+        }
+    }
+    let mut entries: Vec<LogRecord> = Vec::new();
+    let mut tail: Option<Tail> = None;
+    while let Some(mut segment) = segments.pop_front() {
+        if !tail.as_ref().is_some_and(|before| segment.follows(before)) {
+            // The lost records may have replaced entries, so the parts before and after them are never joined.
+            if entries.last().is_some_and(|entry| entry.index > after.index) {
+                break;
+            }
+            entries.clear();
+        }
+        let mut is_foreign = false;
+        let add = |record| {
+            let (from, entry) = match record {
+                Record::Metadata(owner) => {
+                    is_foreign = owner.cluster != cluster;
+                    return Ok(());
+                }
+                _ if is_foreign => return Ok(()),
+                Record::Entry(entry) => (entry.index, Some(entry)),
+                Record::Truncate(from) => (from, None),
+                Record::Mark(mark) if mark.installed => (mark.position.index, None),
+                Record::Mark(_) | Record::HardState(_) => return Ok(()),
+            };
+            entries.truncate(entries.partition_point(|entry| entry.index < from));
+            entries.extend(entry.filter(|entry| entry.index >= after.index));
+            Ok(())
+        };
+        tail = segment.replay(add, segments.front().map(|next| next.header.first_seq)).ok();
+    }
+    let mut last = after;
+    let position = |entry: &LogRecord| LogPosition::new(entry.index, entry.term);
+    // If the log has another entry at the index of `after`, this entry ends the result before it begins.
+    let later = entries.into_iter().skip_while(|entry| position(entry) == after);
+    let connected = later.take_while(|entry| {
+        let follows = entry.index == last.index.next() && entry.term >= last.term;
+        last = position(entry);
+        follows
+    });
+    Ok(connected.collect())
 }
 
 fn segment_contradiction(dir: &Path, number: u64, what: &'static str) -> LogError {
@@ -254,7 +317,11 @@ impl Segment {
 
     /// Replays the batches up to the first place without a valid batch. It also stops at the batch with which
     /// the next segment begins, because a seal or a batch that was cut off may still be there.
-    fn replay(&mut self, replay: &mut Replay, until: Option<u64>) -> Result<Tail, LogError> {
+    fn replay(
+        &mut self,
+        mut add: impl FnMut(Record) -> Result<(), &'static str>,
+        until: Option<u64>,
+    ) -> Result<Tail, LogError> {
         let mut tail = Tail {
             number: self.header.number,
             salt: self.header.salt,
@@ -285,7 +352,7 @@ impl Segment {
             let mut contradiction = None;
             for _ in 0..header.records {
                 let added = match take(&mut payload) {
-                    Some(record) => replay.add(record),
+                    Some(record) => add(record),
                     None => Err("a record that cannot be decoded"),
                 };
                 contradiction = contradiction.or(added.err());

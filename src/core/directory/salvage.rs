@@ -1,0 +1,208 @@
+//! Saves the data of a member that cannot start, as a backup from which a new cluster is restored.
+//!
+//! The store is the state after some log entry, so it is consistent without the log. The salvage copies it, and applies the
+//! entries that follow it in the log, up to the first damage. Like [`lone_member`](super::lone_member), it also applies
+//! entries that are not known to be committed, because acknowledged writes can be among them.
+//!
+//! Invariants:
+//! - The source is only read.
+//! - The result has no identity and no vote. So it cannot break a promise that the lost part of the log contained.
+//!
+//! Left out: the repair of a damaged store.
+
+use std::path::{Path, PathBuf};
+
+use super::{BootError, Places, STORE_ID, io};
+use crate::codec::records;
+use crate::machine::backup::{Backup, BackupError, Piece};
+use crate::machine::{Machine, MachineError, MachineOptions};
+use crate::runtime::{Disk, Lock, OpenHow};
+use crate::storage::log::{self, LogError};
+use crate::storage::{Storage, StorageError, StorageOptions, generations};
+use crate::types::Index;
+
+const DATA_FILE: &str = "data.mdb";
+
+/// The part of a data directory that prevents a start. It decides what the operator can do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// The log or the identity is lost, so the member must not vote again. The store can be salvaged.
+    Promises,
+    /// The log is intact, but the store that belongs to it was not found. Another one may be there.
+    CurrentStore,
+    /// The store is damaged.
+    Store,
+}
+
+impl BootError {
+    /// Returns what is lost. `None` means that the data may be intact, or that the text of the error has the remedy.
+    pub fn loss(&self) -> Option<Loss> {
+        use std::io::ErrorKind::{InvalidData, NotFound};
+        match self {
+            Self::Log(
+                LogError::Missing(_)
+                | LogError::Rot { .. }
+                | LogError::MissingSegment { .. }
+                | LogError::MissingEntries { .. }
+                | LogError::Contradiction { .. }
+                | LogError::TooShort { .. },
+            )
+            | Self::Machine(MachineError::OtherCluster { .. })
+            | Self::Restore(_)
+            | Self::Entry(..)
+            | Self::LostTail { .. }
+            | Self::LogGone { .. }
+            | Self::Revived(_) => Some(Loss::Promises),
+            Self::Io { path, error } if matches!(error.kind(), InvalidData | NotFound) => {
+                let store = path.ends_with("member/store").then_some(Loss::CurrentStore);
+                path.ends_with(STORE_ID).then_some(Loss::Promises).or(store)
+            }
+            Self::Gap { .. } | Self::Storage(StorageError::Missing(_)) => Some(Loss::CurrentStore),
+            Self::Storage(
+                StorageError::NotMainstay(_)
+                | StorageError::Unreadable { .. }
+                | StorageError::Incomplete(_)
+                | StorageError::Rot(_)
+                | StorageError::Engine(_),
+            )
+            | Self::Machine(_) => Some(Loss::Store),
+            _ => None,
+        }
+    }
+}
+
+/// Why nothing was salvaged.
+#[derive(Debug, thiserror::Error)]
+pub enum SalvageError {
+    /// A file cannot be read or written, or the store cannot be opened.
+    #[error(transparent)]
+    Boot(#[from] BootError),
+    /// The store is damaged.
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    /// The member had not received the state of its cluster.
+    #[error("the store is empty")]
+    Empty,
+}
+
+/// The files to salvage.
+pub struct Source {
+    store: PathBuf,
+    log: Option<PathBuf>,
+    _lock: Option<Lock>,
+}
+
+/// How far a salvage got.
+#[derive(Clone, Copy, Debug)]
+pub struct Salvaged {
+    /// The last entry that the store had applied.
+    pub store: Index,
+    /// The last entry in the result.
+    pub last: Index,
+}
+
+impl Source {
+    /// Finds the files for a data directory, a directory in its `member`, or the file of a store. Returns `None` for any
+    /// other file, which may be a backup.
+    ///
+    /// # Errors
+    /// If there is no store, or if the member is running.
+    pub fn find(
+        disk: &dyn Disk,
+        path: &Path,
+        wal_dir: Option<&Path>,
+    ) -> Result<Option<Self>, BootError> {
+        let is_dir = disk.list(path).is_ok();
+        if !is_dir && path.extension().is_none_or(|extension| extension != "mdb") {
+            return Ok(None);
+        }
+        if let Some(dir) = wal_dir {
+            disk.list(dir).map_err(io(dir))?;
+        }
+        let places = path
+            .ancestors()
+            .filter(|dir| *dir == path || path.starts_with(dir.join("member")))
+            .map(|dir| Places::new(dir, wal_dir))
+            .find(|places| disk.exists(&places.stores));
+        // Locking would create a missing file. Other errors are expected on a read-only volume.
+        let lock = places.as_ref().map(|places| places.member.join("lock"));
+        let lock = match lock.filter(|lock| disk.exists(lock)).map(|lock| disk.lock(&lock)) {
+            Some(Err(error)) if error.kind() == std::io::ErrorKind::WouldBlock => {
+                return Err(BootError::Locked(path.to_owned()));
+            }
+            lock => lock.and_then(Result::ok),
+        };
+        let store = if is_dir {
+            let store = places.as_ref().and_then(|places| find_store(disk, &places.stores));
+            store.ok_or_else(|| StorageError::Missing(path.to_owned()))?
+        } else {
+            path.to_owned()
+        };
+        let log = places.map(|places| places.log).or_else(|| wal_dir.map(Path::to_owned));
+        Ok(Some(Self { store, log, _lock: lock }))
+    }
+
+    /// Writes the backup to the new file `backup`. The copy of the store goes to the empty directory `scratch`.
+    ///
+    /// # Errors
+    /// If the store is damaged, or if the disk returns an error.
+    pub fn save(
+        &self,
+        disk: &dyn Disk,
+        scratch: &Path,
+        backup: &Path,
+    ) -> Result<Salvaged, SalvageError> {
+        copy(disk, &self.store, &scratch.join(DATA_FILE))?;
+        let storage = Storage::open(scratch, StorageOptions::default()).map_err(BootError::from)?;
+        let mut machine =
+            Machine::open(storage, MachineOptions::default()).map_err(BootError::from)?;
+        let store = machine.applied();
+        if store.index == Index(0) {
+            return Err(SalvageError::Empty);
+        }
+        if let Some(dir) = self.log.as_ref().filter(|dir| disk.exists(dir)) {
+            let cluster = machine.reader().members().cluster_id();
+            let found = log::salvage(disk, dir, cluster.0, store).map_err(BootError::from)?;
+            let entries: Vec<_> =
+                found.into_iter().map_while(|record| records::entry(record).ok()).collect();
+            machine.apply(&entries);
+        }
+        let file = disk.open(backup, OpenHow::CreateNew).map_err(io(backup))?;
+        let (mut steps, mut offset) = (Backup::new(&machine.reader())?, 0);
+        loop {
+            match steps.step()? {
+                Piece::Nothing => {}
+                Piece::Bytes(bytes) => {
+                    file.write_at(&bytes, offset).map_err(io(backup))?;
+                    offset += bytes.len() as u64;
+                }
+                Piece::Hash(hash) => {
+                    file.write_at(&hash, offset).map_err(io(backup))?;
+                    return Ok(Salvaged { store: store.index, last: machine.applied().index });
+                }
+            }
+        }
+    }
+}
+
+/// Returns the file of the current store. A copy that was made during a switch may lack it. Then the oldest generation is
+/// taken, because a newer one may be incomplete.
+fn find_store(disk: &dyn Disk, stores: &Path) -> Option<PathBuf> {
+    let current = generations::peek(disk, stores).ok().flatten();
+    let all = disk.list(stores).unwrap_or_default().into_iter().map(|name| stores.join(name));
+    current.into_iter().chain(all).map(|dir| dir.join(DATA_FILE)).find(|file| disk.exists(file))
+}
+
+fn copy(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), BootError> {
+    let source = disk.open(from, OpenHow::Read).map_err(io(from))?;
+    let target = disk.open(to, OpenHow::CreateNew).map_err(io(to))?;
+    let (mut buffer, mut offset) = (vec![0; 1 << 20], 0);
+    loop {
+        let len = source.read_at(&mut buffer, offset).map_err(io(from))?;
+        if len == 0 {
+            return Ok(());
+        }
+        target.write_at(&buffer[..len], offset).map_err(io(to))?;
+        offset += len as u64;
+    }
+}
