@@ -65,6 +65,7 @@ mod expiry;
 mod new_member;
 mod publish;
 mod rebuild;
+mod remedy;
 mod services;
 mod srv;
 #[cfg(test)]
@@ -110,6 +111,14 @@ pub enum StartError {
     /// The log and the store do not belong together.
     #[error(transparent)]
     Restore(#[from] raft::RestoreError),
+    /// A part of the data directory is lost or damaged.
+    #[error("{error}. {remedy}")]
+    DataLost {
+        /// What was found.
+        error: Box<Self>,
+        /// The commands for the operator.
+        remedy: String,
+    },
     /// The member of this data directory was removed from the cluster.
     #[error(
         "server is stopping: member {0:x} has been permanently removed from the cluster; \
@@ -293,9 +302,10 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         }
     }
     announce::announce(&config, exists);
+    let add_remedy = |error| remedy::add(error, &config);
     let (booted, origin) = tokio::select! {
         biased;
-        booted = boot(&config, &runtime, &places, &tls) => booted?,
+        booted = boot(&config, &runtime, &places, &tls) => booted.map_err(add_remedy)?,
         () = turn_away(&mut peer_listeners) => unreachable!("it has no end"),
     };
     info!("bootstrap successfully");
@@ -311,7 +321,8 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     let store_id = booted.store_id;
     let checks =
         origin != Origin::New && config.feature_gates.enabled(Feature::InitialCorruptCheck);
-    let (member, driver) = assemble(&config, &runtime, booted, &tls, &places, tokens)?;
+    let (member, driver) =
+        assemble(&config, &runtime, booted, &tls, &places, tokens).map_err(add_remedy)?;
     let internals = member.internals[0].clone();
     drop(runtime.spawn(Lane::Engine, "driver", async move {
         driver.run().await;

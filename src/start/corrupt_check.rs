@@ -84,7 +84,10 @@ pub(super) async fn corrupt_check(
         }
     }
     if differ > 0 {
-        let text = format!("{:x} found data inconsistency with peers", own.0);
+        let text = format!(
+            "{:x} found data inconsistency with peers. Run `mainstayutl rebuild DATA_DIR` for the member with the wrong data",
+            own.0
+        );
         return Err(StartError::Bootstrap(text));
     }
     info!("local-member-id" = hex(own.0), "initial corruption checking passed; no corruption");

@@ -128,7 +128,11 @@ pub(super) async fn new_member(
 }
 
 fn known(id: NodeId) -> StartError {
-    StartError::Bootstrap(format!("member {:x} has already been bootstrapped", id.0))
+    StartError::Bootstrap(format!(
+        "member {:x} has already been bootstrapped. Start it with its data directory. If that is lost, {}",
+        id.0,
+        super::remedy::REPLACE
+    ))
 }
 
 fn mixed(url: &str) -> StartError {

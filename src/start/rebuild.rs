@@ -57,7 +57,8 @@ pub(super) async fn rebuild(
     );
     if urls.is_empty() {
         return Err(StartError::Bootstrap(format!(
-            "cannot rebuild member {:x}: no other member is known; name one in --initial-cluster",
+            "cannot rebuild member {:x}: no other member is known; name one in --initial-cluster, or delete member/rebuild in \
+                 the data directory to cancel the request",
             identity.id.0
         )));
     }
@@ -88,7 +89,8 @@ pub(super) async fn rebuild(
         }
         if urls.is_empty() {
             return Err(StartError::Bootstrap(format!(
-                "cannot rebuild member {:x}: no other member is known; name one in --initial-cluster",
+                "cannot rebuild member {:x}: no other member is known; name one in --initial-cluster, or delete member/rebuild in \
+                 the data directory to cancel the request",
                 identity.id.0
             )));
         }

@@ -78,7 +78,10 @@ class Member:
             try:
                 self.post("kv/range", {"key": text("a")}, timeout=1)
                 return
-            except OSError:
+            except OSError as error:
+                # A member that requires passwords serves, too.
+                if isinstance(error, urllib.error.HTTPError) and b"user name is empty" in error.read():
+                    return
                 time.sleep(0.1)
         sys.exit("the member does not serve")
 

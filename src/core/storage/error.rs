@@ -44,7 +44,8 @@ pub enum StorageError {
     },
     /// The store has another format version.
     #[error(
-        "the store in {} has format version {found}; this program knows version {FORMAT_VERSION} only",
+        "the store in {} has format version {found}; this program knows version {FORMAT_VERSION} only. Start the release that \
+         wrote it",
         dir.display()
     )]
     Version {

@@ -18,7 +18,7 @@ pub enum LogError {
     #[error("the log in {} is locked: is another process running on this directory?", .0.display())]
     Locked(PathBuf),
     /// The segment has another format version.
-    #[error("{} has log format version {found}; this program knows version {} only",
+    #[error("{} has log format version {found}; this program knows version {} only. Start the release that wrote it",
         segment.display(), super::record::LOG_VERSION)]
     Version {
         /// The file of the segment.

@@ -67,14 +67,14 @@ fn opening_refuses_what_is_not_a_store_of_this_version() {
     storage.close().wait();
     let error = open("newer").expect_err("a newer version");
     assert!(matches!(error, StorageError::Version { found: 3, .. }));
-    assert!(error.to_string().ends_with("has format version 3; this program knows version 2 only"));
+    assert!(error.to_string().contains("has format version 3; this program knows version 2 only"));
 
     // The rows of this version have no checksums, and this must not count as damage.
     std::fs::create_dir_all(path("older")).expect("made");
     std::fs::copy(fixture("store_v1.mdb"), path("older").join("data.mdb")).expect("copied");
     let error = open("older").expect_err("an older version");
     assert!(matches!(error, StorageError::Version { found: 1, .. }), "{error}");
-    assert!(error.to_string().ends_with("has format version 1; this program knows version 2 only"));
+    assert!(error.to_string().contains("has format version 1; this program knows version 2 only"));
 
     let loader = BulkLoader::create(&path("loading"), options()).expect("created");
     drop(loader);

@@ -1,0 +1,65 @@
+//! The commands that an operator runs if a member refuses to start because data is lost.
+
+use std::path::{Path, PathBuf};
+
+use super::StartError;
+use crate::config::{Config, texts};
+use crate::directory::salvage::Loss;
+
+/// How to replace a member that must not vote again.
+pub(super) const REPLACE: &str = "replace this member: run `mainstayctl member remove ID` and `mainstayctl member add NAME \
+     --peer-urls URLS`, and start it with empty directories and the settings that the second command prints";
+
+/// Adds the remedy to an error that reports lost data.
+pub(super) fn add(error: StartError, config: &Config) -> StartError {
+    let loss = match &error {
+        StartError::Boot(error) => error.loss(),
+        StartError::Restore(_) => Some(Loss::Promises),
+        _ => None,
+    };
+    match loss {
+        Some(loss) => StartError::DataLost { error: Box::new(error), remedy: remedy(loss, config) },
+        None => error,
+    }
+}
+
+fn remedy(loss: Loss, config: &Config) -> String {
+    // This drops a slash at the end.
+    let data_dir: PathBuf = config.data_dir.components().collect();
+    let (old, new) = (path(&data_dir), word(&format!("{}.new", data_dir.display())));
+    let with_quorum = match loss {
+        Loss::Promises => REPLACE.to_owned(),
+        Loss::CurrentStore | Loss::Store => {
+            format!("run `mainstayutl rebuild {old}` and start this member again")
+        }
+    };
+    let (action, source) = match (loss, &config.wal_dir) {
+        (Loss::Store, _) => ("restore a backup", "BACKUP".to_owned()),
+        (_, None) => ("salvage the data", old),
+        (_, Some(wal)) => ("salvage the data", format!("{old} --source-wal-dir {}", path(wal))),
+    };
+    let urls = texts(&config.initial_advertise_peer_urls);
+    let cluster: Vec<String> = urls.iter().map(|url| format!("{}={url}", config.name)).collect();
+    format!(
+        "If the other members have a quorum, {with_quorum}. Otherwise, {action} into a new cluster: run `mainstayutl snapshot \
+         restore {source} --data-dir {new} --name {} --initial-cluster {} --initial-advertise-peer-urls {}`, and start with \
+         that --data-dir{}",
+        word(&config.name),
+        word(&cluster.join(",")),
+        word(&urls.join(",")),
+        if config.wal_dir.is_some() { " and without --wal-dir" } else { "" },
+    )
+}
+
+fn path(path: &Path) -> String {
+    word(&path.display().to_string())
+}
+
+/// Quotes a text for a shell, if necessary.
+fn word(text: &str) -> String {
+    if text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:=,".contains(c)) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
