@@ -57,6 +57,12 @@ struct Ahead {
 }
 
 impl Ahead {
+    /// Adds an entry that may end a lease. A lease that is already gone stays so.
+    fn add_end(&mut self, index: Index, id: LeaseId, is_certain: bool) {
+        let was_gone = self.leases.get(&id).is_some_and(|(_, is_gone)| *is_gone);
+        self.add(index, id, was_gone || is_certain);
+    }
+
     fn add(&mut self, index: Index, id: LeaseId, is_gone: bool) {
         self.leases.insert(id, (index, is_gone));
         self.order.push_back((index, id));
@@ -156,14 +162,14 @@ impl LeaderLeases {
                 let is_admin = matches!(command.sender, Sender::Client { credential }
                     if auth.verify(&Principal { user: command.user, credential })
                         .is_ok_and(|who| auth.permits_admin(&who).is_ok()));
-                self.ahead.add(entry.index, id, may_end && is_admin);
+                self.ahead.add_end(entry.index, id, may_end && is_admin);
                 self.ask_again(id, now);
             }
             Op::LeaseExpire { term, leases } if term == entry.term => {
                 for lease in leases {
                     let is_meant = !self.ahead.leases.contains_key(&lease.id)
                         && reader.lease(lease.id).is_some_and(|it| it.mark.0 == lease.mark);
-                    self.ahead.add(entry.index, lease.id, may_end && is_meant);
+                    self.ahead.add_end(entry.index, lease.id, may_end && is_meant);
                     self.ask_again(lease.id, now);
                 }
             }
