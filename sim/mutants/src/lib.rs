@@ -178,6 +178,7 @@ mod tests {
                 .windows(3)
                 .any(|part| part[2].starts_with(&begin) && part[..2].contains(&"#[test]"))
                 || source.contains(&format!("(\"{name}\", ")) // A check of `sim/interleavings`.
+                || source.contains(&format!("    {name} = \"")) // A scenario.
         };
         for mutant in load(Path::new(env!("CARGO_MANIFEST_DIR"))).expect("edit files can be read") {
             for test in &mutant.tests {

@@ -90,7 +90,9 @@ fn files_of_etcd(root: &Path) -> BTreeMap<String, Vec<u8>> {
             let path = entry.expect("an entry").path();
             let name =
                 path.file_name().expect("an entry has a name").to_string_lossy().into_owned();
-            if !name.ends_with(".tmp") {
+            // The first start renames etcd's database, and puts a directory in its place.
+            let name = name.replace("db.before-import", "db");
+            if !name.ends_with(".tmp") && path.is_file() {
                 files.insert(name, std::fs::read(&path).expect("a file can be read"));
             }
         }

@@ -127,7 +127,7 @@ fn files(root: &Path) -> Vec<String> {
         }
     }
     found.extend(
-        below(&places.log).into_iter().filter(|p| p.extension().is_some_and(|e| e == "log")),
+        below(&places.log).into_iter().filter(|p| p.extension().is_some_and(|e| e == "raft")),
     );
     let name = |path: PathBuf| {
         path.strip_prefix(root).expect("it is below").to_str().expect("plain names").to_owned()

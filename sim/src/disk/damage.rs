@@ -78,7 +78,7 @@ impl HostDisk {
                 let path = entry.path();
                 if path.is_dir() {
                     dirs.push(path);
-                } else if path.extension().is_some_and(|extension| extension == "log") {
+                } else if path.extension().is_some_and(|extension| extension == "raft") {
                     found.push(path);
                 }
             }

@@ -203,7 +203,8 @@ fn apply(store: &Storage, index: u64) {
 }
 
 fn open(host: &HostDisk) -> Storage {
-    Storage::open_or_create(&host.root().join("store"), StorageOptions::default()).unwrap()
+    let options = StorageOptions { opaque_rows: true, ..StorageOptions::default() };
+    Storage::open_or_create(&host.root().join("store"), options).unwrap()
 }
 
 fn close(store: Storage) {

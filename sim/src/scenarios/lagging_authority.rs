@@ -10,7 +10,7 @@ use tonic::Status;
 use super::{Held, calm, must, play};
 use crate::run::Options;
 use crate::time::sleep;
-use crate::workload::endpoint::Endpoint;
+use crate::workload::endpoint::{Badge, Endpoint};
 
 /// The delay from the leader to the follower. It is shorter than the election timeout.
 const LAG: Duration = Duration::from_millis(600);
@@ -26,7 +26,8 @@ pub(super) fn run(options: &Options) -> Held {
         let world = scene.world.clone();
         let [from, to, other] =
             [&leader, slow, &others[1]].map(|name| world.slots[scene.at(name)].host);
-        let (mut root, mut former) = (world.endpoint("operator"), world.endpoint("former"));
+        let client = |name| world.endpoint(name).with_badge(Badge::default());
+        let (mut root, mut former) = (client("operator"), client("former"));
         let played = async {
             add_admin(&mut root, &leader, "root").await?;
             add_admin(&mut root, &leader, "former").await?;
