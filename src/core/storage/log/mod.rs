@@ -449,7 +449,7 @@ impl Log {
     /// Checks that the next start would find all segments. After an error, the log refuses all writes.
     pub fn check_files(&mut self) -> Result<(), LogError> {
         self.check_poison()?;
-        let found = self.check_current().and_then(|()| {
+        let found = self.check_current().and_then(|()| self.check_header()).and_then(|()| {
             self.segments.iter().try_for_each(|&SegmentInfo { number, .. }| {
                 let exists = self.disk.exists(&segment_path(&self.dir, number));
                 let missing = || LogError::MissingSegment { dir: self.dir.clone(), number };
@@ -457,6 +457,16 @@ impl Log {
             })
         });
         self.keep(found)
+    }
+
+    /// Notices that the current segment was emptied in place, as log rotation does. A failed read proves nothing.
+    fn check_header(&self) -> Result<(), LogError> {
+        let mut magic = [0; 8];
+        if self.current.file.read_at(&mut magic, 0).is_ok() && magic == [0; 8] {
+            let text = "the file was emptied while the member was running; replace this member";
+            return Err(io::Error::other(text)).at(&self.current.path);
+        }
+        Ok(())
     }
 
     fn check_current(&self) -> Result<(), LogError> {

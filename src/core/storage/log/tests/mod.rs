@@ -397,6 +397,16 @@ fn nothing_is_durable_in_a_segment_that_was_deleted_moved_or_replaced() {
 }
 
 #[test]
+fn a_log_notices_that_its_segment_was_emptied() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let disk = crate::runtime::files::Files;
+    let mut log = Log::create(&disk, dir.path(), OPTIONS, (1, 2), 3, None).expect("created");
+    std::fs::write(dir.path().join("0000000000000001.raft"), "").expect("emptied");
+    let error = log.check_files().expect_err("no start would find the log").to_string();
+    assert!(error.contains("emptied"), "{error}");
+}
+
+#[test]
 fn an_idle_log_notices_that_an_older_segment_is_gone() {
     let disk = MemDisk::default();
     let mut log = Log::create(&disk, dir(), OPTIONS, (1, 2), 3, None).expect("created");
