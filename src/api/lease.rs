@@ -41,7 +41,7 @@ impl Lease for Api {
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let caller = self.admit(&request, Kind::Voter).await?;
         let id = LeaseId(request.into_inner().id);
-        match self.handle.propose(&caller, Op::LeaseRevoke { id }).await.map_err(fail)? {
+        match self.handle.lease_revoke(&caller, id).await.map_err(fail)? {
             Outcome::LeaseRevoke { revision } => {
                 Ok(Response::new(pb::LeaseRevokeResponse { header: self.header(revision) }))
             }

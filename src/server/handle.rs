@@ -556,6 +556,23 @@ impl Handle {
         WatchStream::open(self.clone(), caller, due)
     }
 
+    /// Ends a lease and deletes its keys.
+    ///
+    /// Renewals of the lease wait until the entry is applied. So a caller without permission must not get it into the log.
+    ///
+    /// # Errors
+    /// As for [`Handle::propose`].
+    pub async fn lease_revoke(&self, caller: &Caller, id: LeaseId) -> Result<Outcome, ServeError> {
+        let leases = [id];
+        let permit = || self.permit_leases(caller, &leases, Auth::permits_lease_end);
+        if let Err(ServeError::Refused(..)) = permit().await {
+            // This member may not know the permission yet.
+            self.read_barrier(caller).await?;
+            permit().await?;
+        }
+        self.propose(caller, Op::LeaseRevoke { id }).await
+    }
+
     /// Renews a lease and returns its TTL in seconds, or 0 if there is no such lease. The leader decides.
     ///
     /// # Errors

@@ -155,7 +155,12 @@ impl LeaderLeases {
     ) {
         let may_end = self.ahead.rules <= applied && !reader.has_alarm(alarms::CORRUPT);
         match command.op {
-            Op::LeaseGrant { id, .. } => self.ahead.add(entry.index, id, false),
+            // The grant of a lease that exists has no effect, so it must not delay the renewals of its owner.
+            Op::LeaseGrant { id, .. }
+                if self.ahead.leases.contains_key(&id) || reader.lease(id).is_none() =>
+            {
+                self.ahead.add(entry.index, id, false);
+            }
             Op::LeaseRevoke { id } => {
                 // The permissions of other users depend on the keys that the lease will have.
                 let auth = reader.auth();

@@ -1,5 +1,5 @@
 //! The leader needs several TTLs to apply one entry. Meanwhile, it must answer renewals at once, and correctly: a follower
-//! has already acknowledged a revoke that the leader has not applied.
+//! has already acknowledged a revoke that the leader has not applied, and has rejected a second grant.
 
 use std::time::Duration;
 
@@ -43,6 +43,8 @@ pub(super) fn run(options: &Options) -> Held {
         must(scene.admin.delete_from(&follower, "k").await.is_ok(), "the follower deletes")?;
         let revoke = call(&follower, Operation::LeaseRevoke(LeaseRevoke { id: revoked })).await;
         must(revoke.is_some(), "the follower revokes")?;
+        let again = call(&follower, Operation::LeaseGrant(LeaseGrant { id: kept, ttl: TTL })).await;
+        must(again.is_none(), "a lease is granted twice")?;
         // After a long pause, the end of the lease is in the log, and the renewal has to remove it.
         for (round, pause) in [500, 2_400, 900, 2_400, 2_400, 900].into_iter().enumerate() {
             sleep(Duration::from_millis(pause)).await;
