@@ -52,7 +52,7 @@ struct Ahead {
     leases: BTreeMap<LeaseId, (Index, bool)>,
     /// All such entries, oldest first.
     order: VecDeque<(Index, LeaseId)>,
-    /// The last entry that may change whether a lease can be ended: an alarm, or a change of permissions.
+    /// The last entry that may change whether a lease can be ended: the alarm CORRUPT, or a change of permissions.
     rules: Index,
 }
 
@@ -186,7 +186,9 @@ impl LeaderLeases {
                 }
             }
             Op::Auth(AuthOp::Authenticate { .. }) => {}
-            Op::Auth(_) | Op::Alarm { .. } => self.ahead.rules = entry.index,
+            Op::Auth(_) | Op::Alarm { alarm: alarms::CORRUPT, .. } => {
+                self.ahead.rules = entry.index
+            }
             _ => {}
         }
     }
