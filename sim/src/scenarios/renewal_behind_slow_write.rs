@@ -27,7 +27,7 @@ pub(super) fn run(options: &Options) -> Held {
         for i in 0..KEYS {
             must(scene.put(&leader, &format!("k{i:04}")).await, "a healthy cluster takes puts")?;
         }
-        let mut client = scene.world.endpoint("director");
+        let mut client = scene.world.endpoint("owner");
         let mut call = async |at: &str, op| match client.call(at, &op, PATIENCE).await {
             Answer::Ok(reply) => Some(reply),
             _ => None,
