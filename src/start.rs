@@ -114,7 +114,7 @@ pub enum StartError {
     /// A part of the data directory is lost or damaged.
     #[error("{error}. {remedy}")]
     DataLost {
-        /// What was found.
+        /// The error that revealed the loss.
         error: Box<Self>,
         /// The commands for the operator.
         remedy: String,

@@ -45,8 +45,8 @@
 //!   [`Damage`]. It stops the member, and nothing is answered from the damaged data.
 //! - Missing data is damage too. Above the compact revision, each revision must have rows. The chain of a key
 //!   names its rows. If a read needs a row that is missing, the row must have been a tombstone that compaction
-//!   removed. A walk over keys and a hash must find as many keys as are counted. Only a lookup of a single key
-//!   that finds nothing is not verified, because that would cost a walk.
+//!   removed. A walk over keys and a hash must find as many keys as are counted. If a lookup of a single key
+//!   finds nothing, `storage` verifies the rows next to it.
 //!
 //! **Left out.** Permissions. Leases, except that each key has the number of its lease. Watchers, which read
 //! [`Store::history`]. The validation of requests (empty keys, too many operations, duplicate keys in a

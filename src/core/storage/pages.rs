@@ -145,7 +145,7 @@ fn current_meta(file: &File) -> Option<(Meta, Vec<u8>)> {
     Some((Meta { page_bytes: first.page_bytes, transaction, ..Meta::decode(&page)? }, page))
 }
 
-/// What the leaves of a tree contain.
+/// The content of a tree's leaves.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Content {
     FreeList,

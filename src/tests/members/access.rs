@@ -14,7 +14,7 @@ use tonic::{Request, Status};
 use super::authority::Authority;
 use super::*;
 
-/// What a caller has, and what a method needs. Each level includes the lower ones.
+/// The rights that a caller has or a method needs. Each level includes the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Level {
     /// A token that is not valid. A method of this level ignores tokens.
