@@ -23,9 +23,6 @@ use crate::server::{Caller, Sliced, UnfinishedResponse};
 /// Responses with at least this many bytes of keys and values are encoded on another thread.
 const LARGE_BYTES: usize = 256 << 10;
 
-/// The fixed cost of encoding one key, expressed in bytes.
-pub(super) const KEY_BYTES: usize = 128;
-
 /// The fields of protobuf messages that contain other messages.
 const RESPONSES: u32 = 3;
 const RESPONSE_RANGE: u32 = 1;
@@ -33,16 +30,11 @@ const RESPONSE_PUT: u32 = 2;
 const RESPONSE_DELETE_RANGE: u32 = 3;
 const RESPONSE_TXN: u32 = 4;
 
-/// Estimates the work of encoding these keys.
-fn weight(kvs: &[KeyValue]) -> usize {
-    kvs.iter().map(|kv| kv.key.len() + kv.value.len() + KEY_BYTES).sum()
-}
-
 fn txn_weight(outcome: &TxnOutcome) -> usize {
     let of = |op: &OpOutcome| match op {
-        OpOutcome::Range(range) => weight(&range.kvs),
-        OpOutcome::Put { prev, .. } => weight(prev.as_slice()),
-        OpOutcome::DeleteRange { prevs, .. } => weight(prevs),
+        OpOutcome::Range(range) => KeyValue::weight(&range.kvs),
+        OpOutcome::Put { prev, .. } => KeyValue::weight(prev.as_slice()),
+        OpOutcome::DeleteRange { prevs, .. } => KeyValue::weight(prevs),
         OpOutcome::Txn(inner) => txn_weight(inner),
         OpOutcome::Later(_) => LARGE_BYTES,
     };
@@ -323,7 +315,7 @@ impl Api {
         deleted: u64,
         prevs: Vec<KeyValue>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let weight = weight(&prevs);
+        let weight = KeyValue::weight(&prevs);
         let make = move || pb::DeleteRangeResponse {
             header,
             deleted: i64::try_from(deleted).unwrap_or(i64::MAX),

@@ -8,9 +8,8 @@ use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::apart::KEY_BYTES;
 use super::{Api, Kind, fail};
-use crate::command::{Op, Outcome, Refusal};
+use crate::command::{KeyValue, Op, Outcome, Refusal};
 use crate::net::ConnectionInfo;
 use crate::net::grpc::sized;
 use crate::proto::etcdserverpb as pb;
@@ -107,7 +106,7 @@ impl Lease for Api {
                 (response.granted_ttl, response.keys) = (lease.granted_seconds, keys);
             }
         }
-        let weight = response.keys.len() * KEY_BYTES;
+        let weight = response.keys.len() * KeyValue::OVERHEAD_BYTES;
         self.made_apart(&caller, weight, move || response).await
     }
 

@@ -30,6 +30,16 @@ pub struct KeyValue {
     pub lease: LeaseId,
 }
 
+impl KeyValue {
+    /// The cost of a key in a response apart from its name and value, in bytes.
+    pub const OVERHEAD_BYTES: usize = 128;
+
+    /// Estimates the memory for these keys in a response, and the work of encoding them, in bytes.
+    pub fn weight(kvs: &[Self]) -> usize {
+        kvs.iter().map(|kv| kv.key.len() + kv.value.len() + Self::OVERHEAD_BYTES).sum()
+    }
+}
+
 /// The id of a row: the revision, and the number of the change within this revision. It is printed as `r17.0`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct RowId {

@@ -15,9 +15,6 @@ const LONG_KEYS: u64 = 1000;
 /// A transaction reads about this many bytes of its response at once. The rest is read later, while the client takes it.
 const PROMPT_BYTES: usize = 256 << 10;
 
-/// The memory for a key in a response, apart from its name and value.
-const KEY_BYTES: usize = 128;
-
 /// The bytes that one transaction may still read at once.
 #[derive(Clone, Copy)]
 pub(super) struct Allowance(usize);
@@ -32,8 +29,11 @@ impl Allowance {
     }
 
     pub(super) fn spend(&mut self, kvs: &[KeyValue]) {
-        let bytes = kvs.iter().map(|kv| kv.key.len() + kv.value.len() + KEY_BYTES).sum();
-        self.0 = self.0.saturating_sub(bytes);
+        self.0 = self.0.saturating_sub(KeyValue::weight(kvs));
+    }
+
+    pub(super) fn spend_all(&mut self) {
+        self.0 = 0;
     }
 }
 

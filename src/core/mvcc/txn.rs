@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use super::frame::{Damage, Flow, Found, Frame, Way};
 use super::gather::{BATCH_KEYS, Gather};
-use super::long_read::{Allowance, LongRead};
+use super::long_read::{Allowance, LongRead, sorting_bytes};
 use super::read::{Pace, Retry, patiently};
 use super::store::{Entered, Store};
 use crate::command::{
@@ -283,21 +283,21 @@ impl Store {
             let refusal = Refusal::Compacted(compact);
             return Err(if newest { Retry::Again(refusal) } else { Retry::Never(refusal) });
         }
-        let later = |reading| {
-            let read = LongRead::new(self.clone(), request.clone(), at, current, reading);
-            OpOutcome::Later(Later::new(read, LaterOf::Range))
-        };
+        let long_read =
+            |reading| LongRead::new(self.clone(), request.clone(), at, current, reading);
+        let later = |read| OpOutcome::Later(Later::new(read, LaterOf::Range));
         if long {
-            return Ok(later(self.reading(at)));
+            return Ok(later(long_read(self.reading(at))));
         }
         pace.permits(|| self.is_postponed(&request.range))?;
         // A span of few keys may still have large values. Only its first batch shows that.
         let reading = matches!(request.range, KeyRange::Span { .. }).then(|| self.reading(at));
         let stopped = |stop| self.stopped(stop, newest);
-        let gather = Gather::new(request, usize::MAX);
+        let gather = Gather::new(request, sorting_bytes());
         let begun = self.begin(request, at, published, gather).map_err(stopped)?;
         if let Some(reading) = reading.filter(|_| !begun.is_short(at)) {
-            return Ok(later(reading));
+            allowance.spend_all();
+            return Ok(later(long_read(reading).begun(begun)));
         }
         let read = self.complete(request, begun, at, current).map_err(stopped)?;
         allowance.spend(&read.kvs);
