@@ -90,6 +90,7 @@ everything = "early late later latest"
 salvage("no log", everything, lambda top: shutil.rmtree(f"{top}/log"))
 salvage("a log older than the store", everything, lambda top: older(top, "log"))
 salvage("no store id", everything, lambda top: os.remove(f"{top}/store-id"))
+salvage("only a store", everything, lambda top: shutil.rmtree(f"{top}/log") or os.remove(f"{top}/store-id"))
 salvage("a damaged log", "early late", damaged_log)
 salvage("no current store", everything, log_elsewhere)
 end()

@@ -579,7 +579,9 @@ pub(super) fn write_store_id(
 fn read_mark(disk: &dyn Disk, places: &Places) -> Result<Mark, BootError> {
     let path = store_id_path(places);
     if !disk.exists(&path) {
-        return Ok(*NO_MARK);
+        // The id is written before any store. So this store is the rest of a member, and nothing may replace it.
+        let has_store = disk.list(&places.stores).is_ok_and(|names| !names.is_empty());
+        return Ok(if has_store { *LOG_MARK } else { *NO_MARK });
     }
     let mut mark = Mark::default();
     let mut read = || disk.open(&path, OpenHow::Read)?.read_at(&mut mark, MARK_OFFSET);
@@ -832,5 +834,14 @@ mod tests {
         assert_eq!(read_store_id(&disk, &places).expect("read"), 7);
         let error = check_fresh(&disk, &places).expect_err("it had a log").to_string();
         assert!(error.contains("is --wal-dir the one"), "{error}");
+    }
+
+    #[test]
+    fn a_store_without_any_other_file_is_not_replaced() {
+        let (disk, places) = (MemDisk::default(), Places::new(Path::new("/d"), None));
+        disk.put(&places.stores.join("0000000000000001/data.mdb"), vec![1]);
+        let error = check_fresh(&disk, &places).expect_err("it has a store");
+        assert_eq!(error.loss(), Some(salvage::Loss::Promises));
+        assert!(!is_restorable(&disk, &places).expect("read"));
     }
 }
