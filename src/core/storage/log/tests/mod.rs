@@ -208,6 +208,20 @@ fn reopen(disk: &MemDisk) -> Result<Recovered, LogError> {
 }
 
 #[test]
+fn a_salvage_of_an_intact_log_finds_what_a_start_finds() {
+    for seed in 0..200 {
+        let (disk, mut dice) = (MemDisk::default(), Dice(seed));
+        let mut s = Session::create(&disk, OPTIONS).expect("created");
+        (0..60).for_each(|_| s.step(&mut dice).expect("the disk works"));
+        s.sync().expect("synced");
+        let mark = s.synced.mark.as_ref().map(|mark| mark.position).unwrap_or_default();
+        let found = salvage(&disk, dir(), 11, mark).expect("read");
+        assert_eq!(found, s.synced.entries, "seed {seed}");
+        assert_eq!(salvage(&disk, dir(), 12, mark).expect("read"), [], "of another cluster");
+    }
+}
+
+#[test]
 fn entries_hard_state_and_mark_come_back() {
     let disk = MemDisk::default();
     let mut s = Session::create(&disk, OPTIONS).expect("created");
