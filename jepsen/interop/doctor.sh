@@ -112,7 +112,8 @@ slow_disk() {
     crash 3; delay 200ms
     finds "a slow disk" 'WARNING \[disk\] The disk of m3 takes [2-4][0-9][0-9]ms for a sync.*ionice' --election-timeout=1s
     is_mainstay || return
-    crash 3; delay 5s:when=30+
+    # The sync must outlast the case. Between two shorter ones, the doctor would report a slow disk instead.
+    crash 3; delay 600s:when=30+
     finds "a disk that hangs" 'ERROR \[disk\] The disk of m3 has not finished a write'
     logs "the log names the disk" 3 'slow disk of the log'
 }
