@@ -5,7 +5,7 @@
 //!
 //! There are two checks. Every member runs both tasks, but only the leader does anything:
 //! - [`Check::Keys`] hashes all keys at the newest revision (`--corrupt-check-time`). It is on by default. The members
-//!   hash in slices that take turns with client requests, and a large store is hashed less often ([`pause`]).
+//!   hash in slices that share a fair queue with client requests, and a large store is hashed less often ([`pause`]).
 //! - [`Check::Compactions`] compares the hashes that each member computes during a compaction (`CompactHashCheck`).
 //!   It costs almost nothing.
 //!
