@@ -5,14 +5,15 @@ import sys
 from pathlib import Path
 
 MODULES = {
-    "raft": "src/core/raft/",
-    "log": "src/core/storage/log/",
-    "storage": "src/core/storage/",
-    "machine": "src/core/machine/",
-    "mvcc": "src/core/mvcc/",
-    "watch": "src/core/watch/",
-    "lease": "src/core/lease/",
-    "server": "src/server/",
+    "raft": "src/raft/src/",
+    "wal": "src/store/src/wal/",
+    "storage": "src/store/src/storage/",
+    "machine": "src/store/src/machine/",
+    "mvcc": "src/store/src/mvcc/",
+    "watch": "src/store/src/watch/",
+    "lease": "src/store/src/lease/",
+    "driver": "src/server/src/driver/",
+    "frontend": "src/server/src/frontend/",
 }
 # Drivers of tests: not part of the server.
 LEFT_OUT = re.compile(r"/tests?/|tests?\.rs$|_tests\.rs$|script\.rs$|model\.rs$|golden\.rs$|/fixtures/")

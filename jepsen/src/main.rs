@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use mainstay_core::runtime::files::Files;
-use mainstay_core::storage::{Storage, StorageOptions, generations};
+use mainstay_runtime::files::Files;
+use mainstay_store::storage::{Storage, StorageOptions, generations};
 
 #[derive(Parser)]
 #[command(name = "jepsen", about = "Tests Mainstay from outside")]
@@ -58,7 +58,7 @@ fn falsify(data_dir: &Path) -> anyhow::Result<bool> {
     let stores = data_dir.join("member/store");
     let dir = generations::current(&Files, &stores)?;
     let storage = Storage::open(&dir, StorageOptions::default())?;
-    let row = mainstay_core::mvcc::falsify(&storage)?;
+    let row = mainstay_store::mvcc::corrupt::alter_value(&storage)?;
     storage.close().wait();
     match row {
         Some(row) => println!("changed the value of row {row}"),

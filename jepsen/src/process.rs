@@ -96,7 +96,8 @@ impl Plan {
 
     /// Whether a linearizable read works.
     pub async fn answers(&self) -> bool {
-        use mainstay_core::proto::etcdserverpb::{RangeRequest, kv_client::KvClient};
+        use mainstay_proto::etcdserverpb::RangeRequest;
+        use mainstay_proto::etcdserverpb::kv_client::KvClient;
         let limit = Duration::from_secs(2);
         let Ok(channel) = self.endpoint.connect(limit).await else { return false };
         let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };

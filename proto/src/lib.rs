@@ -37,11 +37,10 @@ mod tests;
 
 use std::sync::LazyLock;
 
-use prost_reflect::DescriptorPool;
-
 pub use codec::Codec;
 pub use encoded::{EVENTS_FIELD, EncodedWatchResponse, WatchHead, watch_server};
 pub use nested::TXN_DEPTH_MAX;
+use prost_reflect::DescriptorPool;
 pub use unknown::unknown_field;
 
 /// Returns the descriptors of all services and messages, with the names from the .proto files.

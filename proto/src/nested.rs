@@ -26,7 +26,8 @@ pub(crate) mod encoding {
 
         use super::super::{DEPTH, TXN_DEPTH_MAX};
         use super::{DecodeContext, WireType};
-        use crate::nested::{DecodeError, Message, bytes::Buf};
+        use crate::nested::bytes::Buf;
+        use crate::nested::{DecodeError, Message};
 
         /// Decodes an operation.
         pub(crate) fn merge<M: Message, B: Buf>(

@@ -4,7 +4,7 @@
 //! The code is part of the repository, because the compiler and its 60 packages would take a minute of every first build of
 //! the server. Only this test needs them. protox is written in Rust, so nobody installs protoc.
 //!
-//! `src/lib.rs` includes the code, which has one file for each package.
+//! `src/server/src/lib.rs` includes the code, which has one file for each package.
 
 use std::collections::BTreeMap;
 use std::error::Error;

@@ -78,7 +78,7 @@ const WANTED_RATE: u32 = 500_000;
 
 /// Starts a run on this thread.
 pub fn begin(seed: u64, density: u32) {
-    mainstay_core::runtime::buggify::install(decide);
+    mainstay_runtime::buggify::install(decide);
     let (sites, by_name) = (Vec::new(), BTreeMap::new());
     let by_address = HashMap::new();
     STATE.set(Some(State {
@@ -289,8 +289,9 @@ pub const SITES: &[&str] = &[
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::collections::BTreeSet;
+
+    use super::*;
 
     /// If a site is not listed, nobody knows whether a run ever reaches it.
     #[test]

@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use madsim::time::{Instant, TimeHandle};
-use mainstay_core::runtime::{Address, BoxFuture, Listener, Stream};
+use mainstay_runtime::{Address, BoxFuture, Listener, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 

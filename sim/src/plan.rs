@@ -648,8 +648,9 @@ impl fmt::Display for Plan {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::collections::BTreeSet;
+
+    use super::*;
 
     #[test]
     fn a_seed_always_draws_the_same_plan_and_seeds_differ() {

@@ -18,7 +18,7 @@ use std::time::Duration;
 use checker::history::Record;
 use checker::verdict::{FinalState, Options as Judgement};
 use madsim::runtime::Runtime;
-use mainstay_core::proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb as pb;
 
 use crate::admin::Admin;
 use crate::invariants::answers::late_answer;

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use madsim::task::AbortHandle;
 use madsim::time::TimeHandle;
-use mainstay_core::runtime::{
+use mainstay_runtime::{
     Address, BoxFuture, Disk, Instant, Lane, Listener, Names, Runtime, Stream, System, TaskHandle,
     Worker,
 };
@@ -188,7 +188,7 @@ impl System for SimRuntime {
     }
 
     fn worker(&self, name: &'static str) -> Worker {
-        let (queue, mut jobs) = mpsc::unbounded_channel::<mainstay_core::runtime::Job>();
+        let (queue, mut jobs) = mpsc::unbounded_channel::<mainstay_runtime::Job>();
         let runtime = self.clone();
         drop(self.spawn_boxed(
             Lane::Engine,
@@ -217,7 +217,7 @@ impl System for SimRuntime {
     }
 
     fn computer(&self, name: &'static str, _quiet: bool) -> Worker {
-        let (queue, mut jobs) = mpsc::unbounded_channel::<mainstay_core::runtime::Job>();
+        let (queue, mut jobs) = mpsc::unbounded_channel::<mainstay_runtime::Job>();
         let runtime = self.clone();
         drop(self.spawn_boxed(
             Lane::Engine,

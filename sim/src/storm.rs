@@ -26,8 +26,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mainstay_core::raft::{Random, Role, Tally, tally};
-use mainstay_core::types::{Index, NodeId, Term};
+use mainstay_raft::{Random, Role, Tally, tally};
+use mainstay_types::{Index, NodeId, Term};
 
 pub use self::directed::Directed;
 pub use self::invariants::Broken;

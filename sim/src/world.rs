@@ -21,9 +21,9 @@ use std::time::Duration;
 use madsim::runtime::{Handle, NodeHandle};
 use madsim::task::NodeId;
 use madsim::time::TimeHandle;
-use mainstay::parts::config;
-use mainstay::parts::server::StopReason;
-use mainstay_core::runtime::Runtime;
+use mainstay_config as config;
+use mainstay_runtime::Runtime;
+use mainstay_server::StopReason;
 use tokio::sync::oneshot;
 
 use crate::crypto::Files;
@@ -600,7 +600,7 @@ async fn serve(
     state: &Mutex<State>,
     chance: Rng,
 ) -> End {
-    let starting = mainstay::parts::start(config, runtime);
+    let starting = mainstay_server::start(config, runtime);
     let mut stopped = std::pin::pin!(async {
         // If the world drops the sender, the process must not stop for that reason.
         if stopped.await.is_err() {
@@ -692,7 +692,7 @@ fn open_stores(root: &Path) -> usize {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 dirs.push(entry.path());
             } else if entry.file_name() == "data.mdb" {
-                let closing = mainstay_core::storage::closing(&dir);
+                let closing = mainstay_store::storage::closing(&dir);
                 open += usize::from(closing.is_some_and(|closing| !closing.is_closed()));
             }
         }
@@ -702,7 +702,7 @@ fn open_stores(root: &Path) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_core::machine::bootstrap_entries;
+    use mainstay_store::machine::bootstrap_entries;
 
     use super::*;
 

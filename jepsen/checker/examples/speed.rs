@@ -1,9 +1,10 @@
 //! Prints how fast histories are judged: `cargo run --release -p checker --example speed`.
 
+use std::time::Instant;
+
 use checker::generate::{Plan, generate};
 use checker::history;
 use checker::verdict::{Options, check};
-use std::time::Instant;
 
 /// Nanoseconds this thread has run, where Linux tells: on a busy machine the time that counts.
 fn cpu() -> u64 {

@@ -4,12 +4,13 @@
 //! allocation between them. In JSON it is a plain string where the bytes are text, and `hex:…` where
 //! they are not (or where the text itself begins with `hex:`), so any bytes survive the round trip.
 
-use serde::de::{Deserialize, Deserializer, Error, Visitor};
-use serde::ser::{Serialize, Serializer};
 use std::borrow::Borrow;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
+
+use serde::de::{Deserialize, Deserializer, Error, Visitor};
+use serde::ser::{Serialize, Serializer};
 
 /// Immutable shared bytes, ordered as etcd orders keys.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

@@ -10,6 +10,8 @@
 //! If a guess is wrong, a later reply contradicts it, and the replay goes back (linear.rs). Replies about a key's
 //! future help to guess right at once (outlook.rs).
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::blob::Blob;
 use crate::history::{Record, WatchRecord, What};
 use crate::model::Etcd;
@@ -18,7 +20,6 @@ use crate::ops::{Op, Ops, Outcome};
 use crate::outlook::{Fitness, Outlook};
 use crate::verdict::FinalState;
 use crate::witness::{View, Witness, views};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// A range of keys, with etcd's meaning.
 pub(crate) type Keys = (Blob, Blob);

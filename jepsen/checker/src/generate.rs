@@ -5,12 +5,13 @@
 //! leases expire by the simulated clock. One seed decides everything. The checkers must accept all of these
 //! histories. Tests then break one promise at a time.
 
+use std::collections::BTreeMap;
+
 use crate::blob::Blob;
 use crate::history::{Record, WatchRecord, WatchRequest, What};
 use crate::model::Etcd;
 use crate::op::*;
 use crate::verdict::GroundTruth;
-use std::collections::BTreeMap;
 
 /// The parameters of a history.
 #[derive(Clone, Debug)]

@@ -18,12 +18,14 @@
 //!   watch ids begin at 0 on every stream. Lease ids that the recorder chooses must also be unique.
 //! - If the reply to a read is lost, record `info` or `fail`. Both are right, because a read has no effect.
 
-use crate::blob::Blob;
-use crate::op::{Event, Header, Operation, Reply};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{BufRead, Write};
+
+use serde::{Deserialize, Serialize};
+
+use crate::blob::Blob;
+use crate::op::{Event, Header, Operation, Reply};
 
 /// One line of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@
 //! | `lease-late` | no leader renews a lease that should have ended, or says that it has more time left than it can have |
 //!
 //! A lease ends its TTL after its last renewal. A change of leaders may add to that, because the new leader knows only
-//! what the log holds of the lease (`src/core/lease/mod.rs` of the server states the bounds):
+//! what the log holds of the lease (`src/store/src/lease/mod.rs` of the server states the bounds):
 //! - The end of a lease is in the log when half its TTL has passed without a renewal. Before that, a new leader
 //!   grants the whole TTL again.
 //! - From then on, a new leader adds the time in which nobody led, and at most an eighth of the TTL (or a second).
@@ -15,9 +15,10 @@
 //!
 //! Left out: when the keys of an expired lease go. A leader that cannot commit anything cannot end a lease either.
 
+use std::collections::BTreeMap;
+
 use crate::op::Operation;
 use crate::ops::Ops;
-use std::collections::BTreeMap;
 
 const MILLISECOND: u64 = 1_000_000;
 const SECOND: u64 = 1_000 * MILLISECOND;

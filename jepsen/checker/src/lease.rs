@@ -14,13 +14,14 @@
 //! `late.rs` judges leases that end too late. A lease id that was granted twice in one history is left out,
 //! because nothing tells its two lives apart.
 
+use std::collections::BTreeMap;
+
 use crate::explain::puts;
 use crate::late::Reigns;
 use crate::linear::LeaseEnd;
 use crate::op::{Operation, Reply};
 use crate::ops::{Op, Ops, Outcome};
 use crate::verdict::{Options, Verdict, Violation};
-use std::collections::BTreeMap;
 
 const SECOND: u64 = 1_000_000_000;
 

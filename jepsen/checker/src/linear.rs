@@ -18,6 +18,8 @@
 //! Invariant: after each turn of the loop, the store is at some revision r and contains every acknowledged write
 //! up to r. `choices` has one entry for each gap up to r, in ascending order.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::blob::Blob;
 use crate::compare::Context;
 use crate::explain::{Candidate, Cursor, Doubt, Gaps, Keys, keys_of};
@@ -28,7 +30,6 @@ use crate::ops::{Op, Ops};
 use crate::realtime::reads_keys;
 use crate::timeline::Timeline;
 use crate::verdict::{FinalState, Options, Violation};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// How a lease ended, as far as the replay can tell.
 #[derive(Clone, Copy, Debug)]

@@ -11,13 +11,14 @@
 //!
 //! Left out: auth, quotas, members and clocks. A lease ends only when somebody revokes it.
 
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
 use crate::blob::Blob;
 use crate::op::*;
 use crate::timeline::{Timeline, scan};
 use crate::validate::validate;
-use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 /// Largest time to live that a lease may ask for, in seconds.
 pub const TTL_MAX: i64 = 9_000_000_000;

@@ -4,8 +4,9 @@
 //! contains the same `Operation`s (only put, range, delete range and txn), and its reply contains the same
 //! `Reply`s. Inner headers have only a revision, and 0 there means that it was not recorded.
 
-use crate::blob::Blob;
 use serde::{Deserialize, Serialize};
+
+use crate::blob::Blob;
 
 fn absent<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()

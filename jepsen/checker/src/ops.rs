@@ -5,10 +5,11 @@
 //! and a linearizable answer must not be older than its floor. These two comparisons are all the rules about real
 //! time, and one pass over the records finds the floors.
 
+use std::collections::BTreeMap;
+
 use crate::history::{Record, WatchRecord, What};
 use crate::op::{Operation, Reply};
 use crate::verdict::Violation;
-use std::collections::BTreeMap;
 
 /// How an operation ended.
 #[derive(Clone, Copy, Debug)]

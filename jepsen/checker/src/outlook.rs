@@ -8,13 +8,14 @@
 //! The members' final states are sights as well. This module follows only keys that may change through an
 //! operation with an unknown outcome or through the end of a lease.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::blob::Blob;
 use crate::explain::{Unknown, puts};
 use crate::model::Etcd;
 use crate::op::*;
 use crate::ops::Ops;
 use crate::verdict::FinalState;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// How well a change fits what is shown later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -8,12 +8,13 @@
 //! An unknown put can be left out if nobody ever saw its value and no failed compare could depend on it. If there
 //! is a valid order with it, there is also one without it. Each such put that stays doubles the search.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::blob::Blob;
 use crate::op::{CompareResult, Operation, Reply, Target, Txn};
 use crate::ops::{Op, Ops, Outcome};
 use crate::verdict::{Options, Verdict, Violation};
 use crate::wgl::{self, Call, Model};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// A register that holds a value or nothing.
 pub struct Register;

@@ -14,12 +14,13 @@
 //! or from transactions that read and then write ([`registers`], with unique values). If the writer of a version
 //! is unknown, the edges lead to the next known writer. Such edges are right, but there are fewer of them.
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+
 use crate::blob::Blob;
 use crate::op::{Operation, Range, Reply, Txn};
 use crate::ops::{Op, Ops};
 use crate::verdict::{Options, Verdict, Violation};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt;
 
 /// A version of a key; 0 is the one before all writes.
 pub type Version = u64;

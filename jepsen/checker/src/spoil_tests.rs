@@ -3,11 +3,12 @@
 //! Each test looks for a place where its kind of damage is possible, and does the damage once. All outcomes in
 //! these histories are known, so nothing can explain the damage.
 
+use std::collections::BTreeMap;
+
 use crate::generate::{Generated, Plan, Random, generate};
 use crate::history::{Record, WatchRecord, WatchRequest, What};
 use crate::op::*;
 use crate::verdict::{Options, check};
-use std::collections::BTreeMap;
 
 struct Spoiler {
     name: &'static str,

@@ -7,10 +7,11 @@
 //!
 //! Left out: compaction. Nothing is ever forgotten here.
 
-use crate::blob::Blob;
-use crate::op::{Change, EventKind, KeyValue, OPEN_END};
 use std::collections::BTreeMap;
 use std::ops::Bound;
+
+use crate::blob::Blob;
+use crate::op::{Change, EventKind, KeyValue, OPEN_END};
 
 /// The changes of every revision.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,10 +1,11 @@
 //! The requests that etcd refuses without looking at its state: missing keys, contradictory flags, and txns that
 //! are too large or write a key twice.
 
+use std::collections::BTreeSet;
+
 use crate::blob::Blob;
 use crate::model::Refusal;
 use crate::op::*;
-use std::collections::BTreeSet;
 
 /// Largest number of operations (or compares) at one level of a txn.
 pub const TXN_OPERATIONS_MAX: usize = 128;

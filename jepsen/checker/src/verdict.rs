@@ -1,13 +1,14 @@
 //! The complete judgement of a history.
 
+use std::collections::BTreeMap;
+use std::fmt;
+
 use crate::history::Record;
 use crate::model::Etcd;
 use crate::op::{Change, KeyValue};
 use crate::ops::{self, Outcome};
 use crate::timeline::Timeline;
 use crate::{lease, linear, realtime, registers, serial, watch};
-use std::collections::BTreeMap;
-use std::fmt;
 
 /// A broken promise.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

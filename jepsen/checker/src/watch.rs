@@ -23,13 +23,14 @@
 //! The *expected* events of a watch are those of its range, filters and start, in order. `next` is the one after
 //! the last received event. Revisions with only a guessed maker are never demanded (explain.rs).
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::explain::Keys;
 use crate::history::{Record, WatchRecord, WatchRequest, What};
 use crate::op::{Change, Event, EventKind, Operation, in_range};
 use crate::ops::{Ops, Outcome};
 use crate::timeline::Timeline;
 use crate::verdict::{Options, Verdict, Violation};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// What watches are compared with.
 pub(crate) struct Judge<'a, 'h> {

@@ -1,8 +1,9 @@
 //! Collects what was ever shown of a revision, and what watches must have shown if it happened.
 
+use std::collections::BTreeMap;
+
 use crate::history::{Record, WatchRecord, WatchRequest, What};
 use crate::op::*;
-use std::collections::BTreeMap;
 
 /// What was shown of a revision.
 #[derive(Default)]

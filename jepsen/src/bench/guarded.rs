@@ -1,7 +1,7 @@
 //! A write as kube-apiserver makes it, and its answer.
 
 use bytes::Bytes;
-use mainstay_core::proto::etcdserverpb::{self as pb, compare, request_op, response_op};
+use mainstay_proto::etcdserverpb::{self as pb, compare, request_op, response_op};
 use prost::Message;
 
 use super::wire::{Value, field};
@@ -74,7 +74,7 @@ pub fn header_revision(mut header: &[u8]) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_core::proto::mvccpb::KeyValue;
+    use mainstay_proto::mvccpb::KeyValue;
 
     use super::*;
 

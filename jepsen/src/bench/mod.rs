@@ -25,7 +25,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-
 use disks::DISK_CASE;
 use load::{Done, has_light_client};
 use neighbours::{NEIGHBOUR_CASE, Noise};

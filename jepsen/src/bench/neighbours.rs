@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use mainstay_core::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use mainstay_core::proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 use tokio::sync::Semaphore;
 use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 

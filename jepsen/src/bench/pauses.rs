@@ -9,7 +9,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use mainstay_core::proto::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::sync::watch;
 
 use super::subject::{Subject, list_key, put};

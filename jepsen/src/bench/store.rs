@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use mainstay_core::proto::etcdserverpb::{self as pb, kv_client::KvClient};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::kv_client::KvClient;
 
 use super::subject::{Subject, put};
 use super::{Bench, Fact};

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use mainstay_core::proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb as pb;
 use tokio::task::JoinSet;
 
 use super::Bench;

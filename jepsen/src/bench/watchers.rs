@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use mainstay_core::proto::etcdserverpb::{
-    self as pb, watch_client::WatchClient, watch_request::RequestUnion,
-};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::watch_client::WatchClient;
+use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::Bench;

@@ -5,7 +5,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use mainstay_core::proto::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::fill::{check_users, hash};
 use super::members::Members;

@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use checker::Etcd;
 use checker::op::{self, Operation, Reply};
-use mainstay_core::proto::authpb;
-use mainstay_core::proto::etcdserverpb::{
-    self as pb, auth_client::AuthClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
-};
+use mainstay_proto::etcdserverpb::auth_client::AuthClient;
+use mainstay_proto::etcdserverpb::kv_client::KvClient;
+use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use mainstay_proto::{authpb, etcdserverpb as pb};
 use tonic::{Code, Request};
 
 use super::grpc::ask;

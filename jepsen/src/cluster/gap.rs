@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use mainstay_core::proto::etcdserverpb::{self as pb, kv_client::KvClient};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::kv_client::KvClient;
 
 use super::members::{MEMBERS, Members, Setup};
 

@@ -2,10 +2,10 @@
 
 use checker::blob::Blob;
 use checker::op::{self, Operation, Reply};
-use mainstay_core::proto::etcdserverpb::{
-    self as pb, kv_client::KvClient, lease_client::LeaseClient, request_op, response_op,
-};
-use mainstay_core::proto::mvccpb;
+use mainstay_proto::etcdserverpb::kv_client::KvClient;
+use mainstay_proto::etcdserverpb::lease_client::LeaseClient;
+use mainstay_proto::etcdserverpb::{self as pb, request_op, response_op};
+use mainstay_proto::mvccpb;
 use tonic::Status;
 use tonic::codegen::tokio_stream::{self, StreamExt};
 

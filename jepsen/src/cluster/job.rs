@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{SeedableRng, rngs::StdRng};
 
 use super::client::{Client, Recorder};
 use super::hosts::{Clock, SANDBOX};

@@ -12,9 +12,9 @@ use anyhow::{Context, Result, ensure};
 use checker::history::{self, Record, What};
 use checker::op::Reply;
 use checker::verdict::{FinalState, Verdict};
-use mainstay_core::proto::etcdserverpb::{
-    self as pb, kv_client::KvClient, maintenance_client::MaintenanceClient,
-};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::kv_client::KvClient;
+use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::task::JoinHandle;
 
 use super::client::{Client, Recorder};

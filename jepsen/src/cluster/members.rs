@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use mainstay_core::proto::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::certificates::Authority;
 use super::fill::CLIENT;

@@ -34,7 +34,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-
 use hosts::{Clock, Hosts, SANDBOX};
 use job::Job;
 use load::Load;

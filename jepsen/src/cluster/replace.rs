@@ -11,9 +11,9 @@ use anyhow::{Context, Result, bail, ensure};
 use checker::blob::Blob;
 use checker::history::What;
 use checker::op::{self, Operation, Reply};
-use mainstay_core::proto::etcdserverpb::{
-    self as pb, kv_client::KvClient, lease_client::LeaseClient,
-};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::kv_client::KvClient;
+use mainstay_proto::etcdserverpb::lease_client::LeaseClient;
 
 use super::client::Recorder;
 use super::fill::check_users;

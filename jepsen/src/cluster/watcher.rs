@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use checker::Violation;
 use checker::history::{Record, WatchRecord, WatchRequest, What};
 use checker::op::{Event, EventKind};
-use mainstay_core::proto::etcdserverpb::{
-    self as pb, watch_client::WatchClient, watch_request::RequestUnion,
-};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::watch_client::WatchClient;
+use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::client::Recorder;
@@ -130,7 +130,7 @@ async fn once(
     complete
 }
 
-fn event(event: mainstay_core::proto::mvccpb::Event) -> Option<Event> {
+fn event(event: mainstay_proto::mvccpb::Event) -> Option<Event> {
     let kind = if event.r#type == 0 { EventKind::Put } else { EventKind::Delete };
     Some(Event { kind, kv: key_value(event.kv?), prev_kv: event.prev_kv.map(key_value) })
 }

@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mainstay_core::proto::etcdserverpb::{self as pb, request_op, response_op};
-use mainstay_core::proto::mvccpb::{Event, KeyValue, event::EventType};
+use mainstay_proto::etcdserverpb::{self as pb, request_op, response_op};
+use mainstay_proto::mvccpb::event::EventType;
+use mainstay_proto::mvccpb::{Event, KeyValue};
 
 use super::request::{Answer, Request};
 

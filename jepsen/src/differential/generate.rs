@@ -8,7 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mainstay_core::proto::etcdserverpb::{self as pb, compare::TargetUnion, request_op};
+use mainstay_proto::etcdserverpb::compare::TargetUnion;
+use mainstay_proto::etcdserverpb::{self as pb, request_op};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

@@ -31,10 +31,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use mainstay_core::proto::etcdserverpb as pb;
-
 use compare::{KNOWN, Verdict, compare, shorten, terse};
 use generate::{Abilities, Generator, STREAMS};
+use mainstay_proto::etcdserverpb as pb;
 use request::{Answer, Request};
 use side::Side;
 use tally::Tally;

@@ -5,7 +5,7 @@
 //! If an older reference is known to answer otherwise, its answer is listed as well and must match exactly.
 
 use anyhow::{Result, bail};
-use mainstay_core::proto::etcdserverpb::{self as pb, request_op};
+use mainstay_proto::etcdserverpb::{self as pb, request_op};
 use prost::Message;
 use tonic::Code;
 

@@ -1,7 +1,8 @@
 //! One type for all requests and one for all answers, so that a stream of requests is plain data.
 
-use mainstay_core::proto::etcdserverpb as pb;
 use std::fmt;
+
+use mainstay_proto::etcdserverpb as pb;
 
 /// A request to one server. Those about watches name the stream by its place in the list of streams.
 #[derive(Clone, Debug, PartialEq)]
@@ -66,7 +67,7 @@ pub enum Answer {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Level {
     /// The events of each watcher.
-    pub events: std::collections::BTreeMap<i64, Vec<mainstay_core::proto::mvccpb::Event>>,
+    pub events: std::collections::BTreeMap<i64, Vec<mainstay_proto::mvccpb::Event>>,
     /// Broken promises of the protocol. None of them depends on timing.
     pub broken: Vec<String>,
     /// The revision of the progress notice that closed this part.

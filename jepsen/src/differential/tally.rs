@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_core::proto::etcdserverpb::{self as pb, request_op};
-use mainstay_core::proto::mvccpb;
+use mainstay_proto::etcdserverpb::{self as pb, request_op};
+use mainstay_proto::mvccpb;
 
 use super::request::{Answer, Request};
 

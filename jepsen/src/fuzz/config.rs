@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{Seek, SeekFrom, Write};
 
-use mainstay::parts::config::{self, Config, LogFormat, LogLine, Url};
+use mainstay_config::{self as config, Config, LogFormat, LogLine, Url};
 
 /// Returns command lines and environments. Each line is an argument, and the lines after an empty one are variables.
 pub fn flags() -> Vec<Vec<u8>> {

@@ -18,10 +18,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use mainstay_core::etcdfile::rows::Facts;
-use mainstay_core::etcdfile::{Image, Wal, Writer, hash_kv, status};
-use mainstay_core::runtime::{Disk, DiskFile, Lock, OpenHow};
-use mainstay_core::types::Index;
+use mainstay_runtime::{Disk, DiskFile, Lock, OpenHow};
+use mainstay_store::etcdfile::rows::Facts;
+use mainstay_store::etcdfile::{Image, Wal, Writer, hash_kv, status};
+use mainstay_types::Index;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -242,7 +242,7 @@ type Row = (Vec<u8>, Vec<u8>, u64);
 
 /// Reads all rows of all buckets in one walk.
 fn rows(image: &Image) -> Result<Vec<Row>, String> {
-    let text = |error: mainstay_core::etcdfile::FileError| error.to_string();
+    let text = |error: mainstay_store::etcdfile::FileError| error.to_string();
     let mut walk = image.walk().map_err(text)?;
     let mut rows = Vec::new();
     for name in walk.names() {
@@ -272,8 +272,8 @@ fn databases() -> &'static [Sound] {
     static SOUND: OnceLock<Vec<Sound>> = OnceLock::new();
     SOUND.get_or_init(|| {
         let backups = [
-            &include_bytes!("../../../src/core/etcdfile/fixtures/etcd-3.4.db")[..],
-            &include_bytes!("../../../src/core/etcdfile/fixtures/etcd-3.7.db")[..],
+            &include_bytes!("../../../src/store/src/etcdfile/fixtures/etcd-3.4.db")[..],
+            &include_bytes!("../../../src/store/src/etcdfile/fixtures/etcd-3.7.db")[..],
         ];
         let packed = pack(backups[1]);
         let files = backups.into_iter().map(|backup| (backup.to_vec(), false));
@@ -475,8 +475,9 @@ fn read_segments(segments: [Vec<u8>; 2]) -> (Result<Wal, String>, Vec<Memory>) {
 fn logs() -> &'static SoundLog {
     static SOUND: OnceLock<SoundLog> = OnceLock::new();
     SOUND.get_or_init(|| {
-        let mut first =
-            records(include_bytes!("../../../src/core/etcdfile/fixtures/etcd-3.7.wal").as_slice());
+        let mut first = records(
+            include_bytes!("../../../src/store/src/etcdfile/fixtures/etcd-3.7.wal").as_slice(),
+        );
         let metadata = first[1].clone();
         // The second segment begins before entry 12.
         let is_entry = |record: &LogRecord| record.0 == 2;

@@ -6,7 +6,7 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use mainstay::parts::http::gateway::Translator;
+use mainstay_server::Translator;
 
 /// The longest text of a message with etcd's default limit.
 const TEXT_BYTES_MAX: usize = 4 << 20;

@@ -1,10 +1,9 @@
 //! The messages between members, and the parts of snapshots. Both must read back from what the reader writes itself.
 
-use mainstay_core::codec::{chunks, messages};
-use mainstay_core::proto::internal as wire;
-use mainstay_core::proto::raftpb;
-use mainstay_core::raft::{Envelope, Message as RaftMessage, SnapshotMeta};
-use mainstay_core::types::{LogPosition, NodeId, Term};
+use mainstay_proto::{internal as wire, raftpb};
+use mainstay_raft::{Envelope, Message as RaftMessage, SnapshotMeta};
+use mainstay_store::codec::{chunks, messages};
+use mainstay_types::{LogPosition, NodeId, Term};
 use prost::Message;
 use wire::raft_envelope::Kind;
 use wire::snapshot_chunk::Part;

@@ -10,10 +10,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use mainstay::parts::config;
-use mainstay_core::proto::etcdserverpb as pb;
-use mainstay_core::proto::internal as wire;
-use mainstay_core::runtime::tokio::{Settings, Tokio};
+use mainstay_config as config;
+use mainstay_proto::{etcdserverpb as pb, internal as wire};
+use mainstay_runtime::tokio::{Settings, Tokio};
 use prost::Message;
 use tokio::sync::oneshot;
 
@@ -84,7 +83,7 @@ fn start() -> Member {
     let (ready, is_ready) = mpsc::channel();
     let thread = std::thread::spawn(move || {
         let served = Tokio::start(Settings::default(), |runtime| async move {
-            let server = mainstay::parts::start(config, runtime).await.expect("the member starts");
+            let server = mainstay_server::start(config, runtime).await.expect("the member starts");
             ready.send(()).expect("the caller waits");
             // The end of the sender is the end of the member, too.
             let _ = stopped.await;

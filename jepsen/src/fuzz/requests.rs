@@ -4,9 +4,11 @@
 //! stored form.
 
 use bytes::Bytes;
-use mainstay::parts::api::convert;
-use mainstay_core::command::{Command, Op, RequestId};
-use mainstay_core::proto::etcdserverpb::{self as pb, compare::TargetUnion, request_op::Request};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::compare::TargetUnion;
+use mainstay_proto::etcdserverpb::request_op::Request;
+use mainstay_server::convert;
+use mainstay_store::command::{Command, Op, RequestId};
 use prost::Message;
 
 /// etcd's default for `--max-txn-ops`.
@@ -117,14 +119,14 @@ pub fn entries() -> Vec<Vec<u8>> {
         kind(&mut request);
         request.encode_to_vec()
     };
-    let origin = mainstay_core::proto::internal::RequestOrigin {
+    let origin = mainstay_proto::internal::RequestOrigin {
         member: 5,
         boot: 3,
         sequence: 9,
         knows_enums: true,
     };
     let extension =
-        mainstay_core::proto::internal::Extension { origin: Some(origin), ..Default::default() };
+        mainstay_proto::internal::Extension { origin: Some(origin), ..Default::default() };
     let ours = pb::InternalRaftRequest {
         mainstay: Some(extension),
         put: Some(put("a")),

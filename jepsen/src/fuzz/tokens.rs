@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use mainstay::parts::net::tls::Platform;
-use mainstay_core::auth::jwt::Jwt;
-use mainstay_core::auth::{Identity, token_index};
-use mainstay_core::runtime::tokio::{Settings, Tokio};
+use mainstay_net::tls::Platform;
+use mainstay_runtime::tokio::{Settings, Tokio};
+use mainstay_store::auth::jwt::Jwt;
+use mainstay_store::auth::{Identity, token_index};
 
-const RSA: &[u8] = include_bytes!("../../../src/core/auth/fixtures/rsa.pem");
-const RSA_PUBLIC: &[u8] = include_bytes!("../../../src/core/auth/fixtures/rsa.pub");
-const P521: &[u8] = include_bytes!("../../../src/core/auth/fixtures/p521.pem");
-const P521_PUBLIC: &[u8] = include_bytes!("../../../src/core/auth/fixtures/p521.pub");
+const RSA: &[u8] = include_bytes!("../../../src/store/src/auth/fixtures/rsa.pem");
+const RSA_PUBLIC: &[u8] = include_bytes!("../../../src/store/src/auth/fixtures/rsa.pub");
+const P521: &[u8] = include_bytes!("../../../src/store/src/auth/fixtures/p521.pem");
+const P521_PUBLIC: &[u8] = include_bytes!("../../../src/store/src/auth/fixtures/p521.pub");
 const P256: &[u8] = include_bytes!("corpus/alice.key");
 const P256_PUBLIC: &[u8] = include_bytes!("corpus/alice.pem");
 

@@ -4,8 +4,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use crate::proto::*;
-use crate::proto::{etcdserverpb as pb, internal};
+use crate::proto::{etcdserverpb as pb, internal, *};
 
 /// -1 as a varint. Negative numbers always need ten bytes.
 const MINUS_ONE: &str = "ff ff ff ff ff ff ff ff ff 01";

@@ -3,13 +3,13 @@
 //!
 //! A program that names this crate `std` can compile a source file of the server as it is. The file then uses these locks.
 
-pub use std::*;
-
 /// The standard library itself.
 pub use std as real;
+pub use std::*;
 
 /// See [`std::sync`].
 pub mod sync {
-    pub use shuttle::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, atomic};
     pub use std::sync::*;
+
+    pub use shuttle::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, atomic};
 }

@@ -101,7 +101,7 @@ fn judge(mutant: &Mutant) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    const GOOD: &str = "defect: a thing is wrong\nlevels: L0 unit\nchecks: one, two\ntests: mainstay::a::b\n\n\
+    const GOOD: &str = "defect: a thing is wrong\nlevels: L0 unit\nchecks: one, two\ntests: mainstay_server::a::b\n\n\
         @ src/a.rs\n- one\n-   two\n+ if crate::mutants::active(\"X1\") {\n+ }\n- three\n+ four\n";
 
     #[test]

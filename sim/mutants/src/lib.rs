@@ -11,7 +11,7 @@
 //! levels: L0
 //! checks: reads_are_linearizable
 //!
-//! @ src/core/raft/node/replication.rs
+//! @ src/raft/src/node/replication.rs
 //! - let Some(peer) = self.peers.get_mut(&from) else { return };
 //! + let round = if crate::mutants::active("R16") { self.reads.round() } else { round };
 //! + let Some(peer) = self.peers.get_mut(&from) else { return };

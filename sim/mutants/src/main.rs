@@ -8,8 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 /// The files and folders that cargo and the tests need.
-const COPIED: &[&str] =
-    &["ARCHITECTURE.md", "Cargo.lock", "Cargo.toml", "jepsen", "proto", "sim", "src"];
+const COPIED: &[&str] = &["Cargo.lock", "Cargo.toml", "jepsen", "proto", "sim", "src"];
+
+/// The test program that compiles source files of other crates.
+const INTERLEAVINGS: &str = "sim/interleavings/tests/interleavings/main.rs";
 
 fn main() -> ExitCode {
     let mut args = std::env::args_os().skip(1);
@@ -34,13 +36,12 @@ fn copy(folder: &Path) -> Result<(), String> {
         files.insert(path.into(), text.into_bytes());
     }
     files.extend(read(&here.join("copy"))?);
-    // The switches are in the core. The other crates use them by the same path.
-    let added = [
-        ("src/core/lib.rs", "\npub mod mutants;\n"),
-        ("src/archive/lib.rs", "\nuse mainstay_core::mutants;\n"),
-        ("src/lib.rs", "\nuse mainstay_core::mutants;\n"),
-        ("sim/interleavings/tests/interleavings/main.rs", "\nuse mainstay_core::mutants;\n"),
-    ];
+    // The switches are in the lowest crate. The others use them by the same path.
+    let users =
+        ["archive", "net", "raft", "server", "store"].map(|it| format!("src/{it}/src/lib.rs"));
+    let users = users.iter().map(String::as_str).chain([INTERLEAVINGS]);
+    let users = users.map(|path| (path, "\nuse mainstay_types::mutants;\n"));
+    let added = users.chain([("src/types/src/lib.rs", "\npub mod mutants;\n")]);
     for (path, line) in added {
         let lib = files.get_mut(Path::new(path)).ok_or_else(|| format!("there is no {path}"))?;
         lib.extend_from_slice(line.as_bytes());

@@ -11,9 +11,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
-use mainstay_core::directory::import::import;
-use mainstay_core::directory::{self, Places};
-use mainstay_core::storage::log::Log;
+use mainstay_store::datadir::import::import;
+use mainstay_store::datadir::{self, Places};
+use mainstay_store::wal::Log;
 
 use super::member::{Came, Content, LOG, close, picture};
 use super::{Effort, Machine, Row, Trial, fill};
@@ -111,11 +111,11 @@ impl Seen {
     /// Starts the member. Returns `None` if there is none.
     fn of(host: &Arc<HostDisk>) -> Result<Option<Self>, String> {
         let (disk, places) = (host.boot(), places(host));
-        if !directory::exists(&disk, &places) {
+        if !datadir::exists(&disk, &places) {
             return Ok(None);
         }
-        let lock = directory::take(&disk, &places).map_err(|error| error.to_string())?;
-        let boot = || directory::boot(&disk, &places, lock, LOG, 1);
+        let lock = datadir::take(&disk, &places).map_err(|error| error.to_string())?;
+        let boot = || datadir::boot(&disk, &places, lock, LOG, 1);
         let booted = catch_unwind(AssertUnwindSafe(boot)).map_err(|_| "the start panics")?;
         let booted = booted.map_err(|error| format!("the member does not start: {error}"))?;
         let data = picture(&booted.machine);

@@ -6,16 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_core::cluster::{Change, Member as ClusterMember};
-use mainstay_core::codec::messages;
-use mainstay_core::command::{AuthOp, Command, DeleteRange, KeyRange, Op, Put, Range, RequestId};
-use mainstay_core::directory::{self, NewMember, Places};
-use mainstay_core::machine::{self, Machine, MachineOptions, bootstrap_entries};
-use mainstay_core::raft::{Entry, HardState, Payload};
-use mainstay_core::runtime::Lock;
-use mainstay_core::storage::log::{self, Log, LogBatch, LogOptions, LogRecord, Mark};
-use mainstay_core::storage::{Storage, StorageOptions};
-use mainstay_core::types::{ClusterId, Index, LeaseId, LogPosition, NodeId, Term};
+use mainstay_raft::{Entry, HardState, Payload};
+use mainstay_runtime::Lock;
+use mainstay_store::cluster::{Change, Member as ClusterMember};
+use mainstay_store::codec::messages;
+use mainstay_store::command::{AuthOp, Command, DeleteRange, KeyRange, Op, Put, Range, RequestId};
+use mainstay_store::datadir::{self, NewMember, Places};
+use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
+use mainstay_store::storage::{Storage, StorageOptions};
+use mainstay_store::wal::{self, Log, LogBatch, LogOptions, LogRecord, Mark};
+use mainstay_types::{ClusterId, Index, LeaseId, LogPosition, NodeId, Term};
 
 use crate::disk::{HostDisk, SimDisk};
 
@@ -218,8 +218,8 @@ impl<'a> Stage<'a> {
         if fresh {
             return;
         }
-        let lock = directory::take(&self.disk, &self.places).expect("nobody has it");
-        let booted = directory::boot(&self.disk, &self.places, lock, LOG, 1);
+        let lock = datadir::take(&self.disk, &self.places).expect("nobody has it");
+        let booted = datadir::boot(&self.disk, &self.places, lock, LOG, 1);
         let booted = booted.expect("the prepared member starts");
         let content = Content {
             mark: booted.restored.base,
@@ -241,7 +241,7 @@ impl<'a> Stage<'a> {
 
     /// Creates the member, with the founders' entries.
     pub(super) fn found(&mut self) -> Act {
-        let lock = said(directory::take(&self.disk, &self.places))?;
+        let lock = said(datadir::take(&self.disk, &self.places))?;
         self.lock = Some(lock);
         let entries = self.reference.story(1, FOUNDERS).to_vec();
         let last = entries.last().expect("there are founders").position();
@@ -251,7 +251,7 @@ impl<'a> Stage<'a> {
         (self.promise.synced, self.promise.next) = (content.clone(), content);
         (self.promise.stored, self.promise.stored_next) = (last.index, last.index);
         let new_member = NewMember { id, cluster_id, entries };
-        said(directory::create(&self.disk, &self.places, &new_member, LOG, || 0x5eed, |_| ()))?;
+        said(datadir::create(&self.disk, &self.places, &new_member, LOG, || 0x5eed, |_| ()))?;
         self.promise.founded = true;
         Ok(())
     }
@@ -347,8 +347,8 @@ fn record(entry: &Entry) -> LogRecord {
     LogRecord { index: entry.index, term: entry.term, kind, data }
 }
 
-fn stored(hard: HardState) -> log::HardState {
-    log::HardState { term: hard.term, vote: hard.vote, commit: hard.commit }
+fn stored(hard: HardState) -> wal::HardState {
+    wal::HardState { term: hard.term, vote: hard.vote, commit: hard.commit }
 }
 
 /// The result of a start on an image.
@@ -394,17 +394,17 @@ fn look(
 ) -> Result<Result<(Content, Index), Came>, String> {
     let disk = host.boot();
     let places = places(host.root());
-    let lock = match directory::take(&disk, &places) {
+    let lock = match datadir::take(&disk, &places) {
         Ok(lock) => lock,
         Err(error) => return Ok(Err(Came::Refused(error.to_string()))),
     };
-    if !directory::exists(&disk, &places) {
+    if !datadir::exists(&disk, &places) {
         if promise.founded {
             return Err("the member is gone".to_owned());
         }
         return Ok(Err(Came::Fresh));
     }
-    let boot = || directory::boot(&disk, &places, lock, LOG, 1);
+    let boot = || datadir::boot(&disk, &places, lock, LOG, 1);
     let booted = match catch_unwind(AssertUnwindSafe(boot)) {
         Ok(Ok(booted)) => booted,
         Ok(Err(error)) => return Ok(Err(Came::Refused(error.to_string()))),
@@ -487,11 +487,11 @@ pub(super) fn boot_and_die(host: &Arc<HostDisk>, call: u64) {
     let disk = host.boot();
     host.crash_in(call);
     let places = places(host.root());
-    let Ok(lock) = directory::take(&disk, &places) else { return };
-    if !directory::exists(&disk, &places) {
+    let Ok(lock) = datadir::take(&disk, &places) else { return };
+    if !datadir::exists(&disk, &places) {
         return;
     }
-    if let Ok(booted) = directory::boot(&disk, &places, lock, LOG, 1) {
+    if let Ok(booted) = datadir::boot(&disk, &places, lock, LOG, 1) {
         drop(booted.log);
         close(booted.machine);
     }

@@ -3,13 +3,13 @@
 
 use std::path::Path;
 
-use mainstay_core::machine::snapshot::{Receiver, Sender};
-use mainstay_core::machine::{Machine, MachineOptions};
-use mainstay_core::mvcc::ScrubProgress;
-use mainstay_core::raft::{Entry, HardState};
-use mainstay_core::runtime::Disk;
-use mainstay_core::storage::{Copied, Storage, StorageOptions, generations};
-use mainstay_core::types::{Index, NodeId, Term};
+use mainstay_raft::{Entry, HardState};
+use mainstay_runtime::Disk;
+use mainstay_store::machine::snapshot::{Receiver, Sender};
+use mainstay_store::machine::{Machine, MachineOptions};
+use mainstay_store::mvcc::ScrubProgress;
+use mainstay_store::storage::{Copied, Storage, StorageOptions, generations};
+use mainstay_types::{Index, NodeId, Term};
 
 use super::member::{Act, FOUNDERS, Stage, close, said};
 
@@ -125,7 +125,7 @@ fn losers(stage: &mut Stage<'_>) {
         .map(|index| Entry {
             term: TERM,
             index: Index(index),
-            payload: mainstay_core::raft::Payload::Command(vec![0xee; 40].into()),
+            payload: mainstay_raft::Payload::Command(vec![0xee; 40].into()),
         })
         .collect();
     stage.append(&lost, None).expect("nothing fails");

@@ -16,9 +16,9 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use mainstay_core::directory::{self, Places};
-use mainstay_core::machine::Machine;
-use mainstay_core::mvcc::ScrubProgress;
+use mainstay_store::datadir::{self, Places};
+use mainstay_store::machine::Machine;
+use mainstay_store::mvcc::ScrubProgress;
 
 use super::member::{LOG, Reference, Stage, close, picture};
 use super::{Machine as Computer, operations};
@@ -244,8 +244,8 @@ fn look(computer: &Computer, reference: &Reference, goes_on: bool) -> std::threa
     let disk = computer.host.boot();
     let places = Places::new(&computer.root().join("data"), None);
     let act = AssertUnwindSafe(|| {
-        let Ok(lock) = directory::take(&disk, &places) else { return Seen::Refused };
-        let Ok(booted) = directory::boot(&disk, &places, lock, LOG, 1) else {
+        let Ok(lock) = datadir::take(&disk, &places) else { return Seen::Refused };
+        let Ok(booted) = datadir::boot(&disk, &places, lock, LOG, 1) else {
             return Seen::Refused;
         };
         drop(booted.log);

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mainstay_core::runtime::{Disk, DiskFile, Lock, OpenHow};
+use mainstay_runtime::{Disk, DiskFile, Lock, OpenHow};
 
 use super::damage::{flip, is_log};
 use super::undo::NameOp;

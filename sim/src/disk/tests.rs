@@ -1,9 +1,9 @@
 use std::os::fd::AsRawFd;
 
-use mainstay_core::runtime::{Disk as _, OpenHow};
-use mainstay_core::storage::log::{Log, LogBatch, LogOptions, LogRecord};
-use mainstay_core::storage::{ChangeSet, Storage, StorageOptions, Table, Write};
-use mainstay_core::types::{Index, LogPosition, Term};
+use mainstay_runtime::{Disk as _, OpenHow};
+use mainstay_store::storage::{ChangeSet, Storage, StorageOptions, Table, Write};
+use mainstay_store::wal::{Log, LogBatch, LogOptions, LogRecord};
+use mainstay_types::{Index, LogPosition, Term};
 
 use super::*;
 

@@ -30,10 +30,10 @@ use checker::op::{
     Compact, Compare, CompareResult, DeleteRange, Header, LeaseGrant, LeaseRevoke, Operation, Put,
     Reply, Target, Txn,
 };
-use mainstay_core::cluster::Member;
-use mainstay_core::machine::bootstrap_entries;
-use mainstay_core::raft::Payload;
-use mainstay_core::storage::log::Recovered;
+use mainstay_raft::Payload;
+use mainstay_store::cluster::Member;
+use mainstay_store::machine::bootstrap_entries;
+use mainstay_store::wal::Recovered;
 
 use self::raft::{Entry, Group, Hard, Record, len, upto};
 use self::state::Request;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use checker::model::Etcd;
 use checker::op::{Operation, Reply};
-use mainstay_core::proto::{authpb, etcdserverpb as pb, membershippb, raftpb};
+use mainstay_proto::{authpb, etcdserverpb as pb, membershippb, raftpb};
 use prost::Message;
 
 use super::raft::Entry;

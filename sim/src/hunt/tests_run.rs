@@ -61,7 +61,7 @@ impl Tests {
     }
 }
 
-/// Finds the test programs in what cargo prints: `Executable unittests src/lib.rs (target/debug/deps/sim-0a1b)`, or without
+/// Finds the test programs in what cargo prints: `Executable unittests src/server/src/lib.rs (target/debug/deps/sim-0a1b)`, or without
 /// `unittests` for a program that contains only tests.
 fn programs(text: &str) -> BTreeMap<String, PathBuf> {
     let program = |line: &str| {
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn the_test_programs_are_found_in_what_cargo_prints() {
-        let text = "   Compiling sim v0.1.0\n  Executable unittests src/lib.rs (/t/debug/deps/sim-0a1b)\n  \
+        let text = "   Compiling sim v0.1.0\n  Executable unittests src/server/src/lib.rs (/t/debug/deps/sim-0a1b)\n  \
                     Executable tests/a/main.rs (/t/debug/deps/a-2c3d)\n";
         let found = [("a", "/t/debug/deps/a-2c3d"), ("sim", "/t/debug/deps/sim-0a1b")];
         let found = BTreeMap::from(found.map(|(name, path)| (name.into(), path.into())));

@@ -428,8 +428,9 @@ pub const CHECKS: &[Check] = &[
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::collections::BTreeSet;
+
+    use super::*;
 
     /// If a check is not listed here, nobody knows about it.
     #[test]

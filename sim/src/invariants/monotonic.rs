@@ -41,8 +41,9 @@ pub fn check(records: &[Record]) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use checker::op::{Header, Operation, Put, PutReply, Reply};
+
+    use super::*;
 
     fn history(replies: &[(u64, i64)]) -> Vec<Record> {
         let mut records = Vec::new();

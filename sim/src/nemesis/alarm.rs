@@ -1,6 +1,6 @@
 //! An operator raises an alarm that stops writes, and removes it later.
 
-use mainstay_core::proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 
 use super::Strike;

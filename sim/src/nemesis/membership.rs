@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstay_core::proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb as pb;
 
 use super::Strike;
 use crate::admin::Admin;

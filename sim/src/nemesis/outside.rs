@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_core::runtime::{Disk as _, OpenHow};
+use mainstay_runtime::{Disk as _, OpenHow};
 
 use super::{Nemesis, Strike};
 use crate::invariants::Violation;

@@ -1,5 +1,6 @@
-use super::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::*;
 
 const A: Host = Host(1);
 const B: Host = Host(2);

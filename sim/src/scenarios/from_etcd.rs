@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use checker::history::What;
 use checker::op::{KeyValue, LeaseTimeToLive, OPEN_END, Operation, Range, Reply};
-use mainstay_core::directory::import::import;
-use mainstay_core::directory::{self, Places};
-use mainstay_core::proto::etcdserverpb as pb;
-use mainstay_core::storage::log::{Log, LogOptions};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_store::datadir::import::import;
+use mainstay_store::datadir::{self, Places};
+use mainstay_store::wal::{Log, LogOptions};
 use pb::alarm_request::AlarmAction;
 
 use super::{Act, Held, Scene, calm, must, play};
@@ -121,7 +121,7 @@ async fn import_member(scene: &Scene, cluster: &Cluster, member: &Stopped, rng: 
         } else {
             scene.world.power_loss(i, *rng.pick(&Persistence::ALL)).await;
         }
-        let is_whole = directory::exists(&disk.boot(), &places);
+        let is_whole = datadir::exists(&disk.boot(), &places);
         disk.freeze();
         must(interrupted.is_err() || is_whole, "a finished import is lost")?;
         if !is_whole {

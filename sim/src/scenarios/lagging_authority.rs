@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mainstay_core::proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb as pb;
 use pb::downgrade_request::DowngradeAction;
 use tonic::Status;
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mainstay_core::proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 
 use super::{Act, Held, calm, must, play};

@@ -5,9 +5,9 @@
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
-use mainstay_core::proto::etcdserverpb as pb;
-use mainstay_core::runtime::files::Files;
-use mainstay_core::storage::{Storage, StorageOptions, generations};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_runtime::files::Files;
+use mainstay_store::storage::{Storage, StorageOptions, generations};
 use pb::alarm_request::AlarmAction;
 
 use super::{Act, Held, Scene, calm, must, play};
@@ -106,7 +106,8 @@ fn falsify(scene: &Scene, i: usize) -> Act {
     std::fs::write(&copied, &before).map_err(|error| fails(&error))?;
     let storage = Storage::open(copy.path(), StorageOptions::default());
     let storage = storage.map_err(|error| fails(&error))?;
-    let row = mainstay_core::mvcc::falsify(&storage).map_err(|error| fails(&error))?;
+    let row =
+        mainstay_store::mvcc::corrupt::alter_value(&storage).map_err(|error| fails(&error))?;
     storage.close().wait();
     must(row.is_some(), "there is no value in the store's file")?;
     let after = std::fs::read(&copied).map_err(|error| fails(&error))?;

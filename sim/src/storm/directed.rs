@@ -13,8 +13,8 @@
 //! All draws come from a random stream of their own. A storm without a directed situation is the same storm
 //! as it would be without this file.
 
-use mainstay_core::raft::{Envelope, Input, Message, Random};
-use mainstay_core::types::NodeId;
+use mainstay_raft::{Envelope, Input, Message, Random};
+use mainstay_types::NodeId;
 
 use super::plan::Draw;
 use super::world::{Event, Outcome, World};

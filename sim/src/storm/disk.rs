@@ -5,8 +5,8 @@
 
 use std::collections::VecDeque;
 
-use mainstay_core::raft::{Entry, Envelope, HardState, Random, SnapshotMeta, Ticket};
-use mainstay_core::types::{Index, LogPosition, Term};
+use mainstay_raft::{Entry, Envelope, HardState, Random, SnapshotMeta, Ticket};
+use mainstay_types::{Index, LogPosition, Term};
 
 use super::machine::Machine;
 use super::plan::Draw;

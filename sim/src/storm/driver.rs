@@ -2,10 +2,10 @@
 //! writes in the order of the tickets. It sends promises after their writes, and stages a snapshot before it
 //! announces it.
 
-use mainstay_core::raft::{
+use mainstay_raft::{
     AppendResponse, Entry, Envelope, Input, Message, Payload, Ready, SnapshotMeta, SnapshotRequest,
 };
-use mainstay_core::types::{Index, LogPosition, NodeId};
+use mainstay_types::{Index, LogPosition, NodeId};
 
 use super::disk::Write;
 use super::invariants::{self as must, Broken};

@@ -1,8 +1,8 @@
 //! The smallest replicated state machine: a chained hash of everything that was applied, and the configuration. If
 //! two machines differ at the same index, the cluster is broken.
 
-use mainstay_core::raft::{ConfChange, ConfState, Entry, Payload};
-use mainstay_core::types::LogPosition;
+use mainstay_raft::{ConfChange, ConfState, Entry, Payload};
+use mainstay_types::LogPosition;
 
 /// The machine refuses a change whose context begins with this byte. Every node refuses it alike.
 pub(super) const REFUSED: u8 = 0xff;

@@ -1,8 +1,8 @@
 //! The clients that write, read and reconfigure, and the faults.
 
 use bytes::Bytes;
-use mainstay_core::raft::{ConfChange, ConfChangeItem, ConfState, Input, Payload, Role};
-use mainstay_core::types::{Index, NodeId, Term};
+use mainstay_raft::{ConfChange, ConfChangeItem, ConfState, Input, Payload, Role};
+use mainstay_types::{Index, NodeId, Term};
 
 use super::machine::REFUSED;
 use super::plan::{Draw, Fault};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use mainstay_core::raft::{Envelope, Message, Random};
-use mainstay_core::types::NodeId;
+use mainstay_raft::{Envelope, Message, Random};
+use mainstay_types::NodeId;
 
 use super::plan::{Draw, Plan};
 

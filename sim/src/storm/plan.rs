@@ -2,7 +2,7 @@
 //! al. 2012). So most seeds lack some fault, or have a lot of it. If each seed had a little of all faults, the
 //! worst fault would hide the others.
 
-use mainstay_core::raft::Random;
+use mainstay_raft::Random;
 
 use super::directed::Directed;
 

@@ -1,15 +1,15 @@
 //! The event loop: one queue of events in simulated time, and the smallest driver that handles
-//! [`Ready`](mainstay_core::raft::Ready) like the real one. After every step, the loop checks every invariant.
+//! [`Ready`](mainstay_raft::Ready) like the real one. After every step, the loop checks every invariant.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 use bytes::Bytes;
-use mainstay_core::raft::{
+use mainstay_raft::{
     ConfState, Config, Entry, Envelope, HardState, Input, Node, Payload, Proposal, ProposalId,
     Random, ReadId, Restored, Role,
 };
-use mainstay_core::types::{Index, LogPosition, NodeId, Term};
+use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 use super::directed::{Director, Stage};
 use super::disk::Disk;

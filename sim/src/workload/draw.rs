@@ -3,13 +3,13 @@
 //! There are few keys, so the clients' operations meet. Each value is unique, so a checker can tell who wrote it.
 //! Each client chooses its own lease ids, and never uses one twice.
 
+use std::time::Duration;
+
 use checker::blob::Blob;
 use checker::op::{
     Compact, Compare, CompareResult, DeleteRange, LeaseGrant, LeaseKeepAlive, LeaseRevoke,
     LeaseTimeToLive, Operation, Put, Range, SortOrder, SortTarget, Target, Txn, ranges_meet,
 };
-
-use std::time::Duration;
 
 use crate::plan::{Kind, Load};
 use crate::rng::Rng;

@@ -6,11 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use mainstay::parts::net::tls::{ClientTls, ClientTlsOptions, Platform};
-use mainstay::parts::net::{Channel, ChannelOptions};
-use mainstay_core::proto::etcdserverpb as pb;
-use mainstay_core::proto::v3lockpb::lock_client::LockClient;
-use mainstay_core::runtime::{Address, Runtime};
+use checker::op::{Operation, Reply};
+use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
+use mainstay_net::{Channel, ChannelOptions};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::v3lockpb::lock_client::LockClient;
+use mainstay_runtime::{Address, Runtime};
 use pb::auth_client::AuthClient;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
@@ -23,8 +24,6 @@ use tonic::body::Body;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::codegen::{Service, http};
 use tonic::{Code, Status};
-
-use checker::op::{Operation, Reply};
 
 use super::wire;
 use crate::time::within;

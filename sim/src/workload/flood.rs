@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mainstay_core::proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb as pb;
 
 use super::ClientContext;
 use super::endpoint::Endpoint;

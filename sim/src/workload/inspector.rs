@@ -15,7 +15,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mainstay_core::proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb as pb;
 use pb::compare::{CompareResult as Result, CompareTarget as Target, TargetUnion as Operand};
 use pb::request_op::Request as Inner;
 use pb::response_op::Response as Outer;
@@ -30,7 +30,7 @@ use crate::time::{sleep, within};
 use crate::trace::lock;
 
 /// The result of a read: the keys, and a reply with the rest.
-type Read = (Vec<mainstay_core::proto::mvccpb::KeyValue>, pb::RangeResponse);
+type Read = (Vec<mainstay_proto::mvccpb::KeyValue>, pb::RangeResponse);
 
 /// The inspector.
 pub struct Inspector {

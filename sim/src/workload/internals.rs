@@ -7,9 +7,9 @@
 
 use std::time::Duration;
 
-use mainstay::parts::server::{Internals, ServeError};
-use mainstay_core::command::{AlarmAction, Op, Outcome, Refusal};
-use mainstay_core::types::{LeaseId, NodeId};
+use mainstay_server::{Internals, ServeError};
+use mainstay_store::command::{AlarmAction, Op, Outcome, Refusal};
+use mainstay_types::{LeaseId, NodeId};
 
 use crate::rng::Rng;
 use crate::time::sleep;

@@ -6,8 +6,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mainstay_core::proto::etcdserverpb as pb;
-use mainstay_core::proto::v3lockpb::{LockRequest, UnlockRequest};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::v3lockpb::{LockRequest, UnlockRequest};
 
 use super::endpoint::Endpoint;
 use crate::invariants::{Found, Violation};

@@ -15,7 +15,7 @@ use checker::blob::Blob;
 use checker::history::{WatchRecord, WatchRequest, What};
 use checker::op::{Compact, Operation};
 use madsim::time::TimeHandle;
-use mainstay_core::proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 
 use super::endpoint::{Answer, Endpoint, Requests};

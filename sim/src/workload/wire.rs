@@ -7,7 +7,7 @@ use checker::op::{
     LeaseGrantReply, LeaseKeepAliveReply, LeaseTimeToLiveReply, Operation, PlainReply, Put,
     PutReply, Range, RangeReply, Reply, SortOrder, SortTarget, Target, Txn, TxnReply,
 };
-use mainstay_core::proto::{etcdserverpb as pb, mvccpb};
+use mainstay_proto::{etcdserverpb as pb, mvccpb};
 
 fn bytes(blob: &Blob) -> Bytes {
     Bytes::copy_from_slice(blob)

@@ -11,7 +11,7 @@
 //! and the SHA-256 of all that. Times are milliseconds since the Unix epoch. Never reuse a field number.
 
 use bytes::Bytes;
-use mainstay_core::proto::mvccpb::Event;
+use mainstay_proto::mvccpb::Event;
 use prost::Message;
 use sha2::{Digest, Sha256};
 

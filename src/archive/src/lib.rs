@@ -23,6 +23,8 @@
 //!   less than ten seconds old. One that has ended can come back, and then expires again.
 //! - The API does not show the hashes of passwords. So a change of users or roles causes a new base, at most once a minute.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 pub mod archiver;
 mod bucket;
 mod format;
@@ -32,11 +34,10 @@ mod spool;
 use std::io;
 use std::time::Duration;
 
-use mainstay::parts::client;
-use mainstay_core::etcdfile::FileError;
-
 pub use archiver::compact_revision;
 pub use bucket::{Bucket, Object};
+use mainstay_client as client;
+use mainstay_store::etcdfile::FileError;
 pub use reader::{Archive, Change, Inventory, Moment, State, Window, Written};
 pub use spool::{Scratch, Spool};
 
@@ -88,7 +89,7 @@ impl From<client::Error> for Error {
 
 /// Formats milliseconds since the Unix epoch, in a form that `--at` accepts.
 pub fn date(ms: u64) -> String {
-    format!("{}Z", &mainstay_core::calendar::timestamp(Duration::from_millis(ms))[..23])
+    format!("{}Z", &mainstay_types::calendar::timestamp(Duration::from_millis(ms))[..23])
 }
 
 /// Converts a time to milliseconds, the unit of all times in an archive.

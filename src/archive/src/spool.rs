@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use mainstay_core::runtime::DiskFile;
+use mainstay_runtime::DiskFile;
 
 /// Makes an empty file that disappears with its last user.
 pub type Scratch = Arc<dyn Fn() -> io::Result<Spool> + Send + Sync>;

@@ -1,4 +1,4 @@
-//! Tests that compare `jepsen/surface.tsv` with the code. This table lists what users of etcd can see: requests, flags, pages,
+//! Tests that compare `jepsen/compatibility.tsv` with the code. This table lists what users of etcd can see: requests, flags, pages,
 //! metrics, errors, log lines, commands, files and behaviour. Each row has five columns: kind, name, state, proof and reason.
 //!
 //! - `works`: Mainstay does what etcd does.
@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use clap::Command;
+use mainstay_proto::descriptors;
 
-use crate::proto::descriptors;
 use crate::tidy;
 
 struct Row {
@@ -48,7 +48,7 @@ fn table() -> Vec<Row> {
             reason: reason.to_owned(),
         }
     };
-    read("jepsen/surface.tsv").lines().skip(1).map(row).collect()
+    read("jepsen/compatibility.tsv").lines().skip(1).map(row).collect()
 }
 
 /// What the code says about an item.
@@ -76,8 +76,8 @@ fn between<'t>(text: &'t str, begin: &str, end: &str) -> Option<&'t str> {
 }
 
 fn requests(items: &mut Items) {
-    let served = read("src/start/services.rs");
-    let api: String = sources("api/").map(|(_, text)| text).collect();
+    let served = read("src/server/src/start/services.rs");
+    let api: String = sources("server/api/").map(|(_, text)| text).collect();
     let services = descriptors().services();
     for service in services.filter(|service| service.package_name() != "mainstay.internal") {
         let is_served = served.contains(&format!("\"{}\"", service.full_name()));
@@ -91,7 +91,7 @@ fn requests(items: &mut Items) {
 
 /// Finds the paths of the JSON gateway. Their table contains names of services, and for each one pairs of a path and a method.
 fn paths(items: &mut Items) {
-    let text = read("src/http/gateway/paths.rs");
+    let text = read("src/server/src/http/gateway/paths.rs");
     let paths = between(&text, "const PATHS", "\n];").expect("the table of the paths");
     let (mut service, mut path) = ("", "");
     for word in paths.split('"').skip(1).step_by(2) {
@@ -107,7 +107,7 @@ fn paths(items: &mut Items) {
 }
 
 fn pages_and_metrics(items: &mut Items) {
-    for (name, text) in sources("http/") {
+    for (name, text) in sources("server/http/") {
         for part in text.split(".route(\"").skip(1).filter(|_| !name.contains("gateway")) {
             let path = part.split('"').next().unwrap_or_default();
             items.insert(("page", path.to_owned()), Code::Has);
@@ -121,7 +121,7 @@ fn pages_and_metrics(items: &mut Items) {
 }
 
 fn flags(items: &mut Items) {
-    let text = read("src/config/flags.rs");
+    let text = read("src/config/src/flags.rs");
     for line in text.lines() {
         if let Some(name) = between(line, "    flag(\"", "\"") {
             let reason = |handling| between(line, &format!(" {handling}(\""), "\")");
@@ -133,7 +133,7 @@ fn flags(items: &mut Items) {
             items.insert(("flag", name.to_owned()), Code::Ignores(reason));
         }
     }
-    let text = read("src/config/features.rs");
+    let text = read("src/config/src/features.rs");
     let gates = text.lines().filter(|line| line.contains("Feature::"));
     for name in gates.filter_map(|line| between(line, " => \"", "\",")) {
         let code = match between(&text, &format!("\"{name}: "), "\"") {
@@ -145,7 +145,7 @@ fn flags(items: &mut Items) {
 }
 
 fn errors(items: &mut Items) {
-    let text = read("src/api/status/tests.rs");
+    let text = read("src/server/src/api/status/tests.rs");
     let rows = text.lines().filter_map(|line| between(line, " => ", "\";"));
     let rows = rows.filter_map(|row| row.split_once(", \""));
     // etcd does not have the errors that begin with Mainstay's name.
@@ -154,7 +154,7 @@ fn errors(items: &mut Items) {
         items.insert(("error", format!("{code}: {error}")), Code::Has);
     }
     // This one has no type of its own.
-    let text = read("src/api/status.rs");
+    let text = read("src/server/src/api/status.rs");
     for part in text.split("Status::invalid_argument(\"etcdserver: ").skip(1) {
         let error = part.split('"').next().unwrap_or_default();
         items.insert(("error", format!("InvalidArgument: {error}")), Code::Has);
@@ -198,7 +198,7 @@ fn sources(directory: &'static str) -> impl Iterator<Item = (String, String)> {
 fn tests() -> BTreeSet<String> {
     let mut tests = BTreeSet::new();
     for (file, text) in tidy::files() {
-        let module = file.trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::");
+        let module = tidy::module_of(&file).replace('/', "::");
         let (mut inner, mut is_test) = (String::new(), false);
         for line in text.lines() {
             if let Some(name) = line.strip_prefix("mod ").and_then(|rest| rest.strip_suffix(" {")) {
@@ -227,23 +227,24 @@ fn contains(file: &str, text: &str) -> bool {
 
 #[test]
 fn every_row_has_a_proof_that_exists_or_a_reason() {
-    let (tests, mut seen, mut sins) = (tests(), BTreeSet::new(), Vec::new());
+    let (tests, mut seen, mut violations) = (tests(), BTreeSet::new(), Vec::new());
     for row in table() {
-        let mut sin = |what: &str| sins.push(format!("{} {}: {what}", row.kind, row.name));
+        let mut violation =
+            |what: &str| violations.push(format!("{} {}: {what}", row.kind, row.name));
         let (proof, reason) = match row.state.as_str() {
             "works" => (true, false),
             "differs" | "no effect" => (true, true),
             "missing" => (false, true),
             _ => {
-                sin("there is no such state");
+                violation("there is no such state");
                 continue;
             }
         };
         if proof == row.proofs.is_empty() {
-            sin(if proof { "a proof is missing" } else { "what is missing has no proof" });
+            violation(if proof { "a proof is missing" } else { "what is missing has no proof" });
         }
         if reason == row.reason.is_empty() {
-            sin(if reason { "a reason is missing" } else { "what works needs no reason" });
+            violation(if reason { "a reason is missing" } else { "what works needs no reason" });
         }
         for proof in &row.proofs {
             let exists = match proof.split_once(": ") {
@@ -251,14 +252,14 @@ fn every_row_has_a_proof_that_exists_or_a_reason() {
                 None => tests.contains(proof),
             };
             if !exists {
-                sin(&format!("there is no {proof}"));
+                violation(&format!("there is no {proof}"));
             }
         }
         if !seen.insert((row.kind.clone(), row.name.clone())) {
-            sin("the row is there twice");
+            violation("the row is there twice");
         }
     }
-    assert!(sins.is_empty(), "jepsen/surface.tsv:\n{}", sins.join("\n"));
+    assert!(violations.is_empty(), "jepsen/compatibility.tsv:\n{}", violations.join("\n"));
 }
 
 #[test]
@@ -270,7 +271,7 @@ fn the_table_and_the_code_agree() {
         let message = format!("\"{message}");
         source.lines().any(|line| line.contains(&message) && !line.contains("const "))
     };
-    let (mut sins, mut counts) = (Vec::new(), BTreeMap::new());
+    let (mut violations, mut counts) = (Vec::new(), BTreeMap::new());
     for row in table() {
         *counts.entry(row.state.clone()).or_insert(0) += 1;
         let code = match kinds.get(row.kind.as_str()) {
@@ -290,7 +291,7 @@ fn the_table_and_the_code_agree() {
         if !agrees {
             let Row { kind, name, state, reason, .. } = &row;
             let code = code.map_or("does not have it".to_owned(), |code| format!("{code:?}"));
-            sins.push(format!("{kind} {name} is {state:?} ({reason}), but the code: {code}"));
+            violations.push(format!("{kind} {name} is {state:?} ({reason}), but the code: {code}"));
         }
     }
     for ((kind, name), code) in items {
@@ -299,8 +300,8 @@ fn the_table_and_the_code_agree() {
             Code::Ignores(reason) => ("no effect", reason),
             Code::Lacks(reason) => ("missing", reason),
         };
-        sins.push(format!("a row is missing: {kind}\t{name}\t{state}\tPROOF\t{reason}"));
+        violations.push(format!("a row is missing: {kind}\t{name}\t{state}\tPROOF\t{reason}"));
     }
-    println!("jepsen/surface.tsv: {counts:?}");
-    assert!(sins.is_empty(), "jepsen/surface.tsv:\n{}", sins.join("\n"));
+    println!("jepsen/compatibility.tsv: {counts:?}");
+    assert!(violations.is_empty(), "jepsen/compatibility.tsv:\n{}", violations.join("\n"));
 }

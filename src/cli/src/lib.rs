@@ -1,14 +1,12 @@
 //! The programs for the command line: `mainstayctl` for a running cluster, and `mainstayutl` for files.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 pub mod ctl;
 pub mod manuals;
 pub mod utl;
 
 #[cfg(test)]
-mod surface;
+mod compatibility;
 #[cfg(test)]
 mod tidy;
-
-use mainstay::parts::{client, config, net, overview};
-use mainstay_archive as archive;
-use mainstay_core::{command, directory, etcdfile, machine, mvcc, proto, runtime, storage};

@@ -5,9 +5,10 @@ use std::{fs, io};
 
 use clap::{Arg, Command, ValueHint};
 use clap_complete::{Shell, generate};
+use mainstay_config as config;
 
 use crate::ctl::{cli, globals};
-use crate::{config, utl};
+use crate::utl;
 
 /// Writes the folders `man`, `bash`, `zsh` and `fish` into `dir`. The completions also exist under etcd's names.
 ///
@@ -65,7 +66,7 @@ fn server() -> Command {
         )
         .disable_help_subcommand(true)
         .args(flags)
-        .subcommand(mainstay::parts::gateway::definition())
+        .subcommand(mainstay_gateway::definition())
 }
 
 #[cfg(test)]

@@ -1,143 +1,13 @@
-//! Tests that check rules about the source.
-//!
-//! The compiler restricts imports between crates, but not between the modules of one. So a test reads the source and checks
-//! that modules import in one direction only. Another test checks that only certain files use clocks, tasks and
-//! storage engines.
-//!
-//! Each exception is in a list, with its reason. Do not add exceptions, because the lists should only become
-//! shorter.
+//! Tests that check the rules about the source that neither cargo nor clippy can enforce (see `src/clippy.toml`).
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// The modules that each module may import. In addition, each one may import `types` and itself.
-const MAY_IMPORT: &[(&str, &[&str])] = &[
-    ("types", &[]),
-    ("raft", &[]),
-    ("proto", &[]),
-    ("calendar", &[]),
-    ("runtime", &["calendar"]),
-    ("config", &["calendar"]),
-    ("overview", &[]),
-    ("command", &["proto"]),
-    ("storage", &["runtime"]),
-    ("etcdfile", &["proto", "runtime"]),
-    ("mvcc", &["command", "storage", "metrics"]),
-    ("lease", &["command", "storage"]),
-    ("cluster", &["command", "storage", "raft"]),
-    ("auth", &["command", "proto", "storage"]),
-    ("watch", &["command", "mvcc", "storage"]),
-    (
-        "machine",
-        // `watch` is only for tests and documentation.
-        &[
-            "auth", "command", "mvcc", "lease", "cluster", "storage", "raft", "watch", "proto",
-            "metrics",
-            // `etcdfile` writes backups, and `runtime` has the trait for open files.
-            "etcdfile", "runtime",
-        ],
-    ),
-    // `machine` defines the parts of a snapshot, which are plain data.
-    ("codec", &["machine", "proto", "raft", "storage"]),
-    (
-        "directory",
-        &["cluster", "codec", "command", "etcdfile", "machine", "raft", "runtime", "storage"],
-    ),
-    ("metrics", &[]),
-    ("net", &["runtime", "metrics"]),
-    (
-        "transport",
-        &["codec", "net", "proto", "raft", "runtime", "config", "machine", "storage", "metrics"],
-    ),
-    (
-        "server",
-        &[
-            "auth",
-            "machine",
-            "watch",
-            "raft",
-            "transport",
-            "runtime",
-            "storage",
-            "command",
-            "cluster",
-            "lease",
-            "mvcc",
-            "metrics",
-            "codec",
-            "directory",
-            "calendar",
-        ],
-    ),
-    (
-        "api",
-        // `net` has the names from a client's certificate.
-        &[
-            "auth",
-            "net",
-            "server",
-            "proto",
-            "command",
-            "cluster",
-            "config",
-            "watch",
-            "lease",
-            "machine",
-            "runtime",
-            "transport",
-            "mvcc",
-            "metrics",
-            "codec",
-        ],
-    ),
-    (
-        "http",
-        &[
-            "net", "server", "api", "command", "raft", "proto", "cluster", "metrics", "runtime",
-            "mvcc", "overview", // `config` hides the secrets in a command line.
-            "config",
-        ],
-    ),
-    ("client", &["net", "proto", "runtime"]),
-    // `config` has Go's literals, durations and quoting, and the version.
-    ("cli", &["config"]),
-    ("archive", &[]),
-    // `archive restore` makes data directories, and shares that code with `utl`.
-    (
-        "ctl",
-        &[
-            "archive",
-            "command",
-            "directory",
-            "etcdfile",
-            "machine",
-            "storage",
-            "cli",
-            "client",
-            "net",
-            "overview",
-            "proto",
-            "runtime",
-            "config",
-        ],
-    ),
-    ("gateway", &["cli", "client", "net", "runtime"]),
-    // `ctl` prints results. `machine` creates the first state of a member, because a restored member must have the same
-    // state as a new one.
-    (
-        "utl",
-        &[
-            "ctl",
-            "command",
-            "config",
-            "directory",
-            "etcdfile",
-            "machine",
-            "mvcc",
-            "runtime",
-            "storage",
-        ],
-    ),
+/// The layers within a crate. A module may import only from those after it.
+const LAYERS: &[(&str, &str)] = &[
+    ("cli", "manuals utl ctl"),
+    ("net", "grpc listener channel http1_client options http2 tls"),
+    ("server", "start http api maintenance frontend driver transport common"),
+    ("store", "datadir codec machine watch auth cluster lease mvcc etcdfile command wal storage"),
 ];
 
 fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
@@ -155,19 +25,21 @@ fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
     }
 }
 
-/// Returns every file below `src/`. Its name is the path below the folder of its crate, as in `raft/node.rs`.
+/// Returns every file below `src/`. Its name is its crate and its path in that crate, as in `store/mvcc/read.rs`.
 pub(crate) fn files() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut paths = Vec::new();
     sources(&root, &mut paths);
-    let text = |path: PathBuf| {
+    let read = |path: PathBuf| {
         let name = path.strip_prefix(&root).expect("it is below").display().to_string();
-        // Each crate has its own `lib.rs`.
-        let inner = ["core/", "tools/"].iter().find_map(|crate_| name.strip_prefix(crate_));
-        let name = inner.filter(|inner| *inner != "lib.rs").map_or(name.clone(), str::to_owned);
-        (name, std::fs::read_to_string(&path).expect("readable"))
+        (name.replacen("/src/", "/", 1), std::fs::read_to_string(&path).expect("readable"))
     };
-    paths.into_iter().map(text).collect()
+    paths.into_iter().map(read).collect()
+}
+
+/// Returns the path of the module in a file, as in `store/mvcc`.
+pub(crate) fn module_of(file: &str) -> &str {
+    file.trim_end_matches(".rs").trim_end_matches("/mod").trim_end_matches("/lib")
 }
 
 /// Tells whether a line is an attribute that compiles the next item only for tests.
@@ -182,20 +54,10 @@ pub(crate) fn production_files() -> Vec<(String, String)> {
     let mut files = files();
     let mut tests = Vec::new();
     for (name, text) in &files {
-        let directory = match name.trim_end_matches(".rs") {
-            "lib" | "core/lib" | "tools/lib" => String::new(),
-            module => format!("{}/", module.trim_end_matches("/mod")),
-        };
         let lines: Vec<&str> = text.lines().collect();
-        for (at, _) in lines.iter().enumerate().filter(|(_, line)| is_for_tests(line)) {
-            // The file of a module can have another name, as in `#[path = "other.rs"]`.
-            let path = lines[at + 1].trim().strip_prefix("#[path = \"");
-            if let Some(path) = path.and_then(|path| path.strip_suffix(".rs\"]")) {
-                let beside = name.rfind('/').map_or("", |end| &name[..=end]);
-                tests.push(format!("{beside}{path}"));
-            } else if let Some((_, module)) = lines[at + 1].split_once("mod ") {
-                tests.extend(module.strip_suffix(';').map(|module| format!("{directory}{module}")));
-            }
+        for pair in lines.windows(2).filter(|pair| is_for_tests(pair[0])) {
+            let module = pair[1].split_once("mod ").and_then(|(_, it)| it.strip_suffix(';'));
+            tests.extend(module.map(|module| format!("{}/{module}", module_of(name))));
         }
     }
     let is_test = |name: &str| {
@@ -231,83 +93,80 @@ fn test_code_is_known_by_its_attribute() {
         "use a;\n#[cfg(test)]\nmod tests {\n    fn f() {\n    }\n}\n// Comment.\nfn g() {}\n";
     assert_eq!(code(text), [(1, "use a;"), (8, "fn g() {}")]);
     let names: Vec<String> = production_files().into_iter().map(|(name, _)| name).collect();
-    assert!(names.iter().any(|name| name == "watch/hub.rs"));
-    assert!(!names.iter().any(|name| name == "watch/model.rs" || name == "tidy.rs"));
-    assert!(!names.iter().any(|name| name.starts_with("mvcc/tests/")));
+    assert!(names.iter().any(|name| name == "store/watch/hub.rs"));
+    assert!(!names.iter().any(|name| name == "store/watch/model.rs" || name == "cli/tidy.rs"));
+    assert!(!names.iter().any(|name| name.starts_with("store/mvcc/tests/")));
+}
+
+/// Returns the first name of each path that begins with `root`, also within braces.
+fn imports<'t>(code: &'t str, root: &str) -> Vec<&'t str> {
+    let name = |path: &'t str| {
+        let path = path.trim_start();
+        &path[..path.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(path.len())]
+    };
+    let mut names = Vec::new();
+    for rest in code.split(root).skip(1) {
+        names.push(name(rest));
+        let mut depth = 0;
+        for (at, c) in rest.char_indices() {
+            depth += i32::from(c == '{') - i32::from(c == '}');
+            match (depth, c) {
+                (..=0, _) => break,
+                (1, '{' | ',') => names.push(name(&rest[at + 1..])),
+                _ => {}
+            }
+        }
+    }
+    names.retain(|name| !name.is_empty());
+    names
+}
+
+#[test]
+fn imports_are_found_within_braces() {
+    let code = "use crate::a::B;\nuse crate::{\n    c::{d, e},\n    f,\n};";
+    assert_eq!(imports(code, "crate::"), ["a", "c", "f"]);
 }
 
 #[test]
 fn imports_point_one_way() {
-    let rules: BTreeMap<&str, &[&str]> = MAY_IMPORT.iter().copied().collect();
-    let mut sins = Vec::new();
+    let mut violations = Vec::new();
     for (name, text) in production_files() {
-        let module = name.split('/').next().unwrap_or_default().trim_end_matches(".rs");
-        let Some(allowed) = rules.get(module) else { continue };
-        for (number, line) in code(&text) {
-            for part in line.split("crate::").skip(1) {
-                let other: String =
-                    part.chars().take_while(|c| c.is_ascii_alphanumeric() || *c == '_').collect();
-                let known = rules.contains_key(other.as_str());
-                if known
-                    && other != module
-                    && other != "types"
-                    && !allowed.contains(&other.as_str())
-                {
-                    sins.push(format!("{name}:{number}: {module} imports {other}"));
-                }
-            }
+        let path: Vec<&str> = module_of(&name).split('/').collect();
+        let Some((_, layers)) = LAYERS.iter().find(|(it, _)| *it == path[0]) else { continue };
+        let Some(module) = path.get(1).filter(|it| !["bin", "tests"].contains(*it)) else {
+            continue;
+        };
+        assert!(layers.split(' ').any(|it| it == *module), "{name} is in no layer");
+        let code: String = code(&text).into_iter().map(|(_, line)| line).collect();
+        let roots = ["crate::".to_owned(), "super::".repeat(path.len() - 1)];
+        let imported: Vec<&str> = roots.iter().flat_map(|root| imports(&code, root)).collect();
+        let above = layers.split(' ').take_while(|layer| layer != module);
+        for layer in above.filter(|layer| imported.contains(layer)) {
+            violations.push(format!("{name} imports {layer}"));
         }
     }
-    assert!(sins.is_empty(), "imports against the order:\n{}", sins.join("\n"));
-}
-
-#[test]
-fn engines_and_clocks_stay_in_their_files() {
-    let rules: &[(&str, &[&str])] = &[
-        ("heed::", &["storage/"]),
-        // hyper's timer uses the instants of the standard library, so `glue.rs` has to create one.
-        ("Instant::now(", &["runtime/", "net/glue.rs"]),
-        ("SystemTime::now(", &["runtime/", "bin/"]),
-        ("thread_rng(", &[]),
-        ("tokio::spawn(", &["runtime/"]),
-        ("tokio::time::", &["runtime/"]),
-        ("thread::spawn(", &["runtime/"]),
-        ("cfg(madsim", &[]),
-        ("todo!(", &[]),
-        ("unimplemented!(", &[]),
-    ];
-    let mut sins = Vec::new();
-    for (name, text) in production_files() {
-        for (number, line) in code(&text) {
-            for (word, homes) in rules {
-                if line.contains(word) && !homes.iter().any(|home| name.starts_with(home)) {
-                    sins.push(format!("{name}:{number}: {word}"));
-                }
-            }
-        }
-    }
-    assert!(sins.is_empty(), "out of place:\n{}", sins.join("\n"));
+    assert!(violations.is_empty(), "imports against the order:\n{}", violations.join("\n"));
 }
 
 #[test]
 fn every_select_is_biased_and_every_file_says_what_it_is() {
-    let mut sins = Vec::new();
+    let mut violations = Vec::new();
     for (name, text) in files() {
-        if !text.starts_with("//!") && name != "lib.rs" {
-            sins.push(format!("{name}: no module text"));
+        if !text.starts_with("//!") {
+            violations.push(format!("{name}: no module text"));
         }
         let lines: Vec<&str> = text.lines().collect();
         for (number, line) in lines.iter().enumerate() {
             let opens = line.contains("select! {") && !line.trim_start().starts_with("//");
-            if opens && name != "tidy.rs" {
+            if opens && name != "cli/tidy.rs" {
                 let next = lines.get(number + 1).map_or("", |next| next.trim());
                 if next != "biased;" {
-                    sins.push(format!("{name}:{}: select! without biased;", number + 1));
+                    violations.push(format!("{name}:{}: select! without biased;", number + 1));
                 }
             }
         }
     }
-    assert!(sins.is_empty(), "untidy:\n{}", sins.join("\n"));
+    assert!(violations.is_empty(), "untidy:\n{}", violations.join("\n"));
 }
 
 /// Without a valid seed, proptest draws one that nobody can repeat.

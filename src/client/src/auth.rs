@@ -3,13 +3,13 @@
 use std::future::Future;
 use std::sync::PoisonError;
 
+use mainstay_net::{Channel, was_not_sent};
+use mainstay_proto::etcdserverpb::AuthenticateRequest;
+use mainstay_proto::etcdserverpb::auth_client::AuthClient;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Status};
 
 use super::{Client, Error, RETRIES_MAX, RETRY_PAUSE};
-use crate::net::{Channel, was_not_sent};
-use crate::proto::etcdserverpb::AuthenticateRequest;
-use crate::proto::etcdserverpb::auth_client::AuthClient;
 
 /// How a client says who it is.
 #[derive(Clone, Default)]

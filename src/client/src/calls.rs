@@ -2,23 +2,23 @@
 
 use std::time::Duration;
 
+use mainstay_net::Channel;
+use mainstay_proto::etcdserverpb::auth_client::AuthClient;
+use mainstay_proto::etcdserverpb::cluster_client::ClusterClient;
+use mainstay_proto::etcdserverpb::kv_client::KvClient;
+use mainstay_proto::etcdserverpb::lease_client::LeaseClient;
+use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use mainstay_proto::etcdserverpb::*;
+use mainstay_proto::health::health_client::HealthClient;
+use mainstay_proto::health::{HealthCheckRequest, HealthCheckResponse};
+use mainstay_proto::internal::peer_client::PeerClient;
+use mainstay_proto::internal::{DescribeRequest, DescribeResponse};
 use prost::Message;
 use tonic::codegen::tokio_stream::StreamExt;
 use tonic::{Request, Status};
 
-use super::sign_in::signed;
+use super::auth::signed;
 use super::{Client, Effect, Error};
-use crate::net::Channel;
-use crate::proto::etcdserverpb::auth_client::AuthClient;
-use crate::proto::etcdserverpb::cluster_client::ClusterClient;
-use crate::proto::etcdserverpb::kv_client::KvClient;
-use crate::proto::etcdserverpb::lease_client::LeaseClient;
-use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::proto::etcdserverpb::*;
-use crate::proto::health::health_client::HealthClient;
-use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
-use crate::proto::internal::peer_client::PeerClient;
-use crate::proto::internal::{DescribeRequest, DescribeResponse};
 
 /// Adds the deadline to a message, so that the server can stop when the caller does not wait any more.
 fn bounded<T>(message: T, limit: Option<Duration>) -> Request<T> {

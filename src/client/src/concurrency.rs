@@ -4,11 +4,11 @@
 //! service uses the same keys. But its calls end when their connection breaks, and the waits here go on.
 
 use bytes::Bytes;
+use mainstay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use mainstay_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, ResponseHeader};
+use mainstay_proto::mvccpb::event::EventType;
 
 use super::{Client, Error, WatchSpec};
-use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, ResponseHeader};
-use crate::proto::mvccpb::event::EventType;
 
 /// A candidate for a lock or for the leadership of an election.
 #[derive(Clone, Debug)]

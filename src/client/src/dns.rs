@@ -1,6 +1,6 @@
 //! Finds the servers of a cluster in the SRV records of a DNS domain.
 
-use crate::runtime::{Names, Service};
+use mainstay_runtime::{Names, Service};
 
 /// Returns the servers that a domain lists for clients, and whether each one uses TLS. `suffix` is the end of the name of the
 /// service, or an empty text.

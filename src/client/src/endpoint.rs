@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use crate::runtime::Address;
+use mainstay_runtime::Address;
 
 /// One server: `host:port`, `http://host:port`, `https://host:port`, `unix:path` or `unixs:path`.
 #[derive(Clone, Debug, PartialEq, Eq)]

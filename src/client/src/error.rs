@@ -21,7 +21,7 @@ impl Error {
     pub(super) fn of(status: Status) -> Self {
         match status.code() {
             Code::DeadlineExceeded => Self::Deadline(None),
-            Code::OutOfRange => Self::Status(crate::net::grpc::sized(status)),
+            Code::OutOfRange => Self::Status(mainstay_net::grpc::sized(status)),
             _ => Self::Status(status),
         }
     }

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use mainstay_net::Channel;
+use mainstay_proto::etcdserverpb::lease_client::LeaseClient;
+use mainstay_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Streaming};
 
-use super::sign_in::signed;
+use super::auth::signed;
 use super::{Client, Error};
-use crate::net::Channel;
-use crate::proto::etcdserverpb::lease_client::LeaseClient;
-use crate::proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 
 /// The lease is renewed after a third of its TTL, so there is time for three attempts.
 const BEATS: u64 = 3;

@@ -22,13 +22,16 @@
 //!
 //! Left out: load balancing (a call uses the first connected channel).
 
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+mod auth;
 mod calls;
+mod concurrency;
 mod dns;
 mod endpoint;
 mod error;
 mod lease;
-mod queue;
-mod sign_in;
 mod snapshot;
 mod watch;
 
@@ -38,19 +41,19 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform, TlsError};
+use mainstay_net::{Change, Channel, ChannelOptions, Http2, Page, was_not_sent};
+use mainstay_runtime::{Instant, Runtime, timeout};
 use tokio::sync::watch as latest;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Response, Status};
 
+pub use self::auth::Credentials;
+use self::auth::Token;
 pub use self::dns::servers;
 pub use self::endpoint::{BadEndpoint, Endpoint};
 pub use self::error::Error;
-pub use self::sign_in::Credentials;
-use self::sign_in::Token;
 pub use self::watch::WatchSpec;
-use crate::net::tls::{ClientTls, ClientTlsOptions, Platform, TlsError};
-use crate::net::{Change, Channel, ChannelOptions, Http2, Page, was_not_sent};
-use crate::runtime::{Instant, Runtime, timeout};
 
 /// The connection settings of a client.
 #[derive(Clone, Debug)]
@@ -293,7 +296,7 @@ impl Client {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
-            if sign_in::is_stale(&status) && !renewed && self.renew_token() {
+            if auth::is_stale(&status) && !renewed && self.renew_token() {
                 renewed = true;
                 continue;
             }

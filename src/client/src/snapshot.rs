@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use mainstay_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use tonic::{Request, Streaming};
 
-use super::sign_in::signed;
+use super::auth::signed;
 use super::{Client, Error};
-use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
 /// A database file in pieces, and its hash as the last one.
 pub struct Snapshot(Streaming<SnapshotResponse>);

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use mainstay_net::grpc::Grpc;
+use mainstay_net::{Endpoint, Security, Serving, serve};
+use mainstay_proto::etcdserverpb::kv_server::{Kv, KvServer};
+use mainstay_proto::etcdserverpb::*;
+use mainstay_runtime::tokio::{Settings, Tokio};
+use mainstay_runtime::{Address, Lane, Runtime, timeout};
 use tokio::sync::Notify;
 use tonic::codegen::tokio_stream::Empty;
 use tonic::{Code, Request, Response, Status};
 
 use super::{Client, Error, Options};
-use crate::net::grpc::Grpc;
-use crate::net::{Endpoint, Security, Serving, serve};
-use crate::proto::etcdserverpb::kv_server::{Kv, KvServer};
-use crate::proto::etcdserverpb::*;
-use crate::runtime::tokio::{Settings, Tokio};
-use crate::runtime::{Address, Lane, Runtime, timeout};
 
 fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {
     let limited = Tokio::start(Settings::default(), |rt| async move {
@@ -95,7 +95,7 @@ async fn server_at(rt: &Runtime, kv: &Moody, at: &Address) -> Serving {
     let routes = tonic::service::Routes::new(KvServer::new(kv.clone())).prepare();
     let service = Grpc::new(rt, &["etcdserverpb.KV"], routes.into_axum_router());
     let listener = rt.listen(at).await.expect("listen");
-    let options = crate::net::Options::new(Endpoint::Client, Security::Plain);
+    let options = mainstay_net::Options::new(Endpoint::Client, Security::Plain);
     serve(rt, listener, options, service)
 }
 

@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_net::Channel;
+use mainstay_proto::etcdserverpb::watch_client::WatchClient;
+use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
+use mainstay_proto::etcdserverpb::{
+    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Streaming};
 
-use super::sign_in::signed;
+use super::auth::signed;
 use super::{Client, Error};
-use crate::net::Channel;
-use crate::proto::etcdserverpb::watch_client::WatchClient;
-use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::etcdserverpb::{
-    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-};
 
 /// The keys to watch, and options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

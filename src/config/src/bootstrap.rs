@@ -6,14 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mainstay_types::{ClusterId, NodeId};
+
 use super::goflag::{quote, quote_list};
 use super::identity::{cluster_id, member_id};
 use super::settings::{ClusterState, Config};
 use super::url::{self, Url};
-use crate::types::{ClusterId, NodeId};
 
 /// Parses `name=url,name=url`. A name may occur several times. The URLs of each name are sorted.
-pub(crate) fn parse_initial_cluster(text: &str) -> Result<Vec<(String, Vec<Url>)>, String> {
+pub fn parse_initial_cluster(text: &str) -> Result<Vec<(String, Vec<Url>)>, String> {
     let mut members: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for part in text.split(',').filter(|part| !part.is_empty()) {
         let (name, url) = part.split_once('=').unwrap_or((part, ""));
@@ -24,7 +25,7 @@ pub(crate) fn parse_initial_cluster(text: &str) -> Result<Vec<(String, Vec<Url>)
 
 impl Config {
     /// Returns this member's entry in the initial cluster.
-    pub(crate) fn initial_self(&self) -> Option<&[Url]> {
+    pub fn initial_self(&self) -> Option<&[Url]> {
         let own = self.initial_cluster.iter().find(|(name, _)| *name == self.name);
         own.map(|(_, urls)| urls.as_slice())
     }
@@ -122,7 +123,7 @@ impl Config {
     }
 
     /// Formats the sorted initial cluster like the value of its flag.
-    pub(crate) fn cluster_text(&self) -> String {
+    pub fn cluster_text(&self) -> String {
         let mut pairs: Vec<String> = self
             .initial_cluster
             .iter()

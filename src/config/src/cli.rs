@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-use crate::config::goflag;
+use crate::goflag;
 
 /// Why no command runs: a help text (code 0) or an error.
 pub struct Stop {

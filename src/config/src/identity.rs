@@ -8,10 +8,10 @@
 //!   same URLs gets another id. The log contains the id, so only one member reads its clock for it.
 //! - For a cluster: the sorted ids of its first members. The id of a cluster never changes.
 
+use mainstay_types::{ClusterId, NodeId};
 use sha1::{Digest, Sha1};
 
 use super::url::Url;
-use crate::types::{ClusterId, NodeId};
 
 /// Computes the id of a member of the initial cluster.
 pub fn member_id(peer_urls: &[Url], token: &str) -> NodeId {

@@ -25,7 +25,11 @@
 //!
 //! The subcommand `gateway` has its own module. The subcommand `grpc-proxy` is missing.
 
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod bootstrap;
+pub mod cli;
 mod environment;
 mod features;
 mod file;
@@ -45,22 +49,19 @@ mod validate;
 
 use std::collections::BTreeMap;
 
-pub use crate::calendar::{civil, timestamp};
-pub(crate) use bootstrap::parse_initial_cluster;
-pub(crate) use features::Feature;
+pub use bootstrap::parse_initial_cluster;
+pub use features::Feature;
 pub use flags::described;
-pub use logline::{LogFormat, LogLevel, LogLine, LogOutput, LogRotation, spaced};
-pub(crate) use secrets::without_secrets;
-pub(crate) use settings::AuthToken;
-pub use settings::Config;
-pub(crate) use settings::{
-    AutoCompaction, ClusterState, Discovery, TlsSettings, TlsVersion, Tracing,
-};
-pub use url::{Url, texts};
-
 use goflag::{Flags, Stop, quote};
 use logline::Logging;
+pub use logline::{LogFormat, LogLevel, LogLine, LogOutput, LogRotation, spaced};
+pub use mainstay_types::calendar::{civil, timestamp};
 use raw::Raw;
+pub use secrets::without_secrets;
+pub use settings::{
+    AuthToken, AutoCompaction, ClusterState, Config, Discovery, TlsSettings, TlsVersion, Tracing,
+};
+pub use url::{Url, texts};
 use validate::Complaint;
 
 /// Reads a length of time as Go writes it; a negative one counts as none.

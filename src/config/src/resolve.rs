@@ -3,11 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::bootstrap;
 use super::features::Feature;
-use super::flags;
 use super::goflag::{Nanoseconds, format_duration};
-use super::listeners;
 use super::logline::{LogLevel, LogLine, Logging};
 use super::raw::{DEFAULT_INITIAL_CLUSTER, Raw};
 use super::settings::{
@@ -16,6 +13,7 @@ use super::settings::{
 };
 use super::url::texts;
 use super::validate::{self, Complaint};
+use super::{bootstrap, flags, listeners};
 
 impl Default for Config {
     fn default() -> Config {

@@ -34,110 +34,110 @@ pub struct Config {
     pub log_segment_bytes: Option<u64>,
 
     /// The URLs where this member listens for the other members.
-    pub(crate) listen_peer_urls: Vec<Url>,
+    pub listen_peer_urls: Vec<Url>,
     /// The URLs where this member listens for clients.
-    pub(crate) listen_client_urls: Vec<Url>,
+    pub listen_client_urls: Vec<Url>,
     /// The URLs where this member serves only HTTP to clients. If there are any, `listen_client_urls` serve only gRPC.
-    pub(crate) listen_client_http_urls: Vec<Url>,
+    pub listen_client_http_urls: Vec<Url>,
     /// The URLs where this member serves only metrics and health checks.
-    pub(crate) listen_metrics_urls: Vec<Url>,
+    pub listen_metrics_urls: Vec<Url>,
     /// The URLs where the other members reach this one. They are sorted, because the member id is a hash of them.
-    pub(crate) initial_advertise_peer_urls: Vec<Url>,
+    pub initial_advertise_peer_urls: Vec<Url>,
     /// The URLs where clients reach this member.
-    pub(crate) advertise_client_urls: Vec<Url>,
+    pub advertise_client_urls: Vec<Url>,
 
     /// The names and sorted peer URLs of the first members. Only a member without a log uses this field.
     pub initial_cluster: Vec<(String, Vec<Url>)>,
     /// The reason why `--initial-cluster` cannot be parsed. A restarted member ignores that flag, so a bad value is an
     /// error only at bootstrap.
-    pub(crate) initial_cluster_error: Option<String>,
+    pub initial_cluster_error: Option<String>,
     /// Whether `initial_cluster` was derived from the name and the advertised peer URLs of this member.
     pub initial_cluster_follows: bool,
     /// Whether a member without a log creates a cluster or joins one.
-    pub(crate) initial_cluster_state: ClusterState,
+    pub initial_cluster_state: ClusterState,
     /// A text that goes into the ids of the first members and of the cluster.
     pub initial_cluster_token: String,
 
     /// The service that finds the first members. Then `initial_cluster` contains only this member.
-    pub(crate) discovery: Option<Discovery>,
+    pub discovery: Option<Discovery>,
     /// The DNS domain whose SRV records list the first members, or an empty text. Then `initial_cluster` is empty at first.
-    pub(crate) discovery_srv: String,
+    pub discovery_srv: String,
     /// The end of the name of the SRV service.
-    pub(crate) discovery_srv_name: String,
+    pub discovery_srv_name: String,
 
     /// Whether this member serves the gRPC API as JSON over HTTP as well.
-    pub(crate) enable_grpc_gateway: bool,
+    pub enable_grpc_gateway: bool,
     /// The origins of web pages that may use this member. `*` stands for all.
-    pub(crate) cors: BTreeSet<String>,
+    pub cors: BTreeSet<String>,
     /// The host names that HTTP requests without TLS may address. `*` stands for all.
-    pub(crate) host_whitelist: BTreeSet<String>,
+    pub host_whitelist: BTreeSet<String>,
 
     /// TLS between clients and this member.
-    pub(crate) client_tls: TlsSettings,
+    pub client_tls: TlsSettings,
     /// TLS between members.
-    pub(crate) peer_tls: TlsSettings,
+    pub peer_tls: TlsSettings,
 
     /// The length of a Raft tick. The leader sends a heartbeat at every tick.
-    pub(crate) heartbeat_interval: Duration,
+    pub heartbeat_interval: Duration,
     /// The time without a leader after which a member campaigns. [`Config::election_ticks`] rounds it to ticks.
-    pub(crate) election_timeout: Duration,
+    pub election_timeout: Duration,
     /// The time limit for reads on connections between members.
-    pub(crate) raft_read_timeout: Duration,
+    pub raft_read_timeout: Duration,
     /// The time limit for writes on these connections.
-    pub(crate) raft_write_timeout: Duration,
+    pub raft_write_timeout: Duration,
     /// The address from which connections to other members start. `None` leaves the choice to the kernel.
     pub peer_source_address: Option<IpAddr>,
     /// Whether the wait for the first election is shortened.
-    pub(crate) initial_election_tick_advance: bool,
+    pub initial_election_tick_advance: bool,
     /// Whether a member asks the others for their support before it campaigns.
-    pub(crate) pre_vote: bool,
+    pub pre_vote: bool,
     /// The number of applied entries after which the log in memory is trimmed.
-    pub(crate) snapshot_count: u64,
+    pub snapshot_count: u64,
     /// The number of applied entries that stay in memory for slow followers.
-    pub(crate) snapshot_catchup_entries: u64,
+    pub snapshot_catchup_entries: u64,
     /// The number of free megabytes in the store's file from which the store is defragmented at the start; 0 for never.
-    pub(crate) bootstrap_defrag_threshold_megabytes: u64,
+    pub bootstrap_defrag_threshold_megabytes: u64,
     /// Whether membership changes are refused if they could cost the quorum.
-    pub(crate) strict_reconfig_check: bool,
+    pub strict_reconfig_check: bool,
     /// The highest number of learners in the cluster.
-    pub(crate) max_learners: usize,
+    pub max_learners: usize,
 
     /// The type of the authentication tokens.
-    pub(crate) auth_token: AuthToken,
+    pub auth_token: AuthToken,
     /// The cost of hashing a password.
-    pub(crate) bcrypt_cost: u32,
+    pub bcrypt_cost: u32,
     /// How long a simple token is valid after its last use.
-    pub(crate) auth_token_ttl: Duration,
+    pub auth_token_ttl: Duration,
 
     /// The highest size of the store in bytes. `None` means no limit.
-    pub(crate) quota_backend_bytes: Option<u64>,
+    pub quota_backend_bytes: Option<u64>,
     /// Whether this member clears its own NOSPACE alarm when space is free again.
-    pub(crate) auto_disarm_nospace: bool,
+    pub auto_disarm_nospace: bool,
     /// Whether the member defragments its store when most of the file stays free.
-    pub(crate) auto_defrag: bool,
+    pub auto_defrag: bool,
     /// The URL of the archive from which a new member gets its data, or an empty text.
     pub from_archive: String,
     /// The moment in that archive, as the operator has written it.
     pub at: String,
     /// The longest time before an applied write reaches the store's file. `None` leaves the choice to the server.
-    pub(crate) backend_batch_interval: Option<Duration>,
+    pub backend_batch_interval: Option<Duration>,
     /// Whether the server skips the syncs of its files.
-    pub(crate) unsafe_no_fsync: bool,
+    pub unsafe_no_fsync: bool,
     /// Whether this member removes all others at its start.
-    pub(crate) force_new_cluster: bool,
+    pub force_new_cluster: bool,
 
     /// The highest number of operations in one transaction.
-    pub(crate) max_txn_ops: usize,
+    pub max_txn_ops: usize,
     /// The highest size of one proposal in bytes.
-    pub(crate) max_request_bytes: usize,
+    pub max_request_bytes: usize,
     /// The highest number of HTTP/2 streams that a client may open on one connection.
-    pub(crate) max_concurrent_streams: u32,
+    pub max_concurrent_streams: u32,
     /// The shortest interval that is allowed between two pings of a client.
-    pub(crate) grpc_keepalive_min_time: Duration,
+    pub grpc_keepalive_min_time: Duration,
     /// The interval between the pings that the server sends on a silent connection.
-    pub(crate) grpc_keepalive_interval: Duration,
+    pub grpc_keepalive_interval: Duration,
     /// The time in which a client must answer a ping.
-    pub(crate) grpc_keepalive_timeout: Duration,
+    pub grpc_keepalive_timeout: Duration,
     /// Whether the kernel must keep the memory of this process out of the swap space.
     pub memory_mlock: bool,
     /// The number of threads that serve clients. 0 means one for each processor.
@@ -146,33 +146,33 @@ pub struct Config {
     pub socket_reuse_port: bool,
 
     /// The history that automatic compaction keeps.
-    pub(crate) auto_compaction: AutoCompaction,
+    pub auto_compaction: AutoCompaction,
     /// The number of revisions that one step of a compaction removes.
-    pub(crate) compaction_batch_limit: usize,
+    pub compaction_batch_limit: usize,
     /// The pause between two such steps.
-    pub(crate) compaction_sleep_interval: Duration,
+    pub compaction_sleep_interval: Duration,
     /// The interval at which the members compare all their keys. `None` means never.
-    pub(crate) corrupt_check_time: Option<Duration>,
+    pub corrupt_check_time: Option<Duration>,
     /// The interval at which they compare the hashes of their compactions, if the feature gate is on.
-    pub(crate) compact_hash_check_time: Duration,
+    pub compact_hash_check_time: Duration,
     /// The interval between progress reports to watchers without events.
-    pub(crate) watch_progress_notify_interval: Duration,
+    pub watch_progress_notify_interval: Duration,
     /// An entry that takes longer to apply is logged as slow.
-    pub(crate) warning_apply_duration: Duration,
+    pub warning_apply_duration: Duration,
     /// A unary request that takes longer is logged as slow.
-    pub(crate) warning_unary_request_duration: Duration,
+    pub warning_unary_request_duration: Duration,
     /// The state of the feature gates.
-    pub(crate) feature_gates: FeatureGates,
+    pub feature_gates: FeatureGates,
 
     /// Where traces go. `None` means nowhere.
-    pub(crate) tracing: Option<Tracing>,
+    pub tracing: Option<Tracing>,
 
     /// Whether client ports serve the pages under `/debug/pprof/`.
-    pub(crate) enable_pprof: bool,
+    pub enable_pprof: bool,
     /// Whether the metrics ports serve the status page.
-    pub(crate) enable_status_page: bool,
+    pub enable_status_page: bool,
     /// Whether the server measures the duration of gRPC calls in a histogram.
-    pub(crate) metrics_extensive: bool,
+    pub metrics_extensive: bool,
     /// The lowest level that the server logs.
     pub log_level: LogLevel,
     /// The format of a log line.
@@ -185,7 +185,7 @@ pub struct Config {
 
 /// Whether a member without a log creates a cluster or joins one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ClusterState {
+pub enum ClusterState {
     /// The member creates the cluster, together with the others in `--initial-cluster`.
     New,
     /// The member joins a cluster that runs already.
@@ -194,51 +194,51 @@ pub(crate) enum ClusterState {
 
 /// How to reach the cluster that helps the members of a new cluster to find one another.
 #[derive(Clone, Debug)]
-pub(crate) struct Discovery {
+pub struct Discovery {
     /// The part of the keys that belongs to the new cluster.
-    pub(crate) token: String,
+    pub token: String,
     /// The endpoints of the cluster that runs already.
-    pub(crate) endpoints: Vec<String>,
+    pub endpoints: Vec<String>,
     /// The time limit for one attempt to connect.
-    pub(crate) dial_timeout: Duration,
+    pub dial_timeout: Duration,
     /// The time limit for one request. Zero means no limit.
-    pub(crate) request_timeout: Duration,
+    pub request_timeout: Duration,
     /// The time without data after which the server gets a ping.
-    pub(crate) keepalive_time: Duration,
+    pub keepalive_time: Duration,
     /// The time limit for the answer to that ping.
-    pub(crate) keepalive_timeout: Duration,
+    pub keepalive_timeout: Duration,
     /// Whether an endpoint without a scheme is used without TLS.
-    pub(crate) insecure_transport: bool,
+    pub insecure_transport: bool,
     /// Whether any certificate of the server is accepted.
-    pub(crate) insecure_skip_tls_verify: bool,
+    pub insecure_skip_tls_verify: bool,
     /// The file with the certificate of this member.
-    pub(crate) cert_file: Option<PathBuf>,
+    pub cert_file: Option<PathBuf>,
     /// The file with the key of that certificate.
-    pub(crate) key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
     /// The file with the CAs that must have signed the certificate of the server.
-    pub(crate) ca_file: Option<PathBuf>,
+    pub ca_file: Option<PathBuf>,
     /// The name of the user, or `name:password`.
-    pub(crate) user: String,
+    pub user: String,
     /// The password.
-    pub(crate) password: String,
+    pub password: String,
 }
 
 /// The traces for a collector of OpenTelemetry.
 #[derive(Clone, Debug)]
-pub(crate) struct Tracing {
+pub struct Tracing {
     /// The address of the collector, as `host:port`.
-    pub(crate) address: String,
+    pub address: String,
     /// The name of the service in the traces.
-    pub(crate) service_name: String,
+    pub service_name: String,
     /// The id of this member in the traces, or an empty text.
-    pub(crate) instance_id: String,
+    pub instance_id: String,
     /// The number of traced requests out of a million, if the client does not decide.
-    pub(crate) sampled_per_million: u32,
+    pub sampled_per_million: u32,
 }
 
 /// The type of the authentication tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum AuthToken {
+pub enum AuthToken {
     /// Random letters, which every member learns from the log.
     Simple,
     /// Signed tokens with these options.
@@ -249,7 +249,7 @@ pub(crate) enum AuthToken {
 
 /// What automatic compaction keeps.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum AutoCompaction {
+pub enum AutoCompaction {
     /// Everything, because it is off.
     Off,
     /// The history of this duration.
@@ -260,57 +260,57 @@ pub(crate) enum AutoCompaction {
 
 /// The TLS settings for one kind of connection.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TlsSettings {
+pub struct TlsSettings {
     /// The file with the server's certificate.
-    pub(crate) cert_file: Option<PathBuf>,
+    pub cert_file: Option<PathBuf>,
     /// The file with the key of that certificate.
-    pub(crate) key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
     /// The files with the certificate and the key for outgoing connections. `None` uses the server's certificate.
-    pub(crate) dial_cert_and_key_files: Option<(PathBuf, PathBuf)>,
+    pub dial_cert_and_key_files: Option<(PathBuf, PathBuf)>,
     /// The file with the CAs that must have signed the certificate of the other side.
-    pub(crate) trusted_ca_file: Option<PathBuf>,
+    pub trusted_ca_file: Option<PathBuf>,
     /// The file that lists the revoked certificates of the other side.
-    pub(crate) crl_file: Option<PathBuf>,
+    pub crl_file: Option<PathBuf>,
     /// Whether the other side must show a certificate. A trusted CA alone has the same effect.
-    pub(crate) client_cert_auth: bool,
+    pub client_cert_auth: bool,
     /// The common names that are accepted in a certificate of the other side. An empty list accepts all names.
-    pub(crate) allowed_cns: Vec<String>,
+    pub allowed_cns: Vec<String>,
     /// The host names that are accepted in a certificate of the other side. An empty list accepts all names.
-    pub(crate) allowed_hostnames: Vec<String>,
+    pub allowed_hostnames: Vec<String>,
     /// Whether the server accepts a certificate that does not contain the address of the other side.
-    pub(crate) skip_client_san_verification: bool,
+    pub skip_client_san_verification: bool,
     /// Whether the server signs its own certificate if no files are given.
-    pub(crate) auto_tls: bool,
+    pub auto_tls: bool,
     /// The number of years for which such a certificate is valid.
-    pub(crate) self_signed_cert_validity_years: u64,
+    pub self_signed_cert_validity_years: u64,
     /// The oldest accepted version of TLS. `None` leaves the choice to the TLS library.
-    pub(crate) min_version: Option<TlsVersion>,
+    pub min_version: Option<TlsVersion>,
     /// The newest accepted version of TLS. `None` accepts the newest version that the TLS library knows.
-    pub(crate) max_version: Option<TlsVersion>,
+    pub max_version: Option<TlsVersion>,
     /// The accepted cipher suites by their IANA names, best first. An empty list accepts the default suites.
-    pub(crate) cipher_suites: Vec<String>,
+    pub cipher_suites: Vec<String>,
 }
 
 impl TlsSettings {
     /// Tells whether files with a certificate or a key are given.
-    pub(crate) fn has_files(&self) -> bool {
+    pub fn has_files(&self) -> bool {
         self.cert_file.is_some() || self.key_file.is_some()
     }
 
     /// Tells whether the server signs its own certificate. Files take precedence over `auto_tls`.
-    pub(crate) fn makes_certificate(&self) -> bool {
+    pub fn makes_certificate(&self) -> bool {
         self.auto_tls && !self.has_files()
     }
 
     /// Tells whether the server can speak TLS with these settings.
-    pub(crate) fn is_enabled(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.has_files() || self.auto_tls
     }
 }
 
 /// A version of TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum TlsVersion {
+pub enum TlsVersion {
     /// TLS 1.2.
     Tls12,
     /// TLS 1.3.
@@ -319,19 +319,19 @@ pub(crate) enum TlsVersion {
 
 impl Config {
     /// Returns the election timeout in ticks.
-    pub(crate) fn election_ticks(&self) -> u32 {
+    pub fn election_ticks(&self) -> u32 {
         let ticks = self.election_timeout.as_millis() / self.heartbeat_interval.as_millis().max(1);
         u32::try_from(ticks).unwrap_or(u32::MAX)
     }
 
     /// Returns the election timeout that the ticks add up to. It is a multiple of the heartbeat interval.
-    pub(crate) fn effective_election_timeout(&self) -> Duration {
+    pub fn effective_election_timeout(&self) -> Duration {
         self.heartbeat_interval.saturating_mul(self.election_ticks())
     }
 
     /// Returns the shortest TTL of a lease in seconds. It is one and a half election timeouts, rounded up, so that a lease
     /// survives a change of leader.
-    pub(crate) fn min_lease_ttl_seconds(&self) -> i64 {
+    pub fn min_lease_ttl_seconds(&self) -> i64 {
         let ticks = self.election_ticks().saturating_mul(3) / 2;
         let floor = self.heartbeat_interval.saturating_mul(ticks);
         i64::try_from(floor.as_millis().div_ceil(1000)).unwrap_or(i64::MAX)
@@ -339,12 +339,12 @@ impl Config {
 
     /// Returns how long another member may leave a ping without an answer. A member that does not answer neither reads nor
     /// writes, so the shorter limit decides.
-    pub(crate) fn peer_timeout(&self) -> Duration {
+    pub fn peer_timeout(&self) -> Duration {
         self.raft_read_timeout.min(self.raft_write_timeout)
     }
 
     /// Returns the time limit of a request: five seconds for queues and disks, and two election timeouts.
-    pub(crate) fn request_timeout(&self) -> Duration {
+    pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + self.effective_election_timeout().saturating_mul(2)
     }
 

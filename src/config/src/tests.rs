@@ -651,7 +651,7 @@ fn the_shorter_time_limit_decides_about_a_silent_member() {
 
 #[test]
 fn the_files_of_this_module_import_one_another_without_a_circle() {
-    let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src/config");
+    let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut left: BTreeMap<String, String> = BTreeMap::new();
     for entry in std::fs::read_dir(dir).expect("the source is there") {
         let path = entry.expect("readable").path();
@@ -659,7 +659,7 @@ fn the_files_of_this_module_import_one_another_without_a_circle() {
         let text = std::fs::read_to_string(&path).expect("readable");
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
         let code = code.lines().filter(|line| !line.trim_start().starts_with("//"));
-        if name != "mod" && name != "tests" {
+        if name != "lib" && name != "tests" {
             left.insert(name, code.collect());
         }
     }
@@ -680,13 +680,13 @@ fn the_files_of_this_module_import_one_another_without_a_circle() {
 /// The compiler reports a field that no code reads, but only if no other crate can read it.
 #[test]
 fn the_server_reads_the_public_fields_of_the_configuration() {
-    let source = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let source = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |name: &str| std::fs::read_to_string(source.join(name)).expect("the file exists");
-    let users =
-        ["start.rs", "bin/mainstay/main.rs", "bin/mainstay/fork.rs", "tools/ctl/restore.rs"]
-            .map(read)
-            .concat();
-    let settings = read("config/settings.rs");
+    let users = ["server/src/start", "daemon/src", "cli/src/ctl"].map(|dir| {
+        let files = std::fs::read_dir(source.join(dir)).expect("the folder exists").flatten();
+        files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect::<String>()
+    });
+    let (users, settings) = (users.concat(), read("config/src/settings.rs"));
     let fields = settings.split_once("pub struct Config {").expect("it is there").1;
     let fields = fields.split_once("\n}").expect("the struct ends").0;
     for line in fields.lines() {
@@ -1044,8 +1044,8 @@ fn bootstrap_checks_are_etcds() {
 #[test]
 fn initial_ids_are_those_of_a_running_etcd() {
     let (members, cluster) = Config::default().initial_ids();
-    assert_eq!(members, [crate::types::NodeId(0x8e9e_05c5_2164_694d)]);
-    assert_eq!(cluster, crate::types::ClusterId(0xcdf8_1819_4e3a_8c32));
+    assert_eq!(members, [mainstay_types::NodeId(0x8e9e_05c5_2164_694d)]);
+    assert_eq!(cluster, mainstay_types::ClusterId(0xcdf8_1819_4e3a_8c32));
 }
 
 #[test]

@@ -2,13 +2,14 @@
 //!
 //! etcd reports errors in several ways, and [`Complaint`] has one variant for each way.
 
+use mainstay_types::SERVING_THREADS_MAX;
+
 use super::features::Feature;
 use super::goflag::{self, format_duration, quote};
 use super::logline::{LogFormat, LogLevel, LogLine, LogOutput, LogRotation, Logging};
 use super::raw::Raw;
 use super::settings::{AuthToken, AutoCompaction, TlsVersion, duration};
 use super::url::{self, Url};
-use crate::types::SERVING_THREADS_MAX;
 
 /// An error in the settings, by the way in which etcd reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,10 +6,10 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use mainstay_runtime::{Address, Lane, Listener, Runtime, Service, Stream, timeout};
 use tracing::{info, warn};
 
 use super::announce;
-use crate::runtime::{Address, Lane, Listener, Runtime, Service, Stream, timeout};
 
 /// The time limit for connecting to a member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

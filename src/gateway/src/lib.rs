@@ -3,6 +3,9 @@
 //!
 //! The gateway does not look into the connections, so TLS is between the client and the member ([`balancer`]).
 
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod balancer;
 
 use std::ffi::OsString;
@@ -11,15 +14,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ColorChoice, Command};
+use mainstay_client::{Endpoint, servers};
+use mainstay_config::cli::{self, Given, duration, list, switch, text};
+use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
+use mainstay_net::{Change, Channel, ChannelOptions};
+use mainstay_runtime::{Address, BoxFuture, Runtime, Service};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use self::balancer::{Balancer, Remote};
-use crate::cli::{self, Given, duration, list, switch, text};
-use crate::client::{Endpoint, servers};
-use crate::net::tls::{ClientTls, ClientTlsOptions, Platform};
-use crate::net::{Change, Channel, ChannelOptions};
-use crate::runtime::{Address, BoxFuture, Runtime, Service};
 
 /// Returns the definition of the command line.
 pub fn definition() -> Command {

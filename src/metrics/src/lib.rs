@@ -9,11 +9,15 @@
 //! Left out: numbers that other parts already have, such as positions, sizes and watchers. They are read when
 //! somebody asks for the metrics.
 
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod calls;
 mod family;
 mod histogram;
 mod peers;
 mod requests;
+pub mod stats;
 mod versions;
 mod waits;
 
@@ -24,12 +28,11 @@ use std::time::Duration;
 pub use calls::{CODES, Calls, Method, Streams};
 pub use family::Family;
 pub use histogram::{Buckets, Histogram, Spread, seconds};
+use mainstay_types::NodeId;
 pub use peers::{PeerFigures, Transfer, Transfers};
 pub use requests::Requests;
 pub use versions::Versions;
 pub use waits::Waits;
-
-use crate::types::NodeId;
 
 /// A number that only increases.
 #[derive(Debug, Default)]

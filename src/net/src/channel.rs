@@ -18,14 +18,13 @@
 //!
 //! Left out: several addresses and balancing, proxies, compression.
 
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use http::uri::{Authority, PathAndQuery, Scheme};
@@ -35,19 +34,19 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper::rt::Executor;
+use mainstay_runtime::{Address, Instant, Lane, Runtime, latest, timeout};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 use tonic::Status;
 use tonic::body::Body;
 use tower_service::Service;
 
-use super::cork::{Cork, cork};
-use super::fetch::{fetch, field};
-use super::frames::{Frames, SETTINGS};
-use super::glue::{Clock, Tasks};
+use super::http1_client::{fetch, field};
+use super::http2::cork::{Cork, cork};
+use super::http2::frames::{Frames, SETTINGS};
+use super::http2::hyper_rt::{Clock, Tasks};
 use super::options::{Http2, WINDOW_MIN};
 use super::tls::{self, ClientTls};
-use crate::runtime::{Address, Instant, Lane, Runtime, latest, timeout};
 
 /// The longest page that is fetched.
 const PAGE_BYTES_MAX: usize = 1 << 20;
@@ -327,13 +326,13 @@ impl Connector {
     fn backoff(&self, failures: u32) -> Duration {
         let ChannelOptions { backoff_min, backoff_max, .. } = self.options;
         let full = backoff_min.saturating_mul(1 << failures.min(16)).min(backoff_max);
-        let full = crate::buggify!("channel_waits_long", backoff_max, full);
+        let full = mainstay_runtime::buggify!("channel_waits_long", backoff_max, full);
         let parts = u32::try_from(self.runtime.random_u64() % 256).unwrap_or(0);
         full - full / 1024 * parts
     }
 
     async fn handshake(self: &Arc<Self>) -> io::Result<http2::SendRequest<Body>> {
-        if crate::buggify!("channel_does_not_connect") {
+        if mainstay_runtime::buggify!("channel_does_not_connect") {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         let stream = self.runtime.connect(&self.options.address).await?;
@@ -425,7 +424,7 @@ impl Connector {
         let mut builder = http2::Builder::new(tasks);
         builder
             .timer(self.clock.clone())
-            .initial_stream_window_size(crate::buggify!(
+            .initial_stream_window_size(mainstay_runtime::buggify!(
                 "channel_small_streams",
                 WINDOW_MIN,
                 settings.stream_window

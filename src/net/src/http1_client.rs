@@ -6,10 +6,10 @@
 use std::io;
 use std::sync::Arc;
 
+use mainstay_runtime::{Address, Runtime};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::tls::ClientTls;
-use crate::runtime::{Address, Runtime};
 
 /// The longest response that is read.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;

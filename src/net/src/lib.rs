@@ -1,5 +1,5 @@
 //! Network connections: an accept loop, buffered sockets, TLS, HTTP/1 and HTTP/2 on one port, and the client
-//! side of HTTP/2. Everything runs on a [`Runtime`](crate::runtime::Runtime). So the simulation transports the
+//! side of HTTP/2. Everything runs on a [`Runtime`](mainstay_runtime::Runtime). So the simulation transports the
 //! same bytes as production.
 //!
 //! - [`serve()`] serves the connections of a listener with a service until it is stopped ([`Serving`]). [`serve_on()`] does the
@@ -9,44 +9,30 @@
 //!   request.
 //! - [`traces`] makes spans of gRPC calls for a collector.
 //! - [`grpc`] adds deadlines, size limits, and errors for unknown methods and other content types to gRPC
-//!   services. [`encoded`] has responses that a service has encoded itself, and [`messages`] has streams that share
+//!   services. [`encoded`] has responses that a service has encoded itself, and [`zero_copy`] has streams that share
 //!   large parts.
 //!
 //! This module does not know what requests mean or where messages have to go.
 
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-mod authority;
-pub mod calls;
 mod channel;
-mod connection;
-mod cork;
-pub mod encoded;
-mod fetch;
-mod frames;
-mod glue;
 pub mod grpc;
-mod hpack;
-pub mod messages;
+mod http1_client;
+pub mod http2;
+mod listener;
 mod options;
-mod outgoing;
-mod overlap;
-mod pings;
-mod serve;
-pub mod shortcut;
-mod sniff;
-pub mod streams;
-mod threads;
 pub mod tls;
-pub mod traces;
-mod whole;
 
 pub use channel::{Change, Channel, ChannelOptions, Page, was_not_sent};
-pub use connection::ConnectionInfo;
-pub use fetch::fetch;
+pub use http1_client::fetch;
+pub use listener::connection::ConnectionInfo;
+pub use listener::serve::{Serving, serve, serve_on};
+pub use listener::threads::Threads;
 pub use options::{Connections, Endpoint, Http2, Options, Protocols, Security};
-pub use serve::{Serving, serve, serve_on};
-pub use threads::Threads;
 
 /// Locks something that is consistent after every call, so a panic elsewhere does not harm it.
 fn lock<T>(content: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use mainstay_types::ConnectionId;
 use tokio::sync::Semaphore;
 
 use super::tls::ServerTls;
-use crate::types::ConnectionId;
 
 /// The settings of a listener.
 #[derive(Clone)]

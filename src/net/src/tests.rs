@@ -14,25 +14,24 @@ use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use hyper::rt::{Read, Write};
+use mainstay_metrics::{CODES, Calls, Counter, Streams};
+use mainstay_proto::Codec;
+use mainstay_runtime::tokio::{Settings, Tokio};
+use mainstay_runtime::{Address, BoxFuture, Lane, Runtime, Stream, timeout};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 use tonic::codec::CompressionEncoding;
 use tonic::{Code, Status};
 use tower_service::Service;
 
-use super::frames::{DATA, END_HEADERS, END_STREAM, HEAD_LEN, HEADERS, Head, PREFACE};
+use super::grpc::fast_path::Shortcut;
 use super::grpc::{Grpc, Split};
-use super::shortcut::Shortcut;
-use super::tls::PeerIdentity;
+use super::http2::frames::{DATA, END_HEADERS, END_STREAM, HEAD_LEN, HEADERS, Head, PREFACE};
 use super::tls::generate::Generated;
 use super::tls::tests::authority::{Ask, Authority};
 use super::tls::tests::{platform, revoke, version_1};
-use super::tls::{Allowed, ClientTls, ClientTlsOptions, ServerTls, ServerTlsOptions};
+use super::tls::{Allowed, ClientTls, ClientTlsOptions, PeerIdentity, ServerTls, ServerTlsOptions};
 use super::*;
-use crate::metrics::{CODES, Calls, Counter, Streams};
-use crate::proto::Codec;
-use crate::runtime::tokio::{Settings, Tokio};
-use crate::runtime::{Address, BoxFuture, Lane, Runtime, Stream, timeout};
 
 /// The number of threads that serve connections.
 const THREADS: usize = 3;

@@ -1,8 +1,9 @@
 //! The configuration of a node, and the state that it restores when it starts.
 
+use mainstay_types::{Index, LogPosition, NodeId, Term};
+
 use super::entry::{Entry, HardState};
 use super::membership::ConfState;
-use crate::types::{Index, LogPosition, NodeId, Term};
 
 /// A node's limits. Times are in ticks, sizes in bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,9 +2,9 @@
 //! and the transport use these types, and they use no other part of the core.
 
 use bytes::Bytes;
+use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 use super::membership::{ConfChange, ConfState};
-use crate::types::{Index, LogPosition, NodeId, Term};
 
 /// The memory that an entry without a payload needs. It counts towards the limits, so that a flood of small
 /// entries is bounded too.

@@ -2,9 +2,10 @@
 
 use std::fmt;
 
+use mainstay_types::{Index, LogPosition, NodeId};
+
 use super::entry::{Payload, SnapshotMeta};
 use super::message::Envelope;
-use crate::types::{Index, LogPosition, NodeId};
 
 /// One input. `Tick` stands for time. The time until `Persisted` arrives is the latency of the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -51,6 +51,9 @@
 //! Read [`Node`] in `node.rs` first, with its two functions `step` and `take_ready`. Then read the file in
 //! `node/` for the rule that interests you. Each script in `testscripts/` shows one situation.
 
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 mod config;
 mod entry;
 mod input;

@@ -13,8 +13,9 @@
 
 use std::collections::VecDeque;
 
+use mainstay_types::{Index, LogPosition, Term};
+
 use super::entry::{Entry, Payload};
-use crate::types::{Index, LogPosition, Term};
 
 /// The part of the log that is in memory.
 #[derive(Clone, Debug)]

@@ -18,8 +18,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-
-use crate::types::NodeId;
+use mainstay_types::NodeId;
 
 /// A membership change as it is stored in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]

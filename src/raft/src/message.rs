@@ -2,10 +2,11 @@
 //! reorder and duplicate all messages except [`Message::Propose`]. A repeated [`Message::Propose`] would append
 //! its proposals twice, so the transport must never send it again.
 
+use mainstay_types::{Index, LogPosition, NodeId, Term};
+
 use super::entry::{Entry, SnapshotMeta};
 use super::input::{Proposal, ProposalId};
 use super::ready::Refusal;
-use crate::types::{Index, LogPosition, NodeId, Term};
 
 /// A message with its sender and receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -20,6 +20,8 @@ mod transfer;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use mainstay_types::{Index, LogPosition, NodeId, Term};
+
 use self::transfer::Transfer;
 use super::config::{Config, RestoreError, Restored};
 use super::entry::{Entry, HardState, SnapshotMeta};
@@ -32,7 +34,6 @@ use super::progress::{PeerState, Progress};
 use super::reads::Reads;
 use super::ready::{Ready, Role, SoftState};
 use super::rng::Random;
-use crate::types::{Index, LogPosition, NodeId, Term};
 
 /// One member's consensus core.
 ///

@@ -12,8 +12,9 @@
 
 use std::collections::VecDeque;
 
+use mainstay_types::{Index, LogPosition, NodeId, Term};
+
 use super::input::Ticket;
-use crate::types::{Index, LogPosition, NodeId, Term};
 
 /// The state of the disk, as far as it was reported.
 #[derive(Clone, Debug)]

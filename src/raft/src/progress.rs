@@ -29,7 +29,7 @@
 
 use std::collections::VecDeque;
 
-use crate::types::Index;
+use mainstay_types::Index;
 
 /// How appends to a peer are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,8 +1,9 @@
 //! Majorities. A number is *agreed* when a majority of the voters has reached it. [`agreed`] decides on commit indexes and
 //! read rounds. [`tally`] decides on elections and quorum checks.
 
+use mainstay_types::NodeId;
+
 use super::membership::ConfState;
-use crate::types::NodeId;
 
 /// The numbers of up to this many voters are sorted on the stack.
 const SMALL: usize = 9;
@@ -139,7 +140,7 @@ mod tests {
             (kind, id) in (0u8..3, 1u64..8),
             yes in prop::collection::btree_set((1u64..8).prop_map(NodeId), 0..7),
         ) {
-            use crate::raft::membership::{ConfChange, ConfChangeItem};
+            use crate::membership::{ConfChange, ConfChangeItem};
             let item = match kind {
                 0 => ConfChangeItem::AddVoter(NodeId(id)),
                 1 => ConfChangeItem::AddLearner(NodeId(id)),

@@ -13,8 +13,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use mainstay_types::{Index, NodeId};
+
 use super::input::ReadId;
-use crate::types::{Index, NodeId};
 
 /// The origin of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,9 +1,10 @@
 //! The work that a node wants the driver to do: the effects of all inputs since the driver last asked.
 
+use mainstay_types::{Index, NodeId, Term};
+
 use super::entry::{Entry, HardState, SnapshotMeta};
 use super::input::{ProposalId, ReadId, Ticket};
 use super::message::{Envelope, Message};
-use crate::types::{Index, NodeId, Term};
 
 /// Work for the driver. The driver must handle the fields in this order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -30,9 +30,9 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use bytes::Bytes;
+use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 use super::*;
-use crate::types::{Index, LogPosition, NodeId, Term};
 
 /// One core with a disk and a machine in memory.
 struct Host {
@@ -577,7 +577,7 @@ fn play(script: &str) -> String {
 
 #[test]
 fn scripts_show_the_effects_they_record() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("raft/testscripts");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/testscripts");
     let files = std::fs::read_dir(&folder).expect("the folder of scripts can be read");
     let mut files: Vec<_> = files.map(|file| file.expect("a readable entry").path()).collect();
     files.sort();

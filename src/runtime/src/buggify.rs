@@ -23,11 +23,11 @@ pub type Decider = fn(&'static str) -> bool;
 
 static DECIDER: OnceLock<Decider> = OnceLock::new();
 
-/// Tells whether to take the unusual path at this place. See [`runtime::buggify`](crate::runtime::buggify).
+/// Tells whether to take the unusual path at this place. See [`runtime::buggify`](crate::buggify).
 #[macro_export]
 macro_rules! buggify {
     ($site:literal) => {
-        cfg!(debug_assertions) && $crate::runtime::buggify::decide($site)
+        cfg!(debug_assertions) && $crate::buggify::decide($site)
     };
     // Returns one value normally and another one on the unusual path.
     ($site:literal, $rare:expr, $else:expr) => {

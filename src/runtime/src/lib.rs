@@ -30,10 +30,10 @@
 //! Channels, `Notify` and `select!` (always with `biased;`) come from tokio directly, because they need no
 //! runtime.
 
+#![deny(unsafe_code)]
+
 use std::any::Any;
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::net::IpAddr;
 use std::ops::{Add, AddAssign, Deref, Sub};
 use std::path::{Path, PathBuf};
@@ -41,6 +41,7 @@ use std::pin::{Pin, pin};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use ::tokio::io::{AsyncRead, AsyncWrite};
 use ::tokio::sync::oneshot;
@@ -57,7 +58,7 @@ pub mod secp521r1;
 pub mod tokio;
 mod yielding;
 
-pub(crate) use limits::address_bytes_max;
+pub use limits::address_bytes_max;
 pub use log_limit::LogLimit;
 
 /// Lookups of host names. The default implementations know no names, so a simulation needs no DNS.

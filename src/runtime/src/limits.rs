@@ -5,9 +5,8 @@
 
 use std::io;
 
+use mainstay_types::SERVING_THREADS_MAX;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-use crate::types::SERVING_THREADS_MAX;
 
 /// A serving thread keeps four descriptors for its event queue. It opens a fifth one to read a certificate.
 const THREAD_DESCRIPTORS: usize = 5;
@@ -59,7 +58,7 @@ impl Limits {
 }
 
 /// Returns the operator's limit on addresses in bytes, or `usize::MAX` if there is none.
-pub(crate) fn address_bytes_max() -> usize {
+pub fn address_bytes_max() -> usize {
     current(Resource::As)
 }
 

@@ -13,8 +13,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use mainstay_types::calendar::timestamp;
+
 use super::{Instant, Runtime};
-use crate::calendar::timestamp;
 
 /// The maximum number of lines per interval, for all problems together.
 const LINES_MAX: usize = 20;

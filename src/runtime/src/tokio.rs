@@ -33,8 +33,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::mpsc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
@@ -727,9 +726,10 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
+    use ::tokio::io::{AsyncReadExt, AsyncWriteExt};
+
     use super::super::timeout;
     use super::*;
-    use ::tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {
         Tokio::start(Settings::default(), main).expect("a runtime")

@@ -1,76 +1,82 @@
-#![doc = include_str!("../ARCHITECTURE.md")]
+//! The server: the part of a member that waits, does I/O and can fail.
+//!
+//! Raft and the state machine are functions of their inputs. This crate provides the inputs and carries out their requests.
+//! Each module imports only from those after it:
+//!
+//! | module | owns |
+//! |---|---|
+//! | `start` | the order of a start and a stop; it connects all parts |
+//! | `http` | probes, metrics, the status page and the JSON gateway |
+//! | `api` | the gRPC services and their error messages |
+//! | `maintenance` | periodic tasks |
+//! | `frontend` | the interfaces through which all of the above use the member |
+//! | `driver` | the main loop |
+//! | `transport` | messages between members |
+//! | `common` | the types that the driver and the frontend share |
+//!
+//! # Threads
+//!
+//! **No request, entry, stream or disk delays another one for more than a few milliseconds.** So long work never
+//! runs on a thread that others wait for:
+//!
+//! | thread | does | hands over |
+//! |---|---|---|
+//! | serving, `serve-1`, … | client connections, short reads, answers | long reads and large answers to `background` |
+//! | `peers` | connections between members | messages to the driver |
+//! | `engine` | the `driver`: Raft, short entries, deadlines | long entries, with the machine, to `applying` |
+//! | `apply` | one long entry at a time | the machine back to the driver |
+//! | `slices`, `jobs` | long reads in turns; work that cannot be split | answers to the serving threads |
+//! | `history` | reads of old events for watchers | events to the watch hub |
+//! | `log`, `store` | the two disks' writes, in order | reports to the driver |
+//!
+//! A connection stays on one serving thread, and each of these threads has `Internals` of its own. They share the following:
+//!
+//! | shared | why two threads cannot harm it |
+//! |---|---|
+//! | the ids of requests | one atomic addition makes each of them (`request_ids`) |
+//! | the driver's queue | it has any number of senders; the requests of a connection come from one thread, in order |
+//! | the driver's answers | each thread gets its own (`replies`) |
+//! | the watch hub | each call leaves it consistent; a stream is woken on its own thread (`stream_waker`) |
+//! | the store and the hub together | the store has a revision first, so each request to the hub names it (`watch_stream`) |
+//! | the store and other state | a lease ends under one lock with its keys; the Status method reports at least the store's index |
+//! | users and tokens | the table of users alone decides that a token has ended; a new token waits for the driver |
+//! | answers and the member's status | the driver publishes the status first |
+//! | postponed deletions | a read decides under the lock of its view whether it must go to `background` |
+//! | descriptors, addresses | the runtime fits the threads to the limits, and keeps their descriptors from clients |
+//! | the store | a view never changes, and changes come from the machine only |
+//! | the workers for long work | a lock for the queue; every job has a worker that was told about it (`worker_pool`) |
+//! | the member's status | who waits for a change registers before the look ([`latest`](mainstay_runtime::latest)) |
+//! | an event with `prev_kv` | it is encoded without a lock, and the first result counts |
+//! | certificates | files are read without a lock; who finds another certificate reads it again under the lock |
+//! | tokens, disk space, memory for responses, metrics | short locks and atomic numbers |
+//!
+//! Nobody holds one of these locks while waiting, or for a long computation. `sim/interleavings` runs these structures through
+//! thousands of interleavings.
+//!
+//! The following rules ensure this:
+//! - The driver and the `peers` thread never wait for a client's work, so no client can delay a heartbeat.
+//! - Wherever requests of clients wait, their connections take `fair_queue`. So a client with few requests does not wait
+//!   for all requests of another one. Renewals of leases and requests about alarms do not wait there at all.
+//! - A thread holds a view of the store for at most one batch of keys, because a view keeps old data. No change waits for a
+//!   view for more than some microseconds.
+//! - A thread that changes the store prepares a large change before it takes a lock that readers need.
+//! - In the simulation, the same jobs run as tasks. The seed determines how long each one takes.
+
 #![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod api;
-mod cli;
-mod client;
-mod config;
-mod gateway;
+mod common;
+mod driver;
+mod frontend;
 mod http;
-mod net;
-mod overview;
-mod server;
+mod maintenance;
 mod start;
 mod transport;
 
-// All modules of the server use the core's by the same paths as their own.
-use mainstay_core::{
-    auth, buggify, calendar, cluster, codec, command, directory, lease, machine, metrics, mvcc,
-    proto, raft, runtime, storage, types, watch,
-};
-
-/// What the binaries, the simulator and the tests with real processes use. Everything else is private, so the compiler
-/// reports code that nobody calls.
-pub mod parts {
-    pub use crate::start::{Server, StartError, start};
-
-    pub mod api {
-        pub mod convert {
-            pub use crate::api::convert::{delete_range, put, range, txn};
-        }
-    }
-    pub mod cli {
-        pub use crate::cli::{
-            Given, Stop, arguments, command_first, duration, integer, list, read_bool,
-            read_duration, read_integer, report, sentence, stop, switch, text,
-        };
-    }
-    pub mod client {
-        pub use crate::client::{
-            Client, ConnectError, Credentials, Endpoint, Error, Options, WatchSpec, servers,
-        };
-    }
-    pub mod config {
-        pub use crate::config::{
-            Config, ETCD_VERSION, LogFormat, LogLevel, LogLine, LogOutput, LogRotation, PROGRAM,
-            Url, civil, described, goflag, parse, spaced, texts, timestamp,
-        };
-    }
-    pub mod gateway {
-        pub use crate::gateway::{definition, run};
-    }
-    pub mod http {
-        pub mod gateway {
-            pub use crate::http::gateway::plain::Translator;
-        }
-    }
-    pub mod net {
-        pub use crate::net::grpc::Grpc;
-        pub use crate::net::{
-            Channel, ChannelOptions, Endpoint, Options, Security, Serving, serve,
-        };
-
-        pub mod tls {
-            pub use crate::net::tls::{
-                Allowed, ClientTls, ClientTlsOptions, PeerIdentity, Platform, ServerTls,
-                ServerTlsOptions, Validity,
-            };
-        }
-    }
-    pub mod overview {
-        pub use crate::overview::{Busy, Figures, Latency, Prefixes, Scrape, Store, WINDOW, show};
-    }
-    pub mod server {
-        pub use crate::server::{Internals, ServeError, StopReason};
-    }
-}
+// The binary, the simulator and the fuzzers use these. Everything else is private, so the compiler reports dead code.
+pub use api::convert;
+pub use common::{ServeError, StopReason};
+pub use frontend::Internals;
+pub use http::gateway::plain::Translator;
+pub use start::{Server, StartError, start};

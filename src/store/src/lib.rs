@@ -1,24 +1,19 @@
-//! The part of Mainstay that decides: Raft, the store, the state machine, and the runtime below them.
+//! Everything that a member stores: the write-ahead log, the MVCC store on LMDB, and the state machine above them.
 //!
-//! No module here knows gRPC or flags, and only `runtime` knows sockets. ARCHITECTURE.md has the map of all modules.
+//! No module here knows gRPC, sockets or flags. ARCHITECTURE.md has the map of all modules.
 
 #![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod auth;
-pub mod calendar;
 pub mod cluster;
 pub mod codec;
 pub mod command;
-pub mod directory;
+pub mod datadir;
 pub mod etcdfile;
 pub mod lease;
 pub mod machine;
-pub mod metrics;
 pub mod mvcc;
-pub mod raft;
-pub mod runtime;
 pub mod storage;
-pub mod types;
+pub mod wal;
 pub mod watch;
-
-pub use mainstay_proto as proto;

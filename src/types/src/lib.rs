@@ -2,6 +2,11 @@
 //! revision. Their printed forms are short: `n1` for a node, `t3` for a term, `i42` for an index, and `r17` for
 //! a revision. This module does not depend on any other one.
 
+#![deny(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+pub mod calendar;
+
 use std::fmt;
 
 /// The most threads that serve clients. Each one needs one of the store's 1,024 places for readers, and the workers need some too.

@@ -6,7 +6,8 @@ use std::time::Instant;
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use mainstay_core::proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 
 use super::contents::Kind;
 use super::writer::micros;

@@ -11,7 +11,6 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-
 pub use clock::Clock;
 pub use disk::Disk;
 pub use network::{Link, Network, address};

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+pub use fault::{Abilities, Fault};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
@@ -21,7 +22,6 @@ use super::load::eventually;
 use super::members::{Members, name};
 use super::outcome::Broken;
 use super::store::Store;
-pub use fault::{Abilities, Fault};
 
 /// The source of one cluster's faults.
 pub struct Nemesis<'a> {

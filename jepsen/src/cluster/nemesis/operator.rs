@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use checker::op::{self, Operation};
-use mainstay_core::proto::etcdserverpb::{
-    self as pb, cluster_client::ClusterClient, maintenance_client::MaintenanceClient,
-};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::cluster_client::ClusterClient;
+use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::Nemesis;
 use crate::channel::Channel;

@@ -4,8 +4,8 @@
 //! is therefore always known, and the workload judges it. The checker judges the reads and writes themselves.
 
 use http::HeaderValue;
-use mainstay_core::proto::authpb;
-use mainstay_core::proto::etcdserverpb::{self as pb, auth_client::AuthClient};
+use mainstay_proto::etcdserverpb::auth_client::AuthClient;
+use mainstay_proto::{authpb, etcdserverpb as pb};
 use tonic::Code;
 
 use super::{get, put};

@@ -6,19 +6,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
-use mainstay_core::command::{Event, KeyRange, KeyValue};
-use mainstay_core::types::{ConnectionId, NodeId, Revision};
-use mainstay_core::watch::{Delivery, Hub, HubOptions, Past, WatchSpec, catch_up};
+use mainstay_runtime::{Instant, Job, Worker};
+use mainstay_store::command::{Event, KeyRange, KeyValue};
+use mainstay_store::watch::{Delivery, Hub, HubOptions, Past, WatchSpec, catch_up};
+use mainstay_types::{ConnectionId, NodeId, Revision};
 use shuttle::future::block_on;
 use shuttle::sync::mpsc;
 use shuttle::thread;
 use tokio::sync::{Notify, mpsc as channels};
 
-use crate::net::streams::Streams;
-use crate::runtime::{Instant, Job, Worker, latest};
-use crate::server::crew::Crew;
+use crate::latest;
+use crate::net::stream_executor::Streams;
 use crate::server::request_ids::RequestIds;
 use crate::server::stream_waker::{StreamWaker, wake_in_turns};
+use crate::server::worker_pool::Crew;
 
 /// All checks with their names.
 pub const ALL: [(&str, fn()); 5] = [

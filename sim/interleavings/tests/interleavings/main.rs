@@ -9,16 +9,17 @@
 extern crate interleaved_std as std;
 
 mod checks;
+#[allow(unused, reason = "as above")]
+#[path = "../../../../src/runtime/src/latest.rs"]
+mod latest;
 #[allow(unused, reason = "the files contain unit tests, which do not run here")]
 mod net;
-#[allow(unused, reason = "as above")]
-mod runtime;
 #[allow(unused, reason = "as above")]
 mod server;
 
 use std::process::ExitCode;
 
-use mainstay_core::{buggify, command, raft, types, watch};
+use net::lock;
 use shuttle::scheduler::{PctScheduler, RandomScheduler, Scheduler};
 use shuttle::{Config, Runner};
 

@@ -5,11 +5,11 @@ use std::sync::{Mutex, MutexGuard};
 
 use shuttle::thread;
 
-#[path = "../../../../src/net/streams.rs"]
-pub mod streams;
+#[path = "../../../../src/net/src/http2/stream_executor.rs"]
+pub mod stream_executor;
 
 /// A held lock. After its release, another thread may go on. By itself, shuttle only changes threads when one takes a lock.
-struct Held<'a, T>(Option<MutexGuard<'a, T>>);
+pub struct Held<'a, T>(Option<MutexGuard<'a, T>>);
 
 impl<T> Deref for Held<'_, T> {
     type Target = T;
@@ -32,6 +32,6 @@ impl<T> Drop for Held<'_, T> {
     }
 }
 
-fn lock<T>(content: &Mutex<T>) -> Held<'_, T> {
+pub fn lock<T>(content: &Mutex<T>) -> Held<'_, T> {
     Held(Some(content.lock().expect("nobody panicked")))
 }

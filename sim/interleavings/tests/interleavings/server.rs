@@ -1,13 +1,13 @@
 //! The shared structures of the server.
 
-#[path = "../../../../src/server/crew.rs"]
-pub mod crew;
-#[path = "../../../../src/server/request_ids.rs"]
+#[path = "../../../../src/server/src/common/fair_queue.rs"]
+mod fair_queue;
+#[path = "../../../../src/server/src/common/request_ids.rs"]
 pub mod request_ids;
-#[path = "../../../../src/server/stream_waker.rs"]
+#[path = "../../../../src/server/src/frontend/stream_waker.rs"]
 pub mod stream_waker;
-#[path = "../../../../src/server/turns.rs"]
-mod turns;
+#[path = "../../../../src/server/src/common/worker_pool.rs"]
+pub mod worker_pool;
 
 mod error {
     /// The only error that these structures know.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_core::types::Revision;
+use mainstay_types::Revision;
 
 use super::picture::Picture;
 use crate::invariants::Violation;

@@ -16,8 +16,9 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::Index;
+
     use super::super::tests::fires;
-    use mainstay_core::types::Index;
 
     #[test]
     fn a_commit_index_beyond_the_log_is_seen() {

@@ -2,7 +2,7 @@
 //! The compact revision is also the newest one that was scrubbed or is still to be scrubbed (`mvcc::scrub`). etcd
 //! refuses to compact beyond the current revision.
 
-use mainstay_core::types::Revision;
+use mainstay_types::Revision;
 
 use super::picture::Picture;
 use crate::invariants::Violation;
@@ -18,8 +18,9 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::Revision;
+
     use super::super::tests::fires;
-    use mainstay_core::types::Revision;
 
     #[test]
     fn a_compaction_of_the_future_or_of_nobody_is_seen() {

@@ -21,8 +21,9 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::Term;
+
     use super::super::tests::fires;
-    use mainstay_core::types::Term;
 
     #[test]
     fn a_gap_and_a_falling_term_are_seen() {

@@ -26,8 +26,9 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_store::storage::Table;
+
     use super::super::tests::{fires, fires_on};
-    use mainstay_core::storage::Table;
 
     #[test]
     fn a_count_that_is_wrong_or_missing_is_seen() {

@@ -19,10 +19,11 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::fires;
     use bytes::Bytes;
-    use mainstay_core::storage::log::Mark;
-    use mainstay_core::types::LogPosition;
+    use mainstay_store::wal::Mark;
+    use mainstay_types::LogPosition;
+
+    use super::super::tests::fires;
 
     #[test]
     fn a_log_that_was_trimmed_too_far_is_seen() {

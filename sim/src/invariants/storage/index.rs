@@ -30,8 +30,9 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_store::storage::Table;
+
     use super::super::tests::{fires, fires_on};
-    use mainstay_core::storage::Table;
 
     #[test]
     fn an_entry_that_lies_or_is_missing_is_seen() {

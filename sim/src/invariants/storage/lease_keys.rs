@@ -2,7 +2,7 @@
 //! (`lease::keys`).
 
 use bytes::Bytes;
-use mainstay_core::types::LeaseId;
+use mainstay_types::LeaseId;
 
 use super::picture::Picture;
 use crate::invariants::Violation;
@@ -13,7 +13,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
     let live = tables.keys.iter().filter(|key| !key.tombstone && key.lease.0 != 0);
     let mut hanging: Vec<_> = live.map(|key| (key.lease, key.key.clone())).collect();
     // The rows are sorted by their bytes.
-    hanging.sort_unstable_by_key(|(lease, key)| mainstay_core::lease::keys::row(*lease, key));
+    hanging.sort_unstable_by_key(|(lease, key)| mainstay_store::lease::keys::row(*lease, key));
     if hanging == tables.lease_keys {
         return None;
     }
@@ -29,10 +29,11 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_store::lease::keys;
+    use mainstay_store::storage::Table;
+    use mainstay_types::LeaseId;
+
     use super::super::tests::fires_on;
-    use mainstay_core::lease::keys;
-    use mainstay_core::storage::Table;
-    use mainstay_core::types::LeaseId;
 
     #[test]
     fn a_key_that_its_lease_has_lost_is_seen() {

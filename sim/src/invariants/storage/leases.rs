@@ -17,8 +17,9 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_store::storage::Table;
+
     use super::super::tests::fires_on;
-    use mainstay_core::storage::Table;
 
     #[test]
     fn a_lease_that_leaves_its_keys_behind_is_seen() {

@@ -35,10 +35,11 @@ pub fn check(pictures: &[&Picture]) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use mainstay_types::Term;
+
     use super::super::tests::picture;
     use super::*;
-    use bytes::Bytes;
-    use mainstay_core::types::Term;
 
     #[test]
     fn logs_that_differ_are_seen() {

@@ -21,9 +21,10 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_store::storage::Table;
+    use mainstay_types::NodeId;
+
     use super::super::tests::{fires, fires_on};
-    use mainstay_core::storage::Table;
-    use mainstay_core::types::NodeId;
 
     #[test]
     fn a_member_that_raft_does_not_know_is_seen() {

@@ -5,7 +5,7 @@
 //! published itself. Before that, there is nothing to compare.
 //! published itself; before that there is nothing to compare.
 
-use mainstay_core::types::NodeId;
+use mainstay_types::NodeId;
 
 use super::picture::Picture;
 use crate::invariants::Violation;
@@ -33,8 +33,9 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::NodeId;
+
     use super::super::tests::fires;
-    use mainstay_core::types::NodeId;
 
     #[test]
     fn a_log_or_a_directory_of_another_member_is_seen() {

@@ -6,15 +6,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_core::cluster::Membership;
-use mainstay_core::directory::{self, Places};
-use mainstay_core::lease::{self, Leases};
-use mainstay_core::machine::{Machine, MachineOptions};
-use mainstay_core::mvcc::{StoredFacts, StoredKey, StoredRow, stored_count};
-use mainstay_core::raft::ConfState;
-use mainstay_core::storage::log::{Log, LogOptions, Recovered};
-use mainstay_core::storage::{Storage, StorageOptions, Table, generations};
-use mainstay_core::types::{ClusterId, LeaseId, LogPosition};
+use mainstay_raft::ConfState;
+use mainstay_store::cluster::Membership;
+use mainstay_store::datadir::{self, Places};
+use mainstay_store::lease::{self, Leases};
+use mainstay_store::machine::{Machine, MachineOptions};
+use mainstay_store::mvcc::{StoredFacts, StoredKey, StoredRow, stored_count};
+use mainstay_store::storage::{Storage, StorageOptions, Table, generations};
+use mainstay_store::wal::{Log, LogOptions, Recovered};
+use mainstay_types::{ClusterId, LeaseId, LogPosition};
 
 use crate::disk::HostDisk;
 
@@ -116,7 +116,7 @@ impl Tables {
     }
 
     fn take(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), String> {
-        let said = |error: mainstay_core::mvcc::Damage| error.to_string();
+        let said = |error: mainstay_store::mvcc::Damage| error.to_string();
         match table {
             Table::Rows => self.rows.push(StoredRow::read(key, value).map_err(said)?),
             Table::Keys => self.keys.push(StoredKey::read(key, value).map_err(said)?),
@@ -153,7 +153,7 @@ impl Opened {
         host.crash_in(u64::MAX);
         let disk = host.boot();
         let places = Places::new(&host.root().join("data"), None);
-        if !directory::exists(&disk, &places) {
+        if !datadir::exists(&disk, &places) {
             return Ok(None);
         }
         let said = |error: &dyn std::fmt::Display| error.to_string();

@@ -30,8 +30,9 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::{Index, LogPosition, Term};
+
     use super::super::tests::fires;
-    use mainstay_core::types::{Index, LogPosition, Term};
 
     #[test]
     fn a_log_without_the_stores_entry_is_seen() {

@@ -9,11 +9,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mainstay_core::codec::messages;
-use mainstay_core::command::RowId;
-use mainstay_core::raft::Entry;
-use mainstay_core::storage::Table;
-use mainstay_core::types::{Index, LogPosition, Revision, Term};
+use mainstay_raft::Entry;
+use mainstay_store::codec::messages;
+use mainstay_store::command::RowId;
+use mainstay_store::storage::Table;
+use mainstay_types::{Index, LogPosition, Revision, Term};
 
 use super::picture::{Opened, Tables};
 use crate::invariants::Violation;
@@ -130,9 +130,10 @@ pub fn check(replicas: &[Replica]) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::LeaseId;
+
     use super::super::tests::{member, opened, picture};
     use super::*;
-    use mainstay_core::types::LeaseId;
 
     fn replica(name: &str, at: LogPosition, tables: Tables) -> Replica {
         Replica { name: name.to_owned(), cluster: 1, at, tables }

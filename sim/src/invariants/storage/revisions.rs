@@ -2,7 +2,7 @@
 //! There are none above the current revision. An entry makes all its changes in one revision, and an entry without
 //! changes makes no revision (`mvcc`).
 
-use mainstay_core::types::Revision;
+use mainstay_types::Revision;
 
 use super::picture::Picture;
 use crate::invariants::Violation;
@@ -41,8 +41,9 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::Revision;
+
     use super::super::tests::fires;
-    use mainstay_core::types::Revision;
 
     #[test]
     fn a_revision_without_rows_is_seen() {

@@ -16,8 +16,9 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_store::storage::Table;
+
     use super::super::tests::{fires_on, flipped};
-    use mainstay_core::storage::Table;
 
     #[test]
     fn a_row_that_does_not_fit_its_checksum_or_has_no_form_is_seen() {

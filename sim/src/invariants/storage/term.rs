@@ -16,8 +16,9 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::Term;
+
     use super::super::tests::fires;
-    use mainstay_core::types::Term;
 
     #[test]
     fn a_term_that_was_forgotten_is_seen() {

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use madsim::runtime::Runtime;
-use mainstay_core::cluster::{Change, Member};
-use mainstay_core::codec::messages;
-use mainstay_core::command::{Command, DeleteRange, KeyRange, Op, Put, RequestId};
-use mainstay_core::directory::{self, NewMember, Places};
-use mainstay_core::machine::{self, Machine, MachineOptions, bootstrap_entries};
-use mainstay_core::raft::{Entry, Payload};
-use mainstay_core::storage::log::{HardState, Log, LogBatch, LogOptions, LogRecord};
-use mainstay_core::storage::{Storage, StorageOptions, WriteTxn, generations};
-use mainstay_core::types::{LeaseId, NodeId, Term};
+use mainstay_raft::{Entry, Payload};
+use mainstay_store::cluster::{Change, Member};
+use mainstay_store::codec::messages;
+use mainstay_store::command::{Command, DeleteRange, KeyRange, Op, Put, RequestId};
+use mainstay_store::datadir::{self, NewMember, Places};
+use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
+use mainstay_store::storage::{Storage, StorageOptions, WriteTxn, generations};
+use mainstay_store::wal::{HardState, Log, LogBatch, LogOptions, LogRecord};
+use mainstay_types::{LeaseId, NodeId, Term};
 
 use super::picture::{Opened, Picture};
 use super::{broken, check};
@@ -76,9 +76,8 @@ impl Story {
     /// Runs the member's story on a disk, and stops.
     fn happen(&self, host: &Arc<HostDisk>) {
         let (disk, places) = (host.boot(), places(host));
-        let lock = directory::take(&disk, &places).expect("nobody has it");
-        directory::create(&disk, &places, &self.new_member, LOG, || 0x5eed, |_| ())
-            .expect("founded");
+        let lock = datadir::take(&disk, &places).expect("nobody has it");
+        datadir::create(&disk, &places, &self.new_member, LOG, || 0x5eed, |_| ()).expect("founded");
         let (mut log, _) = Log::open(&disk, &places.log, LOG).expect("opened");
         let records: Vec<LogRecord> = self.entries.iter().map(record).collect();
         let commit = self.entries[self.committed - 1].index;

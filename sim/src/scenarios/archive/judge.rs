@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mainstay_archive::{Archive, Error, Inventory, Moment, State, millis};
-use mainstay_core::etcdfile::{Image, hash_kv, rows};
-use mainstay_core::proto::leasepb::Lease;
+use mainstay_proto::leasepb::Lease;
+use mainstay_store::etcdfile::{Image, hash_kv, rows};
 use prost::Message;
 
 use super::{Run, TTL_MIN, broken, scratch};

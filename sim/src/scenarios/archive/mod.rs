@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use madsim::task::JoinHandle;
-use mainstay::parts::client::{self, Client};
 use mainstay_archive::archiver::{self, Archiver};
 use mainstay_archive::{Error, Scratch, Spool, millis};
-use mainstay_core::proto::etcdserverpb as pb;
-use mainstay_core::proto::mvccpb::KeyValue;
+use mainstay_client::{self as client, Client};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::mvccpb::KeyValue;
 
 use self::bucket::SimBucket;
 use super::{Act, Held, Scene, calm, must, play};

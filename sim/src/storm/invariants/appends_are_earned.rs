@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_core::raft::{AppendResponse, Envelope, Input, Message};
-use mainstay_core::types::{Index, NodeId, Term};
+use mainstay_raft::{AppendResponse, Envelope, Input, Message};
+use mainstay_types::{Index, NodeId, Term};
 
 use super::{Broken, Truth, Verdict};
 

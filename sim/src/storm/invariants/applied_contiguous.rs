@@ -1,7 +1,7 @@
 //! The core delivers each entry once, and leaves none out.
 
-use mainstay_core::raft::Entry;
-use mainstay_core::types::{Index, NodeId};
+use mainstay_raft::Entry;
+use mainstay_types::{Index, NodeId};
 
 use super::{Broken, Verdict};
 

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_core::raft::{Node, Role};
-use mainstay_core::types::{LogPosition, NodeId, Term};
+use mainstay_raft::{Node, Role};
+use mainstay_types::{LogPosition, NodeId, Term};
 
 use super::{Broken, Truth, Verdict};
 

@@ -1,8 +1,8 @@
 //! An entry that a leader commits is on the disks of a quorum of the leader's configuration. The leader counts its
 //! own disk only if the entry is there (Raft, §5.3).
 
-use mainstay_core::raft::{Node, Tally, tally};
-use mainstay_core::types::{LogPosition, NodeId};
+use mainstay_raft::{Node, Tally, tally};
+use mainstay_types::{LogPosition, NodeId};
 
 use super::{Broken, Verdict};
 use crate::storm::world::Members;

@@ -1,7 +1,7 @@
 //! A leader counts copies only for entries of its own term. Older entries are committed with them, and never by
 //! themselves (Raft, §5.4.2, figure 8).
 
-use mainstay_core::raft::Node;
+use mainstay_raft::Node;
 
 use super::{Broken, Verdict};
 

@@ -1,7 +1,7 @@
 //! A commit index never falls (Raft, §5.3).
 
-use mainstay_core::raft::Node;
-use mainstay_core::types::Index;
+use mainstay_raft::Node;
+use mainstay_types::Index;
 
 use super::{Broken, Verdict};
 

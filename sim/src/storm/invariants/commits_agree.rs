@@ -1,8 +1,8 @@
 //! All nodes commit the same entry at the same index (Raft, §5.3; state machine safety, figure 3). Only a leader
 //! may add to the committed entries.
 
-use mainstay_core::raft::{Node, Role};
-use mainstay_core::types::Index;
+use mainstay_raft::{Node, Role};
+use mainstay_types::Index;
 
 use super::commit_is_durable::commit_is_durable;
 use super::commit_is_of_this_term::commit_is_of_this_term;

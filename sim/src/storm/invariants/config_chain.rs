@@ -1,6 +1,6 @@
 //! Configurations form one chain, and the quorums of two neighbours always overlap (Thesis, §4.1, §4.3).
 
-use mainstay_core::types::NodeId;
+use mainstay_types::NodeId;
 
 use super::{Broken, Truth, Verdict};
 use crate::storm::machine::Machine;

@@ -1,6 +1,6 @@
 //! The core uses exactly the configuration that its machine has applied.
 
-use mainstay_core::raft::Node;
+use mainstay_raft::Node;
 
 use super::{Broken, Verdict};
 use crate::storm::machine::Machine;

@@ -1,8 +1,8 @@
 //! The disk holds every entry that its node takes to be durable. After a truncation or a snapshot, other entries
 //! may stand at the same indexes. A report about the old log must not count for them.
 
-use mainstay_core::raft::Node;
-use mainstay_core::types::LogPosition;
+use mainstay_raft::Node;
+use mainstay_types::LogPosition;
 
 use super::{Broken, Verdict};
 use crate::storm::disk::Disk;

@@ -1,7 +1,7 @@
 //! The term on disk never falls, and a vote that was given in a term stays (Raft, §5.1, §5.2).
 
-use mainstay_core::raft::HardState;
-use mainstay_core::types::NodeId;
+use mainstay_raft::HardState;
+use mainstay_types::NodeId;
 
 use super::{Broken, Verdict};
 

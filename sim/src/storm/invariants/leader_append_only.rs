@@ -1,8 +1,8 @@
 //! Leader append-only: a leader never overwrites or deletes an entry of its log; it only appends (Raft,
 //! figure 3).
 
-use mainstay_core::raft::{Node, Role};
-use mainstay_core::types::{LogPosition, Term};
+use mainstay_raft::{Node, Role};
+use mainstay_types::{LogPosition, Term};
 
 use super::{Broken, Verdict};
 

@@ -1,6 +1,6 @@
 //! Leader completeness: a leader holds every entry committed in earlier terms (Raft, figure 3).
 
-use mainstay_core::raft::Node;
+use mainstay_raft::Node;
 
 use super::{Broken, Truth, Verdict};
 

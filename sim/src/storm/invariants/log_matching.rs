@@ -2,7 +2,7 @@
 //! entries are handed to a disk. Each entry names the term of the one before, so equality also holds for all
 //! earlier entries.
 
-use mainstay_core::raft::{Entry, Node};
+use mainstay_raft::{Entry, Node};
 
 use super::{Broken, Truth, Verdict};
 use crate::storm::machine::digest;

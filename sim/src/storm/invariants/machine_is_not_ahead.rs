@@ -1,7 +1,7 @@
 //! A machine has applied nothing that its own node does not know to be committed (Raft, figure 2,
 //! «lastApplied»; §5.3).
 
-use mainstay_core::raft::Node;
+use mainstay_raft::Node;
 
 use super::{Broken, Verdict};
 use crate::storm::machine::Machine;

@@ -45,8 +45,8 @@ mod votes_are_asked_by_the_durable;
 
 use std::collections::BTreeMap;
 
-use mainstay_core::raft::ConfState;
-use mainstay_core::types::{Index, NodeId, Term};
+use mainstay_raft::ConfState;
+use mainstay_types::{Index, NodeId, Term};
 
 pub(super) use self::appends_are_earned::{appends_are_earned, note_heard};
 pub(super) use self::applied_contiguous::applied_contiguous;

@@ -1,6 +1,6 @@
 //! A message never carries a higher term than its sender has (Raft, §5.1; the text of the core's `message.rs`).
 
-use mainstay_core::raft::Envelope;
+use mainstay_raft::Envelope;
 
 use super::{Broken, Verdict};
 use crate::storm::world::Member;

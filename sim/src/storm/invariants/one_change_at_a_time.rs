@@ -1,8 +1,8 @@
 //! A leader appends a membership change only after it has applied all earlier changes in its log and has committed
 //! an entry of its term (Thesis, §4.1; Ongaro on raft-dev, July 2015).
 
-use mainstay_core::raft::{Entry, Node, Payload, Role};
-use mainstay_core::types::Index;
+use mainstay_raft::{Entry, Node, Payload, Role};
+use mainstay_types::Index;
 
 use super::{Broken, Verdict};
 

@@ -1,6 +1,6 @@
 //! Election safety: at most one leader in a term (Raft, figure 3).
 
-use mainstay_core::raft::{Node, Role};
+use mainstay_raft::{Node, Role};
 
 use super::{Broken, Truth, Verdict};
 

@@ -1,6 +1,6 @@
 //! Only voters campaign and lead (Thesis, §4.2.1).
 
-use mainstay_core::raft::{Node, Role};
+use mainstay_raft::{Node, Role};
 
 use super::{Broken, Verdict};
 

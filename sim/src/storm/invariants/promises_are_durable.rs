@@ -5,8 +5,8 @@
 //! An acceptance may leave late, when its sender is already in another term. Then it no longer binds the sender,
 //! because the log of the old term may be truncated by then.
 
-use mainstay_core::raft::{AppendResponse, Envelope, Message};
-use mainstay_core::types::LogPosition;
+use mainstay_raft::{AppendResponse, Envelope, Message};
+use mainstay_types::LogPosition;
 
 use super::{Broken, Verdict};
 use crate::storm::world::Member;

@@ -1,6 +1,6 @@
 //! The acceptances and votes that a node has sent to others survive a crash (Raft, §5.1).
 
-use mainstay_core::types::{LogPosition, NodeId, Term};
+use mainstay_types::{LogPosition, NodeId, Term};
 
 use super::{Broken, Verdict};
 use crate::storm::disk::Disk;

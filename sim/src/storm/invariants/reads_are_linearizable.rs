@@ -1,7 +1,7 @@
 //! A read sees everything that any node knew to be committed when the client asked (linearizability; Thesis,
 //! §6.4).
 
-use mainstay_core::types::{Index, NodeId};
+use mainstay_types::{Index, NodeId};
 
 use super::{Broken, Verdict};
 

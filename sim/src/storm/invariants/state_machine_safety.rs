@@ -1,7 +1,7 @@
 //! State machine safety: all machines apply the same entry at the same index, and only committed entries (Raft,
 //! figure 3).
 
-use mainstay_core::types::NodeId;
+use mainstay_types::NodeId;
 
 use super::{Broken, Truth, Verdict};
 use crate::storm::machine::Machine;

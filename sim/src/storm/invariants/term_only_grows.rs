@@ -1,7 +1,7 @@
 //! A node's term never falls while the node runs (Raft, §5.1). `hard_state_only_grows` checks the term on disk.
 
-use mainstay_core::raft::Node;
-use mainstay_core::types::Term;
+use mainstay_raft::Node;
+use mainstay_types::Term;
 
 use super::{Broken, Verdict};
 

@@ -1,7 +1,7 @@
 //! While a leader hands its office over, it accepts no commands (Thesis, §3.10).
 
-use mainstay_core::raft::{Node, Payload, Role};
-use mainstay_core::types::{Index, NodeId};
+use mainstay_raft::{Node, Payload, Role};
+use mainstay_types::{Index, NodeId};
 
 use super::{Broken, Verdict};
 

@@ -3,7 +3,7 @@
 //! (see the text of the core's `election.rs`). A question that leaves late, when the node no longer campaigns in
 //! that term, cannot elect anybody.
 
-use mainstay_core::raft::{Envelope, Message, Node, Role};
+use mainstay_raft::{Envelope, Message, Node, Role};
 
 use super::{Broken, Verdict};
 use crate::storm::world::Member;

@@ -6,8 +6,8 @@
 
 use std::fmt;
 
-use mainstay_core::raft::{Node, Role};
-use mainstay_core::types::{Index, LogPosition, NodeId, Term};
+use mainstay_raft::{Node, Role};
+use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 /// A node's state as the spec sees it.
 #[derive(Clone, Debug)]

@@ -14,7 +14,7 @@
 //! | gives up in its term | `BecomeFollower` |
 //! | appends a command | `Replicate`; its disk has it when it hears its own `MsgAppResp` |
 //! | commits, as leader | `Commit` |
-//! | one [`Ready`](mainstay_core::raft::Ready) | `Send…` for each message, then `Ready`, with which all of it is durable and on its way |
+//! | one [`Ready`](mainstay_raft::Ready) | `Send…` for each message, then `Ready`, with which all of it is durable and on its way |
 //! | steps a message | `Receive…`, with the state *before* it; term, truncation, append, commit and answer are its doing |
 //! | says that its term is newer | a refusal of what it answers: `MsgAppResp` or `MsgVoteResp` |
 //! | takes an append that begins below what is committed here | `Receive…` of the part above, which the leader is said to have sent as well: the spec, like etcd, would take nothing of the whole |
@@ -50,7 +50,7 @@ mod recorder;
 
 use std::fmt;
 
-use mainstay_core::raft::Random;
+use mainstay_raft::Random;
 
 use self::line::Line;
 pub(super) use self::recorder::Recorder;

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use mainstay_core::raft::{AppendResponse, Envelope, Input, Message, Node, Ready, Role, Ticket};
-use mainstay_core::types::{Index, LogPosition, NodeId, Term};
+use mainstay_raft::{AppendResponse, Envelope, Input, Message, Node, Ready, Role, Ticket};
+use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 use super::line::{Event, Kind, Line, View, Wire};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mainstay_core::proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb as pb;
 
 use super::{AREAS, Act, Areas, Deed, Notes, Window, warden};
 use crate::invariants::Violation;

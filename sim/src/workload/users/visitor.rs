@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use madsim::time::TimeHandle;
-use mainstay_core::proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb as pb;
 use pb::request_op::Request as Inner;
 use pb::watch_request::RequestUnion;
 use tonic::Request;

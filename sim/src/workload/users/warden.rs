@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use madsim::time::TimeHandle;
-use mainstay_core::proto::authpb;
-use mainstay_core::proto::etcdserverpb as pb;
+use mainstay_proto::{authpb, etcdserverpb as pb};
 use pb::auth_client::AuthClient;
 use tonic::{Response, Status};
 

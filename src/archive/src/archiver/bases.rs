@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use mainstay_core::etcdfile::rows::Facts;
-use mainstay_core::etcdfile::{self, Image};
-use mainstay_core::proto::etcdserverpb::AuthStatusRequest;
-use mainstay_core::runtime::{DiskFile, timeout};
+use mainstay_proto::etcdserverpb::AuthStatusRequest;
+use mainstay_runtime::{DiskFile, timeout};
+use mainstay_store::etcdfile::rows::Facts;
+use mainstay_store::etcdfile::{self, Image};
 use tonic::Code;
 use tracing::info;
 

@@ -12,10 +12,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay::parts::client::{Client, WatchSpec};
-use mainstay_core::proto::etcdserverpb::{RangeRequest, StatusRequest};
-use mainstay_core::proto::mvccpb::Event;
-use mainstay_core::runtime::timeout;
+use mainstay_client::{Client, WatchSpec};
+use mainstay_proto::etcdserverpb::{RangeRequest, StatusRequest};
+use mainstay_proto::mvccpb::Event;
+use mainstay_runtime::timeout;
 use prost::Message;
 use tonic::Code;
 

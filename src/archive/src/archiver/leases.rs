@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use mainstay_core::proto::etcdserverpb::{LeaseLeasesRequest, LeaseTimeToLiveRequest};
+use mainstay_proto::etcdserverpb::{LeaseLeasesRequest, LeaseTimeToLiveRequest};
 
 use super::{Archiver, CALL_LIMIT, Term};
 use crate::Error;

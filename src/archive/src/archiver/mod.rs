@@ -20,9 +20,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay::parts::client::Client;
-use mainstay_core::metrics::{Counter, Gauge};
-use mainstay_core::runtime::{LogLimit, Runtime, Worker, timeout};
+use mainstay_client::Client;
+use mainstay_metrics::{Counter, Gauge};
+use mainstay_runtime::{LogLimit, Runtime, Worker, timeout};
 use tracing::{info, warn};
 
 pub use self::follow::compact_revision;

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mainstay_core::etcdfile::rows::{self, Facts, RowKey};
-use mainstay_core::etcdfile::{Layout, Writer};
-use mainstay_core::proto::etcdserverpb::{AlarmMember, AlarmType};
-use mainstay_core::proto::leasepb::Lease;
-use mainstay_core::types::Revision;
+use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
+use mainstay_proto::leasepb::Lease;
+use mainstay_store::etcdfile::rows::{self, Facts, RowKey};
+use mainstay_store::etcdfile::{Layout, Writer};
+use mainstay_types::Revision;
 use prost::Message;
 use sha2::{Digest, Sha256};
 

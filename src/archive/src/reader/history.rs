@@ -1,7 +1,7 @@
 //! Lists the changes of some keys.
 
 use futures_util::StreamExt;
-use mainstay_core::proto::mvccpb::KeyValue;
+use mainstay_proto::mvccpb::KeyValue;
 
 use super::state::{base_rows, rows_of};
 use super::{Archive, Moment};

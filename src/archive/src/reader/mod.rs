@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use mainstay_core::etcdfile::Image;
+use mainstay_store::etcdfile::Image;
 
 pub use self::backup::Written;
 pub use self::history::Change;

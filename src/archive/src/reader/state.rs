@@ -5,11 +5,11 @@ use std::fmt;
 
 use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt};
-use mainstay_core::etcdfile::Image;
-use mainstay_core::etcdfile::rows::{self, RowKey};
-use mainstay_core::proto::mvccpb::KeyValue;
-use mainstay_core::proto::mvccpb::event::EventType;
-use mainstay_core::types;
+use mainstay_proto::mvccpb::KeyValue;
+use mainstay_proto::mvccpb::event::EventType;
+use mainstay_store::etcdfile::Image;
+use mainstay_store::etcdfile::rows::{self, RowKey};
+use mainstay_types as types;
 use prost::Message;
 
 use super::Archive;
@@ -263,7 +263,7 @@ pub(super) fn base_rows(
 ) -> Result<(), Error> {
     for found in image.walk()?.bucket(rows::KEY)? {
         let (key, value, offset) = found?;
-        let (row, kv) = mainstay_core::etcdfile::key_row(image, &key, value, offset)?;
+        let (row, kv) = mainstay_store::etcdfile::key_row(image, &key, value, offset)?;
         each(row, kv)?;
     }
     Ok(())

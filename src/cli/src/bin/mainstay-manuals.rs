@@ -7,7 +7,7 @@ fn main() -> ExitCode {
         eprintln!("use: mainstay-manuals DIR");
         return ExitCode::from(2);
     };
-    if let Err(error) = mainstay_tools::manuals::write(dir.as_ref()) {
+    if let Err(error) = mainstay_cli::manuals::write(dir.as_ref()) {
         eprintln!("Error: {}: {error}", dir.display());
         return ExitCode::FAILURE;
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::process::ExitCode;
 
-use mainstay_core::runtime::tokio::{Settings, Tokio, stop_signal};
-use mainstay_tools::ctl;
+use mainstay_cli::ctl;
+use mainstay_runtime::tokio::{Settings, Tokio, stop_signal};
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();

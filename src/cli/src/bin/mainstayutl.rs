@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use mainstay_core::runtime::tokio::{Settings, Tokio};
-use mainstay_tools::utl;
+use mainstay_cli::utl;
+use mainstay_runtime::tokio::{Settings, Tokio};
 
 /// A restore allocates several times for each row. This allocator saves a fifth of its processor time.
 #[global_allocator]

@@ -4,12 +4,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_archive::{Archive, Error, Moment, Scratch, Spool, State, Window, date, millis};
+use mainstay_client::Client;
+use mainstay_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 
 use super::failure::{Failure, Outcome, failed};
 use super::{Shell, buckets};
-use crate::archive::{Archive, Error, Moment, Scratch, Spool, State, Window, date, millis};
-use crate::client::Client;
-use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader};
 
 /// The time between two lines about the progress of long work.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);

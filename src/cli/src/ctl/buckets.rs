@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use mainstay_archive::{Bucket, Object};
+use mainstay_runtime::{Runtime, timeout};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
@@ -16,8 +18,6 @@ use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, Error, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 
 use super::failure::{Failure, Outcome, failed};
-use crate::archive::{Bucket, Object};
-use crate::runtime::{Runtime, timeout};
 
 /// A request fails if nothing arrives for this long. A limit for the whole request would never let a large object pass a slow link.
 const STALL_LIMIT: Duration = Duration::from_secs(30);

@@ -3,11 +3,10 @@
 use std::ffi::OsString;
 
 use clap::{ArgMatches, ColorChoice, Command};
-
-pub use mainstay::parts::cli::*;
+pub use mainstay_config::cli::*;
+use mainstay_config::goflag;
 
 use super::{NAME, commands, globals};
-use crate::config::goflag;
 
 /// The whole program.
 pub fn root() -> Command {

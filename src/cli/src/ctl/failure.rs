@@ -1,6 +1,6 @@
 //! The error of a command. Its text and its exit code are the same as in etcdctl.
 
-use crate::client::{self, ConnectError};
+use mainstay_client::{self as client, ConnectError};
 
 /// An error that ends a command.
 #[derive(Debug)]

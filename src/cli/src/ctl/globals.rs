@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches};
+use mainstay_client::servers;
+use mainstay_runtime::{Names, Service};
 
 use super::cli::{duration, integer, list, read_bool, read_duration, read_integer, switch, text};
 use super::failure::{Failure, Outcome, exit};
-use crate::client::servers;
-use crate::runtime::{Names, Service};
 
 /// The values of the global flags.
 #[derive(Clone, Debug)]

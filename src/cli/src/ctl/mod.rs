@@ -17,10 +17,10 @@ pub(crate) mod completion;
 pub(crate) mod failure;
 pub(crate) mod globals;
 mod lines;
+pub(crate) mod printer;
+mod probe;
 mod prompt;
 pub(crate) mod restore;
-pub(crate) mod show;
-mod survey;
 pub(crate) mod text;
 
 use std::collections::BTreeMap;
@@ -30,12 +30,13 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use mainstay_client::{Client, Credentials, Options};
+use mainstay_net::tls::ClientTlsOptions;
+use mainstay_runtime::{BoxFuture, Runtime};
+
 use self::failure::{Failure, Outcome, exit};
 use self::globals::Globals;
-use self::show::{Format, Show, Style};
-use crate::client::{Client, Credentials, Options};
-use crate::net::tls::ClientTlsOptions;
-use crate::runtime::{BoxFuture, Runtime};
+use self::printer::{Format, Show, Style};
 
 /// The name of the program in its texts.
 pub const NAME: &str = "mainstayctl";
@@ -223,7 +224,7 @@ impl Shell {
 
     /// Prints a result on stdout.
     fn show(&self, answer: &(impl Show + ?Sized)) -> Outcome {
-        print(&show::render(answer, &self.style)?)
+        print(&printer::render(answer, &self.style)?)
     }
 
     /// For commands that have only two formats: tells whether the user wants JSON.

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches};
 use futures_util::future::join_all;
+use mainstay_client::{Client, Error};
+use mainstay_metrics::stats::{Figures, Scrape, units};
+use mainstay_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
+use mainstay_runtime::Instant;
 use tonic::Code;
 
 use super::Shell;
 use super::cli::list;
 use super::failure::Outcome;
-use crate::client::{Client, Error};
-use crate::overview::{Figures, Scrape, show};
-use crate::proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
-use crate::runtime::Instant;
 
 /// The flag for servers whose client URLs speak only gRPC.
 pub(super) fn metrics_flag() -> Arg {
@@ -66,7 +66,7 @@ impl Seen {
     pub fn name(&self) -> String {
         match self.member.name.as_str() {
             "" => self.id(),
-            name => show::printable(name),
+            name => units::printable(name),
         }
     }
 
@@ -105,7 +105,7 @@ impl Seen {
     /// Returns the server and its version, as far as the member tells them.
     pub fn version(&self) -> Option<String> {
         let (api, scrape) = (&self.status.as_ref().ok()?.version, self.scrape()?);
-        Some(show::printable(&match scrape.by_label("mainstay_version", "version").pop_first() {
+        Some(units::printable(&match scrape.by_label("mainstay_version", "version").pop_first() {
             Some((version, _)) => format!("Mainstay {version}"),
             None if scrape.is_mainstay() => "Mainstay".to_owned(),
             None => format!("etcd {api}"),
@@ -154,7 +154,7 @@ impl Survey {
             let field = |name| text.split_whitespace().find_map(|word| word.strip_prefix(name));
             let id = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
             let name = self.member(id).map_or_else(|| format!("{id:x}"), Seen::name);
-            Some((show::printable(field("alarm:")?), name))
+            Some((units::printable(field("alarm:")?), name))
         };
         self.newest().iter().flat_map(|(_, status)| &status.errors).filter_map(alarm).collect()
     }
@@ -358,6 +358,6 @@ impl From<Error> for Silence {
             Error::Deadline(None) => "no response in time",
             Error::Status(status) | Error::SignIn(status) => status.message(),
         };
-        Self { reason: show::printable(reason), is_denied }
+        Self { reason: units::printable(reason), is_denied }
     }
 }

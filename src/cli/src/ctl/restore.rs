@@ -4,18 +4,20 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgMatches, Command};
+use mainstay_config::{
+    self as config, Config, LogFormat, LogLevel, LogLine, Url, spaced, texts, timestamp,
+};
+use mainstay_runtime::{Disk, Runtime};
+use mainstay_store::datadir::{self, BootError, NewMember, Places};
+use mainstay_store::etcdfile::Image;
+use mainstay_store::machine::backup::{RestoreError, RestoreOptions, Restored, restore};
+use mainstay_store::machine::bootstrap_entries;
+use mainstay_store::wal::{LogOptions, is_without_data};
 use serde_json::Value;
 
 use super::cli::{Given, integer, switch, text};
 use super::failure::{Failure, Outcome, failed};
 use super::text::quote;
-use crate::config::{self, Config, LogFormat, LogLevel, LogLine, Url, spaced, texts, timestamp};
-use crate::directory::{self, BootError, NewMember, Places};
-use crate::etcdfile::Image;
-use crate::machine::backup::{RestoreError, RestoreOptions, Restored, restore};
-use crate::machine::bootstrap_entries;
-use crate::runtime::{Disk, Runtime};
-use crate::storage::log::{LogOptions, is_without_data};
 
 /// Adds the flags that describe the new member.
 pub(crate) fn with_flags(command: Command) -> Command {
@@ -98,7 +100,7 @@ impl Restore {
         };
         log(runtime, LogLevel::Info, "restoring snapshot", &facts(Value::Null));
         check_hash(image, skips_hash)?;
-        let lock = directory::take(&*disk, &places).map_err(failed)?;
+        let lock = datadir::take(&*disk, &places).map_err(failed)?;
         // Another restore may have ended a moment ago.
         check_room(&*disk, &places, &data_dir, wal_dir.as_deref())?;
         let options = RestoreOptions { bump_revision };
@@ -192,15 +194,15 @@ fn check_room(
     wal_dir: Option<&Path>,
 ) -> Outcome {
     let shown = |dir: &Path| quote(dir.display().to_string().as_bytes());
-    if let Some(dir) = wal_dir.filter(|dir| !directory::is_unused(disk, dir, is_without_data)) {
+    if let Some(dir) = wal_dir.filter(|dir| !datadir::is_unused(disk, dir, is_without_data)) {
         return Err(failed(format!("wal-dir {} exists and is not empty", shown(dir))));
     }
     // The volume of the log can be mounted in that of the data.
     let expected = |name: &str| {
         name == "member" || wal_dir.is_some_and(|wal| wal.starts_with(data_dir.join(name)))
     };
-    if !directory::is_unused(disk, data_dir, expected)
-        || !directory::is_restorable(disk, places).map_err(failed)?
+    if !datadir::is_unused(disk, data_dir, expected)
+        || !datadir::is_restorable(disk, places).map_err(failed)?
     {
         let text = format!("data-dir {} not empty or could not be read", shown(data_dir));
         return Err(failed(text));
@@ -225,7 +227,7 @@ fn make(
     let random = || runtime.random_u64();
     let crash_point = |name| runtime.crash_point(name);
     let log = LogOptions::default();
-    directory::restore(&*runtime.disk(), places, member, log, random, crash_point, fill)?;
+    datadir::restore(&*runtime.disk(), places, member, log, random, crash_point, fill)?;
     Ok(told)
 }
 

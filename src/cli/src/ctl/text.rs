@@ -3,9 +3,8 @@
 use comfy_table::{
     Cell, CellAlignment, ContentArrangement, ContentLineStyle, LineStyle, Table, TableStyle,
 };
-
-use crate::config::goflag;
-pub(crate) use crate::overview::show::size;
+use mainstay_config::goflag;
+pub(crate) use mainstay_metrics::stats::units::size;
 
 /// Quotes bytes like Go's `%q`. Bytes that are not valid UTF-8 become `\x…`.
 pub(crate) fn quote(bytes: &[u8]) -> String {

@@ -3,15 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use mainstay_config::LogLevel;
+use mainstay_config::goflag::format_duration;
+use mainstay_runtime::{Disk, Runtime};
+use mainstay_store::storage::Storage;
 
 use super::{failed, log, member_store};
-use crate::config::LogLevel;
-use crate::config::goflag::format_duration;
 use crate::ctl::cli::{Given, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{quote, size};
-use crate::runtime::{Disk, Runtime};
-use crate::storage::Storage;
 
 fn data_dir() -> Arg {
     Arg::new("data-dir")

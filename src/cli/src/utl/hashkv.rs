@@ -3,17 +3,17 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use mainstay_runtime::Disk;
+use mainstay_store::command::Refusal;
+use mainstay_store::etcdfile::{FileHash, hash_kv};
+use mainstay_store::mvcc::{HashKv, Store};
 use serde_json::Value;
 
 use super::{failed, member_store, open, shown};
-use crate::command::Refusal;
 use crate::ctl::cli::{Given, integer};
 use crate::ctl::failure::Outcome;
-use crate::ctl::show::{Lines, Object, Show, Style};
+use crate::ctl::printer::{Lines, Object, Show, Style};
 use crate::ctl::text::table;
-use crate::etcdfile::{FileHash, hash_kv};
-use crate::mvcc::{HashKv, Store};
-use crate::runtime::Disk;
 
 pub(super) fn definition() -> Command {
     let paths =
@@ -98,7 +98,7 @@ impl Show for Hash {
 mod tests {
     use super::*;
     use crate::ctl::failure::exit;
-    use crate::ctl::show::{Format, render};
+    use crate::ctl::printer::{Format, render};
 
     #[test]
     fn the_hash_is_printed_as_etcdutl_prints_it() {

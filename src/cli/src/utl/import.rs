@@ -1,16 +1,16 @@
-//! `import` takes over the data directory of a stopped etcd member ([`directory::import`]).
+//! `import` takes over the data directory of a stopped etcd member ([`datadir::import`]).
 
 use std::path::{Path, PathBuf};
 
 use clap::{ArgMatches, Command};
+use mainstay_config::LogLevel;
+use mainstay_runtime::Runtime;
+use mainstay_store::datadir::{self, Places};
+use mainstay_store::wal::LogOptions;
 
 use super::failed;
-use crate::config::LogLevel;
 use crate::ctl::cli::{Given, text};
 use crate::ctl::failure::{Failure, Outcome};
-use crate::directory::{self, Places};
-use crate::runtime::Runtime;
-use crate::storage::log::LogOptions;
 
 pub(super) fn definition() -> Command {
     Command::new("import")
@@ -32,7 +32,7 @@ pub(super) fn run(runtime: &Runtime, given: &ArgMatches) -> Outcome<Vec<u8>> {
         super::log(runtime, LogLevel::Info, message, fields);
     };
     let disk = runtime.disk();
-    directory::import::import(&*disk, &places, LogOptions::default(), random, crash_point, &log)
+    datadir::import::import(&*disk, &places, LogOptions::default(), random, crash_point, &log)
         .map_err(failed)?;
     let done =
         "the data directory belongs to Mainstay now: start `mainstay` with the flags of etcd\n";

@@ -30,15 +30,15 @@ use std::io::Write;
 use std::path::Path;
 
 use clap::{ArgMatches, ColorChoice, Command};
+use mainstay_config::ETCD_VERSION;
+use mainstay_runtime::{Disk, Runtime};
+use mainstay_store::storage::{Storage, StorageOptions, generations};
 
-use crate::config::ETCD_VERSION;
 use crate::ctl::cli::{self, Given, duration, text};
 use crate::ctl::completion;
 use crate::ctl::failure::{Failure, Outcome, exit, failed};
+use crate::ctl::printer::{Format, Show, Style, render};
 use crate::ctl::restore::log;
-use crate::ctl::show::{Format, Show, Style, render};
-use crate::runtime::{Disk, Runtime};
-use crate::storage::{Storage, StorageOptions, generations};
 
 /// The name of the program in its texts.
 pub const NAME: &str = "mainstayutl";
@@ -156,16 +156,16 @@ fn member_store(disk: &dyn Disk, dir: &Path) -> Outcome<Storage> {
 }
 
 /// Opens a backup or a database of etcd.
-fn open(disk: &dyn Disk, path: &std::path::Path) -> Outcome<crate::etcdfile::Image> {
+fn open(disk: &dyn Disk, path: &std::path::Path) -> Outcome<mainstay_store::etcdfile::Image> {
     let shown = path.display();
-    let file = disk.open(path, crate::runtime::OpenHow::Read).map_err(|error| {
+    let file = disk.open(path, mainstay_runtime::OpenHow::Read).map_err(|error| {
         if error.kind() == std::io::ErrorKind::NotFound {
             failed(format!("stat {shown}: no such file or directory"))
         } else {
             failed(format!("{shown}: {error}"))
         }
     })?;
-    crate::etcdfile::Image::open(file, shown.to_string()).map_err(failed)
+    mainstay_store::etcdfile::Image::open(file, shown.to_string()).map_err(failed)
 }
 
 #[cfg(test)]

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use mainstay_runtime::Disk;
+use mainstay_store::datadir::Places;
+use mainstay_store::datadir::rebuild::request;
 
 use super::failed;
 use crate::ctl::failure::{Failure, Outcome};
-use crate::directory::Places;
-use crate::directory::rebuild::request;
-use crate::runtime::Disk;
 
 pub(super) fn definition() -> Command {
     let paths =

@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use mainstay_config::LogLevel;
+use mainstay_runtime::{Disk, OpenHow, Runtime};
+use mainstay_store::datadir::salvage::Source;
+use mainstay_store::etcdfile::{FileStatus, Image, status};
 use serde_json::Value;
 
 use super::{failed, log, open, shown};
-use crate::config::LogLevel;
 use crate::ctl::cli::{Given, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
+use crate::ctl::printer::{Lines, Object, Show, Style};
 use crate::ctl::restore::{Restore, with_flags};
-use crate::ctl::show::{Lines, Object, Show, Style};
 use crate::ctl::text::{size, table};
-use crate::directory::salvage::Source;
-use crate::etcdfile::{FileStatus, Image, status};
-use crate::runtime::{Disk, OpenHow, Runtime};
 
 pub(super) fn definition() -> Command {
     let file =
@@ -153,7 +153,7 @@ fn unsalvaged(path: &Path, error: impl std::fmt::Display) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::show::{Format, render};
+    use crate::ctl::printer::{Format, render};
 
     #[test]
     fn figures_are_printed_as_etcdutl_prints_them() {

@@ -7,7 +7,7 @@
 
 mod prefixes;
 mod scrape;
-pub mod show;
+pub mod units;
 
 use std::time::Duration;
 

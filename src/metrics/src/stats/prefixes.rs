@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use super::show;
+use super::units;
 
 /// The limits of one sample.
 const WRITES_MAX: f64 = 5000.0;
@@ -65,7 +65,7 @@ impl Busy {
     /// Formats the two rates. An estimate begins with `~`.
     pub fn rates(&self) -> [String; 2] {
         let mark = if self.is_estimate { "~" } else { "" };
-        [show::number(self.writes), show::bytes(self.bytes)].map(|rate| format!("{mark}{rate}"))
+        [units::number(self.writes), units::bytes(self.bytes)].map(|rate| format!("{mark}{rate}"))
     }
 }
 
@@ -126,7 +126,7 @@ impl Prefixes {
                 continue;
             }
             let is_rest = previous.replace(prefix).is_some_and(|below| below.starts_with(prefix));
-            let prefix = match show::printable(&String::from_utf8_lossy(prefix)) {
+            let prefix = match units::printable(&String::from_utf8_lossy(prefix)) {
                 text if text.is_empty() => "(other keys)".to_owned(),
                 text if is_rest => format!("{text} (rest)"),
                 text => text,

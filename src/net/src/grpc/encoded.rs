@@ -17,8 +17,8 @@ use http_body::Frame;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::grpc::only;
-use super::lock;
+use super::only;
+use crate::lock;
 
 /// The maximum size of the pieces that are passed to the connection.
 const PIECE_BYTES: usize = 64 << 10;
@@ -62,7 +62,7 @@ impl Encoded {
 }
 
 /// Replaces the body of a response by its encoded pieces.
-pub(super) fn finished_pieces(mut response: Response<Body>) -> Response<Body> {
+pub(crate) fn finished_pieces(mut response: Response<Body>) -> Response<Body> {
     let encoded = response.extensions_mut().remove::<Encoded>();
     let Some(mut pieces) = encoded.and_then(|encoded| lock(&encoded.0).take()) else {
         return response;
@@ -77,7 +77,7 @@ pub(super) fn finished_pieces(mut response: Response<Body>) -> Response<Body> {
 }
 
 /// Returns the bytes that precede a message of this length.
-pub(super) fn head(len: usize) -> Result<[u8; 5], Box<Status>> {
+pub(crate) fn head(len: usize) -> Result<[u8; 5], Box<Status>> {
     let Ok(wire) = u32::try_from(len) else {
         let words =
             format!("grpc: trying to send message larger than max ({len} vs. {})", u32::MAX);
@@ -88,7 +88,7 @@ pub(super) fn head(len: usize) -> Result<[u8; 5], Box<Status>> {
 }
 
 /// Returns the trailers that end a response.
-pub(super) fn trailers(status: &Status) -> HeaderMap {
+pub(crate) fn trailers(status: &Status) -> HeaderMap {
     let mut trailers = HeaderMap::new();
     if status.code() == tonic::Code::Ok {
         trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));

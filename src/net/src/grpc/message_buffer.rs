@@ -14,13 +14,13 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 
-use super::calls::Heads;
+use super::metrics::Heads;
 
 /// The memory that tonic allocates for each request anyway.
 const PASSED_BYTES: usize = 8 << 10;
 
 /// A body that passes large messages on only when they are complete.
-pub(super) struct Whole<B> {
+pub(crate) struct Whole<B> {
     body: B,
     message_bytes_max: usize,
     heads: Heads,
@@ -32,7 +32,7 @@ pub(super) struct Whole<B> {
 
 impl<B> Whole<B> {
     /// Wraps the body of a request. `message_bytes_max` is the size limit for messages.
-    pub(super) fn new(body: B, message_bytes_max: usize) -> Self {
+    pub(crate) fn new(body: B, message_bytes_max: usize) -> Self {
         let (heads, held, ready) = (Heads::default(), Vec::new(), VecDeque::new());
         Self { body, message_bytes_max, heads, held, ready }
     }

@@ -19,24 +19,24 @@ use axum::body::Body;
 use bytes::{Buf, Bytes};
 use http::{HeaderMap, HeaderValue};
 use http_body::{Frame, SizeHint};
+use mainstay_metrics::{Calls, Method, Streams};
+use mainstay_runtime::{Instant, LogLimit};
 use tonic::{Code, Status};
 
-use super::connection::ConnectionInfo;
+use super::message_buffer::Whole;
 use super::traces::Running;
-use super::whole::Whole;
-use crate::metrics::{Calls, Method, Streams};
-use crate::runtime::{Instant, LogLimit};
+use crate::listener::connection::ConnectionInfo;
 
 /// Returns the time of the runtime. This type does not depend on the type of the runtime.
-pub(super) type Clock = Box<dyn Fn() -> Instant + Send>;
+pub(crate) type Clock = Box<dyn Fn() -> Instant + Send>;
 
 /// When to log a call, and the caller to log.
-pub(super) struct Warning {
+pub(crate) struct Warning {
     /// A unary call that takes longer is logged.
-    pub(super) after: Duration,
+    pub(crate) after: Duration,
     /// Limits the lines about refused calls. Without it, there are none.
-    pub(super) refusals: Option<Arc<LogLimit>>,
-    pub(super) caller: Option<Arc<ConnectionInfo>>,
+    pub(crate) refusals: Option<Arc<LogLimit>>,
+    pub(crate) caller: Option<Arc<ConnectionInfo>>,
 }
 
 impl Warning {
@@ -64,7 +64,7 @@ fn is_refusal(code: Code, method: &Method) -> bool {
 }
 
 /// A running call. If it is dropped before its end, it was cancelled.
-pub(super) struct Call {
+pub(crate) struct Call {
     calls: Arc<Calls>,
     index: usize,
     /// The start of the call and the clock, if the duration of calls is measured.
@@ -78,7 +78,7 @@ pub(super) struct Call {
 
 impl Call {
     /// Starts to count a call if the method is known.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         calls: &Arc<Calls>,
         path: &str,
         warning: Option<Warning>,
@@ -96,7 +96,7 @@ impl Call {
     }
 
     /// Adds the call to a trace.
-    pub(super) fn trace(&mut self, span: Option<Running>) {
+    pub(crate) fn trace(&mut self, span: Option<Running>) {
         self.span = span;
     }
 
@@ -105,12 +105,12 @@ impl Call {
     }
 
     /// Counts the call by the version in the client's header `client-api-version`.
-    pub(super) fn asked_by(&self, version: Option<&HeaderValue>) {
+    pub(crate) fn asked_by(&self, version: Option<&HeaderValue>) {
         self.calls.versions.count(self.method().streams, version.map(HeaderValue::as_bytes));
     }
 
     /// Returns the counter for the requests of the call.
-    pub(super) fn requests(&self) -> Requests {
+    pub(crate) fn requests(&self) -> Requests {
         Requests { calls: self.calls.clone(), index: self.index, heads: Heads::default() }
     }
 
@@ -121,7 +121,7 @@ impl Call {
     }
 
     /// Ends the call if these headers or trailers contain a code.
-    pub(super) fn end_by(&mut self, headers: &HeaderMap) {
+    pub(crate) fn end_by(&mut self, headers: &HeaderMap) {
         let code = headers
             .get("grpc-status")
             .map_or(Code::Unknown, |code| Code::from_bytes(code.as_bytes()));
@@ -181,11 +181,11 @@ impl Drop for Call {
 
 /// The number of message headers in a piece, and the number of bytes that belong to messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Passed {
+pub(crate) struct Passed {
     messages: u64,
     bytes: u64,
     /// The offset after the last message that ends in the piece, or 0 if none does.
-    pub(super) after: usize,
+    pub(crate) after: usize,
 }
 
 /// The length of a message header. It contains a flag for compression and the length of the message.
@@ -193,7 +193,7 @@ const HEAD: usize = 5;
 
 /// Finds the message headers in the pieces of a body.
 #[derive(Debug, Default)]
-pub(super) struct Heads {
+pub(crate) struct Heads {
     head: [u8; HEAD],
     have: usize,
     /// The number of bytes of the current message that have not arrived yet.
@@ -204,11 +204,11 @@ pub(super) struct Heads {
 
 impl Heads {
     /// Returns the number of missing bytes of the current message, and its length.
-    pub(super) fn missing(&self) -> (usize, usize) {
+    pub(crate) fn missing(&self) -> (usize, usize) {
         (self.left, self.len)
     }
 
-    pub(super) fn pass(&mut self, mut piece: &[u8]) -> Passed {
+    pub(crate) fn pass(&mut self, mut piece: &[u8]) -> Passed {
         let mut passed = Passed::default();
         let whole = piece.len();
         while !piece.is_empty() {
@@ -242,7 +242,7 @@ impl Heads {
 }
 
 /// Counts the requests of a call.
-pub(super) struct Requests {
+pub(crate) struct Requests {
     calls: Arc<Calls>,
     index: usize,
     heads: Heads,
@@ -256,7 +256,7 @@ pub struct Asking<B> {
 }
 
 impl<B> Asking<B> {
-    pub(super) fn new(body: B, message_bytes_max: usize, requests: Option<Requests>) -> Self {
+    pub(crate) fn new(body: B, message_bytes_max: usize, requests: Option<Requests>) -> Self {
         Self { body: Whole::new(body, message_bytes_max), requests }
     }
 }
@@ -309,7 +309,7 @@ impl ResponseBody {
     }
 
     /// Makes a body whose end also ends the call.
-    pub(super) fn counted(body: Body, call: Call) -> Self {
+    pub(crate) fn counted(body: Body, call: Call) -> Self {
         Self { body, call: Some(Counted { call, heads: Heads::default() }) }
     }
 }
@@ -350,8 +350,9 @@ impl http_body::Body for ResponseBody {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_metrics::{CODES, Streams};
+
     use super::*;
-    use crate::metrics::{CODES, Streams};
 
     fn framed(lens: &[usize]) -> Vec<u8> {
         let mut bytes = Vec::new();

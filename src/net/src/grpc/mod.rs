@@ -6,14 +6,21 @@
 //! - A message exceeds the size limit. The code is `ResourceExhausted`, but tonic would send `OutOfRange`
 //!   ([`sized`]).
 //! - The service or method does not exist. The response contains its name.
-//! - Calls are counted, if this is enabled ([`calls`](super::calls)).
+//! - Calls are counted, if this is enabled ([`calls`](super::grpc::metrics)).
 //! - The request is compressed with gzip. The response is compressed as well ([`answer_alike`]).
 //! - The request is not a gRPC request. The response has the HTTP status 415.
 //!
 //! [`Split`] passes each request on a port either to gRPC or to the HTTP handlers, like etcd.
 //!
 //! Left out: `grpc-timeout` for clients (tonic's `Request::set_timeout` writes the header, and callers use their own clock).
-//! Responses that consist of encoded pieces ([`Encoded`](super::encoded::Encoded)) are never compressed, because that would take too long here.
+//! Responses that consist of encoded pieces ([`Encoded`](super::grpc::encoded::Encoded)) are never compressed, because that would take too long here.
+
+pub mod encoded;
+pub mod fast_path;
+mod message_buffer;
+pub mod metrics;
+pub mod traces;
+pub mod zero_copy;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -27,16 +34,16 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body::{Frame, SizeHint};
+use mainstay_metrics::Calls;
+use mainstay_runtime::{Instant, LogLimit, Runtime};
 use tonic::{Code, Status};
 use tower_service::Service;
 
-use super::calls::{Asking, Call, Clock, ResponseBody, Warning};
-use super::connection::ConnectionInfo;
-use super::encoded::finished_pieces;
-use super::messages::uncopied;
-use super::traces::Tracer;
-use crate::metrics::Calls;
-use crate::runtime::{Instant, LogLimit, Runtime};
+use super::grpc::encoded::finished_pieces;
+use super::grpc::metrics::{Asking, Call, Clock, ResponseBody, Warning};
+use super::grpc::traces::Tracer;
+use super::grpc::zero_copy::uncopied;
+use super::listener::connection::ConnectionInfo;
 
 /// The deadline of the client. Each request with a deadline has it as an extension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,10 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderMap;
+use mainstay_runtime::Runtime;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Code;
-
-use crate::runtime::Runtime;
 
 /// The maximum number of spans that wait to be sent.
 const SPANS_MAX: usize = 2048;
@@ -79,7 +78,7 @@ impl Tracer {
     }
 
     /// Begins a span if this call gets one.
-    pub(super) fn begin(self: &Arc<Self>, path: &str, headers: &HeaderMap) -> Option<Running> {
+    pub(crate) fn begin(self: &Arc<Self>, path: &str, headers: &HeaderMap) -> Option<Running> {
         let parent = headers.get("traceparent").and_then(|text| Parent::parse(text.to_str().ok()?));
         let (trace, parent) = match parent {
             Some(parent) if !parent.sampled => return None,
@@ -136,14 +135,14 @@ impl Parent {
 }
 
 /// The span of a running call.
-pub(super) struct Running {
+pub(crate) struct Running {
     tracer: Arc<Tracer>,
     span: Span,
 }
 
 impl Running {
     /// Ends the span and passes it on.
-    pub(super) fn end(mut self, code: Code) {
+    pub(crate) fn end(mut self, code: Code) {
         // The wall clock may have gone back.
         self.span.end = (self.tracer.wall)().max(self.span.start);
         self.span.code = code;

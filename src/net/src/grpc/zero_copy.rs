@@ -20,19 +20,13 @@ use tonic::Status;
 use tonic::codegen::tokio_stream::Stream;
 
 use super::encoded::{head, trailers};
-use super::lock;
+use crate::lock;
 
 /// The maximum number of bytes of small messages that are sent together.
 const PIECE_BYTES: usize = 32 << 10;
 
 /// Bytes of at least this length are sent without a copy. For fewer, a frame of their own costs more than a copy.
 const LARGE_BYTES: usize = 4 << 10;
-
-/// A message that can be encoded in parts.
-pub trait InParts: prost::Message + 'static {
-    /// Appends the encoded message.
-    fn write(self, parts: &mut Parts);
-}
 
 /// The parts of encoded messages, in their order.
 #[derive(Default)]
@@ -68,18 +62,18 @@ impl Parts {
 /// The messages of a stream, as they arrive from a channel.
 pub struct Messages<T>(Arc<Mutex<mpsc::Receiver<Result<T, Status>>>>);
 
-impl<T: InParts> Messages<T> {
+impl<T: prost::Message + 'static> Messages<T> {
     /// Makes a stream from the receiving side of a channel.
     #[must_use]
     pub fn new(messages: mpsc::Receiver<Result<T, Status>>) -> Self {
         Self(Arc::new(Mutex::new(messages)))
     }
 
-    /// Returns the extension for the response.
+    /// Returns the extension for the response. `write` appends one encoded message.
     #[must_use]
-    pub fn uncopied(&self) -> Uncopied {
+    pub fn uncopied(&self, write: fn(T, &mut Parts)) -> Uncopied {
         let parts = Parts::default();
-        let body = Uncopying { messages: Self(self.0.clone()), parts, end: End::None };
+        let body = Uncopying { messages: Self(self.0.clone()), write, parts, end: End::None };
         Uncopied(Arc::new(Mutex::new(Some(Body::new(body)))))
     }
 }
@@ -97,7 +91,7 @@ impl<T> Stream for Messages<T> {
 pub struct Uncopied(Arc<Mutex<Option<Body>>>);
 
 /// Replaces the body of a response if the service provides a better one.
-pub(super) fn uncopied(mut response: Response<Body>) -> Response<Body> {
+pub(crate) fn uncopied(mut response: Response<Body>) -> Response<Body> {
     let Some(better) = response.extensions_mut().remove::<Uncopied>() else { return response };
     let is_compressed = response.headers().contains_key("grpc-encoding");
     match lock(&better.0).take().filter(|_| !is_compressed) {
@@ -117,11 +111,12 @@ enum End {
 /// The body.
 struct Uncopying<T> {
     messages: Messages<T>,
+    write: fn(T, &mut Parts),
     parts: Parts,
     end: End,
 }
 
-impl<T: InParts> http_body::Body for Uncopying<T> {
+impl<T: prost::Message + 'static> http_body::Body for Uncopying<T> {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -129,7 +124,7 @@ impl<T: InParts> http_body::Body for Uncopying<T> {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let Self { messages, parts, end } = self.get_mut();
+        let Self { messages, write, parts, end } = self.get_mut();
         loop {
             if let Some(part) = parts.whole.pop_front() {
                 return Poll::Ready(Some(Ok(Frame::data(part))));
@@ -144,7 +139,7 @@ impl<T: InParts> http_body::Body for Uncopying<T> {
                 Poll::Ready(Some(Ok(message))) => match head(message.encoded_len()) {
                     Ok(head) => {
                         parts.small.extend(head);
-                        message.write(parts);
+                        write(message, parts);
                     }
                     Err(status) => *end = End::Due(*status),
                 },
@@ -186,7 +181,7 @@ mod tests {
         text: Bytes,
     }
 
-    impl InParts for Text {
+    impl Text {
         fn write(self, parts: &mut Parts) {
             prost::encoding::encode_key(
                 1,
@@ -208,7 +203,7 @@ mod tests {
         texts().into_iter().for_each(|text| send.try_send(Ok(text)).expect("room"));
         end.into_iter().for_each(|end| send.try_send(Err(end)).expect("room"));
         let mut response = Response::new(Body::from("tonic's"));
-        response.extensions_mut().insert(Messages::new(messages).uncopied());
+        response.extensions_mut().insert(Messages::new(messages).uncopied(Text::write));
         response
     }
 

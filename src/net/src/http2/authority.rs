@@ -34,7 +34,7 @@ const PAYLOAD_MAX: usize = 16 * 1024;
 const PRIORITY_LEN: usize = 5;
 
 /// Reads the bytes that one client sends, and corrects them if necessary.
-pub(super) struct Authorities {
+pub(crate) struct Authorities {
     /// The number of bytes that pass before the next frame.
     skip: usize,
     /// The beginning of a frame or block.
@@ -56,12 +56,12 @@ enum Verdict {
 
 impl Authorities {
     /// Creates the state before the first byte of a client.
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { skip: PREFACE.len(), held: BytesMut::new(), block: 0, verdict: Verdict::Open }
     }
 
     /// Handles bytes from the client. Appends the bytes that the library may read now to `out`.
-    pub(super) fn pass(&mut self, bytes: &[u8], out: &mut BytesMut) {
+    pub(crate) fn pass(&mut self, bytes: &[u8], out: &mut BytesMut) {
         let (skipped, bytes) = bytes.split_at(self.skip.min(bytes.len()));
         self.skip -= skipped.len();
         out.extend_from_slice(skipped);
@@ -73,13 +73,13 @@ impl Authorities {
     }
 
     /// Appends the bytes that are held back to `out`, because the client sends no more.
-    pub(super) fn end(&mut self, out: &mut BytesMut) {
+    pub(crate) fn end(&mut self, out: &mut BytesMut) {
         out.unsplit(self.held.split());
         self.block = 0;
     }
 
     /// Tells whether the rest of the connection needs no check.
-    pub(super) fn are_fine(&self) -> bool {
+    pub(crate) fn are_fine(&self) -> bool {
         self.verdict == Verdict::Fine
     }
 
@@ -192,9 +192,10 @@ fn authority_of(url: &[u8]) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::super::hpack::tests::huffman;
     use super::*;
-    use proptest::prelude::*;
 
     /// The other headers that etcdctl 3.4 sends, before and after the authority.
     const BEFORE: &[u8] = b"\x83\x86E\x97`\xa9$\x88-\x9d\xcbeq\xaf\xa0f\xa9%\xa8u\x10\xacnH\xd3j?A";

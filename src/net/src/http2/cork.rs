@@ -9,7 +9,7 @@
 //! Two values share one socket. HTTP reads and writes [`Corked`], and the task has [`Cork`]. With TLS, the
 //! buffer contains the plaintext, so that TLS records are filled too.
 //!
-//! All plaintext of a connection passes through here. So this module also counts [pings](super::pings), corrects
+//! All plaintext of a connection passes through here. So this module also counts [pings](super::keepalive), corrects
 //! [authorities](super::authority), and shows a client what its server sends.
 //!
 //! Invariants:
@@ -34,13 +34,13 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use hyper::rt::ReadBufCursor;
+use mainstay_runtime::buggify;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::authority::Authorities;
-use super::lock;
-use super::outgoing::Outgoing;
-use super::pings::Pings;
-use crate::buggify;
+use super::keepalive::Pings;
+use super::write_buffer::Outgoing;
+use crate::lock;
 
 /// Writes have to wait if there are this many unwritten bytes. Each client that does not read costs this memory.
 pub const BUFFER_MAX: usize = 128 * 1024;
@@ -67,11 +67,11 @@ pub struct Cork<S>(Arc<Mutex<Shared<S>>>);
 pub struct Corked<S>(Arc<Mutex<Shared<S>>>);
 
 /// Reads up to a number of bytes from a socket and passes them on. At the end of the stream, it passes none on.
-pub(super) type ReadFrom<S> =
+pub(crate) type ReadFrom<S> =
     fn(&mut S, &mut Context<'_>, usize, &mut dyn FnMut(&[u8])) -> Poll<io::Result<()>>;
 
 /// Reads from any socket.
-pub(super) fn read_from<S: AsyncRead + Unpin>(
+pub(crate) fn read_from<S: AsyncRead + Unpin>(
     socket: &mut S,
     cx: &mut Context<'_>,
     most: usize,
@@ -126,7 +126,7 @@ pub fn cork<S: AsyncRead + Unpin>(socket: S, ahead: Bytes) -> (Cork<S>, Corked<S
 }
 
 /// Like [`cork()`], with a function that reads from the socket.
-pub(super) fn cork_reading<S>(
+pub(crate) fn cork_reading<S>(
     socket: S,
     ahead: Bytes,
     read_from: ReadFrom<S>,
@@ -178,32 +178,32 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
     }
 
     /// Returns the error that ended the reads, if there was one.
-    pub(super) fn read_error(&self) -> Option<Arc<io::Error>> {
+    pub(crate) fn read_error(&self) -> Option<Arc<io::Error>> {
         lock(&self.0).read_error.clone()
     }
 
     /// Starts to count pings. Call this before the first byte.
-    pub(super) fn count(&self, pings: Pings) {
+    pub(crate) fn count(&self, pings: Pings) {
         lock(&self.0).incoming.pings = Some(pings);
     }
 
     /// Calls `listener` with all bytes that are read. Call this before the first byte.
-    pub(super) fn listen(&self, listener: impl FnMut(&[u8]) + Send + 'static) {
+    pub(crate) fn listen(&self, listener: impl FnMut(&[u8]) + Send + 'static) {
         lock(&self.0).incoming.listener = Some(Box::new(listener));
     }
 
     /// Starts to correct the client's authorities. Call this before the first byte.
-    pub(super) fn correct_authorities(&self) {
+    pub(crate) fn correct_authorities(&self) {
         lock(&self.0).incoming.authorities = Some(Authorities::new());
     }
 
     /// Returns the number of bytes that were read in the turns that have ended.
-    pub(super) fn bytes_read(&self) -> usize {
+    pub(crate) fn bytes_read(&self) -> usize {
         lock(&self.0).read_before
     }
 
     /// Tells whether the client has sent pings too often. If so, it queues the last frame for this client.
-    pub(super) fn pinged_too_often(&self) -> bool {
+    pub(crate) fn pinged_too_often(&self) -> bool {
         let mut shared = lock(&self.0);
         let pings = shared.incoming.pings.as_ref();
         let Some(pings) = pings.filter(|pings| pings.are_too_many()) else {
@@ -420,9 +420,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> hyper::rt::Write for Corked<S> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use hyper::rt::{Read, Write};
     use std::task::Waker;
+
+    use hyper::rt::{Read, Write};
+
+    use super::*;
 
     /// A socket that accepts only `room` bytes and counts its calls.
     #[derive(Default)]
@@ -578,7 +580,7 @@ mod tests {
 
     #[test]
     fn bytes_held_back_for_correction_are_waited_for_and_the_end_sets_them_free() {
-        let begun = [crate::net::frames::PREFACE, &[0, 0, 9, 1, 4, 0, 0, 0, 1, 0x83]].concat();
+        let begun = [crate::http2::frames::PREFACE, &[0, 0, 9, 1, 4, 0, 0, 0, 1, 0x83]].concat();
         let (cork, mut corked) = cork(tokio::io::empty(), begun.clone().into());
         cork.correct_authorities();
         let cx = &mut Context::from_waker(Waker::noop());

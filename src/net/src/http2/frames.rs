@@ -4,38 +4,38 @@
 //! pieces of any size, and uses this module to find the frames.
 
 /// The first bytes of an HTTP/2 client with prior knowledge.
-pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The length of a frame header.
-pub(super) const HEAD_LEN: usize = 9;
+pub(crate) const HEAD_LEN: usize = 9;
 
-pub(super) const DATA: u8 = 0;
-pub(super) const HEADERS: u8 = 1;
-pub(super) const RST_STREAM: u8 = 3;
-pub(super) const SETTINGS: u8 = 4;
-pub(super) const PING: u8 = 6;
-pub(super) const GOAWAY: u8 = 7;
-pub(super) const CONTINUATION: u8 = 9;
+pub(crate) const DATA: u8 = 0;
+pub(crate) const HEADERS: u8 = 1;
+pub(crate) const RST_STREAM: u8 = 3;
+pub(crate) const SETTINGS: u8 = 4;
+pub(crate) const PING: u8 = 6;
+pub(crate) const GOAWAY: u8 = 7;
+pub(crate) const CONTINUATION: u8 = 9;
 
-pub(super) const END_STREAM: u8 = 1;
-pub(super) const ACK: u8 = 1;
-pub(super) const END_HEADERS: u8 = 4;
-pub(super) const PADDED: u8 = 8;
-pub(super) const PRIORITY: u8 = 0x20;
+pub(crate) const END_STREAM: u8 = 1;
+pub(crate) const ACK: u8 = 1;
+pub(crate) const END_HEADERS: u8 = 4;
+pub(crate) const PADDED: u8 = 8;
+pub(crate) const PRIORITY: u8 = 0x20;
 
 /// A frame's header.
 #[derive(Clone, Copy)]
-pub(super) struct Head {
+pub(crate) struct Head {
     /// The length of the payload.
-    pub(super) len: usize,
-    pub(super) kind: u8,
-    pub(super) flags: u8,
-    pub(super) stream: u32,
+    pub(crate) len: usize,
+    pub(crate) kind: u8,
+    pub(crate) flags: u8,
+    pub(crate) stream: u32,
 }
 
 impl Head {
     /// Decodes a header at the beginning of `bytes`, if it is complete.
-    pub(super) fn read(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
         let (&[a, b, c, kind, flags, s0, s1, s2, s3], _) = bytes.split_first_chunk()?;
         let len = usize::from(a) << 16 | usize::from(b) << 8 | usize::from(c);
         let stream = u32::from_be_bytes([s0, s1, s2, s3]) & 0x7fff_ffff;
@@ -43,7 +43,7 @@ impl Head {
     }
 
     /// Appends the encoded header to `out`.
-    pub(super) fn write(self, out: &mut Vec<u8>) {
+    pub(crate) fn write(self, out: &mut Vec<u8>) {
         let len = u32::try_from(self.len).expect("a frame's length has 24 bits");
         out.extend(&len.to_be_bytes()[1..]);
         out.extend([self.kind, self.flags]);
@@ -53,7 +53,7 @@ impl Head {
 
 /// Finds the frame headers in a stream whose bytes arrive in pieces of any size.
 #[derive(Default)]
-pub(super) struct Frames {
+pub(crate) struct Frames {
     head: [u8; HEAD_LEN],
     /// The number of bytes in `head`.
     seen: usize,
@@ -63,13 +63,13 @@ pub(super) struct Frames {
 
 impl Frames {
     /// Creates the state for the bytes of a client, which begin with the preface.
-    pub(super) fn after_preface() -> Self {
+    pub(crate) fn after_preface() -> Self {
         Self { skip: PREFACE.len(), ..Self::default() }
     }
 
     /// Returns the next header and removes it and everything before it from `bytes`. Returns `None` if there is
     /// no complete header.
-    pub(super) fn next(&mut self, bytes: &mut &[u8]) -> Option<Head> {
+    pub(crate) fn next(&mut self, bytes: &mut &[u8]) -> Option<Head> {
         let skipped = self.skip.min(bytes.len());
         self.skip -= skipped;
         *bytes = &bytes[skipped..];
@@ -87,7 +87,7 @@ impl Frames {
     }
 
     /// Tells whether the last frame is complete.
-    pub(super) fn at_boundary(&self) -> bool {
+    pub(crate) fn at_boundary(&self) -> bool {
         self.seen == 0 && self.skip == 0
     }
 }

@@ -26,7 +26,7 @@ const AUTHORITY: usize = 1;
 const HUFFMAN: u8 = 0x80;
 
 /// Replaces each value of `:authority` for which `replacement` returns a new one.
-pub(super) fn replace_authority(
+pub(crate) fn replace_authority(
     block: &[u8],
     replacement: impl Fn(&[u8]) -> Option<Vec<u8>>,
 ) -> Option<Vec<u8>> {
@@ -161,16 +161,17 @@ fn unhuffman(coded: &[u8]) -> Option<Vec<u8>> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use super::*;
+pub(crate) mod tests {
     use proptest::prelude::*;
+
+    use super::*;
 
     fn shout(block: &[u8]) -> Option<Vec<u8>> {
         replace_authority(block, |value| Some(value.to_ascii_uppercase()))
     }
 
     /// Encodes a string that only has [`SYMBOLS`].
-    pub(in super::super) fn huffman(plain: &[u8]) -> Vec<u8> {
+    pub(crate) fn huffman(plain: &[u8]) -> Vec<u8> {
         let mut codes = Vec::new();
         let mut code = 0_usize;
         for (len, &count) in CODES_OF_LEN.iter().enumerate() {

@@ -7,8 +7,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use hyper::rt::{Executor, Sleep, Timer};
-
-use crate::runtime::{Lane, Runtime};
+use mainstay_runtime::{Lane, Runtime};
 
 /// Runs hyper's futures as tasks on the serving lane.
 #[derive(Clone)]

@@ -14,8 +14,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mainstay_runtime::Instant;
+
 use super::frames::{ACK, DATA, END_STREAM, Frames, GOAWAY, HEADERS, Head, PING, RST_STREAM};
-use crate::runtime::Instant;
 
 /// The minimum interval between pings without open requests.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
@@ -24,7 +25,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 const STRIKES_MAX: u32 = 2;
 
 /// Counts the pings of one connection.
-pub(super) struct Pings {
+pub(crate) struct Pings {
     now: Box<dyn Fn() -> Instant + Send>,
     interval_min: Duration,
     read: Frames,
@@ -39,7 +40,7 @@ pub(super) struct Pings {
 }
 
 impl Pings {
-    pub(super) fn new(now: impl Fn() -> Instant + Send + 'static, interval_min: Duration) -> Self {
+    pub(crate) fn new(now: impl Fn() -> Instant + Send + 'static, interval_min: Duration) -> Self {
         Self {
             now: Box::new(now),
             interval_min,
@@ -54,7 +55,7 @@ impl Pings {
     }
 
     /// Handles bytes from the client.
-    pub(super) fn on_read(&mut self, mut bytes: &[u8]) {
+    pub(crate) fn on_read(&mut self, mut bytes: &[u8]) {
         while let Some(Head { kind, flags, stream, .. }) = self.read.next(&mut bytes) {
             match kind {
                 HEADERS if stream > self.newest => {
@@ -71,7 +72,7 @@ impl Pings {
     }
 
     /// Handles bytes for the client.
-    pub(super) fn on_write(&mut self, mut bytes: &[u8]) {
+    pub(crate) fn on_write(&mut self, mut bytes: &[u8]) {
         while let Some(Head { kind, flags, stream, .. }) = self.written.next(&mut bytes) {
             if kind == HEADERS || kind == DATA {
                 self.answered = true;
@@ -98,13 +99,13 @@ impl Pings {
     }
 
     /// Tells whether the client has too many strikes.
-    pub(super) fn are_too_many(&self) -> bool {
+    pub(crate) fn are_too_many(&self) -> bool {
         self.strikes > STRIKES_MAX
     }
 
     /// Returns the frame that closes the connection. Returns `None` if the last frame is incomplete, because no
     /// other frame can follow it.
-    pub(super) fn farewell(&self) -> Option<Vec<u8>> {
+    pub(crate) fn farewell(&self) -> Option<Vec<u8>> {
         const REASON: &[u8] = b"too_many_pings";
         const ENHANCE_YOUR_CALM: u8 = 11;
         if !self.written.at_boundary() {
@@ -121,8 +122,9 @@ impl Pings {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::sync::{Arc, Mutex};
+
+    use super::*;
 
     struct Script {
         pings: Pings,

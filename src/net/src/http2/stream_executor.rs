@@ -19,9 +19,9 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, Stream};
 use futures_util::task::AtomicWaker;
 use hyper::rt::Executor;
+use mainstay_runtime::{BoxFuture, Instant};
 
-use super::lock;
-use crate::runtime::{BoxFuture, Instant};
+use crate::lock;
 
 /// A turn that has taken this long polls no further futures.
 const TURN_TIME: Duration = Duration::from_millis(1);
@@ -138,7 +138,7 @@ struct Turn {
 
 impl Turn {
     fn begin(&self) {
-        let most = crate::buggify!("connection_polls_few_streams", 1, TURN_POLLS_MAX);
+        let most = mainstay_runtime::buggify!("connection_polls_few_streams", 1, TURN_POLLS_MAX);
         self.polls_left.store(most, Ordering::Relaxed);
         self.ends.store(nanos((self.now)() + TURN_TIME), Ordering::Relaxed);
     }

@@ -15,7 +15,7 @@ thread_local! {
 
 /// The bytes that a socket has not taken yet.
 #[derive(Default)]
-pub(super) struct Outgoing {
+pub(crate) struct Outgoing {
     bytes: Vec<u8>,
     /// The number of bytes at the beginning that the socket has taken.
     taken: usize,
@@ -23,12 +23,12 @@ pub(super) struct Outgoing {
 
 impl Outgoing {
     /// Returns the bytes that the socket has to take.
-    pub(super) fn waiting(&self) -> &[u8] {
+    pub(crate) fn waiting(&self) -> &[u8] {
         &self.bytes[self.taken..]
     }
 
     /// Adds bytes.
-    pub(super) fn push(&mut self, more: &[u8]) {
+    pub(crate) fn push(&mut self, more: &[u8]) {
         if self.bytes.capacity() == 0 {
             self.bytes = SPARE.take();
         }
@@ -41,12 +41,12 @@ impl Outgoing {
 
     /// Returns the memory that the connection keeps.
     #[cfg(test)]
-    pub(super) fn capacity(&self) -> usize {
+    pub(crate) fn capacity(&self) -> usize {
         self.bytes.capacity()
     }
 
     /// Notes that the socket has taken the next `n` bytes.
-    pub(super) fn advance(&mut self, n: usize) {
+    pub(crate) fn advance(&mut self, n: usize) {
         self.taken += n;
         assert!(self.taken <= self.bytes.len(), "the socket took more bytes than there were");
         if self.taken < self.bytes.len() {

@@ -14,22 +14,21 @@ use bytes::{Bytes, BytesMut};
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
+use mainstay_runtime::{Elapsed, Runtime, Stream, buggify, latest, timeout};
+use mainstay_types::ConnectionId;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::server::TlsStream;
 use tower_service::Service;
 
-use super::cork::{Cork, cork_reading, read_from};
-use super::frames::PREFACE;
-use super::options::{Endpoint, Http2, Options, Protocols, Security, WINDOW_MIN};
-use super::overlap::Overlap;
-use super::pings::Pings;
 use super::serve::{Open, Phase, Shared, reached};
 use super::sniff::{Rewound, begins_http2, begins_tls};
-use super::streams::{Starter, Streams};
-use super::tls::{PeerIdentity, ServerTls};
-use crate::buggify;
-use crate::runtime::{Elapsed, Runtime, Stream, latest, timeout};
-use crate::types::ConnectionId;
+use crate::http2::cork::{Cork, cork_reading, read_from};
+use crate::http2::frames::PREFACE;
+use crate::http2::keepalive::Pings;
+use crate::http2::pipelining::Overlap;
+use crate::http2::stream_executor::{Starter, Streams};
+use crate::options::{Endpoint, Http2, Options, Protocols, Security, WINDOW_MIN};
+use crate::tls::{PeerIdentity, ServerTls};
 
 /// The maximum number of streams that a client may have reset before the server has handled them. A client may
 /// cancel a hundred watches at once, but a client that does nothing else reaches this limit.
@@ -63,11 +62,11 @@ pub struct ConnectionInfo {
     pub overlap: Overlap,
     /// Counts the connection as open. After an upgrade, the handler must keep its `ConnectionInfo` until it closes the
     /// connection.
-    pub(super) _open: Option<Arc<Open>>,
+    pub(crate) _open: Option<Arc<Open>>,
 }
 
 /// Serves one connection until its end.
-pub(super) async fn connection<S, B>(
+pub(crate) async fn connection<S, B>(
     shared: &Shared,
     stream: Box<dyn Stream>,
     service: S,

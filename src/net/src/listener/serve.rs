@@ -1,7 +1,7 @@
 //! The accept loop. It passes the requests of all connections to a service.
 //!
 //! Each connection is a task on one of the listener's [`Threads`]. It finds out the protocol (with or without TLS, and
-//! HTTP/2 or HTTP/1). Then it polls hyper's connection in turns over a [corked](super::cork) socket. hyper starts one
+//! HTTP/2 or HTTP/1). Then it polls hyper's connection in turns over a [corked](crate::http2::cork) socket. hyper starts one
 //! future per request, which runs as a part of the same task.
 //!
 //! There are three phases, and all connections are notified of each change:
@@ -31,14 +31,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, Response};
 use hyper::body::Incoming;
+use mainstay_runtime::{Address, Lane, Listener, LogLimit, Runtime, Stream, latest, timeout};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tower_service::Service;
 
 use super::connection::connection;
-use super::glue::Clock;
-use super::options::Options;
 use super::threads::{Place, Threads};
-use crate::runtime::{Address, Lane, Listener, LogLimit, Runtime, Stream, latest, timeout};
+use crate::http2::hyper_rt::Clock;
+use crate::options::Options;
 
 /// The pause after a failed `accept`. Usually, there are no free descriptors then.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -54,7 +54,7 @@ const ABORT_WAIT: Duration = Duration::from_secs(2);
 pub struct Stats {
     open: AtomicUsize,
     accepted: AtomicU64,
-    pub(super) refused: AtomicU64,
+    pub(crate) refused: AtomicU64,
 }
 
 impl Stats {
@@ -79,7 +79,7 @@ impl Stats {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Phase {
+pub(crate) enum Phase {
     Serve,
     Drain,
     Abort,
@@ -203,13 +203,13 @@ struct Site<S> {
 }
 
 /// The data that the connections of one thread share.
-pub(super) struct Shared {
-    pub(super) runtime: Runtime,
-    pub(super) clock: Clock,
-    pub(super) options: Options,
-    pub(super) stats: Arc<Stats>,
+pub(crate) struct Shared {
+    pub(crate) runtime: Runtime,
+    pub(crate) clock: Clock,
+    pub(crate) options: Options,
+    pub(crate) stats: Arc<Stats>,
     /// The log lines about clients that are rejected.
-    pub(super) problems: Arc<LogLimit>,
+    pub(crate) problems: Arc<LogLimit>,
 }
 
 async fn accept<S, B>(
@@ -261,7 +261,7 @@ async fn accept<S, B>(
                 continue;
             }
         };
-        if crate::buggify!("accept_hangs_up") {
+        if mainstay_runtime::buggify!("accept_hangs_up") {
             continue;
         }
         let place = threads.choose();
@@ -294,7 +294,7 @@ fn moved(stream: Box<dyn Stream>, moves: bool) -> Option<Box<dyn Stream>> {
 
 /// Counts a connection until it is dropped.
 #[derive(Debug)]
-pub(super) struct Open {
+pub(crate) struct Open {
     stats: Arc<Stats>,
     _alive: mpsc::Sender<Infallible>,
     _permit: OwnedSemaphorePermit,
@@ -321,6 +321,6 @@ impl Drop for Open {
 }
 
 /// Waits for this phase or a later one. If `Serving` was dropped, this counts as the last phase.
-pub(super) async fn reached(phases: &mut latest::Receiver<Phase>, phase: Phase) {
+pub(crate) async fn reached(phases: &mut latest::Receiver<Phase>, phase: Phase) {
     let _ = phases.wait_for(|now| *now >= phase).await;
 }

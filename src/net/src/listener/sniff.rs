@@ -11,13 +11,13 @@ use std::task::{Context, Poll};
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use super::frames::PREFACE;
+use crate::http2::frames::PREFACE;
 
 /// The first byte of a TLS handshake record.
 const TLS_HANDSHAKE: u8 = 22;
 
 /// Reads one byte and tells whether a TLS handshake begins. Returns `false` at the end of the stream.
-pub(super) async fn begins_tls<S>(stream: &mut S, read: &mut BytesMut) -> io::Result<bool>
+pub(crate) async fn begins_tls<S>(stream: &mut S, read: &mut BytesMut) -> io::Result<bool>
 where
     S: AsyncRead + Unpin,
 {
@@ -28,7 +28,7 @@ where
 }
 
 /// Reads until it is clear whether the stream begins with the preface of HTTP/2.
-pub(super) async fn begins_http2<S>(stream: &mut S, read: &mut BytesMut) -> io::Result<bool>
+pub(crate) async fn begins_http2<S>(stream: &mut S, read: &mut BytesMut) -> io::Result<bool>
 where
     S: AsyncRead + Unpin,
 {
@@ -47,13 +47,13 @@ where
 }
 
 /// A stream that returns its first bytes again, although they were already read.
-pub(super) struct Rewound<S> {
+pub(crate) struct Rewound<S> {
     ahead: Bytes,
     stream: S,
 }
 
 impl<S> Rewound<S> {
-    pub(super) fn new(ahead: Bytes, stream: S) -> Self {
+    pub(crate) fn new(ahead: Bytes, stream: S) -> Self {
         Self { ahead, stream }
     }
 }
@@ -106,8 +106,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Rewound<S> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_runtime::tokio::{Settings, Tokio};
+
     use super::*;
-    use crate::runtime::tokio::{Settings, Tokio};
 
     fn http2(first: &'static [u8]) -> (bool, usize) {
         let sniffed = Tokio::start(Settings::default(), |_| async move {

@@ -9,8 +9,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::lock;
-use crate::runtime::{Instant, Runtime};
+use mainstay_runtime::{Instant, Runtime};
+
+use crate::lock;
 
 /// Past work counts half after this time.
 const HALF_LIFE: Duration = Duration::from_secs(1);
@@ -91,12 +92,12 @@ impl Threads {
     }
 
     /// Returns the runtimes of the threads.
-    pub(super) fn runtimes(&self) -> &[Runtime] {
+    pub(crate) fn runtimes(&self) -> &[Runtime] {
         &self.runtimes
     }
 
     /// Chooses the thread with the least work for a new connection.
-    pub(super) fn choose(self: &Arc<Self>) -> Place {
+    pub(crate) fn choose(self: &Arc<Self>) -> Place {
         let mut loads = lock(&self.loads);
         let now = self.runtimes[0].now();
         let passed = now - std::mem::replace(&mut loads.at, now);
@@ -113,10 +114,10 @@ impl Threads {
 
 /// The place of one connection on a thread.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(crate) struct Place {
     threads: Arc<Threads>,
     /// The index of the thread in [`Threads::runtimes`].
-    pub(super) number: usize,
+    pub(crate) number: usize,
     since: Instant,
 }
 

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 
+use mainstay_runtime::Names;
 use rustls::server::ParsedCertificate;
 use rustls_pki_types::{CertificateDer, ServerName};
 use x509_parser::certificate::X509Certificate;
@@ -14,7 +15,6 @@ use x509_parser::prelude::FromDer;
 use x509_parser::revocation_list::CertificateRevocationList;
 
 use super::{TlsError, load, refused};
-use crate::runtime::Names;
 
 /// The names in a verified client certificate. It is cheap to clone, because every request has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -221,8 +221,9 @@ mod tests {
     use std::future::Future;
     use std::task::{Context, Poll, Waker};
 
+    use mainstay_runtime::BoxFuture;
+
     use super::*;
-    use crate::runtime::BoxFuture;
 
     /// The answers of a DNS server. A lookup that is not listed fails, and the lookup of `silent` never ends.
     #[derive(Default)]

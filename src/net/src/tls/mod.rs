@@ -1,4 +1,4 @@
-//! TLS for clients and peers. It uses rustls with ring, and [`secp521r1`](crate::runtime::secp521r1) for a curve that ring does not have.
+//! TLS for clients and peers. It uses rustls with ring, and [`secp521r1`](mainstay_runtime::secp521r1) for a curve that ring does not have.
 //!
 //! Certificates that work with etcd must work here, so the rules are those of Go and etcd:
 //! - If a server has a CA file, or if it has to authenticate clients, every client needs a certificate. Without
@@ -28,13 +28,16 @@ mod verify;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::fmt;
-use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use std::{fmt, io};
 
+pub use generate::generate;
+pub use identity::{Allowed, PeerIdentity};
+use load::{Pair, Roots};
+use mainstay_runtime::Runtime;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::server::ClientHello;
@@ -47,13 +50,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
-
-pub use generate::generate;
-pub use identity::{Allowed, PeerIdentity};
 pub use validity::Validity;
-
-use crate::runtime::Runtime;
-use load::{Pair, Roots};
 
 /// Why a TLS configuration cannot be used, with texts for operators.
 #[derive(Debug, thiserror::Error)]
@@ -96,7 +93,7 @@ pub struct Platform {
 impl Platform {
     /// Takes them from a runtime.
     pub fn of(runtime: &Runtime) -> Self {
-        let cryptography = Arc::new(crate::runtime::secp521r1::added_to(runtime.cryptography()));
+        let cryptography = Arc::new(mainstay_runtime::secp521r1::added_to(runtime.cryptography()));
         let runtime = runtime.clone();
         Self { wall: Arc::new(move || runtime.wall()), cryptography }
     }

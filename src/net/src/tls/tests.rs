@@ -21,7 +21,7 @@ use authority::{Ask, Authority};
 pub(crate) fn platform() -> Platform {
     Platform {
         wall: Arc::new(|| Duration::from_secs(1_893_456_000)),
-        cryptography: Arc::new(crate::runtime::secp521r1::added_to(
+        cryptography: Arc::new(mainstay_runtime::secp521r1::added_to(
             rustls::crypto::ring::default_provider(),
         )),
     }
@@ -57,7 +57,7 @@ pub(crate) fn version_1(file: &str) -> PathBuf {
 
 /// Returns the path of a file that OpenSSL 3.0 made.
 fn fixture(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("src/net/tls/fixtures").join(file)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tls/fixtures").join(file)
 }
 
 fn der(path: &Path) -> CertificateDer<'static> {
@@ -438,9 +438,9 @@ fn keys_on_p521_work_on_both_sides_and_in_both_versions() {
         };
         let client = ClientTls::load(client, platform()).expect("a key in PKCS#8");
         let (here, there) = tokio::io::duplex(64 << 10);
-        let settings = crate::runtime::tokio::Settings::default();
+        let settings = mainstay_runtime::tokio::Settings::default();
         let (client, server) = (&client, &server);
-        let both = crate::runtime::tokio::Tokio::start(settings, |_| async move {
+        let both = mainstay_runtime::tokio::Tokio::start(settings, |_| async move {
             tokio::join!(client.connect("localhost", here), server.accept(there))
         });
         let (connected, accepted) = both.expect("a runtime");

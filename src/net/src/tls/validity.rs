@@ -4,12 +4,12 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use mainstay_runtime::{Address, Runtime};
 use rustls::ClientConnection;
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{ClientTls, ClientTlsOptions, Pair, Platform, ServerTls, TlsError, load};
-use crate::runtime::{Address, Runtime};
 
 /// The earliest warning before the end of a certificate.
 const NOTICE_MAX: Duration = Duration::from_secs(30 * 86_400);
@@ -52,7 +52,7 @@ impl Validity {
     }
 
     /// Reads a certificate and its key as the next handshake will.
-    pub(crate) fn of_pair(
+    pub fn of_pair(
         platform: &Platform,
         cert_file: &Path,
         key_file: &Path,
@@ -110,12 +110,12 @@ impl Validity {
 
 impl ServerTls {
     /// Returns the files of the certificate and its key.
-    pub(crate) fn files(&self) -> (&Path, &Path) {
+    pub fn files(&self) -> (&Path, &Path) {
         (&self.options.cert_file, &self.options.key_file)
     }
 
     /// Returns the validity of the CAs that this server has read from its CA file at the start.
-    pub(crate) fn ca_validity(&self) -> Option<Validity> {
+    pub fn ca_validity(&self) -> Option<Validity> {
         self.options.trusted_ca_file.as_ref()?;
         Validity::of_roots(&self.roots.as_ref()?.certificates)
     }

@@ -32,13 +32,14 @@
 //! its way would elect it with a shorter log. Committed entries that the voter has could be missing in that
 //! log.
 
+use mainstay_types::{LogPosition, NodeId, Term};
+
 use super::Node;
-use crate::raft::entry::Payload;
-use crate::raft::message::Message;
-use crate::raft::progress::Progress;
-use crate::raft::quorum::{self, Tally};
-use crate::raft::ready::{ReadFailure, Role, Violation};
-use crate::types::{LogPosition, NodeId, Term};
+use crate::entry::Payload;
+use crate::message::Message;
+use crate::progress::Progress;
+use crate::quorum::{self, Tally};
+use crate::ready::{ReadFailure, Role, Violation};
 
 impl Node {
     pub(super) fn on_tick(&mut self) {

@@ -12,12 +12,13 @@
 //! For example, the remaining member of two would need the vote of the removed member, which refuses it because
 //! its own log is longer (script `removed_leader`).
 
+use mainstay_types::Index;
+
 use super::Node;
-use crate::raft::entry::Payload;
-use crate::raft::membership::{ConfChange, ConfChangeKind, ConfState};
-use crate::raft::progress::Progress;
-use crate::raft::ready::{Refusal, Role};
-use crate::types::Index;
+use crate::entry::Payload;
+use crate::membership::{ConfChange, ConfChangeKind, ConfState};
+use crate::progress::Progress;
+use crate::ready::{Refusal, Role};
 
 impl Node {
     pub(super) fn admit_change(&self, change: &ConfChange) -> Result<(), Refusal> {

@@ -1,13 +1,14 @@
 //! Read rounds, and questions to the leader. `reads.rs` stores them. This file decides when a round begins and
 //! which answers confirm it.
 
+use mainstay_types::{Index, NodeId};
+
 use super::Node;
-use crate::raft::input::ReadId;
-use crate::raft::message::Message;
-use crate::raft::quorum;
-use crate::raft::reads::Asker;
-use crate::raft::ready::{FailedRead, ReadFailure, ReadState, Role};
-use crate::types::{Index, NodeId};
+use crate::input::ReadId;
+use crate::message::Message;
+use crate::quorum;
+use crate::reads::Asker;
+use crate::ready::{FailedRead, ReadFailure, ReadState, Role};
 
 impl Node {
     pub(super) fn on_read(&mut self, id: ReadId) {

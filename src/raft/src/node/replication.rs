@@ -7,16 +7,17 @@
 //! Ousterhout 2014, §5.4.2, figure 8). Earlier entries are then committed too. The leader's own disk counts
 //! like the disk of any other voter.
 
+use mainstay_types::{Index, LogPosition, NodeId};
+
 use super::Node;
-use crate::raft::config::Config;
-use crate::raft::entry::{Entry, Payload};
-use crate::raft::input::{Proposal, ProposalId};
-use crate::raft::log::Log;
-use crate::raft::message::{AppendResponse, Envelope, Message};
-use crate::raft::progress::{PeerState, Progress};
-use crate::raft::quorum;
-use crate::raft::ready::{Refusal, RefusedProposal, Role, SnapshotRequest, Violation};
-use crate::types::{Index, LogPosition, NodeId};
+use crate::config::Config;
+use crate::entry::{Entry, Payload};
+use crate::input::{Proposal, ProposalId};
+use crate::log::Log;
+use crate::message::{AppendResponse, Envelope, Message};
+use crate::progress::{PeerState, Progress};
+use crate::quorum;
+use crate::ready::{Refusal, RefusedProposal, Role, SnapshotRequest, Violation};
 
 impl Node {
     pub(super) fn on_propose(&mut self, proposal: Proposal) {

@@ -35,10 +35,11 @@
 //!   keeps every entry that it has acknowledged.
 //! - Always step `SnapshotSent`, even if the stream broke. Until then, the peer gets only heartbeats.
 
+use mainstay_types::{Index, LogPosition, NodeId};
+
 use super::Node;
-use crate::raft::entry::SnapshotMeta;
-use crate::raft::ready::Role;
-use crate::types::{Index, LogPosition, NodeId};
+use crate::entry::SnapshotMeta;
+use crate::ready::Role;
 
 impl Node {
     /// Tells whether the node would install a snapshot that ends at `position` now. This is only a hint that

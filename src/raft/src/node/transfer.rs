@@ -6,10 +6,11 @@
 //! A leader whose own disk hangs starts a transfer on its own. It cannot apply anything, but the other nodes
 //! would not notice that, because heartbeats do not wait for the disk.
 
+use mainstay_types::NodeId;
+
 use super::Node;
-use crate::raft::message::Message;
-use crate::raft::ready::Role;
-use crate::types::NodeId;
+use crate::message::Message;
+use crate::ready::Role;
 
 /// A hand-over under way.
 #[derive(Clone, Debug)]

@@ -7,16 +7,16 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::auth_server::Auth;
+use mainstay_store::auth::Identity;
+use mainstay_store::command::{AuthOp, KeyRange, Op, Outcome, Permission, Refusal, Secret};
+use mainstay_store::machine::backup::NAME_BYTES_MAX;
 use tonic::{Request, Response, Status};
 
 use super::status::{name_too_long, refused, user_has_no_password};
 use super::{Api, Kind, fail};
-use crate::auth::Identity;
-use crate::command::{AuthOp, KeyRange, Op, Outcome, Permission, Refusal, Secret};
-use crate::machine::backup::NAME_BYTES_MAX;
-use crate::proto::etcdserverpb as pb;
-use crate::proto::etcdserverpb::auth_server::Auth;
-use crate::server::Caller;
+use crate::frontend::Caller;
 
 type GrpcResult<T> = Result<Response<T>, Status>;
 
@@ -214,7 +214,8 @@ impl Api {
     ) -> GrpcResult<pb::AuthUserGetResponse> {
         let caller = self.admit(&request, Kind::Voter).await?;
         let name = request.into_inner().name;
-        let check = |auth: &crate::auth::Auth, who: &Identity| auth.permits_user_get(who, &name);
+        let check =
+            |auth: &mainstay_store::auth::Auth, who: &Identity| auth.permits_user_get(who, &name);
         let auth = self.handle.auth(&caller, check).await.map_err(fail)?;
         let user = auth.user(&name).ok_or_else(|| refused(&Refusal::UserNotFound))?;
         let roles = user.roles.iter().cloned().collect();
@@ -237,7 +238,8 @@ impl Api {
     ) -> GrpcResult<pb::AuthRoleGetResponse> {
         let caller = self.admit(&request, Kind::Voter).await?;
         let name = request.into_inner().role;
-        let check = |auth: &crate::auth::Auth, who: &Identity| auth.permits_role_get(who, &name);
+        let check =
+            |auth: &mainstay_store::auth::Auth, who: &Identity| auth.permits_role_get(who, &name);
         let auth = self.handle.auth(&caller, check).await.map_err(fail)?;
         let permissions = auth.role(&name).ok_or_else(|| refused(&Refusal::RoleNotFound))?;
         let perm = permissions.iter().map(Permission::to_wire).collect();

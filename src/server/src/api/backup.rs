@@ -1,17 +1,17 @@
 //! The messages of `Maintenance.Snapshot`. They contain a database file in etcd's format, and then the SHA-256 of
 //! that file.
 
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_runtime::Lane;
+use mainstay_store::auth::Auth;
+use mainstay_store::machine::backup::Piece;
 use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::fail;
-use super::patience::{Patience, too_slow};
+use super::send_timeout::{Patience, too_slow};
 use super::watch::Receiver;
-use crate::auth::Auth;
-use crate::machine::backup::Piece;
-use crate::proto::etcdserverpb as pb;
-use crate::runtime::Lane;
-use crate::server::{BackupStream, Handle, StreamGuard};
+use crate::frontend::{BackupStream, Handle, StreamGuard};
 
 /// The size of a blob, as in etcd.
 const BLOB_BYTES: usize = 32 << 10;

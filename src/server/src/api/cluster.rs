@@ -1,13 +1,13 @@
 //! `etcdserverpb.Cluster`: the members.
 
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::cluster_server::Cluster;
+use mainstay_store::cluster::Member;
+use mainstay_types::{NodeId, Revision};
 use tonic::{Request, Response, Status};
 
 use super::status::bad_member_urls;
 use super::{Api, Kind, fail};
-use crate::cluster::Member;
-use crate::proto::etcdserverpb as pb;
-use crate::proto::etcdserverpb::cluster_server::Cluster;
-use crate::types::{NodeId, Revision};
 
 fn convert(member: Member) -> pb::Member {
     pb::Member {
@@ -27,7 +27,7 @@ fn convert_all(mut members: Vec<Member>) -> Vec<pb::Member> {
 /// Checks peer URLs like etcd. There must be at least one, and each must have the form `scheme://host:port`
 /// without a path.
 fn check_urls(urls: &[String]) -> Result<(), Status> {
-    let good = |url: &String| crate::config::Url::parse(url).is_ok();
+    let good = |url: &String| mainstay_config::Url::parse(url).is_ok();
     if urls.is_empty() || !urls.iter().all(good) { Err(bad_member_urls()) } else { Ok(()) }
 }
 

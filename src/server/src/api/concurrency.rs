@@ -23,18 +23,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_runtime::{Lane, latest};
+use mainstay_store::command::{
+    Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, KeyValue, Op, OpOutcome,
+    Operand, Outcome, Put, Range, RangeEnd, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
+};
+use mainstay_store::watch::{Delivery, WatchSpec};
+use mainstay_types::{LeaseId, Revision};
 use tokio::sync::{Notify, oneshot};
 use tonic::{Code, Status};
 
 use super::{Api, fail, status};
-use crate::command::{
-    Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, KeyValue, Op, OpOutcome,
-    Operand, Outcome, Put, Range, RangeEnd, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
-};
-use crate::runtime::{Lane, latest};
-use crate::server::{Caller, NodeStatus, NotWatched, ServeError, WatchStream};
-use crate::types::{LeaseId, Revision};
-use crate::watch::{Delivery, WatchSpec};
+use crate::common::{NodeStatus, ServeError};
+use crate::frontend::{Caller, NotWatched, WatchStream};
 
 /// The TTL of the lease for a request that names none. The client cannot renew it.
 const LEASE_SECONDS: i64 = 60;

@@ -7,13 +7,13 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use mainstay_proto::{TXN_DEPTH_MAX, etcdserverpb as pb, mvccpb};
+use mainstay_store::command::{
+    DeleteRange, KeyValue, OpOutcome, Put, Range, RangeOutcome, Refusal, Txn, TxnOutcome,
+};
 use tonic::Status;
 
 use super::status::refused;
-use crate::command::{
-    DeleteRange, KeyValue, OpOutcome, Put, Range, RangeOutcome, Refusal, Txn, TxnOutcome,
-};
-use crate::proto::{TXN_DEPTH_MAX, etcdserverpb as pb, mvccpb};
 
 type Checked<T> = Result<T, Box<Status>>;
 
@@ -227,8 +227,9 @@ pub fn op_response(outcome: OpOutcome) -> pb::ResponseOp {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use pb::request_op::Request;
+
+    use super::*;
 
     fn put_op(key: &'static str) -> pb::RequestOp {
         let put = pb::PutRequest { key: key.into(), ..Default::default() };

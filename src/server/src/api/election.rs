@@ -1,4 +1,4 @@
-//! `v3electionpb.Election`: elections among clients. See [`queue`](super::queue).
+//! `v3electionpb.Election`: elections among clients. See [`queue`](super::concurrency).
 //!
 //! The value of the leader's key is the leader's proposal, which it may change. Observers get each leader and each of
 //! its proposals. If a leader resigns soon, an observer may miss it, but it always gets the last one.
@@ -8,18 +8,19 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 
+use mainstay_proto::v3electionpb as pb;
+use mainstay_proto::v3electionpb::election_server::Election;
+use mainstay_runtime::Lane;
+use mainstay_store::command::{Event, KeyRange, KeyValue, Refusal, TxnOp};
+use mainstay_types::Revision;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
-use super::queue::{Changes, Queue, delete, if_created_at, put, relayed};
+use super::concurrency::{Changes, Queue, delete, if_created_at, put, relayed};
 use super::{Api, Kind, convert, fail, status, wants_leader};
-use crate::command::{Event, KeyRange, KeyValue, Refusal, TxnOp};
-use crate::proto::v3electionpb as pb;
-use crate::proto::v3electionpb::election_server::Election;
-use crate::runtime::Lane;
-use crate::server::{Caller, ServeError};
-use crate::types::Revision;
+use crate::common::ServeError;
+use crate::frontend::Caller;
 
 const NOT_LEADER: &str = "election: not leader";
 

@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mainstay_proto::internal as wire;
+use mainstay_runtime::{BoxFuture, Instant, timeout};
+use mainstay_store::auth::Principal;
+use mainstay_types::{ClusterId, LeaseId, NodeId};
 use tonic::{Code, Status};
 
 use super::status::read_back;
-use crate::auth::Principal;
-use crate::proto::internal as wire;
-use crate::runtime::{BoxFuture, Instant, timeout};
-use crate::server::{HashOf, PeerCalls, PeerHash, ServeError};
+use crate::common::ServeError;
+use crate::frontend::{HashOf, PeerCalls, PeerHash};
 use crate::transport::grpc::{Client, Transport};
-use crate::types::{ClusterId, LeaseId, NodeId};
 
 /// How long another member may take to hash its keys. It reads all of them.
 const HASH_TIMEOUT: Duration = Duration::from_secs(600);

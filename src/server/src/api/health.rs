@@ -3,18 +3,18 @@
 
 use std::pin::Pin;
 
+use mainstay_config::PROGRAM;
+use mainstay_proto::health::health_check_response::ServingStatus;
+use mainstay_proto::health::health_server::Health;
+use mainstay_proto::health::{
+    HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
+};
+use mainstay_runtime::Lane;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 use super::{Api, Kind};
-use crate::config::PROGRAM;
-use crate::proto::health::health_check_response::ServingStatus;
-use crate::proto::health::health_server::Health;
-use crate::proto::health::{
-    HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
-};
-use crate::runtime::Lane;
 
 fn is_known(service: &str) -> bool {
     service.is_empty() || service == PROGRAM

@@ -5,20 +5,21 @@
 
 use std::pin::Pin;
 
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::kv_server::Kv;
+use mainstay_runtime::{Instant, Lane};
+use mainstay_store::command::{
+    LaterOf, LongRange, Op, Outcome, RangeOutcome, Slice, SortOrder, SortTarget,
+};
+use mainstay_store::mvcc::Read;
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
-use super::convert;
-use super::patience::Patience;
-use super::{Api, Kind, fail};
-use crate::command::{LaterOf, LongRange, Op, Outcome, RangeOutcome, Slice, SortOrder, SortTarget};
-use crate::mvcc::Read;
-use crate::proto::etcdserverpb as pb;
-use crate::proto::etcdserverpb::kv_server::Kv;
-use crate::runtime::{Instant, Lane};
-use crate::server::Caller;
+use super::send_timeout::Patience;
+use super::{Api, Kind, convert, fail};
+use crate::frontend::Caller;
 
 /// The kinds of reads in log lines.
 const READ_ONLY_RANGE: &str = "read-only range ";
@@ -318,8 +319,9 @@ async fn send_chunks(
 
 #[cfg(test)]
 mod tests {
+    use mainstay_proto::mvccpb::KeyValue;
+
     use super::*;
-    use crate::proto::mvccpb::KeyValue;
 
     #[test]
     fn only_serializable_ranges_skip_the_read_barrier() {

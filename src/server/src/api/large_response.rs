@@ -6,19 +6,21 @@
 //! the client takes it. Both passes see the same revision, so they have the same bytes.
 
 use bytes::{Bytes, BytesMut};
+use mainstay_net::grpc::encoded::Encoded;
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_runtime::Lane;
+use mainstay_store::command::{
+    KeyValue, LaterOf, LongRange, OpOutcome, Refusal, Slice, TxnOutcome,
+};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, message};
 use tokio::sync::mpsc;
 use tonic::{Response, Status};
 
-use super::patience::Patience;
+use super::send_timeout::Patience;
 use super::status::refused;
 use super::{Api, convert, fail};
-use crate::command::{KeyValue, LaterOf, LongRange, OpOutcome, Refusal, Slice, TxnOutcome};
-use crate::net::encoded::Encoded;
-use crate::proto::etcdserverpb as pb;
-use crate::runtime::Lane;
-use crate::server::{Caller, Sliced, UnfinishedResponse};
+use crate::frontend::{Caller, Sliced, UnfinishedResponse};
 
 /// Responses with at least this many bytes of keys and values are encoded on another thread.
 const LARGE_BYTES: usize = 256 << 10;
@@ -359,8 +361,9 @@ fn end(count: u64, more: bool) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::Revision;
+
     use super::*;
-    use crate::types::Revision;
 
     #[test]
     fn a_draft_of_a_transaction_has_the_bytes_of_its_message() {
@@ -400,7 +403,7 @@ mod tests {
         assert_eq!(pb::TxnResponse::decode(&bytes[..]), Ok(whole));
     }
 
-    fn stored(key: &'static str) -> crate::proto::mvccpb::KeyValue {
-        crate::proto::mvccpb::KeyValue { key: key.into(), mod_revision: 3, ..Default::default() }
+    fn stored(key: &'static str) -> mainstay_proto::mvccpb::KeyValue {
+        mainstay_proto::mvccpb::KeyValue { key: key.into(), mod_revision: 3, ..Default::default() }
     }
 }

@@ -4,19 +4,20 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
+use mainstay_net::ConnectionInfo;
+use mainstay_net::grpc::sized;
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::lease_server::Lease;
+use mainstay_runtime::Lane;
+use mainstay_store::command::{KeyValue, Op, Outcome, Refusal};
+use mainstay_types::{LeaseId, Revision};
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Api, Kind, fail};
-use crate::command::{KeyValue, Op, Outcome, Refusal};
-use crate::net::ConnectionInfo;
-use crate::net::grpc::sized;
-use crate::proto::etcdserverpb as pb;
-use crate::proto::etcdserverpb::lease_server::Lease;
-use crate::runtime::Lane;
-use crate::server::{Caller, NodeStatus, ServeError};
-use crate::types::{LeaseId, Revision};
+use crate::common::{NodeStatus, ServeError};
+use crate::frontend::Caller;
 
 /// The cost of encoding the id of a lease, expressed in bytes.
 const LEASE_BYTES: usize = 16;
@@ -68,7 +69,7 @@ impl Lease for Api {
             // and a client could keep only some thousand leases alive.
             let mut renewals = overlap.run(requests.map(|request| api.renew(&caller, request)));
             while let Some(Some(response)) = renewals.next().await {
-                let failed = response.is_err() || crate::buggify!("keep_alive_ends");
+                let failed = response.is_err() || mainstay_runtime::buggify!("keep_alive_ends");
                 if responses.send(response).await.is_err() || failed {
                     return;
                 }
@@ -151,7 +152,7 @@ impl Api {
         id: i64,
         ttl: i64,
     ) -> Result<(LeaseId, i64, Revision), Status> {
-        let ttl = if ttl > crate::lease::TTL_SECONDS_MAX {
+        let ttl = if ttl > mainstay_store::lease::TTL_SECONDS_MAX {
             ttl
         } else {
             ttl.max(self.handle.limits().lease_ttl_min)

@@ -1,12 +1,12 @@
-//! `v3lockpb.Lock`: locks with a queue of waiting clients. See [`queue`](super::queue).
+//! `v3lockpb.Lock`: locks with a queue of waiting clients. See [`queue`](super::concurrency).
 
+use mainstay_proto::v3lockpb::lock_server::Lock;
+use mainstay_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use mainstay_store::command::{Op, Outcome, Refusal};
 use tonic::{Request, Response, Status};
 
-use super::queue::{Queue, delete, relayed};
+use super::concurrency::{Queue, delete, relayed};
 use super::{Api, Kind, fail, status};
-use crate::command::{Op, Outcome, Refusal};
-use crate::proto::v3lockpb::lock_server::Lock;
-use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
 /// The error for a client whose key was deleted while it waited, because its lease has ended or somebody deleted the
 /// key.

@@ -2,18 +2,18 @@
 
 use std::pin::Pin;
 
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::maintenance_server::Maintenance;
+use mainstay_store::command::{AlarmAction, Op, Outcome};
+use mainstay_types::NodeId;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 use super::{Api, Kind, fail};
-use crate::command::{AlarmAction, Op, Outcome};
-use crate::proto::etcdserverpb as pb;
-use crate::proto::etcdserverpb::maintenance_server::Maintenance;
-use crate::server::ServeError;
-use crate::types::NodeId;
+use crate::common::ServeError;
 
 /// The version of etcd that this server reports to clients.
-pub const SERVER_VERSION: &str = crate::config::ETCD_VERSION;
+pub const SERVER_VERSION: &str = mainstay_config::ETCD_VERSION;
 
 /// The quota that etcd reports when none is configured.
 const DEFAULT_QUOTA_BYTES: i64 = 2_147_483_648;

@@ -1,6 +1,6 @@
 //! The gRPC services. They validate requests, convert them, and map errors.
 //!
-//! [`crate::server::Handle`] executes the requests, and `net` transports the bytes.
+//! [`crate::frontend::Handle`] executes the requests, and `net` transports the bytes.
 //!
 //! - [`convert`] turns requests into commands and outcomes into responses.
 //! - [`status`] contains every error code and text.
@@ -9,21 +9,21 @@
 //!
 //! Left out: server reflection, as in etcd.
 
-mod apart;
 pub mod auth;
 mod backup;
 pub mod cluster;
+mod concurrency;
 pub mod convert;
 pub mod election;
 pub(crate) mod forward;
 pub mod health;
 pub mod kv;
+mod large_response;
 pub mod lease;
 pub mod lock;
 pub mod maintenance;
-mod patience;
 pub(crate) mod peer;
-mod queue;
+mod send_timeout;
 mod state_copy;
 pub mod status;
 pub mod watch;
@@ -32,15 +32,16 @@ use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_metrics::Streams;
+use mainstay_net as net;
+use mainstay_net::tls::PeerIdentity;
+use mainstay_proto::etcdserverpb::ResponseHeader;
+use mainstay_store::command::Secret;
+use mainstay_types::{ConnectionId, Revision};
 use tonic::{Request, Status};
 
-use crate::command::Secret;
-use crate::metrics::Streams;
-use crate::net;
-use crate::net::tls::PeerIdentity;
-use crate::proto::etcdserverpb::ResponseHeader;
-use crate::server::{Admin, Admission, Caller, Handle, Proof, ServeError};
-use crate::types::{ConnectionId, Revision};
+use crate::common::{Proof, ServeError};
+use crate::frontend::{Admin, Admission, Caller, Handle};
 
 /// Every method of the client port, for the metrics.
 pub const METHODS: &[(&str, &str, Streams)] = &[

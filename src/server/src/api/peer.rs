@@ -1,14 +1,23 @@
 //! `mainstay.internal.Peer`: the calls between members.
 //!
 //! - Raft messages go to the inbox of the transport.
-//! - Snapshots go to [`crate::server::Incoming`].
-//! - Calls that only a leader can answer use the same [`crate::server::Internals`] as this member's own clients.
+//! - Snapshots go to [`crate::driver::Incoming`].
+//! - Calls that only a leader can answer use the same [`crate::frontend::Internals`] as this member's own clients.
 
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_config::ETCD_VERSION;
+use mainstay_metrics::Transfer;
+use mainstay_proto::internal as wire;
+use mainstay_proto::internal::peer_server::Peer;
+use mainstay_store::auth::Principal;
+use mainstay_store::cluster::UnsafeChange;
+use mainstay_store::codec::chunks::decode_chunk;
+use mainstay_store::machine::snapshot::ReceiveError;
+use mainstay_types::{Index, LeaseId, NodeId};
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
@@ -16,18 +25,11 @@ use tracing::warn;
 
 use super::watch::Receiver;
 use super::{state_copy, status};
-use crate::auth::Principal;
-use crate::cluster::UnsafeChange;
-use crate::codec::chunks::decode_chunk;
-use crate::config::ETCD_VERSION;
-use crate::machine::snapshot::ReceiveError;
-use crate::metrics::Transfer;
-use crate::proto::internal as wire;
-use crate::proto::internal::peer_server::Peer;
-use crate::server::{Event, HashOf, Incoming, IncomingError, Internals, PeerHash, ServeError};
+use crate::common::ServeError;
+use crate::driver::{Event, Incoming, IncomingError};
+use crate::frontend::{HashOf, Internals, PeerHash};
 use crate::transport::Inbox;
 use crate::transport::grpc::{Back, Transport, serve_exchange};
-use crate::types::{Index, LeaseId, NodeId};
 
 /// How long the answer to a snapshot waits if the disk has no space for it.
 const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);

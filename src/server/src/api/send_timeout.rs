@@ -8,10 +8,9 @@
 
 use std::time::Duration;
 
+use mainstay_runtime::Runtime;
 use tokio::sync::mpsc;
 use tonic::Status;
-
-use crate::runtime::Runtime;
 
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
@@ -72,8 +71,9 @@ impl Patience {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_runtime::tokio::{Settings, Tokio};
+
     use super::*;
-    use crate::runtime::tokio::{Settings, Tokio};
 
     #[test]
     fn short_pauses_add_up_and_bytes_give_more_time() {

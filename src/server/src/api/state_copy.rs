@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
+use mainstay_proto::internal as wire;
+use mainstay_runtime::Lane;
+use mainstay_store::codec::chunks::{copy_envelope, encode_chunk};
+use mainstay_store::machine::snapshot::Sender;
+use mainstay_types::{ConnectionId, NodeId};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::codec::chunks::{copy_envelope, encode_chunk};
-use crate::machine::snapshot::Sender;
-use crate::proto::internal as wire;
-use crate::runtime::Lane;
-use crate::server::{Internals, Sliced};
-use crate::types::{ConnectionId, NodeId};
+use crate::frontend::{Internals, Sliced};
 
 /// The number of parts that may wait for the network.
 const PARTS_MAX: usize = 2;

@@ -5,13 +5,13 @@
 //! For some errors, etcd declares a code but its server sends `Unknown`. The reason is that the server maps them
 //! to the error type of the client library. We send `Unknown` as well. Comments in the table mark these errors.
 
+use mainstay_store::auth::jwt::JwtError;
+use mainstay_store::cluster::{Undowngradable, UnsafeChange};
+use mainstay_store::command::Refusal;
+use mainstay_store::machine::backup::NAME_BYTES_MAX;
 use tonic::{Code, Status};
 
-use crate::auth::jwt::JwtError;
-use crate::cluster::{Undowngradable, UnsafeChange};
-use crate::command::Refusal;
-use crate::machine::backup::NAME_BYTES_MAX;
-use crate::server::ServeError;
+use crate::common::ServeError;
 
 /// Makes the status of a failed request.
 pub fn status(error: &ServeError) -> Status {
@@ -185,7 +185,7 @@ pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compac
 /// Converts a status back into our own error. The status comes from a peer that answered a request in place of
 /// this member.
 pub fn read_back(status: &Status) -> Option<ServeError> {
-    let zero = crate::types::Revision(0);
+    let zero = mainstay_types::Revision(0);
     let refusals = [
         Refusal::MemberNotFound,
         Refusal::NotLearner,

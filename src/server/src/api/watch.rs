@@ -4,7 +4,7 @@
 //! which the task made its decisions. A watcher's `created` response comes before its events, and nothing follows
 //! its `canceled` response.
 //!
-//! The task takes events from the [`Hub`](crate::watch::Hub) in portions. If the client does not read, the channel to the client
+//! The task takes events from the [`Hub`](mainstay_store::watch::Hub) in portions. If the client does not read, the channel to the client
 //! fills up and the task waits. The hub then keeps a limited amount of data for the stream.
 //!
 //! NB: When the client closes its side of the stream, the server continues to send events. curl and the JSON
@@ -18,6 +18,18 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
+use mainstay_metrics::WatchResponses;
+use mainstay_net as net;
+use mainstay_net::grpc::sized;
+use mainstay_net::grpc::zero_copy::{Messages, Parts};
+use mainstay_proto::etcdserverpb::watch_create_request::FilterType;
+use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
+use mainstay_proto::watch_server::Watch;
+use mainstay_proto::{EVENTS_FIELD, EncodedWatchResponse, WatchHead, etcdserverpb as pb, mvccpb};
+use mainstay_runtime::{Instant, Lane};
+use mainstay_store::command::{KeyRange, KeyValue};
+use mainstay_store::watch::{Delivery, Encoded, RegisterError, WatchSpec};
+use mainstay_types::Revision;
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use tokio::sync::{Notify, mpsc};
@@ -25,20 +37,8 @@ use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Api, Kind, convert, fail, status, wants_leader};
-use crate::command::{KeyRange, KeyValue};
-use crate::metrics::WatchResponses;
-use crate::net;
-use crate::net::grpc::sized;
-use crate::net::messages::{InParts, Messages, Parts};
-use crate::proto::etcdserverpb as pb;
-use crate::proto::etcdserverpb::watch_create_request::FilterType;
-use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::watch_server::Watch;
-use crate::proto::{EVENTS_FIELD, EncodedWatchResponse, WatchHead, mvccpb};
-use crate::runtime::{Instant, Lane};
-use crate::server::{GiveWay, NotWatched, ServeError, WatchStream};
-use crate::types::Revision;
-use crate::watch::{Delivery, Encoded, RegisterError, WatchSpec};
+use crate::common::ServeError;
+use crate::frontend::{GiveWay, NotWatched, WatchStream};
 
 /// The number of responses that may wait for a slow client.
 const RESPONSES_MAX: usize = 16;
@@ -88,25 +88,24 @@ impl Watch for Api {
             None => drop(self.handle.runtime().spawn(Lane::Serve, "watch", session)),
         }
         let messages = Messages::new(stream);
-        let uncopied = messages.uncopied();
+        let uncopied = messages.uncopied(write_in_parts);
         let mut response = Response::new(Box::pin(messages) as Self::WatchStream);
         response.extensions_mut().insert(uncopied);
         Ok(response)
     }
 }
 
-impl InParts for EncodedWatchResponse {
-    fn write(mut self, parts: &mut Parts) {
-        let events = std::mem::take(&mut self.events);
-        let fields = std::mem::take(&mut self.fields);
-        self.encode(parts.next()).expect("the buffer grows as needed");
-        for event in events {
-            encode_key(EVENTS_FIELD, WireType::LengthDelimited, parts.next());
-            encode_varint(event.len() as u64, parts.next());
-            parts.push(event);
-        }
-        parts.push(fields);
+/// Encodes a response without copying its events.
+fn write_in_parts(mut response: EncodedWatchResponse, parts: &mut Parts) {
+    let events = std::mem::take(&mut response.events);
+    let fields = std::mem::take(&mut response.fields);
+    response.encode(parts.next()).expect("the buffer grows as needed");
+    for event in events {
+        encode_key(EVENTS_FIELD, WireType::LengthDelimited, parts.next());
+        encode_varint(event.len() as u64, parts.next());
+        parts.push(event);
     }
+    parts.push(fields);
 }
 
 impl Api {
@@ -318,7 +317,7 @@ impl Session {
     /// while the hub is locked.
     async fn deliver(&self) -> Result<(), Gone> {
         loop {
-            let most = crate::buggify!("watch_takes_little", 1, TAKE_BYTES);
+            let most = mainstay_runtime::buggify!("watch_takes_little", 1, TAKE_BYTES);
             let (taken, ended) = self.watchers.take(most);
             // A busy stream may never come to look at the member's status.
             self.end_on(self.may_continue()).await?;
@@ -419,7 +418,7 @@ impl Session {
     /// event.
     async fn send_fragments(&self, response: EncodedWatchResponse) -> Result<(), Gone> {
         let most = self.api.handle.limits().request_bytes_max + (512 << 10);
-        let most = crate::buggify!("watch_sends_each_event", 1, most);
+        let most = mainstay_runtime::buggify!("watch_sends_each_event", 1, most);
         if response.encoded_len() < most || response.events.len() < 2 {
             return self.send(response).await;
         }

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use crate::command::{Event, Later, LaterOf, OpOutcome, Outcome, TxnOutcome};
-use crate::lease::Change;
-use crate::machine::{Applied, Changes};
-use crate::metrics::Metrics;
+use mainstay_metrics::Metrics;
+use mainstay_store::command::{Event, Later, LaterOf, OpOutcome, Outcome, TxnOutcome};
+use mainstay_store::lease::Change;
+use mainstay_store::machine::{Applied, Changes};
 
 /// Operations on keys, by kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -91,7 +91,7 @@ pub(crate) fn count_read_only(metrics: &Metrics, txn: &TxnOutcome) {
 ///
 /// There is one difference. etcd also counts a range when a put or a delete returns the previous value. Here, an
 /// outcome does not show that.
-pub(super) fn count(metrics: &Metrics, applied: &Applied) {
+pub(crate) fn count(metrics: &Metrics, applied: &Applied) {
     let (mut deleted, mut put_bytes) = (0, 0);
     for (_, changes) in &applied.events {
         let events = match changes {
@@ -144,7 +144,7 @@ pub(super) fn count(metrics: &Metrics, applied: &Applied) {
 
 /// Adds the duration of a page of applied commands. Reading the clock for each command would cost more than most
 /// commands do, so they share the time equally.
-pub(super) fn time(metrics: &Metrics, applied: &Applied, took: Duration) {
+pub(crate) fn time(metrics: &Metrics, applied: &Applied, took: Duration) {
     let count: u64 = applied.counts.iter().map(|some| some.count).sum();
     let each = took / u32::try_from(count.max(1)).unwrap_or(u32::MAX);
     for some in &applied.counts {
@@ -155,11 +155,11 @@ pub(super) fn time(metrics: &Metrics, applied: &Applied, took: Duration) {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use mainstay_store::command::{KeyValue, RangeOutcome, RequestId};
+    use mainstay_store::machine::CommandCount;
+    use mainstay_types::{LeaseId, Revision};
 
     use super::*;
-    use crate::command::{KeyValue, RangeOutcome, RequestId};
-    use crate::machine::CommandCount;
-    use crate::types::{LeaseId, Revision};
 
     fn put(key: &'static str, value: &'static str) -> Event {
         let (key, value) =

@@ -10,13 +10,14 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use super::crew::Crew;
+use mainstay_runtime::{Instant, Runtime};
+use mainstay_store::auth::jwt::{Jwt, JwtError};
+use mainstay_store::auth::{Auth, Change, Identity, Known, TOKEN_LETTERS, Tokens, token_index};
+use mainstay_store::command::{Refusal, Secret};
+use mainstay_types::{ConnectionId, Index, Revision};
+
 use super::error::ServeError;
-use crate::auth::jwt::{Jwt, JwtError};
-use crate::auth::{Auth, Change, Identity, Known, TOKEN_LETTERS, Tokens, token_index};
-use crate::command::{Refusal, Secret};
-use crate::runtime::{Instant, Runtime};
-use crate::types::{ConnectionId, Index, Revision};
+use super::worker_pool::Crew;
 
 /// The maximum length of a password. bcrypt ignores all further bytes.
 const PASSWORD_BYTES_MAX: usize = 72;
@@ -80,7 +81,7 @@ impl Authentication {
     }
 
     /// Adds the tokens that entries have made.
-    pub(super) fn on(&self, changes: &[Change], now: Instant) {
+    pub(crate) fn on(&self, changes: &[Change], now: Instant) {
         if let TokenKind::Simple(tokens) = &self.tokens
             && !changes.is_empty()
         {
@@ -90,7 +91,7 @@ impl Authentication {
     }
 
     /// Returns the index that this member must have applied before it can know a token.
-    pub(super) fn made_at(&self, proof: &Proof) -> Option<Index> {
+    pub(crate) fn made_at(&self, proof: &Proof) -> Option<Index> {
         match (&self.tokens, proof) {
             (TokenKind::Simple(_), Proof::Token(token)) => token_index(&token.0),
             _ => None,
@@ -99,7 +100,7 @@ impl Authentication {
 
     /// Returns the identity that belongs to a proof. It normally has the current revision of the permissions. For
     /// a signed token, it has the revision at which the token was made.
-    pub(super) fn identify(
+    pub(crate) fn identify(
         &self,
         proof: &Proof,
         auth: &Auth,
@@ -129,7 +130,7 @@ impl Authentication {
     }
 
     /// Signs a token for a user. Returns `None` if tokens are created through the log instead.
-    pub(super) fn signed(
+    pub(crate) fn signed(
         &self,
         who: &Identity,
         runtime: &Runtime,
@@ -145,7 +146,7 @@ impl Authentication {
     }
 
     /// Returns random letters for a simple token.
-    pub(super) fn letters(runtime: &Runtime) -> Secret {
+    pub(crate) fn letters(runtime: &Runtime) -> Secret {
         let count = TOKEN_LETTERS.len() as u64;
         // Numbers at or above the last multiple of `count` are skipped, because they would make the first letters
         // more likely.
@@ -162,7 +163,7 @@ impl Authentication {
     ///
     /// # Errors
     /// If the password is too long.
-    pub(super) async fn hash(
+    pub(crate) async fn hash(
         &self,
         of: ConnectionId,
         password: Secret,
@@ -182,7 +183,7 @@ impl Authentication {
     }
 
     /// Tells whether a password matches a hash.
-    pub(super) async fn matches(
+    pub(crate) async fn matches(
         &self,
         of: ConnectionId,
         password: Secret,

@@ -2,7 +2,7 @@
 //! lack of space.
 //!
 //! If a write to the log or the store fails, the process ends, because only a restart can find out what is on
-//! disk. This module prevents that for a full disk. It checks the free space every [`INTERVAL`], and also when
+//! disk. This module prevents that for a full disk. It checks the free space twice a second (`maintenance/disk_monitor.rs`), and also when
 //! much was written since the last check. It raises etcd's NOSPACE alarm while there is still space for the
 //! operations that the alarm allows: deletes, compactions, lease revocations, and their log entries.
 //!
@@ -49,23 +49,15 @@
 //! Not covered: inodes, and quotas of the file system. `statvfs` does not report such quotas, so a write fails and
 //! the member stops.
 
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
-use std::time::Duration;
 
+use mainstay_raft::Payload;
+use mainstay_runtime::Disk;
+use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
+use mainstay_store::command::{AlarmAction, Command, Op};
+use mainstay_store::datadir::Places;
+use mainstay_types::NodeId;
 use tokio::sync::Notify;
-use tracing::{error, info, warn};
-
-use super::error::ServeError;
-use super::internals::{Internals, OnThread};
-use crate::auth::Identity;
-use crate::cluster::alarms::{Alarm, NOSPACE};
-use crate::command::{AlarmAction, Command, Op, Refusal, Sender, Txn, TxnOp};
-use crate::directory::Places;
-use crate::raft::{Payload, Role};
-use crate::runtime::{Disk, Runtime, Worker};
-use crate::types::{ConnectionId, NodeId};
 
 /// How the space of a disk is divided, depending on its size.
 ///
@@ -115,17 +107,9 @@ impl Shares {
 /// If less than this is free, this member proposes nothing at all. Even the alarm is a write to the log.
 const OUT_BYTES: u64 = 1 << 20;
 
-/// The time between two checks of the disk.
-const INTERVAL: Duration = Duration::from_millis(500);
-
 /// The estimated disk space for one byte of the log, used between two checks. It covers the log itself, and the
 /// row and the index pages in the store.
 const COST_FACTOR: i64 = 4;
-
-/// The alarm is cleared when the store is below the quota by this part of the quota, or by this many bytes if that
-/// is less.
-const QUOTA_MARGIN_PART: u64 = 10;
-const QUOTA_MARGIN_BYTES: u64 = 64 << 20;
 
 /// The known free space on this member's disk. All tasks that write or ask share it.
 #[derive(Debug)]
@@ -158,13 +142,13 @@ impl DiskSpace {
     }
 
     /// Tells whether this member refuses writes for lack of space.
-    pub(super) fn refuses(&self) -> bool {
+    pub(crate) fn refuses(&self) -> bool {
         self.refuses.load(Ordering::Relaxed)
     }
 
     /// Tells whether this member must not write any entry, not even one that frees space. The write could fail and
     /// stop this member, and then it could not serve reads either.
-    fn is_out(&self) -> bool {
+    pub(crate) fn is_out(&self) -> bool {
         self.refuses() && self.free.load(Ordering::Relaxed) < OUT_BYTES
     }
 
@@ -182,7 +166,7 @@ impl DiskSpace {
     pub(crate) fn spend(&self, bytes: usize) {
         let cost = i64::try_from(bytes).unwrap_or(i64::MAX).saturating_mul(COST_FACTOR);
         let before = self.left.fetch_sub(cost, Ordering::Relaxed);
-        if (before > 0 && before <= cost) || crate::buggify!("room_looks_early") {
+        if (before > 0 && before <= cost) || mainstay_runtime::buggify!("room_looks_early") {
             self.look.notify_one();
         }
     }
@@ -196,8 +180,24 @@ impl DiskSpace {
         self.shares.with_reusable(self.reusable.load(Ordering::Relaxed))
     }
 
+    /// Starts or stops refusing writes.
+    pub(crate) fn set_refuses(&self, refuses: bool) {
+        self.refuses.store(refuses, Ordering::Relaxed);
+    }
+
+    /// Completes when so much was written that the next check must come early.
+    pub(crate) async fn check_due(&self) {
+        self.look.notified().await;
+    }
+
+    /// Notes the bytes in the free pages of the store's file. They are only asked for if the disk is tight.
+    pub(crate) fn observe_reusable(&self, free: u64, reusable: impl FnOnce() -> u64) {
+        let is_tight = free < self.shares.again_bytes;
+        self.reusable.store(if is_tight { reusable() } else { 0 }, Ordering::Relaxed);
+    }
+
     /// Stores the result of a check. Returns whether the disk has become short, or is not short any more.
-    fn observe(&self, free: u64) -> bool {
+    pub(crate) fn observe(&self, free: u64) -> bool {
         self.free.store(free, Ordering::Relaxed);
         let was = self.is_short();
         let Shares { reserve_bytes, again_bytes, .. } = self.current_shares();
@@ -232,227 +232,17 @@ pub(crate) fn found<'a>(
     })
 }
 
-/// Returns the size at which the store accepts no further data: its quota, or the end of its address space.
-fn quota(internals: &Internals) -> u64 {
-    let most = internals.reader().store().storage().bytes_max();
-    internals.limits().quota_bytes.map_or(most, |quota| quota.min(most))
-}
-
 /// Tells whether the free space is enough for a batch of the store. Its index pages take about as much as its changes.
-pub(super) fn has_space(free: u64, batch_bytes: usize) -> bool {
+pub(crate) fn has_space(free: u64, batch_bytes: usize) -> bool {
     free >= OUT_BYTES + 2 * u64::try_from(batch_bytes).expect("a size in memory fits")
-}
-
-/// Returns the size below which the alarm of a store is cleared.
-fn clear_below(quota: u64) -> u64 {
-    quota - (quota / QUOTA_MARGIN_PART).min(QUOTA_MARGIN_BYTES)
-}
-
-/// The bytes that a put counts against the quota in addition to its key and value. The number is etcd's.
-const PUT_OVERHEAD_BYTES: u64 = 256;
-
-/// The bytes that a new lease counts against the quota. The number is etcd's.
-const GRANT_BYTES: u64 = 64;
-
-/// Estimates how many bytes a command adds to the store. Commands that free space cost nothing.
-fn cost(op: &Op) -> u64 {
-    match op {
-        Op::Put(put) => PUT_OVERHEAD_BYTES + (put.key.len() + put.value.len()) as u64,
-        Op::Txn(txn) => txn_cost(txn),
-        Op::LeaseGrant { .. } => GRANT_BYTES,
-        _ => 0,
-    }
-}
-
-/// A transaction costs as much as the larger of its two branches.
-fn txn_cost(txn: &Txn) -> u64 {
-    let branch = |ops: &[TxnOp]| -> u64 {
-        ops.iter()
-            .map(|op| match op {
-                TxnOp::Put(put) => PUT_OVERHEAD_BYTES + (put.key.len() + put.value.len()) as u64,
-                TxnOp::Txn(txn) => txn_cost(txn),
-                TxnOp::Range(_) | TxnOp::DeleteRange(_) => 0,
-            })
-            .sum()
-    };
-    branch(&txn.success).max(branch(&txn.failure))
-}
-
-/// Refuses a write that would exceed the store's quota, or that this member's disk has no space for. In both
-/// cases, it also raises the alarm, so that every member refuses writes.
-pub(super) async fn check_write(internals: &Internals, op: &Op) -> Result<(), ServeError> {
-    let disk_space = internals.disk_space();
-    let refused = Err(ServeError::Refused(Refusal::NoSpace, internals.reader().revision()));
-    if disk_space.is_out() {
-        return refused;
-    }
-    let bytes = cost(op);
-    if bytes == 0 {
-        return Ok(());
-    }
-    let (quota, used) = (quota(internals), internals.reader().store().storage().quota_bytes());
-    let over = used + bytes >= quota;
-    if !over && !disk_space.refuses() {
-        return Ok(());
-    }
-    let own = internals.id().0;
-    // NB: The alarm is raised once. Raising it with each refused write would fill the log.
-    if internals.reader().alarms().iter().any(|on| (on.kind, on.member) == (NOSPACE, own)) {
-        return refused;
-    }
-    if over {
-        warn!(quota, "message exceeded backend quota; raising alarm");
-    }
-    let alarm = Op::Alarm { action: AlarmAction::ActivateAutomatic, member: own, alarm: NOSPACE };
-    internals.submit(ConnectionId(0), Sender::Member, Identity::default(), alarm).await?;
-    refused
-}
-
-/// Checks the free space under `dirs` as long as the member runs.
-pub(crate) async fn watch(
-    runtime: Runtime,
-    internals: Internals,
-    dirs: [PathBuf; 2],
-    clears: bool,
-) {
-    let disk_space = internals.disk_space().clone();
-    let mut status = internals.watch_status();
-    let member = Watched { shared: Arc::downgrade(&internals.shared), clears };
-    drop(internals);
-    let worker = runtime.worker("disk-space");
-    let mut blind = false;
-    loop {
-        match ask(&worker, runtime.disk(), dirs.clone()).await {
-            Some(Ok(free)) => {
-                blind = false;
-                let is_tight = free < disk_space.shares.again_bytes;
-                let reusable = if is_tight { member.reusable_bytes() } else { 0 };
-                disk_space.reusable.store(reusable, Ordering::Relaxed);
-                let turned = disk_space.observe(free);
-                if member.act(&disk_space, turned).await.is_none() {
-                    return;
-                }
-            }
-            Some(Err(error)) if !blind => {
-                blind = true;
-                warn!(%error, "the file system does not say how much is free");
-            }
-            Some(Err(_)) => {}
-            None => return,
-        }
-        let pause = runtime.sleep(INTERVAL);
-        tokio::select! {
-            biased;
-            // An error means that the driver has ended, so the member has stopped too.
-            _ = status.wait_for(|status| status.stopped.is_some()) => return,
-            () = disk_space.look.notified() => {}
-            () = pause => {}
-        }
-    }
-}
-
-/// Returns the smallest free space of the directories.
-async fn ask(
-    worker: &Worker,
-    disk: Arc<dyn Disk>,
-    dirs: [PathBuf; 2],
-) -> Option<std::io::Result<u64>> {
-    let free = move || {
-        dirs.iter()
-            .map(|dir| disk.free_bytes(dir))
-            .try_fold(u64::MAX, |least, free| free.map(|free| least.min(free)))
-    };
-    worker.ask(free).await
-}
-
-struct Watched {
-    shared: Weak<OnThread>,
-    clears: bool,
-}
-
-impl Watched {
-    /// Returns the bytes in the free pages of the store's file that the next batch will not take.
-    fn reusable_bytes(&self) -> u64 {
-        let Some(member) = self.shared.upgrade() else { return 0 };
-        let store = member.reader.store();
-        store.storage().file_bytes().saturating_sub(store.storage().quota_bytes())
-    }
-
-    /// Raises or clears alarms, depending on the free space. Returns `None` once the member is gone.
-    async fn act(&self, disk_space: &DiskSpace, turned: bool) -> Option<()> {
-        let internals = Internals { shared: self.shared.upgrade()? };
-        let own = internals.id();
-        let alarms = internals.reader().alarms();
-        let on = alarms.iter().any(|alarm| alarm.kind == NOSPACE && alarm.member == own.0);
-        let (needed, free) = (needed(&internals, disk_space.refuses()), disk_space.free_bytes());
-        let refuses = disk_space.is_short() && needed;
-        disk_space.refuses.store(refuses, Ordering::Relaxed);
-        match (turned, disk_space.is_short()) {
-            (true, true) if needed => {
-                error!(free, "the disk is nearly full; writes are refused until there is room");
-            }
-            (true, true) => error!(
-                free,
-                "the disk is nearly full; the cluster goes on, and without this member once it is full"
-            ),
-            (true, false) => info!(free, "there is room on the disk again"),
-            (false, _) => {}
-        }
-        if disk_space.is_out() {
-            return Some(());
-        }
-        let is_automatic =
-            || internals.reader().is_automatic(Alarm { kind: NOSPACE, member: own.0 });
-        if refuses && !on {
-            set(&internals, AlarmAction::ActivateAutomatic, own.0).await;
-        } else if !refuses && self.clears && is_automatic() {
-            let used = internals.reader().store().storage().quota_bytes();
-            // After a restart, the entries that are not applied yet may contain an operator's alarm.
-            if used < clear_below(quota(&internals))
-                && internals.read_barrier().await.is_ok()
-                && is_automatic()
-                && set(&internals, AlarmAction::Deactivate, own.0).await
-            {
-                info!(used, free, "there is room again: the alarm is taken back");
-            }
-        }
-        if self.clears && internals.status().role == Role::Leader {
-            let members = internals.reader().members();
-            for alarm in alarms.iter().filter(|alarm| alarm.kind == NOSPACE) {
-                if members.is_removed(NodeId(alarm.member)) {
-                    set(&internals, AlarmAction::Deactivate, alarm.member).await;
-                }
-            }
-        }
-        Some(())
-    }
-}
-
-/// Raises or clears an alarm. A failure does not matter, because the next check tries again.
-async fn set(internals: &Internals, action: AlarmAction, member: u64) -> bool {
-    internals.propose(Op::Alarm { action, member, alarm: NOSPACE }).await.is_ok()
-}
-
-/// Tells whether the cluster needs this member for its quorum. The answer becomes true as soon as connections
-/// break. It becomes false only after the others have been connected for a while. So a short interruption does not
-/// change it back and forth.
-fn needed(internals: &Internals, was: bool) -> bool {
-    let (members, reachable) = (internals.reader().members(), internals.reachable());
-    if !members.voters().any(|id| id == internals.id()) {
-        return false;
-    }
-    let others = if was { &reachable.settled } else { &reachable.connected };
-    let voters = members.voters().count();
-    let reached = members.voters().filter(|id| others.contains(id)).count();
-    reached < voters / 2 + 1
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use mainstay_store::command::RequestId;
 
     use super::*;
-    use crate::command::RequestId;
 
     const LARGE: u64 = 1 << 40;
     const RESERVE_BYTES: u64 = 96 << 20;
@@ -537,11 +327,5 @@ mod tests {
         disk_space.observe(RESERVE_BYTES + 8);
         disk_space.spend(2);
         assert!(looked(&disk_space));
-    }
-
-    #[test]
-    fn the_alarm_of_a_quota_is_taken_back_well_below_it() {
-        assert_eq!(clear_below(1000), 900);
-        assert_eq!(clear_below(2 << 30), (2 << 30) - (64 << 20));
     }
 }

@@ -1,10 +1,10 @@
 //! The reasons for not serving a request. The API maps each reason to a code and a text. This module does not
 //! depend on gRPC.
 
-use crate::auth::jwt::JwtError;
-use crate::cluster::{Undowngradable, UnsafeChange};
-use crate::command::Refusal;
-use crate::types::Revision;
+use mainstay_store::auth::jwt::JwtError;
+use mainstay_store::cluster::{Undowngradable, UnsafeChange};
+use mainstay_store::command::Refusal;
+use mainstay_types::Revision;
 
 /// The reason for not serving a request.
 ///

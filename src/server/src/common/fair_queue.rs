@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::types::ConnectionId;
+use mainstay_types::ConnectionId;
 
 /// The queue. See the module's text.
 pub(crate) struct Turns<T> {

@@ -2,9 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::command::RequestId;
-use crate::raft::ProposalId;
-use crate::types::NodeId;
+use mainstay_raft::ProposalId;
+use mainstay_store::command::RequestId;
+use mainstay_types::NodeId;
 
 /// Creates the request ids for one start of a member, and recognises them.
 #[derive(Debug)]

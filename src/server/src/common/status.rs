@@ -1,8 +1,9 @@
 //! The state of a member. The driver publishes it in each turn.
 
+use mainstay_raft::{Node, Role};
+use mainstay_types::{Index, LogPosition, NodeId, Term};
+
 use super::StopReason;
-use crate::raft::{Node, Role};
-use crate::types::{Index, LogPosition, NodeId, Term};
 
 /// A member's state in some turn of the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,11 +11,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mainstay_runtime::{Disk, Lane, OpenHow, Runtime, Worker, buggify};
+use mainstay_store::storage::Closing;
 use tracing::warn;
-
-use crate::buggify;
-use crate::runtime::{Disk, Lane, OpenHow, Runtime, Worker};
-use crate::storage::Closing;
 
 /// The time between two checks whether the last reader of a store is done.
 const CLOSED_POLL: Duration = Duration::from_millis(50);
@@ -27,7 +25,7 @@ const STEP_BYTES: u64 = 4 << 20;
 ///
 /// NB: No worker may wait for the last reader, because that reader may be a slow client. The batches of the current
 /// store would queue up behind it in memory.
-pub(super) fn remove_when_closed(
+pub(crate) fn remove_when_closed(
     runtime: &Runtime,
     worker: &Worker,
     closing: Option<Closing>,
@@ -69,8 +67,9 @@ fn remove_a_part(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_runtime::files::Files;
+
     use super::*;
-    use crate::runtime::files::Files;
 
     #[test]
     fn a_large_file_becomes_shorter_before_it_is_deleted() {

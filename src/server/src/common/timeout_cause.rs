@@ -6,26 +6,27 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mainstay_runtime::Instant;
+use mainstay_types::NodeId;
+
 use super::error::ServeError;
-use crate::runtime::Instant;
-use crate::types::NodeId;
 
 /// The state of this member when writes are late.
 #[derive(Debug)]
-pub(super) struct Lateness {
-    pub(super) own: NodeId,
-    pub(super) leader: Option<NodeId>,
+pub(crate) struct Lateness {
+    pub(crate) own: NodeId,
+    pub(crate) leader: Option<NodeId>,
     /// When this member last learned of a new leader.
-    pub(super) leader_since: Option<Instant>,
-    pub(super) election_timeout: Duration,
-    pub(super) voters: Vec<NodeId>,
+    pub(crate) leader_since: Option<Instant>,
+    pub(crate) election_timeout: Duration,
+    pub(crate) voters: Vec<NodeId>,
     /// The connected members, each with the start of its connection.
-    pub(super) connected: BTreeMap<NodeId, Instant>,
+    pub(crate) connected: BTreeMap<NodeId, Instant>,
 }
 
 impl Lateness {
     /// Returns the error for a write that came in at `since` and was taken by Raft.
-    pub(super) fn reason(&self, since: Instant) -> ServeError {
+    pub(crate) fn reason(&self, since: Instant) -> ServeError {
         let lost_leader = self.leader_since.is_some_and(|elected| {
             // The former leader may have failed up to two election timeouts before the next one was elected.
             since < elected && elected < since + self.election_timeout * 2

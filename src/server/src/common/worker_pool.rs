@@ -7,12 +7,12 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use mainstay_runtime::{Job, Worker};
+use mainstay_types::ConnectionId;
 use tokio::sync::oneshot;
 
 use super::error::ServeError;
-use super::turns::Turns;
-use crate::runtime::{Job, Worker};
-use crate::types::ConnectionId;
+use super::fair_queue::Turns;
 
 /// The workers. See the module's text.
 pub(crate) struct Crew {

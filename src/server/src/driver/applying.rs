@@ -25,24 +25,24 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use mainstay_metrics::Metrics;
+use mainstay_raft::{Entry, Payload, SnapshotRequest};
+use mainstay_runtime::{Instant, Runtime, Worker, buggify};
+use mainstay_store::command::Command;
+use mainstay_store::machine::snapshot::Sender;
+use mainstay_store::machine::{Applied, Changes, Machine, MachineError, Reader};
+use mainstay_store::storage::Storage;
+use mainstay_store::watch::Hub;
+use mainstay_types::{Index, LogPosition};
 use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
-use super::error::ServeError;
+use super::Settings;
 use super::event::Event;
 use super::snapshots::Opened;
 use super::store_writer::StoreWriter;
-use super::{Settings, counting};
-use crate::buggify;
-use crate::command::Command;
-use crate::machine::snapshot::Sender;
-use crate::machine::{Applied, Changes, Machine, MachineError, Reader};
-use crate::metrics::Metrics;
-use crate::raft::{Entry, Payload, SnapshotRequest};
-use crate::runtime::{Instant, Runtime, Worker};
-use crate::storage::Storage;
-use crate::types::{Index, LogPosition};
-use crate::watch::Hub;
+use crate::common::apply_metrics;
+use crate::common::error::ServeError;
 
 /// A task that needs the machine.
 pub(super) enum Task {
@@ -181,10 +181,10 @@ impl Applier {
         if done == 0 {
             return (0, applied, Duration::ZERO);
         }
-        counting::count(&self.metrics, &applied);
+        apply_metrics::count(&self.metrics, &applied);
         publish(&self.hub, &mut applied);
         let took = self.runtime.now() - began;
-        counting::time(&self.metrics, &applied, took);
+        apply_metrics::time(&self.metrics, &applied, took);
         (done, applied, took)
     }
 
@@ -210,11 +210,11 @@ impl Applier {
                     Err(error) => return drop(events.send(Event::Unreadable(error.to_string()))),
                 }
             }
-            counting::count(&metrics, &applied);
+            apply_metrics::count(&metrics, &applied);
             let finish = move || {
                 publish(&hub, &mut applied);
                 let took = clock.now() - began;
-                counting::time(&metrics, &applied, took);
+                apply_metrics::time(&metrics, &applied, took);
                 let left = entries.split_off(done);
                 let back = AppliedApart { machine, done: entries.into(), left, applied, took };
                 // An error means that the driver has ended, so nobody needs the machine.

@@ -15,20 +15,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_metrics::Metrics;
+use mainstay_raft::{
+    ConfChange, Envelope, Input, Node, Proposal, ReadId, Ready, Role, SnapshotMeta, Ticket,
+};
+use mainstay_runtime::buggify;
+use mainstay_store::command::Refusal;
+use mainstay_store::wal::Mark;
+use mainstay_types::{Index, NodeId};
 use tracing::{info, warn};
 
 use super::Settings;
-use super::error::ServeError;
-use super::log_writer::{HandOver, LogWriter};
-use crate::buggify;
-use crate::command::Refusal;
-use crate::metrics::Metrics;
-use crate::raft::{
-    ConfChange, Envelope, Input, Node, Proposal, ReadId, Ready, Role, SnapshotMeta, Ticket,
-};
-use crate::storage::log::Mark;
+use super::wal_writer::{HandOver, LogWriter};
+use crate::common::error::ServeError;
 use crate::transport::Transport;
-use crate::types::{Index, NodeId};
 
 /// If the log in memory is larger than this, it is trimmed as soon as possible.
 const LOG_BYTES_MAX: u64 = 64 << 20;
@@ -195,7 +195,7 @@ impl Consensus {
         if buggify!("message_comes_twice") {
             // A transport must not repeat proposals or refusals. A repeated proposal would be in the log twice. A
             // repeated refusal can have the same effect, because each refusal allows another attempt.
-            use crate::raft::Message::{Propose, ProposeRefused};
+            use mainstay_raft::Message::{Propose, ProposeRefused};
             let again =
                 |one: &&Envelope| !matches!(one.message, Propose { .. } | ProposeRefused { .. });
             messages.extend(messages.first().filter(again).cloned());

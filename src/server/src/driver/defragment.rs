@@ -21,19 +21,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_metrics::Metrics;
+use mainstay_runtime::{Lane, Runtime, Worker, buggify};
+use mainstay_store::machine::Reader;
+use mainstay_store::storage::{
+    Copied, Storage, StorageError, StorageOptions, closing, generations,
+};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
 use super::Settings;
-use super::disk_space::DiskSpace;
-use super::error::ServeError;
 use super::event::Event;
-use super::removal::remove_when_closed;
-use crate::buggify;
-use crate::machine::Reader;
-use crate::metrics::Metrics;
-use crate::runtime::{Lane, Runtime, Worker};
-use crate::storage::{Copied, Storage, StorageError, StorageOptions, closing, generations};
+use crate::common::disk_space::DiskSpace;
+use crate::common::error::ServeError;
+use crate::common::store_cleanup::remove_when_closed;
 
 /// The size of a piece. Writing and syncing it takes some ten milliseconds. With smaller pieces, the copy takes longer and disturbs
 /// the log more often.

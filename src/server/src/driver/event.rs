@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_raft::Envelope;
+use mainstay_runtime::Instant;
+use mainstay_store::auth::Principal;
+use mainstay_store::cluster::{Change, Member};
+use mainstay_store::command::RequestId;
+use mainstay_store::machine::snapshot::Sender;
+use mainstay_store::storage::{FlushJob, StorageError};
+use mainstay_types::{ConnectionId, Index, LeaseId, LogPosition, NodeId};
 use tokio::sync::oneshot;
 
-use super::error::ServeError;
-use super::log_writer::LogReport;
+use super::wal_writer::LogReport;
 use super::{proposals, reads};
-use crate::auth::Principal;
-use crate::cluster::{Change, Member};
-use crate::command::RequestId;
-use crate::machine::snapshot::Sender;
-use crate::raft::Envelope;
-use crate::runtime::Instant;
-use crate::storage::{FlushJob, StorageError};
-use crate::types::{ConnectionId, Index, LeaseId, LogPosition, NodeId};
+use crate::common::error::ServeError;
 
 /// The members after a change. `None` means that Raft did not accept the change, so it is in no log.
 pub(crate) type MembersAnswer = Result<Option<Vec<Member>>, ServeError>;
@@ -82,7 +82,7 @@ pub(crate) enum Event {
     SnapshotArrived(Box<super::snapshots::Arrived>),
     /// The store directory was switched to the staged snapshot, or the switch failed.
     SnapshotOpened(Box<super::snapshots::Opened>),
-    /// This member is about to stop. See [`NodeStatus::is_draining`](super::NodeStatus::is_draining).
+    /// This member is about to stop. See [`NodeStatus::is_draining`](crate::common::NodeStatus::is_draining).
     Drain,
     /// This member has to stop. If it leads, it transfers leadership first.
     Stop { done: oneshot::Sender<()> },

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mainstay_runtime::{Instant, Runtime, Worker};
+use mainstay_store::datadir::presence::Presence;
 use tokio::sync::mpsc;
 
 use super::event::Event;
-use crate::directory::presence::Presence;
-use crate::runtime::{Instant, Runtime, Worker};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

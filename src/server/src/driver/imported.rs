@@ -28,14 +28,14 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mainstay_raft::{Entry, Node, Payload, Role};
+use mainstay_runtime::Instant;
+use mainstay_store::command::{Command, Op};
+use mainstay_types::{Index, NodeId};
 use tracing::info;
 
-use super::driver::ENTRIES_PER_PAGE_MAX;
+use super::ENTRIES_PER_PAGE_MAX;
 use super::snapshots::Staged;
-use crate::command::{Command, Op};
-use crate::raft::{Entry, Node, Payload, Role};
-use crate::runtime::Instant;
-use crate::types::{Index, NodeId};
 
 /// The pause between two attempts to get on.
 const RETRY: Duration = Duration::from_secs(2);

@@ -18,18 +18,18 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use mainstay_raft::{Entry, Node, Payload, ReadId};
+use mainstay_runtime::Instant;
+use mainstay_store::auth::Principal;
+use mainstay_store::cluster::alarms;
+use mainstay_store::command::{AuthOp, Command, Op, RequestId, Sender};
+use mainstay_store::lease::{self, Clock, ClockOptions, Proposal, Renewal};
+use mainstay_store::machine::Reader;
+use mainstay_types::{Index, LeaseId, Term};
 use tokio::sync::oneshot;
 
-use super::error::ServeError;
 use super::replies::{Replies, Reply};
-use crate::auth::Principal;
-use crate::cluster::alarms;
-use crate::command::{AuthOp, Command, Op, RequestId, Sender};
-use crate::lease::{self, Clock, ClockOptions, Proposal, Renewal};
-use crate::machine::Reader;
-use crate::raft::{Entry, Node, Payload, ReadId};
-use crate::runtime::Instant;
-use crate::types::{Index, LeaseId, Term};
+use crate::common::error::ServeError;
 
 /// The minimum time between two polls of the clock. It lets many leases share one turn.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -38,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The number of leases in one answer to a request for all of them.
-pub(super) const LEASES_PER_PAGE: usize = 4096;
+pub(crate) const LEASES_PER_PAGE: usize = 4096;
 
 /// The channel for the TTL of a renewed lease in seconds, or 0 if there is no such lease.
 pub(crate) type RenewReply = Reply<i64>;

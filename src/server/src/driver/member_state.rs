@@ -10,18 +10,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_metrics::Metrics;
+use mainstay_raft::{Node, SoftState};
+use mainstay_runtime::{Instant, latest};
+use mainstay_store::cluster::Membership;
+use mainstay_store::machine::Reader;
+use mainstay_types::{LogPosition, NodeId};
 use tracing::{error, info};
 
-use super::StopReason;
-use super::disk_space::DiskSpace;
-use super::member_log::log_changes;
-use super::status::NodeStatus;
-use crate::cluster::Membership;
-use crate::machine::Reader;
-use crate::metrics::Metrics;
-use crate::raft::{Node, SoftState};
-use crate::runtime::{Instant, latest};
-use crate::types::{LogPosition, NodeId};
+use super::membership_logging::log_changes;
+use crate::common::StopReason;
+use crate::common::disk_space::DiskSpace;
+use crate::common::status::NodeStatus;
 
 /// How long a removed member keeps running, so that it can tell the others what is committed. The value is etcd's.
 const REMOVED_LINGER: Duration = Duration::from_secs(1);

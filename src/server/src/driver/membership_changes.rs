@@ -18,16 +18,17 @@
 //! for ever. So the success message is held back until another member leads, or for a limited time
 //! ([`MembershipChanges::release`]).
 
-use super::error::ServeError;
+use mainstay_raft::{Payload, Proposal, Refusal as RaftRefusal};
+use mainstay_runtime::Instant;
+use mainstay_store::auth::Principal;
+use mainstay_store::cluster::Change;
+use mainstay_store::command::{Outcome, RequestId};
+use mainstay_store::machine::{Reader, conf_change_by};
+use mainstay_types::Term;
+
 use super::event::{MembersAnswer, MembersReply};
-use super::request_ids::RequestIds;
-use crate::auth::Principal;
-use crate::cluster::Change;
-use crate::command::{Outcome, RequestId};
-use crate::machine::{Reader, conf_change_by};
-use crate::raft::{Payload, Proposal, Refusal as RaftRefusal};
-use crate::runtime::Instant;
-use crate::types::Term;
+use crate::common::error::ServeError;
+use crate::common::request_ids::RequestIds;
 
 struct Waiter {
     id: RequestId,

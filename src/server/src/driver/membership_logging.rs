@@ -3,10 +3,9 @@
 //! Changes arrive in log entries or in a snapshot, which may contain many of them. So this module compares the states
 //! before and after.
 
+use mainstay_store::cluster::{Membership, Version};
+use mainstay_types::NodeId;
 use tracing::info;
-
-use crate::cluster::{Membership, Version};
-use crate::types::NodeId;
 
 /// Logs the differences between two states of the membership, as the member `own` sees them.
 pub(crate) fn log_changes(before: &Membership, after: &Membership, own: NodeId) {

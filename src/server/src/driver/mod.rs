@@ -22,44 +22,79 @@
 //! - The driver publishes the member's status before it answers. So a client's next request sees at least that status.
 //! - After a failure, the driver carries out nothing more, and ends after the turn.
 //! - After an orderly stop, the store's file has everything that was applied.
+//!
+//! # Parts
+//!
+//! - [`consensus`] steps the Raft node. [`wal_writer`] has the queue in front of the write-ahead log.
+//! - [`applying`] applies entries and publishes events. [`store_writer`] writes the changes to the store's file.
+//! - [`pending_requests`] keeps the callers that wait. [`replies`] delivers their responses.
+//! - [`transfer`] hands leadership over. [`member_state`] knows why a member ends.
+//! - [`snapshots`] transfers snapshots between members. [`defragment`] replaces the store with a compact copy.
+//! - [`imported`] brings members that were taken over from etcd to one state.
+
+mod applying;
+mod consensus;
+mod defragment;
+pub(crate) mod event;
+mod file_check;
+mod imported;
+pub(crate) mod leases;
+mod member_state;
+mod membership_changes;
+mod membership_logging;
+mod peer_inbox;
+mod pending_requests;
+mod proposals;
+mod reads;
+pub(crate) mod replies;
+mod requests;
+mod settings;
+mod snapshots;
+mod store_writer;
+mod transfer;
+mod wal_writer;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+pub(crate) use event::Event;
+use mainstay_raft::{self as raft, Entry, Role, SnapshotRequest};
+use mainstay_runtime::{Instant, Runtime, buggify, latest, timeout};
+use mainstay_store::auth;
+use mainstay_store::command::Op;
+use mainstay_store::machine::snapshot::Sender;
+use mainstay_store::machine::{Applied, Machine};
+use mainstay_store::wal::Log;
+use mainstay_store::watch::Hub;
+use mainstay_types::{ConnectionId, Index, NodeId};
+pub(crate) use membership_logging::log_changes;
+pub(crate) use peer_inbox::Mailbox;
+pub(crate) use pending_requests::CHANGE_TIMEOUT;
+pub(crate) use settings::{Settings, peer_addresses};
+pub(crate) use snapshots::{Incoming, IncomingError};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info, warn};
 
-use super::applying::{Applier, Task};
-use super::callers::Callers;
-use super::consensus::Consensus;
-use super::defragment::Defragmentation;
-use super::disk_space::has_space;
-use super::error::ServeError;
-use super::event::Event;
-use super::file_check::FileCheck;
-use super::imported::{Imported, Step};
-use super::lateness::Lateness;
-use super::log_writer::{LogReport, LogWriter};
-use super::member_state::MemberState;
-use super::request_ids::RequestIds;
-use super::requests::Proposed;
-use super::snapshots::{Arrived, Opened, Snapshots, Staged};
-use super::status::NodeStatus;
-use super::store_writer::StoreWriter;
-use super::transfer::Transfers;
-use super::{Settings, StopReason};
-use crate::auth;
-use crate::buggify;
-use crate::command::Op;
-use crate::machine::snapshot::Sender;
-use crate::machine::{Applied, Machine};
-use crate::raft::{self, Entry, Role, SnapshotRequest};
-use crate::runtime::{Instant, Runtime, latest, timeout};
-use crate::storage::log::Log;
+use self::applying::{Applier, Task};
+use self::consensus::Consensus;
+use self::defragment::Defragmentation;
+use self::file_check::FileCheck;
+use self::imported::{Imported, Step};
+use self::member_state::MemberState;
+use self::pending_requests::Callers;
+use self::requests::Proposed;
+use self::snapshots::{Arrived, Opened, Snapshots, Staged};
+use self::store_writer::StoreWriter;
+use self::transfer::Transfers;
+use self::wal_writer::{LogReport, LogWriter};
+use crate::common::StopReason;
+use crate::common::disk_space::has_space;
+use crate::common::error::ServeError;
+use crate::common::request_ids::RequestIds;
+use crate::common::status::NodeStatus;
+use crate::common::timeout_cause::Lateness;
 use crate::transport::Transport;
-use crate::types::{ConnectionId, Index, NodeId};
-use crate::watch::Hub;
 
 /// The maximum number of events in one turn. It limits how long the first of them waits for the node's reaction.
 const EVENTS_PER_TURN_MAX: usize = 1024;
@@ -639,7 +674,7 @@ impl Driver {
         let members = self.applier.reader().members();
         self.member.members_changed(&members);
         let (own, transport) = (self.settings.id, self.consensus.transport());
-        transport.set_peers(super::peer_addresses(&members, own));
+        transport.set_peers(peer_addresses(&members, own));
         if members.is_removed(own) {
             self.member.removed(self.runtime.now());
         }

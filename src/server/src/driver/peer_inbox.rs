@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use mainstay_raft::Envelope;
+use mainstay_runtime::{LogLimit, Runtime};
+use mainstay_store::machine::Reader;
+use mainstay_types::{ClusterId, NodeId};
 use tokio::sync::mpsc;
 use tracing::warn;
 
 use super::event::Event;
-use crate::machine::Reader;
-use crate::raft::Envelope;
-use crate::runtime::{LogLimit, Runtime};
 use crate::transport::{Hello, Inbox, REMOVED};
-use crate::types::{ClusterId, NodeId};
 
 /// The text with which a member of another cluster is refused.
 const OTHER_CLUSTER: &str = "cluster ID mismatch";

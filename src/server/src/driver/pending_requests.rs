@@ -14,29 +14,31 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_metrics::Metrics;
+use mainstay_raft::{
+    Entry, Node, Payload, Proposal, ReadFailure, ReadId, Ready, Refusal, RefusedProposal, Role,
+};
+use mainstay_runtime::{Instant, Runtime, buggify};
+use mainstay_store::auth::Principal;
+use mainstay_store::cluster::Change;
+use mainstay_store::command::{Command, Op};
+use mainstay_store::machine::{Applied, Reader};
+use mainstay_types::{ConnectionId, Index, Term};
+
 use super::Settings;
-use super::error::ServeError;
 use super::event::MembersReply;
-use super::internals::CHANGE_TIMEOUT;
-use super::lateness::Lateness;
 use super::leases::LeaderLeases;
 use super::membership_changes::MembershipChanges;
 use super::proposals::Proposals;
 use super::reads::Reads;
 use super::replies::Replies;
-use super::request_ids::RequestIds;
 use super::requests::{Proposed, Requests};
-use crate::auth::Principal;
-use crate::buggify;
-use crate::cluster::Change;
-use crate::command::{Command, Op};
-use crate::machine::{Applied, Reader};
-use crate::metrics::Metrics;
-use crate::raft::{
-    Entry, Node, Payload, Proposal, ReadFailure, ReadId, Ready, Refusal, RefusedProposal, Role,
-};
-use crate::runtime::{Instant, Runtime};
-use crate::types::{ConnectionId, Index, Term};
+use crate::common::error::ServeError;
+use crate::common::request_ids::RequestIds;
+use crate::common::timeout_cause::Lateness;
+
+/// How long a call waits for a membership change. Callers usually give up earlier.
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The pause before the driver repeats a failed request for a read index. The value is etcd's.
 const READ_RETRY: Duration = Duration::from_millis(500);

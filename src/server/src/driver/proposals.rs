@@ -25,14 +25,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use mainstay_raft::{Payload, Proposal};
+use mainstay_runtime::Instant;
+use mainstay_store::command::{Outcome, RequestId};
+use mainstay_types::{ConnectionId, Term};
 
-use super::error::ServeError;
 use super::replies::{self, Replies};
-use super::request_ids::RequestIds;
-use crate::command::{Outcome, RequestId};
-use crate::raft::{Payload, Proposal};
-use crate::runtime::Instant;
-use crate::types::{ConnectionId, Term};
+use crate::common::error::ServeError;
+use crate::common::request_ids::RequestIds;
 
 /// The channel to the caller that proposed a command.
 pub(crate) type Reply = replies::Reply<Outcome>;
@@ -156,7 +156,7 @@ impl Proposals {
     pub(crate) fn retry(&mut self, term: Term) -> Vec<Proposal> {
         let mut proposals = Vec::new();
         let mut again = std::mem::take(&mut self.again);
-        if crate::buggify!("proposals_go_again_one_by_one") && again.len() > 1 {
+        if mainstay_runtime::buggify!("proposals_go_again_one_by_one") && again.len() > 1 {
             self.again = again.split_off(1);
         }
         for id in again {
@@ -232,11 +232,12 @@ impl Proposals {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use mainstay_types::{NodeId, Revision};
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::types::{NodeId, Revision};
-    use std::time::Duration;
 
     fn at(seconds: u64) -> Instant {
         Instant(Duration::from_secs(seconds))

@@ -12,11 +12,12 @@
 
 use std::collections::BTreeMap;
 
-use super::error::ServeError;
+use mainstay_raft::ReadId;
+use mainstay_runtime::Instant;
+use mainstay_types::Index;
+
 use super::replies::{self, Replies};
-use crate::raft::ReadId;
-use crate::runtime::Instant;
-use crate::types::Index;
+use crate::common::error::ServeError;
 
 /// The channel that a read waits on.
 pub(crate) type Reply = replies::Reply<()>;
@@ -58,7 +59,7 @@ impl Reads {
         }
         let id = self.next_id();
         let mut asking = std::mem::take(&mut self.new);
-        if crate::buggify!("reads_share_no_question") {
+        if mainstay_runtime::buggify!("reads_share_no_question") {
             self.new = asking.split_off(1);
         }
         let before = self.asked.insert(id, asking);
@@ -156,10 +157,11 @@ fn refuse(waiters: impl Iterator<Item = Waiter>, error: &ServeError) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use tokio::sync::oneshot;
 
     use super::*;
-    use std::time::Duration;
 
     fn at(seconds: u64) -> Instant {
         Instant(Duration::from_secs(seconds))

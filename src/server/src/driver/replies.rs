@@ -16,12 +16,12 @@
 //! - No answer waits longer than until the end of the turn ([`Replies::end_turn`]).
 //! - A caller gets its answer on its own thread.
 
+use mainstay_runtime::{Lane, Runtime};
+use mainstay_store::command::Outcome;
 use tokio::sync::{mpsc, oneshot};
 
-use super::error::ServeError;
 use super::{proposals, reads};
-use crate::command::Outcome;
-use crate::runtime::{Lane, Runtime};
+use crate::common::error::ServeError;
 
 /// The channel to a caller whose answer is frequent.
 pub(crate) struct Reply<T> {
@@ -109,7 +109,7 @@ impl Replies {
 
 impl Batch {
     fn send(&mut self) {
-        if crate::buggify!("answers_go_one_by_one") {
+        if mainstay_runtime::buggify!("answers_go_one_by_one") {
             self.turn.drain(..).for_each(|answer| drop(self.post.send(vec![answer])));
         }
         if !self.turn.is_empty() {

@@ -16,14 +16,14 @@
 //! - Every caller gets an answer, or its channel is closed when the member stops.
 
 use bytes::Bytes;
+use mainstay_runtime::buggify;
+use mainstay_store::command::RequestId;
+use mainstay_types::ConnectionId;
 
 use super::Settings;
-use super::error::ServeError;
 use super::proposals::Reply;
-use super::turns::Turns;
-use crate::buggify;
-use crate::command::RequestId;
-use crate::types::ConnectionId;
+use crate::common::error::ServeError;
+use crate::common::fair_queue::Turns;
 
 /// The maximum number of clients' proposals in one turn of the driver. They take a few milliseconds.
 const PROPOSALS_PER_TURN: usize = 512;

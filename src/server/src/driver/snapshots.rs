@@ -27,21 +27,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_metrics::Metrics;
+use mainstay_raft::{Envelope, Message, SnapshotMeta, SnapshotRequest};
+use mainstay_runtime::{Disk, Lane, Runtime, Worker, buggify, timeout};
+use mainstay_store::machine::snapshot::{Chunk, ReceiveError, Receiver, Sender};
+use mainstay_store::storage::{Storage, StorageOptions, generations};
+use mainstay_types::{ClusterId, Index, NodeId};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
 use super::applying::Applier;
 use super::consensus::Consensus;
-use super::disk_space::DiskSpace;
 use super::event::Event;
-use super::removal::remove_when_closed;
-use crate::buggify;
-use crate::machine::snapshot::{Chunk, ReceiveError, Receiver, Sender};
-use crate::metrics::Metrics;
-use crate::raft::{Envelope, Message, SnapshotMeta, SnapshotRequest};
-use crate::runtime::{Disk, Lane, Runtime, Worker, timeout};
-use crate::storage::{Storage, StorageOptions, generations};
-use crate::types::{ClusterId, Index, NodeId};
+use crate::common::disk_space::DiskSpace;
+use crate::common::store_cleanup::remove_when_closed;
 
 /// The time limit for one transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);

@@ -14,17 +14,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_metrics::Metrics;
+use mainstay_runtime::{Instant, Worker, buggify};
+use mainstay_store::machine::{Machine, Reader};
+use mainstay_store::mvcc::{Damage, ScrubProgress};
+use mainstay_store::storage::{FlushJob, StorageError};
+use mainstay_types::Index;
 use tokio::sync::mpsc;
 
 use super::Settings;
 use super::event::Event;
-use crate::buggify;
-use crate::machine::{Machine, Reader};
-use crate::metrics::Metrics;
-use crate::mvcc::{Damage, ScrubProgress};
-use crate::runtime::{Instant, Worker};
-use crate::storage::{FlushJob, StorageError};
-use crate::types::Index;
 
 /// The default for the longest time before an applied entry reaches the store's file. etcd's default is 100 ms.
 /// Here, no request waits for the file. With a longer interval, fewer pages are written twice.

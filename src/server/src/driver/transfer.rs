@@ -8,16 +8,15 @@
 
 use std::time::Duration;
 
+use mainstay_raft::{Node, Role};
+use mainstay_runtime::{Instant, buggify};
+use mainstay_types::NodeId;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
 use super::Settings;
 use super::consensus::Consensus;
-use super::error::ServeError;
-use crate::buggify;
-use crate::raft::{Node, Role};
-use crate::runtime::Instant;
-use crate::types::NodeId;
+use crate::common::error::ServeError;
 
 /// How long a leader that stops waits for the next one. A transfer that works takes milliseconds.
 const STOP_TRANSFER_MAX: Duration = Duration::from_secs(2);

@@ -12,14 +12,14 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use super::disk_space::DiskSpace;
-use crate::buggify;
-use crate::codec::records;
-use crate::metrics::Metrics;
-use crate::raft::{Entry, HardState, Ticket};
-use crate::runtime::{Runtime, Worker};
-use crate::storage::log::{Log, LogBatch, LogError, LogRecord, Mark};
-use crate::types::Index;
+use mainstay_metrics::Metrics;
+use mainstay_raft::{Entry, HardState, Ticket};
+use mainstay_runtime::{Runtime, Worker, buggify};
+use mainstay_store::codec::records;
+use mainstay_store::wal::{Log, LogBatch, LogError, LogRecord, Mark};
+use mainstay_types::Index;
+
+use crate::common::disk_space::DiskSpace;
 
 /// One set of writes.
 #[derive(Default)]

@@ -6,16 +6,17 @@
 //! Each operation is also authorised in log order, because this member may lag. The machine checks a replicated operation when
 //! it applies the entry. A local operation is checked behind a read barrier (`Handle::permit_local_admin`).
 
-use super::error::ServeError;
+use mainstay_store::auth::{Auth, Principal};
+use mainstay_store::cluster::{self, Change, Member, Membership, Undowngradable, Version};
+use mainstay_store::command::{Op, Refusal};
+use mainstay_store::machine::backup::FullHash;
+use mainstay_store::mvcc::HashKv;
+use mainstay_types::{ConnectionId, NodeId};
+
+use super::chunked::Sliced;
 use super::handle::{Caller, Handle};
-use super::internals::Internals;
-use super::sliced::Sliced;
-use crate::auth::{Auth, Principal};
-use crate::cluster::{self, Change, Member, Membership, Undowngradable, Version};
-use crate::command::{Op, Refusal};
-use crate::machine::backup::FullHash;
-use crate::mvcc::HashKv;
-use crate::types::{ConnectionId, NodeId};
+use super::local_member::Internals;
+use crate::common::error::ServeError;
 
 /// The operations for one request of an administrator.
 pub struct Admin<'a> {

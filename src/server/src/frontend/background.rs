@@ -18,11 +18,12 @@
 //! - The threads have the normal priority, because a client waits for them. With a lower one, they would hardly run while
 //!   other programs of the machine are busy. There are fewer of them than processors, so they leave time to the other threads.
 
-use super::crew::Crew;
-use super::error::ServeError;
-use super::internals::Internals;
-use crate::runtime::Runtime;
-use crate::types::ConnectionId;
+use mainstay_runtime::Runtime;
+use mainstay_types::ConnectionId;
+
+use super::local_member::Internals;
+use crate::common::error::ServeError;
+use crate::common::worker_pool::Crew;
 
 /// The threads for long work. See the module's text.
 pub(crate) struct Background {

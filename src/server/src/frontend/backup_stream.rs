@@ -1,15 +1,15 @@
 //! One backup for a client.
 
+use mainstay_runtime::Instant;
+use mainstay_store::command::Refusal;
+use mainstay_store::machine::backup::{Backup, BackupError, Piece};
+use mainstay_types::{ConnectionId, Revision};
 use tracing::{error, info};
 
-use super::error::ServeError;
-use super::internals::Internals;
-use super::postponed::PAUSE_MAX;
-use super::sliced::Sliced;
-use crate::command::Refusal;
-use crate::machine::backup::{Backup, BackupError, Piece};
-use crate::runtime::Instant;
-use crate::types::{ConnectionId, Revision};
+use super::chunked::Sliced;
+use super::compaction_backlog::PAUSE_MAX;
+use super::local_member::Internals;
+use crate::common::error::ServeError;
 
 /// A backup that is being sent. A background thread reads the store. If there are several backups, they take turns
 /// on that thread.

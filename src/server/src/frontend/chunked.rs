@@ -1,8 +1,9 @@
 //! A long task for a client that another thread does in slices.
 
-use super::error::ServeError;
-use super::internals::Internals;
-use crate::types::ConnectionId;
+use mainstay_types::ConnectionId;
+
+use super::local_member::Internals;
+use crate::common::error::ServeError;
 
 /// A task in progress. Other long work takes turns with it between two slices (`background.rs`).
 pub struct Sliced<T> {

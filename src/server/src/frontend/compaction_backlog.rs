@@ -13,9 +13,9 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::mvcc::Store;
-use crate::runtime::Instant;
-use crate::types::Revision;
+use mainstay_runtime::Instant;
+use mainstay_store::mvcc::Store;
+use mainstay_types::Revision;
 
 /// How long deletions wait for backups before they are overdue.
 const POSTPONED_MAX: Duration = Duration::from_secs(600);

@@ -6,28 +6,28 @@
 
 use std::sync::Arc;
 
+use mainstay_metrics::Metrics;
+use mainstay_runtime::{Runtime, latest, timeout};
+use mainstay_store::auth::{Auth, Identity, LeaseKeys, Principal, Rights};
+use mainstay_store::cluster::{Alarm, Member, Membership};
+use mainstay_store::command::{
+    AuthOp, KeyRange, Op, Outcome, Range, RangeOutcome, Refusal, Secret, Sender, Txn, TxnOutcome,
+};
+use mainstay_store::machine::LeaseInfo;
+use mainstay_store::mvcc::Read;
+use mainstay_types::{ClusterId, ConnectionId, LeaseId, NodeId, Revision, Term};
 use tokio::sync::Notify;
 
 use super::admin::Admin;
-use super::authentication::{Authentication, Proof};
 use super::backup_stream::BackupStream;
-use super::counting::count_read_only;
-use super::error::ServeError;
-use super::internals::{Internals, Limits};
+use super::chunked::Sliced;
+use super::local_member::{Internals, Limits};
 use super::response_memory::UnfinishedResponse;
-use super::sliced::Sliced;
-use super::status::NodeStatus;
 use super::watch_stream::WatchStream;
-use crate::auth::{Auth, Identity, LeaseKeys, Principal, Rights};
-use crate::cluster::{Alarm, Member, Membership};
-use crate::command::{
-    AuthOp, KeyRange, Op, Outcome, Range, RangeOutcome, Refusal, Secret, Sender, Txn, TxnOutcome,
-};
-use crate::machine::LeaseInfo;
-use crate::metrics::Metrics;
-use crate::mvcc::Read;
-use crate::runtime::{Runtime, latest, timeout};
-use crate::types::{ClusterId, ConnectionId, LeaseId, NodeId, Revision, Term};
+use crate::common::apply_metrics::count_read_only;
+use crate::common::authentication::{Authentication, Proof};
+use crate::common::error::ServeError;
+use crate::common::status::NodeStatus;
 
 /// A transaction that reads at most this many keys takes a few milliseconds.
 const SLICE_KEYS: u64 = 4096;

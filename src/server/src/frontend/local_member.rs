@@ -14,35 +14,31 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_metrics::Metrics;
+use mainstay_runtime::{BoxFuture, Instant, Lane, Runtime, latest};
+use mainstay_store::auth::{Identity, Principal};
+use mainstay_store::cluster::{self, Change, Member, Membership, Reachable, UnsafeChange};
+use mainstay_store::command::{self, Command, Op, Outcome, Refusal};
+use mainstay_store::lease::{self, Lease, Leases};
+use mainstay_store::machine::Reader;
+use mainstay_store::machine::snapshot::Sender;
+use mainstay_store::watch::Hub;
+use mainstay_types::{ClusterId, ConnectionId, Index, LeaseId, NodeId, Term};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::info;
 
-use super::authentication::Authentication;
 use super::background::Background;
-use super::corruption::{HashOf, PeerHash};
-use super::disk_space::{self, DiskSpace};
-use super::error::ServeError;
-use super::event::Event;
-use super::leases::LEASES_PER_PAGE;
-use super::postponed::Postponed;
-use super::replies::Reply;
-use super::request_ids::RequestIds;
+use super::compaction_backlog::Postponed;
 use super::response_memory::ResponseMemory;
-use super::status::NodeStatus;
 use super::stream_waker::wake_in_turns;
-use crate::auth::{Identity, Principal};
-use crate::cluster::{self, Change, Member, Membership, Reachable, UnsafeChange};
-use crate::command::{self, Command, Op, Outcome, Refusal};
-use crate::lease::{self, Lease, Leases};
-use crate::machine::Reader;
-use crate::machine::snapshot::Sender;
-use crate::metrics::Metrics;
-use crate::runtime::{BoxFuture, Instant, Lane, Runtime, latest};
-use crate::types::{ClusterId, ConnectionId, Index, LeaseId, NodeId, Term};
-use crate::watch::Hub;
-
-/// How long a call waits for a membership change. Callers usually give up earlier.
-pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
+use crate::common::DiskSpace;
+use crate::common::authentication::Authentication;
+use crate::common::error::ServeError;
+use crate::common::request_ids::RequestIds;
+use crate::common::status::NodeStatus;
+use crate::driver::leases::LEASES_PER_PAGE;
+use crate::driver::replies::Reply;
+use crate::driver::{CHANGE_TIMEOUT, Event};
 
 /// The time between two checks whether compacted rows are gone.
 const SCRUB_POLL: Duration = Duration::from_millis(10);
@@ -52,6 +48,29 @@ const SCRUB_HELD_MAX: Duration = Duration::from_secs(1);
 
 /// The pause before a membership change is proposed again if Raft did not accept it.
 const CHANGE_RETRY: Duration = Duration::from_millis(100);
+
+/// The keys that a member has to hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HashOf {
+    /// The keys at this revision, with the current compact revision.
+    Revision(i64),
+    /// The keys that the compaction at this revision has found.
+    Compaction(i64),
+}
+
+/// The answer of another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerHash {
+    /// The hash, and the compact revision that it belongs to.
+    Hash {
+        /// The hash.
+        hash: u32,
+        /// The compact revision, or −1 if there is none.
+        compact_revision: i64,
+    },
+    /// The member has applied everything that was committed, and its store has never reached the revision.
+    Behind,
+}
 
 /// Calls that a member forwards to the leader.
 pub trait PeerCalls: Send + Sync {
@@ -310,7 +329,7 @@ impl Internals {
         who: Identity,
         op: Op,
     ) -> Result<Outcome, ServeError> {
-        disk_space::check_write(self, &op).await?;
+        super::quota::check_write(self, &op).await?;
         self.submit(of, sender, who, op).await
     }
 
@@ -475,7 +494,9 @@ impl Internals {
         loop {
             let leader = self.shared.status.borrow().leader;
             let outcome = match leader {
-                _ if crate::buggify!("handle_knows_no_leader") => Err(ServeError::NoLeader),
+                _ if mainstay_runtime::buggify!("handle_knows_no_leader") => {
+                    Err(ServeError::NoLeader)
+                }
                 Some(leader) if leader == self.shared.id => here().await,
                 Some(leader) => tokio::select! {
                     biased;
@@ -507,7 +528,7 @@ impl Internals {
         }
     }
 
-    pub(super) fn reachable(&self) -> Reachable {
+    pub(crate) fn reachable(&self) -> Reachable {
         let now = self.shared.runtime.now();
         let connected = self.shared.peers.connected();
         let settled = connected

@@ -4,9 +4,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use mainstay_store::watch::Wake;
 use tokio::sync::{Notify, mpsc};
-
-use crate::watch::Wake;
 
 /// The number of streams that are woken before other tasks get their turn.
 const WOKEN_TOGETHER: usize = 16;

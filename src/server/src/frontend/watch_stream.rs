@@ -2,15 +2,15 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use mainstay_store::auth::Known;
+use mainstay_store::command::{Event, KeyValue, Refusal};
+use mainstay_store::watch::{Hub, RegisterError, Registered, StreamId, Taken, WatchSpec};
+use mainstay_types::Revision;
 use tokio::sync::Notify;
 
-use super::error::ServeError;
 use super::handle::{Caller, Handle};
 use super::stream_waker::StreamWaker;
-use crate::auth::Known;
-use crate::command::{Event, KeyValue, Refusal};
-use crate::types::Revision;
-use crate::watch::{Hub, RegisterError, Registered, StreamId, Taken, WatchSpec};
+use crate::common::error::ServeError;
 
 /// The reason for not adding a watcher.
 #[derive(Debug)]

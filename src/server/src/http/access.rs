@@ -17,10 +17,10 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
+use mainstay_net::ConnectionInfo;
+use mainstay_net::tls::PeerIdentity;
 
-use crate::net::ConnectionInfo;
-use crate::net::tls::PeerIdentity;
-use crate::server::Internals;
+use crate::frontend::Internals;
 
 /// Means all origins or all host names.
 const ALL: &str = "*";

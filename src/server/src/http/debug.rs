@@ -17,11 +17,11 @@ use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
+use mainstay_config::without_secrets;
+use mainstay_raft::Role;
 use serde_json::{Map, Value, json};
 
-use crate::config::without_secrets;
-use crate::raft::Role;
-use crate::server::Internals;
+use crate::frontend::Internals;
 
 /// The longest time that a request may measure threads.
 const SECONDS_MAX: u64 = 60;
@@ -84,7 +84,7 @@ fn raft_status(internals: &Internals) -> Value {
 async fn calls(State(internals): State<Internals>) -> Response {
     let mut page = format!("{:<48} {:>10} {:>10} {:>10}\n", "method", "running", "ended", "failed");
     for method in internals.metrics().calls.methods() {
-        let ended: u64 = method.handled.iter().map(crate::metrics::Counter::get).sum();
+        let ended: u64 = method.handled.iter().map(mainstay_metrics::Counter::get).sum();
         let started = method.started.get();
         if started == 0 {
             continue;

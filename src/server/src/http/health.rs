@@ -4,13 +4,13 @@ use axum::extract::{Path, RawQuery, State};
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use mainstay_proto::etcdserverpb::AlarmType;
+use mainstay_store::command::{KeyRange, Range};
 use tracing::error;
 
 use super::only_get;
 use crate::api::status;
-use crate::command::{KeyRange, Range};
-use crate::proto::etcdserverpb::AlarmType;
-use crate::server::Internals;
+use crate::frontend::Internals;
 
 /// Finds all values of a query parameter. It does not decode percent signs, because probes only send plain words.
 fn values<'q>(query: Option<&'q str>, name: &str) -> Vec<&'q str> {

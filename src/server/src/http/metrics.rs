@@ -20,16 +20,17 @@ mod sending;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use mainstay_metrics::{Counter, Metrics, seconds};
+use mainstay_raft::Role;
+use mainstay_store::command::{KeyRange, Range};
+use mainstay_types::NodeId;
 
 use self::page::Page;
 use self::sending::Sending;
 use super::health::alarm_name;
 use crate::api::maintenance::SERVER_VERSION;
-use crate::command::{KeyRange, Range};
-use crate::metrics::{Counter, Metrics, seconds};
-use crate::raft::Role;
-use crate::server::{Internals, NodeStatus};
-use crate::types::NodeId;
+use crate::common::NodeStatus;
+use crate::frontend::Internals;
 
 pub(super) async fn metrics(State(internals): State<Internals>) -> Response {
     // The counts include this response.

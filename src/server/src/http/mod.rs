@@ -21,10 +21,10 @@ use axum::Router;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
+use mainstay_config::PROGRAM;
 
 use crate::api::maintenance::SERVER_VERSION;
-use crate::config::PROGRAM;
-use crate::server::Internals;
+use crate::frontend::Internals;
 
 /// Builds the routes of a metrics port. A client port has these routes, too.
 pub fn routes(internals: Internals) -> Router {

@@ -13,13 +13,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mainstay_raft::Role;
+use mainstay_runtime::{Instant, buggify};
+use mainstay_store::command::{Op, Refusal};
 use tracing::{info, warn};
 
-use super::{Periodic, ServeError};
-use crate::buggify;
-use crate::command::{Op, Refusal};
-use crate::raft::Role;
-use crate::runtime::Instant;
+use super::Periodic;
+use crate::common::ServeError;
 
 /// The history that automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

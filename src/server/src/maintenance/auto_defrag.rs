@@ -8,10 +8,10 @@
 
 use std::time::Duration;
 
+use mainstay_runtime::buggify;
 use tracing::info;
 
 use super::Periodic;
-use crate::buggify;
 
 /// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(60);

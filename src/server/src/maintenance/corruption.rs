@@ -23,22 +23,21 @@
 //! - gives leadership to another member;
 //! - sends its state to nobody.
 //!
-//! `mainstayutl rebuild` replaces the state of such a member ([`rebuild`](super::rebuild)).
+//! `mainstayutl rebuild` replaces the state of such a member ([`rebuild`](crate::common::rebuild)).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mainstay_raft::Role;
+use mainstay_runtime::{Lane, Runtime};
+use mainstay_store::cluster::alarms::CORRUPT;
+use mainstay_store::command::{AlarmAction, Op, Refusal};
+use mainstay_store::mvcc::{HashJob, HashKv};
+use mainstay_types::{ConnectionId, NodeId};
 use tracing::{error, info, warn};
 
-use super::error::ServeError;
-use super::internals::Internals;
-use super::sliced::Sliced;
-use crate::cluster::alarms::CORRUPT;
-use crate::command::{AlarmAction, Op, Refusal};
-use crate::mvcc::{HashJob, HashKv};
-use crate::raft::Role;
-use crate::runtime::{Lane, Runtime};
-use crate::types::{ConnectionId, NodeId};
+use crate::common::error::ServeError;
+use crate::frontend::{HashOf, Internals, PeerHash, Sliced};
 
 /// The number of times that a round is repeated because of compactions.
 const ROUNDS_MAX: usize = 3;
@@ -56,29 +55,6 @@ pub(crate) enum Check {
     Keys,
     /// The remembered hashes of compactions.
     Compactions,
-}
-
-/// The keys that a member has to hash.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HashOf {
-    /// The keys at this revision, with the current compact revision.
-    Revision(i64),
-    /// The keys that the compaction at this revision has found.
-    Compaction(i64),
-}
-
-/// The answer of another member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PeerHash {
-    /// The hash, and the compact revision that it belongs to.
-    Hash {
-        /// The hash.
-        hash: u32,
-        /// The compact revision, or −1 if there is none.
-        compact_revision: i64,
-    },
-    /// The member has applied everything that was committed, and its store has never reached the revision.
-    Behind,
 }
 
 impl Internals {

@@ -1,7 +1,7 @@
 //! Logs why this member cannot do its work.
 //!
 //! Some problems are events, such as a refused connection. The code that meets them logs them through a
-//! [`LogLimit`](crate::runtime::LogLimit). Other problems are states in which nothing happens: no leader is known, or a sync
+//! [`LogLimit`](mainstay_runtime::LogLimit). Other problems are states in which nothing happens: no leader is known, or a sync
 //! does not return. This module looks for such states once a second.
 //!
 //! A problem gets a warning at its beginning, at each new reason, and after each [`REPEAT_INTERVAL`]. Every warning names the
@@ -10,14 +10,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mainstay_metrics::Waits;
+use mainstay_runtime::Instant;
+use mainstay_store::cluster::alarms::{CORRUPT, NOSPACE};
+use mainstay_types::NodeId;
+use mainstay_types::calendar::timestamp;
 use tracing::{info, warn};
 
-use super::{Internals, Periodic};
-use crate::calendar::timestamp;
-use crate::cluster::alarms::{CORRUPT, NOSPACE};
-use crate::metrics::Waits;
-use crate::runtime::Instant;
-use crate::types::NodeId;
+use super::Periodic;
+use crate::frontend::Internals;
 
 /// How often the log repeats a problem that lasts.
 pub(crate) const REPEAT_INTERVAL: Duration = Duration::from_secs(30);

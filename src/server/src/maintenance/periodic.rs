@@ -3,9 +3,11 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::internals::OnThread;
-use super::{Internals, NodeStatus};
-use crate::runtime::{Runtime, latest};
+use mainstay_runtime::{Runtime, latest};
+
+use crate::common::NodeStatus;
+use crate::frontend::Internals;
+use crate::frontend::local_member::OnThread;
 
 /// A task's access to the member. It keeps no part of the member alive, so a stopped member can close its store.
 pub(crate) struct Periodic {

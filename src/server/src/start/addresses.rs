@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use mainstay_config::Config;
+use mainstay_runtime::{Instant, Runtime};
 use tracing::{info, warn};
-
-use crate::config::Config;
-use crate::runtime::{Instant, Runtime};
 
 /// The time limit for all lookups together, as in etcd. In Kubernetes, the name of a member can appear in DNS only
 /// after the member has started.

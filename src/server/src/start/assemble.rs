@@ -4,26 +4,25 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mainstay_config::{Config, Feature, texts};
+use mainstay_metrics::Metrics;
+use mainstay_runtime::{Lane, Lock, Runtime, latest};
+use mainstay_store::command::Refusal;
+use mainstay_store::datadir::{Booted, Places};
+use mainstay_store::lease::ClockOptions;
+use mainstay_store::machine::Reader;
+use mainstay_store::watch::{Hub, HubOptions, Past, catch_up};
+use mainstay_types::Revision;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::{Certificates, StartError};
 use crate::api::METHODS;
 use crate::api::forward::Forward;
-use crate::command::Refusal;
-use crate::config::{Config, Feature, texts};
-use crate::directory::{Booted, Places};
-use crate::lease::ClockOptions;
-use crate::machine::Reader;
-use crate::metrics::Metrics;
-use crate::runtime::{Lane, Lock, Runtime, latest};
-use crate::server::{
-    Authentication, Background, DiskSpace, Driver, Event, Internals, Limits, Mailbox, MemberParts,
-    NodeStatus, Postponed, Settings, Shares, TokenKind, disk_space,
-};
+use crate::common::{Authentication, DiskSpace, NodeStatus, Shares, TokenKind, disk_space};
+use crate::driver::{Driver, Event, Mailbox, Settings};
+use crate::frontend::{Background, Internals, Limits, MemberParts, Postponed};
 use crate::transport::grpc::Silence;
 use crate::transport::{Hello, Inbox, Transport};
-use crate::types::Revision;
-use crate::watch::{Hub, HubOptions, Past, catch_up};
 
 /// The number of proposals that may wait for Raft. In etcd, the number of committed entries that are not applied
 /// yet has the same limit.
@@ -77,7 +76,7 @@ pub(super) fn assemble(
         metrics.clone(),
         inbox.clone(),
     );
-    transport.set_peers(crate::server::peer_addresses(&reader.members(), id));
+    transport.set_peers(crate::driver::peer_addresses(&reader.members(), id));
     let behind = Arc::new(Notify::new());
     let mut hub = Hub::new(reader.store().revision(), HubOptions::default(), behind.clone());
     let history = reader.clone();
@@ -181,7 +180,7 @@ fn start_catching_up(
     let task = async move {
         loop {
             behind.notified().await;
-            if crate::buggify!("watchers_catch_up_late") {
+            if mainstay_runtime::buggify!("watchers_catch_up_late") {
                 clock.sleep(Duration::from_millis(50)).await;
             }
             loop {
@@ -217,7 +216,7 @@ fn start_expiring_guards(runtime: &Runtime, hub: &Arc<Mutex<Hub>>) {
 
 fn read_past(reader: &Reader, from: Revision) -> Result<Past, Revision> {
     let store = reader.store();
-    match store.retained_history(from, crate::mvcc::Budget::default()) {
+    match store.retained_history(from, mainstay_store::mvcc::Budget::default()) {
         Ok(batch) => {
             let compact = store.compact_revision().unwrap_or_default();
             Ok(Past::new(batch.revisions, batch.next).compacted_at(compact))

@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::StartError;
-use crate::config::{Config, TlsSettings, TlsVersion, Url};
-use crate::net::Security;
-use crate::net::tls::{
+use mainstay_config::{Config, TlsSettings, TlsVersion, Url};
+use mainstay_net::Security;
+use mainstay_net::tls::{
     self, Allowed, ClientTls, ClientTlsOptions, Platform, Protocol, ServerTls, ServerTlsOptions,
 };
-use crate::runtime::Runtime;
+use mainstay_runtime::Runtime;
+
+use super::StartError;
 
 /// TLS for each side.
 pub(super) struct Certificates {

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use mainstay_config::{Config, Url};
+use mainstay_net::{Endpoint, Options, Protocols, Security};
 use tracing::info;
 
 use super::certificates::Certificates;
-use crate::config::{Config, Url};
-use crate::net::{Endpoint, Options, Protocols, Security};
 
 /// The traffic that a port serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

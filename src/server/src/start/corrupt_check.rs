@@ -15,15 +15,15 @@
 use std::time::Duration;
 
 use futures_util::future::{FutureExt, join_all};
+use mainstay_runtime::{Runtime, timeout};
+use mainstay_store::cluster::Member;
+use mainstay_types::ConnectionId;
 use tracing::{info, warn};
 
 use super::{Certificates, StartError, hex};
 use crate::api::forward::keyspace_hash;
-use crate::cluster::Member;
-use crate::runtime::{Runtime, timeout};
-use crate::server::{HashOf, Internals, PeerHash};
+use crate::frontend::{HashOf, Internals, PeerHash};
 use crate::transport::grpc::client_at;
-use crate::types::ConnectionId;
 
 /// How long a peer may take. The value is etcd's.
 const PEER_TIMEOUT: Duration = Duration::from_secs(7);

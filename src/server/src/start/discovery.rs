@@ -13,15 +13,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mainstay_client::{Client, Credentials, Error, Options, WatchSpec};
+use mainstay_config::{Discovery, Url, parse_initial_cluster};
+use mainstay_net::tls::ClientTlsOptions;
+use mainstay_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
+use mainstay_runtime::Runtime;
+use mainstay_types::NodeId;
 use tracing::{info, warn};
 
 use super::StartError;
-use crate::client::{Client, Credentials, Error, Options, WatchSpec};
-use crate::config::{Discovery, Url, parse_initial_cluster};
-use crate::net::tls::ClientTlsOptions;
-use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
-use crate::runtime::Runtime;
-use crate::types::NodeId;
 
 /// The longest pause before a request is repeated is two to the power of this number, in seconds.
 const DOUBLINGS_MAX: u32 = 8;
@@ -218,7 +218,7 @@ fn options(discovery: &Discovery) -> Options {
 
 fn entries(answer: RangeResponse) -> Vec<Entry> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    let entry = |kv: &crate::proto::mvccpb::KeyValue| Entry {
+    let entry = |kv: &mainstay_proto::mvccpb::KeyValue| Entry {
         key: text(&kv.key),
         value: text(&kv.value),
         created: kv.create_revision,

@@ -13,14 +13,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-
-use crate::cluster::Membership;
-use crate::config::{Config, texts};
-use crate::runtime::{Runtime, timeout};
-use crate::transport::grpc::describe;
-use crate::types::NodeId;
+use mainstay_config::{Config, texts};
+use mainstay_runtime::{Runtime, timeout};
+use mainstay_store::cluster::Membership;
+use mainstay_types::NodeId;
 
 use super::{Certificates, StartError};
+use crate::transport::grpc::describe;
 
 /// How long to wait for an answer at one URL. A member that has moved to another address waits for this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,11 +49,11 @@ pub(super) async fn check_not_running(
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::ClusterId;
     use tokio::net::UnixListener;
 
     use super::super::tests::{config, run};
     use super::*;
-    use crate::types::ClusterId;
 
     #[test]
     fn urls_that_do_not_answer_are_asked_at_the_same_time() {

@@ -6,14 +6,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_config::{Config, timestamp};
+use mainstay_metrics::Metrics;
+use mainstay_net::tls::{Platform, Validity};
+use mainstay_runtime::{Lane, LogLimit, Runtime};
 use tracing::warn;
 
 use super::Certificates;
-use crate::config::{Config, timestamp};
-use crate::metrics::Metrics;
-use crate::net::tls::{Platform, Validity};
-use crate::runtime::{Lane, LogLimit, Runtime};
-use crate::server::{Internals, Periodic};
+use crate::frontend::Internals;
+use crate::maintenance::Periodic;
 
 /// The time between two reads of the files.
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -17,50 +17,48 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
-use tracing::{info, warn};
-
-use crate::cluster::Membership;
-use crate::config::{AutoCompaction, Config, ETCD_VERSION, Feature, Url, texts};
-use crate::directory::lone_member::stand_alone;
-use crate::directory::{self, BootError, Booted, Places, takeover};
-use crate::http;
-use crate::net::grpc::Split;
-use crate::net::tls::TlsError;
-use crate::net::traces::Tracer;
-use crate::net::{Connections, Endpoint, Options, Serving, Threads, serve, serve_on};
-use crate::raft;
-use crate::runtime::{
+use mainstay_config::{AutoCompaction, Config, ETCD_VERSION, Feature, Url, texts};
+use mainstay_net::grpc::Split;
+use mainstay_net::grpc::traces::Tracer;
+use mainstay_net::tls::TlsError;
+use mainstay_net::{Connections, Endpoint, Options, Serving, Threads, serve, serve_on};
+use mainstay_raft as raft;
+use mainstay_runtime::{
     Address, BoxFuture, Disk, Lane, Listener, Lock, LogLimit, Runtime, latest, timeout,
 };
-use crate::server::auto_compaction::{self, Retention};
-use crate::server::corruption::{self, Check};
-use crate::server::{
-    Event, Internals, NodeStatus, Periodic, Shares, StopReason, auto_defrag, disk_space,
-    log_changes, problems,
-};
-use crate::storage::Storage;
-use crate::storage::log::LogOptions;
+use mainstay_store::cluster::Membership;
+use mainstay_store::datadir::force_new_cluster::stand_alone;
+use mainstay_store::datadir::{self, BootError, Booted, Places, takeover};
+use mainstay_store::storage::Storage;
+use mainstay_store::wal::LogOptions;
+use tokio::sync::{mpsc, oneshot};
+use tracing::{info, warn};
 
 use self::assemble::{Assembled, assemble, silence};
 use self::certificates::Certificates;
 use self::client_ports::{Traffic, client_ports};
-use self::copied::check_not_running;
 use self::corrupt_check::corrupt_check;
+use self::duplicate_member::check_not_running;
 use self::new_member::new_member;
 use self::publish::publish;
 use self::rebuild::{clear_alarm, rebuild};
 use self::services::{client_grpc, client_http, http_service, peer_service};
 use self::tokens::token_kind;
+use crate::common::{NodeStatus, Shares, StopReason};
+use crate::driver::{Event, log_changes};
+use crate::frontend::Internals;
+use crate::http;
+use crate::maintenance::auto_compaction::{self, Retention};
+use crate::maintenance::corruption::{self, Check};
+use crate::maintenance::{Periodic, auto_defrag, disk_monitor, health_monitor};
 
 mod addresses;
-mod announce;
 mod assemble;
 mod certificates;
 mod client_ports;
-mod copied;
 mod corrupt_check;
 mod discovery;
+mod duplicate_member;
 mod expiry;
 mod new_member;
 mod publish;
@@ -68,6 +66,7 @@ mod rebuild;
 mod remedy;
 mod services;
 mod srv;
+mod startup_log;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -291,7 +290,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     let metrics_listeners = listen(&runtime, &config.listen_metrics_urls).await?;
 
     let places = Places::new(&config.data_dir, config.wal_dir.as_deref());
-    let exists = directory::exists(&*runtime.disk(), &places);
+    let exists = datadir::exists(&*runtime.disk(), &places);
     if !exists && !config.discovery_srv.is_empty() {
         let found = srv::find_members(&mut config, &runtime).await;
         let domain = found.map_err(|why| {
@@ -301,7 +300,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
             tls = Certificates::load_for(&config, &runtime, domain)?;
         }
     }
-    announce::announce(&config, exists);
+    startup_log::announce(&config, exists);
     let add_remedy = |error| remedy::add(error, &config);
     let (booted, origin) = tokio::select! {
         biased;
@@ -375,7 +374,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
             Ok::<(), StartError>(())
         } => checked?,
     }
-    let refusals = LogLimit::new(&runtime, problems::REPEAT_INTERVAL);
+    let refusals = LogLimit::new(&runtime, health_monitor::REPEAT_INTERVAL);
     let services = member.internals.iter().map(|internals| {
         let grpc = client_grpc(&config, internals, tracer.clone(), refusals.clone());
         let http = client_http(&config, internals, &grpc);
@@ -425,7 +424,7 @@ fn log_serving(config: &Config, internals: &Internals) {
 fn start_upkeep(config: &Config, runtime: &Runtime, internals: &Internals, places: &Places) {
     let dirs = [places.log.clone(), places.stores.clone()];
     let watch =
-        disk_space::watch(runtime.clone(), internals.clone(), dirs, config.auto_disarm_nospace);
+        disk_monitor::watch(runtime.clone(), internals.clone(), dirs, config.auto_disarm_nospace);
     drop(runtime.spawn(Lane::Serve, "disk-space", watch));
     let retention = match config.auto_compaction {
         AutoCompaction::Off => None,
@@ -439,7 +438,7 @@ fn start_upkeep(config: &Config, runtime: &Runtime, internals: &Internals, place
     if config.auto_defrag {
         drop(runtime.spawn(Lane::Serve, "auto-defrag", auto_defrag::run(Periodic::new(internals))));
     }
-    drop(runtime.spawn(Lane::Serve, "problems", problems::run(Periodic::new(internals))));
+    drop(runtime.spawn(Lane::Serve, "problems", health_monitor::run(Periodic::new(internals))));
 }
 
 /// Starts the tasks that compare the members with each other.
@@ -611,19 +610,19 @@ async fn boot(
     tls: &Certificates,
 ) -> Result<(Booted, Origin), StartError> {
     let disk = &*runtime.disk();
-    directory::refuse_foreign(disk, places)?;
+    datadir::refuse_foreign(disk, places)?;
     if config.unsafe_no_fsync {
         warn!(
             "--unsafe-no-fsync is set: files are not synced, and a power loss or a crash of the machine \
              loses acknowledged writes or the whole data directory"
         );
     }
-    let lock = directory::take(disk, places)?;
+    let lock = datadir::take(disk, places)?;
     let segment_bytes =
         config.log_segment_bytes.unwrap_or_else(|| Shares::of(disk, places).segment_bytes);
     let log_options = LogOptions { segment_bytes, unsynced: config.unsafe_no_fsync };
     takeover::keep_etcd_out(disk, places)?;
-    let origin = if directory::exists(disk, places) {
+    let origin = if datadir::exists(disk, places) {
         info!(data_dir = %config.data_dir.display(), "server has already been initialized");
         if config.discovery.is_some() {
             warn!(
@@ -635,12 +634,12 @@ async fn boot(
             false => Origin::Restarted,
         }
     } else {
-        directory::check_fresh(disk, places)?;
+        datadir::check_fresh(disk, places)?;
         info!(data_dir = %config.data_dir.display(), "Initialize and start etcd server");
         let new_member = new_member(config, runtime, tls).await?;
         let random = || runtime.random_u64();
         let crash_point = |name| runtime.crash_point(name);
-        directory::create(disk, places, &new_member, log_options, random, crash_point)?;
+        datadir::create(disk, places, &new_member, log_options, random, crash_point)?;
         info!(
             cluster_id = hex(new_member.cluster_id.0),
             local_member_id = hex(new_member.id.0),
@@ -648,7 +647,7 @@ async fn boot(
         );
         Origin::New
     };
-    let mut booted = directory::boot(disk, places, lock, log_options, runtime.random_u64())?;
+    let mut booted = datadir::boot(disk, places, lock, log_options, runtime.random_u64())?;
     log_members(&booted, origin);
     if origin != Origin::New && config.force_new_cluster {
         stand_alone(&mut booted)?;
@@ -658,7 +657,7 @@ async fn boot(
         return Err(StartError::Removed(booted.id.0));
     }
     let given = texts(&config.initial_advertise_peer_urls);
-    directory::check_owner(places, &membership, booted.id, (&config.name, &given))?;
+    datadir::check_owner(places, &membership, booted.id, (&config.name, &given))?;
     if origin != Origin::New && !config.force_new_cluster {
         check_not_running(config, runtime, tls, &membership, booted.id).await?;
     }

@@ -26,21 +26,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{FutureExt, join_all};
+use mainstay_config::{ClusterState, Config, PROGRAM, texts};
+use mainstay_net::fetch;
+use mainstay_net::tls::ClientTls;
+use mainstay_proto::internal::DescribeResponse;
+use mainstay_runtime::{Instant, Runtime, timeout};
+use mainstay_store::cluster::Member;
+use mainstay_store::datadir::{self, NewMember};
+use mainstay_store::machine::bootstrap_entries;
+use mainstay_types::{ClusterId, NodeId};
 use tracing::warn;
 
 use super::addresses::look_up;
 use super::discovery::join;
 use super::{Certificates, StartError};
-use crate::cluster::Member;
-use crate::config::{ClusterState, Config, PROGRAM, texts};
-use crate::directory::{self, NewMember};
-use crate::machine::bootstrap_entries;
-use crate::net::fetch;
-use crate::net::tls::ClientTls;
-use crate::proto::internal::DescribeResponse;
-use crate::runtime::{Instant, Runtime, timeout};
 use crate::transport::grpc::{describe, target};
-use crate::types::{ClusterId, NodeId};
 
 /// How long to wait for the answer of a member of etcd.
 const ETCD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -114,7 +114,7 @@ pub(super) async fn new_member(
             };
             suits(config, &found.members).map_err(StartError::Bootstrap)?;
             let id =
-                directory::find_self(&found.members, &own_urls).expect("it was found a moment ago");
+                datadir::find_self(&found.members, &own_urls).expect("it was found a moment ago");
             let me = found.members.iter().find(|member| member.id == id);
             if me.is_some_and(|member| !member.client_urls.is_empty()) {
                 return Err(known(id));
@@ -218,7 +218,7 @@ fn suits(config: &Config, members: &[Member]) -> Result<(), String> {
         return Err("error validating peerURLs: member count is unequal".to_owned());
     }
     for (_, urls) in &config.initial_cluster {
-        if directory::find_self(members, &texts(urls)).is_none() {
+        if datadir::find_self(members, &texts(urls)).is_none() {
             return Err(format!(
                 "error validating peerURLs: PeerURLs: no match found for existing member ({})",
                 texts(urls).join(",")

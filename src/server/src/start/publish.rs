@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use mainstay_config::{Config, texts};
+use mainstay_runtime::BoxFuture;
+use mainstay_store::cluster::Version;
+use mainstay_store::command::{Op, Outcome, Refusal};
 use tracing::{info, warn};
 
 use super::hex;
-use crate::cluster::Version;
-use crate::command::{Op, Outcome, Refusal};
-use crate::config::{Config, texts};
-use crate::runtime::BoxFuture;
-use crate::server::{Internals, ServeError};
+use crate::common::ServeError;
+use crate::frontend::Internals;
 
 /// The cluster version that this release sets.
 const CLUSTER_VERSION: Version = Version::new(3, 7, 0);
@@ -106,8 +107,9 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
 
+    use mainstay_types::Revision;
+
     use super::*;
-    use crate::types::Revision;
 
     #[test]
     fn an_entry_that_a_snapshot_has_swallowed_is_proposed_again_soon() {

@@ -1,5 +1,5 @@
 //! Copies the state of another member at the start, if the operator asked for it
-//! ([`server::rebuild`](crate::directory::rebuild)).
+//! ([`server::rebuild`](mainstay_store::datadir::rebuild)).
 //!
 //! The member asks the other members until one of them sends a complete copy. It begins with those that its flags name, and
 //! reads the old store only if they do not help. It prefers the leader. If nobody leads, any member will do, because a cluster
@@ -8,20 +8,21 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mainstay_config::{Config, texts};
+use mainstay_proto::internal::CopyStateRequest;
+use mainstay_runtime::{LogLimit, Runtime, timeout};
+use mainstay_store::cluster::alarms::CORRUPT;
+use mainstay_store::codec::chunks::decode_chunk;
+use mainstay_store::command::{AlarmAction, Op};
+use mainstay_store::datadir::Places;
+use mainstay_store::datadir::rebuild::{self, Copy, Identity};
+use mainstay_store::wal::LogOptions;
 use tonic::Status;
 use tracing::{info, warn};
 
 use super::{Certificates, StartError, hex};
-use crate::cluster::alarms::CORRUPT;
-use crate::codec::chunks::decode_chunk;
-use crate::command::{AlarmAction, Op};
-use crate::config::{Config, texts};
-use crate::directory::Places;
-use crate::directory::rebuild::{self, Copy, Identity};
-use crate::proto::internal::CopyStateRequest;
-use crate::runtime::{LogLimit, Runtime, timeout};
-use crate::server::{Internals, ServeError};
-use crate::storage::log::LogOptions;
+use crate::common::ServeError;
+use crate::frontend::Internals;
 use crate::transport::grpc::client_at;
 
 /// How long to wait for the next part of a copy.

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use mainstay_config::{Config, texts};
+use mainstay_store::datadir::salvage::Loss;
+
 use super::StartError;
-use crate::config::{Config, texts};
-use crate::directory::salvage::Loss;
 
 /// How to replace a member that must not vote again.
 pub(super) const REPLACE: &str = "replace this member: run `mainstayctl member remove ID` and `mainstayctl member add NAME \

@@ -2,25 +2,25 @@
 
 use std::sync::Arc;
 
+use mainstay_config::{Config, LogLevel};
+use mainstay_net::grpc::fast_path::Shortcut;
+use mainstay_net::grpc::traces::Tracer;
+use mainstay_net::grpc::{Grpc, Split};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::kv_server::KvServer;
+use mainstay_proto::health::health_server::HealthServer;
+use mainstay_proto::internal::peer_server::PeerServer;
+use mainstay_proto::v3electionpb::election_server::ElectionServer;
+use mainstay_proto::v3lockpb::lock_server::LockServer;
+use mainstay_proto::watch_server::WatchServer;
+use mainstay_runtime::{LogLimit, Runtime};
 use tonic::codec::CompressionEncoding;
 
 use super::assemble::Assembled;
 use crate::api::Api;
 use crate::api::peer::PeerApi;
-use crate::config::{Config, LogLevel};
+use crate::frontend::{Handle, Internals};
 use crate::http;
-use crate::net::grpc::{Grpc, Split};
-use crate::net::shortcut::Shortcut;
-use crate::net::traces::Tracer;
-use crate::proto::etcdserverpb as pb;
-use crate::proto::etcdserverpb::kv_server::KvServer;
-use crate::proto::health::health_server::HealthServer;
-use crate::proto::internal::peer_server::PeerServer;
-use crate::proto::v3electionpb::election_server::ElectionServer;
-use crate::proto::v3lockpb::lock_server::LockServer;
-use crate::proto::watch_server::WatchServer;
-use crate::runtime::{LogLimit, Runtime};
-use crate::server::{Handle, Internals};
 use crate::transport::grpc::PEER_MESSAGE_BYTES_MAX;
 
 /// The number of bytes by which a client's message may exceed the largest command. It is the same as in etcd.

@@ -10,11 +10,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use mainstay_config::{Config, Url};
+use mainstay_runtime::{Runtime, Service};
 use tracing::{info, warn};
 
 use super::addresses::{LOOKUP_TIMEOUT, address_of};
-use crate::config::{Config, Url};
-use crate::runtime::{Runtime, Service};
 
 /// Fills in the initial cluster. Returns the domain if the certificates of the other members must be valid for it, and not
 /// for the names of their hosts.
@@ -109,7 +109,7 @@ mod tests {
             add(&mut members, &hosts(urls), "m1", &own);
         }
         let text = |(name, urls): (String, Vec<Url>)| {
-            format!("{name}={}", crate::config::texts(&urls).join("+"))
+            format!("{name}={}", mainstay_config::texts(&urls).join("+"))
         };
         members.into_iter().map(text).collect()
     }

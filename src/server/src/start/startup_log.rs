@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
+use mainstay_config::goflag::format_duration;
+use mainstay_config::{AutoCompaction, ClusterState, Config, ETCD_VERSION, Feature, texts};
 use tracing::info;
-
-use crate::config::goflag::format_duration;
-use crate::config::{AutoCompaction, ClusterState, Config, ETCD_VERSION, Feature, texts};
 
 /// Logs the settings that the member uses, whatever they come from: a flag, the environment, a file or a default.
 ///

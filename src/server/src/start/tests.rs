@@ -3,12 +3,18 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use mainstay_config::TlsSettings;
+use mainstay_net::Security;
+use mainstay_net::tls::ServerTlsOptions;
+use mainstay_runtime::tokio::{Settings, Tokio};
+
+use self::authority::Authority;
 use super::client_ports::ClientPort;
 use super::*;
-use crate::config::TlsSettings;
-use crate::net::Security;
-use crate::net::tls::tests::authority::Authority;
-use crate::runtime::tokio::{Settings, Tokio};
+
+#[allow(dead_code, reason = "other tests use the rest")]
+#[path = "../../../net/src/tls/tests/authority.rs"]
+mod authority;
 
 /// Returns the configuration of a member with these flags.
 pub(super) fn config(dir: &Path, flags: &[&str]) -> Config {
@@ -17,7 +23,7 @@ pub(super) fn config(dir: &Path, flags: &[&str]) -> Config {
     let urls = [format!("--listen-client-urls={url}"), format!("--advertise-client-urls={url}")];
     let own = ["mainstay", &dir, &urls[0], &urls[1]];
     let args: Vec<String> = own.iter().chain(flags).map(|&arg| arg.to_owned()).collect();
-    crate::config::parse(&args, &BTreeMap::new()).expect("the flags are right").config
+    mainstay_config::parse(&args, &BTreeMap::new()).expect("the flags are right").config
 }
 
 pub(super) fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {

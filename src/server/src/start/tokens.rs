@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use mainstay_config::{AuthToken, Config, read_duration};
+use mainstay_net::tls::Platform;
+use mainstay_runtime::Runtime;
+use mainstay_store::auth::jwt::Jwt;
 use tracing::{error, warn};
 
 use super::StartError;
-use crate::auth::jwt::Jwt;
-use crate::config::{AuthToken, Config, read_duration};
-use crate::net::tls::Platform;
-use crate::runtime::Runtime;
-use crate::server::TokenKind;
+use crate::common::TokenKind;
 
 /// The time to live of a signed token if its options do not set one.
 const SIGNED_TTL: Duration = Duration::from_secs(300);
@@ -54,7 +54,7 @@ pub(super) fn token_kind(config: &Config, runtime: &Runtime) -> Result<TokenKind
     let signed = Jwt::new(method, public.as_deref(), private.as_deref(), ttl, cryptography);
     match signed {
         Ok(signed) => Ok(TokenKind::Signed(Box::new(signed))),
-        Err(error @ crate::auth::jwt::JwtError::Method) => Err(invalid(error.to_string())),
+        Err(error @ mainstay_store::auth::jwt::JwtError::Method) => Err(invalid(error.to_string())),
         Err(error) => Err(StartError::Auth(error.to_string())),
     }
 }

@@ -7,15 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
+use mainstay_config::Tracing;
+use mainstay_net::grpc::traces::{Item, Span, Tracer};
+use mainstay_net::{Channel, ChannelOptions};
+use mainstay_proto::{Codec, otlp};
+use mainstay_runtime::{Address, Lane, Runtime, timeout};
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
 use tracing::{info, warn};
-
-use crate::config::Tracing;
-use crate::net::traces::{Item, Span, Tracer};
-use crate::net::{Channel, ChannelOptions};
-use crate::proto::{Codec, otlp};
-use crate::runtime::{Address, Lane, Runtime, timeout};
 
 /// How long the task collects spans before it sends them.
 const BATCH_TIME: Duration = Duration::from_secs(5);

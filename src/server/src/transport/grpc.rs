@@ -30,6 +30,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use mainstay_config::Url;
+use mainstay_metrics::{Metrics, PeerFigures, Transfer};
+use mainstay_net::tls::ClientTls;
+use mainstay_net::{Channel, ChannelOptions, Http2};
+use mainstay_proto::internal as wire;
+use mainstay_proto::internal::peer_client::PeerClient;
+use mainstay_raft::Envelope;
+use mainstay_runtime::{
+    Address, BoxFuture, Instant, Lane, LogLimit, Runtime, TaskHandle, buggify, timeout,
+};
+use mainstay_store::codec::chunks::encode_chunk;
+use mainstay_store::codec::messages::{self, CodecError};
+use mainstay_store::machine::snapshot::Chunk;
+use mainstay_types::{ClusterId, NodeId};
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
@@ -37,19 +51,6 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
 use super::{Hello, Inbox, PeerAddress, REMOVED, protocol};
-use crate::buggify;
-use crate::codec::chunks::encode_chunk;
-use crate::codec::messages::{self, CodecError};
-use crate::config::Url;
-use crate::machine::snapshot::Chunk;
-use crate::metrics::{Metrics, PeerFigures, Transfer};
-use crate::net::tls::ClientTls;
-use crate::net::{Channel, ChannelOptions, Http2};
-use crate::proto::internal as wire;
-use crate::proto::internal::peer_client::PeerClient;
-use crate::raft::Envelope;
-use crate::runtime::{Address, BoxFuture, Instant, Lane, LogLimit, Runtime, TaskHandle, timeout};
-use crate::types::{ClusterId, NodeId};
 
 /// The maximum number of messages that wait for one peer. Further messages are lost.
 const QUEUE_MESSAGES_MAX: usize = 4096;

@@ -2,10 +2,10 @@
 //!
 //! The driver passes Raft's messages to the transport and never waits. Lost messages are no problem, because
 //! Raft repeats them. Messages may also be delayed, repeated or reordered, with one exception. A repeated
-//! [`Propose`](crate::raft::Message::Propose) would append its proposals twice, so the transport never sends a
+//! [`Propose`](mainstay_raft::Message::Propose) would append its proposals twice, so the transport never sends a
 //! message again.
 //!
-//! [`codec`](crate::codec) converts the messages to protobuf and back. [`grpc`] is the implementation. Each member opens an HTTP/2 connection to each other one and sends batches
+//! [`codec`](mainstay_store::codec) converts the messages to protobuf and back. [`grpc`] is the implementation. Each member opens an HTTP/2 connection to each other one and sends batches
 //! on a stream. It uses `net`, so it works with TLS and in the simulated network.
 //!
 //! While a connection exists, messages from one member to another arrive in the order in which they were sent.
@@ -15,9 +15,8 @@ pub mod grpc;
 mod protocol;
 
 pub(crate) use grpc::Transport;
-
-use crate::raft::Envelope;
-use crate::types::{ClusterId, NodeId};
+use mainstay_raft::Envelope;
+use mainstay_types::{ClusterId, NodeId};
 
 /// The address of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 //! second number if an older peer would misunderstand its messages. The numbers began with etcd's, and they do not depend on
 //! the version of Mainstay or of the API.
 
-use crate::proto::internal::PeerHello;
+use mainstay_proto::internal::PeerHello;
 
 /// The version of this member's protocol.
 pub(super) const VERSION: &str = "3.7.1";

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use mainstay_core::command::{AuthOp, Op};
-use mainstay_core::runtime::Address;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use mainstay_proto::{Codec, descriptors};
+use mainstay_runtime::Address;
+use mainstay_store::command::{AuthOp, Op};
 use prost_reflect::{DynamicMessage, MethodDescriptor};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::{Request, Status};
@@ -131,7 +131,7 @@ fn methods() -> BTreeMap<String, MethodDescriptor> {
 
 /// Returns the paths of a method in the gateway. They come from the source, because the table is private.
 fn gateway_paths(method: &MethodDescriptor) -> Vec<&'static str> {
-    let source = include_str!("../../http/gateway/paths.rs");
+    let source = include_str!("../../src/http/gateway/paths.rs");
     let Some((_, rows)) = source.split_once(&format!("{:?}", method.parent_service().full_name()))
     else {
         return Vec::new();

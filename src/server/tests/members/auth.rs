@@ -1,22 +1,21 @@
 //! Authentication, seen by clients over real sockets.
 
+use authority::{Ask, Authority};
+use mainstay_client::{Client, Credentials, Error, WatchSpec};
+use mainstay_proto::v3electionpb::LeaderRequest;
+use mainstay_proto::v3electionpb::election_client::ElectionClient;
+use mainstay_proto::{authpb, etcdserverpb as pb};
 use rcgen::ExtendedKeyUsagePurpose;
 use tonic::{Code, Request};
 
 use super::*;
-use authority::{Ask, Authority};
-use mainstay_proto::authpb;
-use mainstay_proto::etcdserverpb as pb;
-use mainstay_proto::v3electionpb::LeaderRequest;
-use mainstay_proto::v3electionpb::election_client::ElectionClient;
-use parts::client::{Client, Credentials, Error, WatchSpec};
 
 /// bcrypt's lowest cost, because these tests sign in often.
 const CHEAP: &str = "--bcrypt-cost=4";
 
 fn client_of(rt: &Runtime, server: &Server, credentials: Credentials) -> Client {
     let endpoints = vec![server.client_addresses()[0].to_string()];
-    let options = parts::client::Options { endpoints, credentials, ..Default::default() };
+    let options = mainstay_client::Options { endpoints, credentials, ..Default::default() };
     Client::new(rt, &options).expect("an endpoint")
 }
 
@@ -146,8 +145,8 @@ fn a_signed_token_is_good_until_permissions_change() {
         let server = start(config, rt.clone()).await.expect("started");
         set_up(&client(&rt, &server)).await;
         let channel = || {
-            let options = parts::net::ChannelOptions::new(server.client_addresses()[0].clone());
-            parts::net::Channel::new(&rt, options)
+            let options = mainstay_net::ChannelOptions::new(server.client_addresses()[0].clone());
+            mainstay_net::Channel::new(&rt, options)
         };
         let observe = async |token: &str| {
             let mut request = Request::new(LeaderRequest { name: "a".into() });
@@ -196,9 +195,9 @@ fn the_name_in_a_certificate_is_the_user() {
         let config = config(&authority.dir.path().join("data"), &flags);
         let server = start(config, rt.clone()).await.expect("started");
         let [root, alice] = pairs.map(|pair| {
-            let options = parts::client::Options {
+            let options = mainstay_client::Options {
                 endpoints: vec![format!("https://{}", server.client_addresses()[0])],
-                tls: parts::net::tls::ClientTlsOptions {
+                tls: mainstay_net::tls::ClientTlsOptions {
                     trusted_ca_file: Some(authority.ca_file()),
                     cert_and_key_files: Some(pair),
                     ..Default::default()

@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
-use super::*;
-use mainstay_core::mvcc::Store;
-use mainstay_core::runtime::files::Files;
-use mainstay_core::storage::{Storage, StorageOptions, generations};
+use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
-use parts::client::Client;
+use mainstay_runtime::files::Files;
+use mainstay_store::mvcc::Store;
+use mainstay_store::storage::{Storage, StorageOptions, generations};
+
+use super::*;
 
 async fn fill(client: &Client, keys: std::ops::Range<usize>) {
     for n in keys {
@@ -47,9 +48,9 @@ fn member<T>(dir: &Path, flags: &[&str], work: impl AsyncFnOnce(&Client, &Intern
         result
     });
     let current = generations::current(&Files, &dir.join("member/store")).expect("a store");
-    mainstay_core::storage::closing(&current)
+    mainstay_store::storage::closing(&current)
         .iter()
-        .for_each(mainstay_core::storage::Closing::wait);
+        .for_each(mainstay_store::storage::Closing::wait);
     result
 }
 

@@ -8,15 +8,16 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::*;
 use authority::Authority;
 
-const KUBEADM: &str = include_str!("../../start/installers/kubeadm.flags");
-const TALOS: &str = include_str!("../../start/installers/talos.flags");
-const TALOS_VARIABLES: &str = include_str!("../../start/installers/talos.env");
-const KUBESPRAY: &str = include_str!("../../start/installers/kubespray.env");
-const K3S: &str = include_str!("../../start/installers/k3s.yaml");
-const RKE2: &str = include_str!("../../start/installers/rke2.yaml");
+use super::*;
+
+const KUBEADM: &str = include_str!("../../src/start/installers/kubeadm.flags");
+const TALOS: &str = include_str!("../../src/start/installers/talos.flags");
+const TALOS_VARIABLES: &str = include_str!("../../src/start/installers/talos.env");
+const KUBESPRAY: &str = include_str!("../../src/start/installers/kubespray.env");
+const K3S: &str = include_str!("../../src/start/installers/k3s.yaml");
+const RKE2: &str = include_str!("../../src/start/installers/rke2.yaml");
 
 /// Fills in directories and addresses. The kernel chooses the ports, so the HTTP port needs an address of its own.
 fn filled(text: &str, pki: &Path, data: &Path) -> String {

@@ -2,10 +2,7 @@
 
 use std::pin::pin;
 
-use tonic::{Code, Request, Status};
-
-use super::*;
-use mainstay_core::runtime::timeout;
+use mainstay_net::{Channel, ChannelOptions};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::v3electionpb::election_client::ElectionClient;
 use mainstay_proto::v3electionpb::{
@@ -13,7 +10,10 @@ use mainstay_proto::v3electionpb::{
 };
 use mainstay_proto::v3lockpb::lock_client::LockClient;
 use mainstay_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
-use parts::net::{Channel, ChannelOptions};
+use mainstay_runtime::timeout;
+use tonic::{Code, Request, Status};
+
+use super::*;
 
 /// A time in which a waiting call would certainly return if it did not have to wait.
 const A_WHILE: Duration = Duration::from_millis(300);

@@ -6,26 +6,25 @@ use std::future::Future;
 use std::path::Path;
 use std::time::Duration;
 
-use mainstay::parts;
-use mainstay::parts::client::{Client, Options};
-use mainstay::parts::config::{Config, parse};
-use mainstay::parts::net::{Channel, ChannelOptions};
-use mainstay::parts::server::Internals;
-use mainstay::parts::{Server, StartError, start};
-use mainstay_core::directory::{self, Places};
-use mainstay_core::runtime::files::Files;
-use mainstay_core::runtime::tokio::{Settings, Tokio};
-use mainstay_core::runtime::{Runtime, timeout};
+use mainstay_client::{Client, Options};
+use mainstay_config::{Config, parse};
+use mainstay_net::tls::ServerTlsOptions;
+use mainstay_net::{Channel, ChannelOptions};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::auth_client::AuthClient;
 use mainstay_proto::health::health_check_response::ServingStatus;
 use mainstay_proto::health::health_client::HealthClient;
 use mainstay_proto::health::{HealthCheckRequest, HealthListRequest};
+use mainstay_runtime::files::Files;
+use mainstay_runtime::tokio::{Settings, Tokio};
+use mainstay_runtime::{Runtime, timeout};
+use mainstay_server::{Internals, Server, StartError, start};
+use mainstay_store::datadir::{self, Places};
 use tonic::Code;
 
 mod access;
 mod auth;
-#[path = "../../net/tls/tests/authority.rs"]
+#[path = "../../../net/src/tls/tests/authority.rs"]
 mod authority;
 mod defragment;
 mod gateway;
@@ -156,7 +155,7 @@ fn entries_that_take_longer_than_the_flag_says_are_counted_as_slow() {
 
 #[test]
 fn a_restarted_member_clears_its_own_alarm_and_not_that_of_an_operator() {
-    use mainstay_core::command::{AlarmAction, Op};
+    use mainstay_store::command::{AlarmAction, Op};
     for (action, stays) in [(AlarmAction::Activate, true), (AlarmAction::ActivateAutomatic, false)]
     {
         let dir = tempfile::tempdir().expect("dir");
@@ -226,7 +225,7 @@ fn a_founder_waits_until_another_cluster_has_stopped() {
         let mut waiting = std::pin::pin!(start(waiting, rt.clone()));
         assert!(timeout(&rt, Duration::from_secs(2), &mut waiting).await.is_err(), "it waits");
         let places = Places::new(dirs[1].path(), None);
-        assert!(!directory::exists(&Files, &places), "it has founded a second cluster");
+        assert!(!datadir::exists(&Files, &places), "it has founded a second cluster");
         old.stop().await;
         let [listen, advertise] =
             ["listen", "initial-advertise"].map(|it| format!("--{it}-peer-urls={url}"));

@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
+use mainstay_runtime::files::Files;
+use mainstay_store::cluster::alarms::CORRUPT;
+use mainstay_store::command::{AlarmAction, Op};
+use mainstay_store::datadir::Places;
+use mainstay_store::storage::generations;
+
 use super::*;
-use mainstay_core::cluster::alarms::CORRUPT;
-use mainstay_core::command::{AlarmAction, Op};
-use mainstay_core::directory::Places;
-use mainstay_core::runtime::files::Files;
-use mainstay_core::storage::generations;
 
 async fn raise_alarm(internals: &Internals) {
     let (action, member) = (AlarmAction::Activate, internals.id().0);
@@ -17,9 +18,9 @@ async fn raise_alarm(internals: &Internals) {
 /// Waits until the store of a stopped member is closed, and returns its directory.
 fn closed(data_dir: &Path) -> std::path::PathBuf {
     let current = generations::current(&Files, &data_dir.join("member/store")).expect("a store");
-    mainstay_core::storage::closing(&current)
+    mainstay_store::storage::closing(&current)
         .iter()
-        .for_each(mainstay_core::storage::Closing::wait);
+        .for_each(mainstay_store::storage::Closing::wait);
     current
 }
 
@@ -50,7 +51,7 @@ fn a_store_that_has_lost_its_end_is_rebuilt() {
     let file = std::fs::File::options().write(true).open(store.join("data.mdb")).expect("opened");
     file.set_len(2 << 12).expect("shortened");
     let places = Places::new(&dir.join("b"), None);
-    mainstay_core::directory::rebuild::request(&Files, &places).expect("requested");
+    mainstay_store::datadir::rebuild::request(&Files, &places).expect("requested");
     run(|rt| async move {
         let (a, b) = start_both(&rt, dir).await;
         assert!(!b.internals().reader().is_corrupt(b.internals().id()));

@@ -2,12 +2,11 @@
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use mainstay_core::runtime::Address;
-use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_client::PeerClient;
 use mainstay_proto::internal::raft_envelope::Kind;
-use mainstay_proto::raftpb;
-use parts::server::StopReason;
+use mainstay_proto::{internal as wire, raftpb};
+use mainstay_runtime::Address;
+use mainstay_server::StopReason;
 
 use super::*;
 

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use ::http::{Request, Response};
 use bytes::Bytes;
+use mainstay_net::grpc::Grpc;
+use mainstay_net::{Endpoint, Options, Security, Serving, serve};
+use mainstay_proto::etcdserverpb::{CompactionRequest, PutRequest};
+use mainstay_proto::{Codec, otlp};
+use mainstay_runtime::Address;
 use tower_service::Service;
 
 use super::*;
-use mainstay_core::runtime::Address;
-use mainstay_proto::etcdserverpb::{CompactionRequest, PutRequest};
-use mainstay_proto::{Codec, otlp};
-use parts::net::{Endpoint, Grpc, Options, Security, Serving, serve};
 
 /// The requests that the collector has received.
 type Requests = Arc<Mutex<Vec<otlp::ExportRequest>>>;

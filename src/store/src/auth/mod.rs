@@ -41,16 +41,16 @@
 
 pub mod jwt;
 mod known;
+mod permissions;
 mod permits;
-mod rights;
 mod table;
 #[cfg(test)]
 mod tests;
 mod tokens;
 
 pub use known::Known;
+pub use permissions::Rights;
 pub use permits::LeaseKeys;
-pub use rights::Rights;
 pub use table::{Auth, Change};
 pub use tokens::{Epoch, TOKEN_LETTERS, Tokens, token_index};
 

@@ -7,12 +7,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use mainstay_types::LeaseId;
 
-use super::rights::{Ranges, Rights};
+use super::permissions::{Ranges, Rights};
 use super::table::{Auth, ROOT};
 use super::{Identity, Principal};
 use crate::command::{AuthOp, DeleteRange, KeyRange, Op, Put, RangeEnd, Refusal, Txn, TxnOp};
-use crate::types::LeaseId;
 
 /// Returns the first key of a lease that does not come before the given one. A lease that does not exist has no keys.
 ///

@@ -12,14 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_proto::authpb;
+use mainstay_types::Index;
 use prost::Message;
 
-use super::rights::{Rights, is_grantable};
+use super::permissions::{Rights, is_grantable};
 use super::tokens::Epoch;
 use crate::command::{Access, AuthOp, KeyRange, Permission, Refusal, Secret};
-use crate::proto::authpb;
 use crate::storage::{Table, Write};
-use crate::types::Index;
 
 /// The name of the user and of the role with all permissions.
 pub const ROOT: &str = "root";

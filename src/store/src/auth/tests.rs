@@ -8,9 +8,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mainstay_types::{Index, LeaseId};
 use proptest::prelude::*;
 
-use super::rights::Ranges;
+use super::permissions::Ranges;
 use super::{Auth, Change, Identity, Known};
 use crate::command::{
     Access, AuthOp, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, Op, Operand,
@@ -18,7 +19,6 @@ use crate::command::{
 };
 use crate::lease::golden::{self, Interpreter, Line};
 use crate::storage::{Table, Write};
-use crate::types::{Index, LeaseId};
 
 #[derive(Default)]
 struct World {
@@ -280,7 +280,7 @@ fn the_check_of_a_lease_reads_one_key_for_each_permission() {
 
 #[test]
 fn the_scripts_still_print_what_they_did() {
-    golden::check_all("auth/testscripts", World::default);
+    golden::check_all("src/auth/testscripts", World::default);
 }
 
 /// Keys with only two different letters, so that ranges often overlap.

@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_types::Index;
 
 use super::Identity;
 use super::table::{Auth, Change};
-use crate::types::Index;
 
 /// The letters in the random part of a token.
 pub const TOKEN_LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";

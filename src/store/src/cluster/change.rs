@@ -10,10 +10,10 @@
 //! applying an entry must not depend on the flags of other members.
 
 use bytes::Bytes;
+use mainstay_types::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::member::{Member, to_go_json, unknown_field};
-use crate::types::NodeId;
 
 /// The fields that a context may have beside those of the member. `machine` adds and reads the last two.
 const CONTEXT_FIELDS: &[&str] = &["isPromote", "learnersMax", "requestID", "client"];

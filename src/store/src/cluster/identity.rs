@@ -3,9 +3,8 @@
 //! An id is the first eight bytes of a SHA-1 in big-endian order. The hash only identifies something. It does
 //! not protect it.
 
+use mainstay_types::{ClusterId, NodeId};
 use sha1::{Digest, Sha1};
-
-use crate::types::{ClusterId, NodeId};
 
 /// Returns the id of a first member. It depends on its sorted peer URLs and the token of the cluster. The
 /// caller must refuse id 0.

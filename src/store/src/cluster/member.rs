@@ -4,9 +4,8 @@
 //! `clientURLs` in this order. The last three are left out if they are empty. The same characters are escaped
 //! as by Go's encoder.
 
+use mainstay_types::NodeId;
 use serde::{Deserialize, Serialize};
-
-use crate::types::NodeId;
 
 /// One member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

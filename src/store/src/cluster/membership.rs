@@ -11,13 +11,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use mainstay_types::{ClusterId, NodeId};
 
 use super::change::Change;
 use super::identity;
 use super::member::{Member, unknown_field};
 use super::version::{self, Undowngradable, Version};
 use crate::storage::{Table, Write};
-use crate::types::{ClusterId, NodeId};
 
 /// The maximum number of learners if the proposer does not specify it. It is etcd's default.
 pub const LEARNERS_MAX_DEFAULT: u32 = 1;

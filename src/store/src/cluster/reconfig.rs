@@ -9,8 +9,9 @@
 
 use std::collections::BTreeSet;
 
+use mainstay_types::{Index, NodeId};
+
 use super::membership::Membership;
-use crate::types::{Index, NodeId};
 
 /// Why a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -4,14 +4,14 @@
 //! NB: This file uses the machine's type for these parts, which is plain data. The transport depends on nothing
 //! else of the machine.
 
+use mainstay_proto::internal as wire;
+use mainstay_raft::{Envelope, Message, SnapshotMeta};
+use mainstay_types::{ClusterId, NodeId, Revision};
+use wire::snapshot_chunk::Part;
+
 use super::messages::{CodecError, decode, encode};
 use crate::machine::snapshot::{Chunk, Header, TableRow, Trailer};
-use crate::proto::internal as wire;
-use crate::raft::{Envelope, Message, SnapshotMeta};
 use crate::storage::Table;
-use crate::types::{ClusterId, NodeId, Revision};
-
-use wire::snapshot_chunk::Part;
 
 /// Encodes a part. Only the header contains the `envelope`.
 pub fn encode_chunk(chunk: Chunk, envelope: &Envelope) -> wire::SnapshotChunk {
@@ -94,10 +94,11 @@ pub fn decode_chunk(chunk: wire::SnapshotChunk) -> Result<(Chunk, Option<Envelop
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::raft::ConfState;
-    use crate::types::{Index, LogPosition, Term};
     use bytes::Bytes;
+    use mainstay_raft::ConfState;
+    use mainstay_types::{Index, LogPosition, Term};
+
+    use super::*;
 
     #[test]
     fn every_piece_survives_the_wire() {

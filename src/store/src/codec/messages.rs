@@ -9,16 +9,14 @@
 //! a `ConfChangeV2`. So tools that read etcd's log can read both.
 
 use bytes::Bytes;
-use prost::Message as _;
-
-use crate::proto::internal as wire;
-use crate::proto::internal::append_response::Outcome;
-use crate::proto::{raftpb, unknown_field};
-use crate::raft::{
+use mainstay_proto::internal::append_response::Outcome;
+use mainstay_proto::{internal as wire, raftpb, unknown_field};
+use mainstay_raft::{
     AppendResponse, ConfChange, ConfChangeItem, ConfChangeKind, ConfState, Entry, Envelope,
     Message, Payload, Proposal, ProposalId, Refusal, SnapshotMeta,
 };
-use crate::types::{Index, LogPosition, NodeId, Term};
+use mainstay_types::{Index, LogPosition, NodeId, Term};
+use prost::Message as _;
 
 /// The bytes are not valid Raft data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,8 +1,9 @@
 //! Conversions between Raft's data and the records of the log.
 
+use mainstay_raft::{Entry, HardState};
+
 use super::messages;
-use crate::raft::{Entry, HardState};
-use crate::storage::log::{self, LogRecord};
+use crate::wal::{self, LogRecord};
 
 /// Converts an entry to a log record.
 pub fn record(entry: &Entry) -> LogRecord {
@@ -17,11 +18,11 @@ pub fn entry(record: LogRecord) -> Result<Entry, messages::CodecError> {
     Ok(Entry { term: record.term, index: record.index, payload })
 }
 
-pub fn stored(state: HardState) -> log::HardState {
-    log::HardState { term: state.term, vote: state.vote, commit: state.commit }
+pub fn stored(state: HardState) -> wal::HardState {
+    wal::HardState { term: state.term, vote: state.vote, commit: state.commit }
 }
 
 /// Converts the log's hard state to the core's.
-pub fn restored(state: log::HardState) -> HardState {
+pub fn restored(state: wal::HardState) -> HardState {
     HardState { term: state.term, vote: state.vote, commit: state.commit }
 }

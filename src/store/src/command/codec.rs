@@ -15,6 +15,9 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use mainstay_proto::internal::{self, extension};
+use mainstay_proto::{authpb, etcdserverpb as pb, membershippb, unknown_field};
+use mainstay_types::{LeaseId, NodeId, Term};
 use prost::Message;
 
 use super::{
@@ -22,11 +25,6 @@ use super::{
     KeyRange, LeaseMark, LeaseRemaining, Op, Operand, Permission, Put, Range, RequestId, Secret,
     Sender, SortOrder, SortTarget, Txn, TxnOp,
 };
-use crate::proto::authpb;
-use crate::proto::etcdserverpb as pb;
-use crate::proto::internal::{self, extension};
-use crate::proto::{membershippb, unknown_field};
-use crate::types::{LeaseId, NodeId, Term};
 
 /// Why the payload of an entry is not a command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -819,5 +817,4 @@ impl Compare {
 }
 
 #[cfg(test)]
-#[path = "codec_tests.rs"]
 mod tests;

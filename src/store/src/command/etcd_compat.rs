@@ -7,12 +7,12 @@
 //! - Requests with unknown fields or enum values. etcd logs whatever a client has sent, and ignores the unknown fields.
 
 use bytes::Bytes;
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::NodeId;
 use prost::Message;
 use serde::Deserialize;
 
 use super::{Command, DecodeError, Op, RequestId};
-use crate::proto::etcdserverpb as pb;
-use crate::types::NodeId;
 
 /// The requests that change no data. The remaining time of a lease is among them, because a member that takes over
 /// gives every lease its whole time again.
@@ -102,8 +102,9 @@ fn old_op(old: &OldRequest) -> Result<Option<Op>, DecodeError> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::LeaseId;
+
     use super::*;
-    use crate::types::LeaseId;
 
     #[test]
     fn requests_that_change_nothing_become_empty_entries() {

@@ -7,8 +7,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+use mainstay_types::Revision;
+
 use super::{KeyValue, OpOutcome, RangeOutcome, Refusal};
-use crate::types::Revision;
 
 /// A range that is being read.
 pub trait LongRange: Send + Sync {

@@ -22,7 +22,7 @@
 
 pub mod auth;
 mod codec;
-mod foreign;
+mod etcd_compat;
 pub mod long_range;
 pub mod outcome;
 pub mod range;
@@ -30,14 +30,12 @@ mod summary;
 
 use std::fmt;
 
-use bytes::Bytes;
-
-use crate::types::{LeaseId, NodeId, Term};
-
 pub use auth::{Access, AuthOp, Permission, Secret};
+use bytes::Bytes;
 pub use codec::DecodeError;
-pub use foreign::from_etcd;
+pub use etcd_compat::from_etcd;
 pub use long_range::{Later, LaterOf, LongRange, Slice};
+use mainstay_types::{LeaseId, NodeId, Term};
 pub use outcome::{Event, KeyValue, OpOutcome, Outcome, RangeOutcome, Refusal, RowId, TxnOutcome};
 pub use range::{KeyRange, RangeEnd};
 

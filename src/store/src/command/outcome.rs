@@ -9,9 +9,9 @@
 use std::fmt;
 
 use bytes::Bytes;
+use mainstay_types::{LeaseId, Revision};
 
 use super::{Later, Secret};
-use crate::types::{LeaseId, Revision};
 
 /// The state of a key at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]

@@ -166,9 +166,10 @@ impl Outcome {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::{LeaseId, Revision};
     use bytes::Bytes;
+    use mainstay_types::{LeaseId, Revision};
+
+    use super::*;
 
     #[test]
     fn a_summary_has_sizes_and_no_keys_or_values() {

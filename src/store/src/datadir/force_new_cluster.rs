@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 
+use mainstay_raft::{Entry, HardState, Payload};
 use tracing::warn;
 
 use super::{BootError, Booted};
@@ -16,8 +17,7 @@ use crate::cluster::Change;
 use crate::codec::records;
 use crate::command::{Command, Op, RequestId};
 use crate::machine::conf_change;
-use crate::raft::{Entry, HardState, Payload};
-use crate::storage::log::LogBatch;
+use crate::wal::LogBatch;
 
 /// Removes all other members. Does nothing if the member is alone already, or if it is not a member itself.
 ///

@@ -12,6 +12,8 @@
 
 use std::path::Path;
 
+use mainstay_runtime::{Disk, Lock, OpenHow};
+use mainstay_types::LogPosition;
 use serde_json::json;
 
 use super::takeover::{self, Barrier, EtcdState, Progress};
@@ -20,9 +22,7 @@ use crate::command;
 use crate::etcdfile::rows::Facts;
 use crate::etcdfile::{FileError, Image, Wal, WalEntry};
 use crate::machine::backup::{self, EtcdMember, RestoreError, Unfit};
-use crate::runtime::{Disk, Lock, OpenHow};
-use crate::storage::log::{HardState, LogOptions, LogRecord};
-use crate::types::LogPosition;
+use crate::wal::{HardState, LogOptions, LogRecord};
 
 /// The advice if etcd has to repair its files first.
 const REPAIR: &str = "Start etcd on this directory once, stop it with SIGTERM when it serves, and import again. Nothing \
@@ -212,9 +212,10 @@ const CONF_CHANGE: u8 = 1;
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::{Index, Term};
+
     use super::*;
     use crate::storage::tests::disk::MemDisk;
-    use crate::types::{Index, Term};
 
     const LOG: &str = "/wal/0000000000000000-0000000000000000.wal";
 

@@ -6,10 +6,10 @@
 
 use std::path::PathBuf;
 
+use mainstay_runtime::{Disk, OpenHow};
 use tracing::warn;
 
 use super::{BootError, Places, takeover};
-use crate::runtime::{Disk, OpenHow};
 
 const README: &str = "This member runs Mainstay. This directory keeps etcd from starting here.\n\
                       For a backup, run `mainstayctl snapshot save FILE`.\n";
@@ -57,8 +57,9 @@ pub(super) fn place(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_runtime::files::Files;
+
     use super::*;
-    use crate::runtime::files::Files;
 
     #[test]
     fn etcds_database_becomes_a_directory_unless_etcd_has_run_beside_the_member() {

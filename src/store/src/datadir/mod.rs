@@ -4,7 +4,7 @@
 //! - [`rebuild`] replaces the state of a member with a copy from another one.
 //! - [`salvage`] saves the data of a member that cannot start.
 //! - [`presence`] notices that files of a running member are gone.
-//! - [`lone_member`] makes a member the only one of its cluster.
+//! - [`force_new_cluster`] makes a member the only one of its cluster.
 //!
 //! # Start
 //!
@@ -61,8 +61,8 @@
 //! If another process uses the directory, the lock makes the start fail. etcd waits for ever in this case, without
 //! a message.
 
+pub mod force_new_cluster;
 pub mod import;
-pub mod lone_member;
 mod markers;
 pub mod presence;
 pub mod rebuild;
@@ -73,16 +73,16 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use mainstay_raft::{self as raft, HardState, Restored};
+use mainstay_runtime::{Disk, Lock, OpenHow};
+use mainstay_types::{ClusterId, Index, LogPosition, NodeId};
 use tracing::{info, warn};
 
 use crate::cluster::{Member, Membership};
 use crate::codec::{messages, records};
 use crate::machine::{Machine, MachineError, MachineOptions};
-use crate::raft::{self, HardState, Restored};
-use crate::runtime::{Disk, Lock, OpenHow};
-use crate::storage::log::{self, Log, LogBatch, LogError, LogOptions};
 use crate::storage::{Storage, StorageError, StorageOptions, generations};
-use crate::types::{ClusterId, Index, LogPosition, NodeId};
+use crate::wal::{self, Log, LogBatch, LogError, LogOptions};
 
 /// Why a member cannot start from its disk.
 #[derive(Debug, thiserror::Error)]
@@ -289,7 +289,7 @@ pub fn take(disk: &dyn Disk, places: &Places) -> Result<Lock, BootError> {
 
 /// Tells whether the disk holds a member.
 pub fn exists(disk: &dyn Disk, places: &Places) -> bool {
-    disk.list(&places.log).is_ok_and(|names| names.iter().any(|name| log::is_segment(name)))
+    disk.list(&places.log).is_ok_and(|names| names.iter().any(|name| wal::is_segment(name)))
 }
 
 /// Creates a new member on an empty disk. `random` and `crash_point` come from the runtime.
@@ -321,7 +321,7 @@ pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -
 pub fn is_restorable(disk: &dyn Disk, places: &Places) -> Result<bool, BootError> {
     let own = ["lock", "log", "store", "store-id"];
     Ok(is_unused(disk, &places.member, |name| own.contains(&name))
-        && is_unused(disk, &places.log, log::is_without_data)
+        && is_unused(disk, &places.log, wal::is_without_data)
         && read_mark(disk, places)? != *LOG_MARK)
 }
 
@@ -503,7 +503,7 @@ pub fn boot(
         hard_state.term = hard_state.term.max(applied.term);
         let stored = Some(records::stored(hard_state));
         log.append(LogBatch { hard_state: stored, ..LogBatch::default() })?;
-        log.mark(log::Mark { position: applied, conf: Bytes::new(), installed: true })?;
+        log.mark(wal::Mark { position: applied, conf: Bytes::new(), installed: true })?;
         log.sync()?;
         base = applied;
         entries.clear();
@@ -822,7 +822,7 @@ mod tests {
 
     #[test]
     fn a_directory_whose_log_is_gone_is_not_founded_anew() {
-        let disk = crate::runtime::files::Files;
+        let disk = mainstay_runtime::files::Files;
         let dir = tempfile::tempdir().expect("dir");
         let places = Places::new(dir.path(), None);
         let _lock = take(&disk, &places).expect("nobody has it");

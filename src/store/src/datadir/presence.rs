@@ -6,8 +6,9 @@ use std::io::{Error, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mainstay_runtime::{Disk, FileId};
+
 use super::{BootError, STORE_ID, io};
-use crate::runtime::{Disk, FileId};
 use crate::storage::generations;
 
 /// The files that the last check has found.
@@ -58,8 +59,9 @@ impl Presence {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_runtime::files::Files;
+
     use super::*;
-    use crate::runtime::files::Files;
 
     fn switch(stores: &Path) -> PathBuf {
         let dir = generations::fresh(&Files, stores).expect("made");

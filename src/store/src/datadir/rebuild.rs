@@ -20,14 +20,15 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use mainstay_runtime::{Disk, OpenHow};
+use mainstay_types::{ClusterId, Index, NodeId};
+
 use super::{BootError, Places};
 use crate::cluster::Member;
 use crate::machine::snapshot::{Chunk, ReceiveError, Receiver};
 use crate::machine::{Machine, MachineOptions};
-use crate::runtime::{Disk, OpenHow};
-use crate::storage::log::{Log, LogOptions};
 use crate::storage::{Storage, StorageOptions, generations};
-use crate::types::{ClusterId, Index, NodeId};
+use crate::wal::{Log, LogOptions};
 
 /// The identity of a member whose state is replaced, according to its log.
 #[derive(Clone, Copy, Debug)]

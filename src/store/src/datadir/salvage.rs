@@ -1,7 +1,7 @@
 //! Saves the data of a member that cannot start, as a backup from which a new cluster is restored.
 //!
 //! The store is the state after some log entry, so it is consistent without the log. The salvage copies it, and applies the
-//! entries that follow it in the log, up to the first damage. Like [`lone_member`](super::lone_member), it also applies
+//! entries that follow it in the log, up to the first damage. Like [`lone_member`](super::force_new_cluster), it also applies
 //! entries that are not known to be committed, because acknowledged writes can be among them.
 //!
 //! Invariants:
@@ -12,14 +12,15 @@
 
 use std::path::{Path, PathBuf};
 
+use mainstay_runtime::{Disk, Lock, OpenHow};
+use mainstay_types::Index;
+
 use super::{BootError, Places, STORE_ID, io};
 use crate::codec::records;
 use crate::machine::backup::{Backup, BackupError, Piece};
 use crate::machine::{Machine, MachineError, MachineOptions};
-use crate::runtime::{Disk, Lock, OpenHow};
-use crate::storage::log::{self, LogError};
 use crate::storage::{Storage, StorageError, StorageOptions, generations};
-use crate::types::Index;
+use crate::wal::{self, LogError};
 
 const DATA_FILE: &str = "data.mdb";
 
@@ -162,7 +163,7 @@ impl Source {
         }
         if let Some(dir) = self.log.as_ref().filter(|dir| disk.exists(dir)) {
             let cluster = machine.reader().members().cluster_id();
-            let found = log::salvage(disk, dir, cluster.0, store).map_err(BootError::from)?;
+            let found = wal::salvage(disk, dir, cluster.0, store).map_err(BootError::from)?;
             let entries: Vec<_> =
                 found.into_iter().map_while(|record| records::entry(record).ok()).collect();
             machine.apply(&entries);

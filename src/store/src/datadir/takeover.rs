@@ -20,11 +20,12 @@
 
 use std::path::{Path, PathBuf};
 
+use mainstay_runtime::{Disk, OpenHow};
+use mainstay_types::{ClusterId, LogPosition, NodeId};
+
 use super::{self as directory, BootError, Places, io};
-use crate::runtime::{Disk, OpenHow};
-use crate::storage::log::{HardState, Log, LogBatch, LogOptions, LogRecord, is_segment};
 use crate::storage::{Storage, generations};
-use crate::types::{ClusterId, LogPosition, NodeId};
+use crate::wal::{HardState, Log, LogBatch, LogOptions, LogRecord, is_segment};
 
 /// The segment that keeps etcd from starting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -288,11 +289,12 @@ pub fn hard_state(stored: HardState, applied: LogPosition, last: LogPosition) ->
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use mainstay_types::{Index, Term};
+
     use super::*;
     use crate::storage::StorageOptions;
     use crate::storage::tests::disk::{MemDisk, Survives};
-    use crate::types::{Index, Term};
-    use bytes::Bytes;
 
     const SEGMENT: &str = "/d/member/wal/0000000000000000-0000000000000000.wal";
 

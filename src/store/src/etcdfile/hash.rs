@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mainstay_types::Revision;
 
 use super::read::{FileError, Image};
 use super::rows::{Facts, KEY, RowKey};
 use super::status::{change_of, key_row};
-use crate::types::Revision;
 
 /// The result of [`hash_kv`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
+use mainstay_runtime::DiskFile;
 use sha2::{Digest, Sha256};
 
 use super::HASH_BYTES;
@@ -10,7 +11,6 @@ use super::page::{
     ELEMENT_BYTES, FIRST_PAGE, HEADER_BYTES, Header, IS_BUCKET, KEY_BYTES_MAX, Kind, META_BYTES,
     Meta, NEW_FILE_PAGES, PAGE_BYTES_MAX, PAGE_BYTES_MIN, u32_at, u64_at,
 };
-use crate::runtime::DiskFile;
 
 /// The maximum depth of a tree. Each level at least doubles the number of leaves, so real trees have far fewer
 /// levels.

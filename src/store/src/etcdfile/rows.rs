@@ -1,9 +1,9 @@
 //! The names of etcd's buckets, and the records in them that other modules need.
 
 use bytes::Bytes;
+use mainstay_types::{Index, Revision, Term};
 
 use super::read::{FileError, Image};
-use crate::types::{Index, Revision, Term};
 
 /// All revisions of all keys.
 pub const KEY: &[u8] = b"key";

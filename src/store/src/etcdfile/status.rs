@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mainstay_proto::mvccpb::KeyValue;
+use mainstay_types::Revision;
 use prost::Message;
 
 use super::read::{FileError, Image};
 use super::rows::{Facts, KEY, RowKey};
-use crate::proto::mvccpb::KeyValue;
-use crate::types::Revision;
 
 /// The result of [`status`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

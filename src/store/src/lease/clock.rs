@@ -33,8 +33,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
+use mainstay_types::{Index, LeaseId, Term};
+
 use super::table::{Change, Lease, Leases, seconds};
-use crate::types::{Index, LeaseId, Term};
 
 /// The settings of the clock.
 #[derive(Clone, Copy, Debug)]
@@ -328,10 +329,14 @@ impl Clock {
         let Some(term) = self.term else { return Vec::new() };
         // Resets come first, because a client waits for each of them.
         let mut proposals = self.due_resets(term, now);
-        let most = crate::buggify!("lease_ends_one_by_one", 1, self.options.expiries_per_poll_max);
+        let most = mainstay_runtime::buggify!(
+            "lease_ends_one_by_one",
+            1,
+            self.options.expiries_per_poll_max
+        );
         for _ in 0..most {
             let Some(&(due, id)) = self.expiries.first() else { break };
-            if due > now || crate::buggify!("lease_ends_later") {
+            if due > now || mainstay_runtime::buggify!("lease_ends_later") {
                 break;
             }
             self.expiries.pop_first();
@@ -350,7 +355,7 @@ impl Clock {
         if self.next_tick().is_some_and(|at| at <= now) {
             self.push_checkpoint(term, now, Vec::new(), &mut proposals);
         }
-        if crate::buggify!("lease_clock_checks_itself") {
+        if mainstay_runtime::buggify!("lease_clock_checks_itself") {
             self.check();
         }
         proposals

@@ -10,9 +10,9 @@
 use std::ops::Bound;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use mainstay_types::LeaseId;
 
 use crate::storage::{Table, Write};
-use crate::types::LeaseId;
 
 /// Returns the writes that move a key from its old lease to its new one. 0 means no lease.
 pub fn moved(key: &Bytes, before: LeaseId, after: LeaseId) -> impl Iterator<Item = Write> {

@@ -16,9 +16,9 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use mainstay_types::{Index, LeaseId, LogPosition, Term};
 
 use crate::storage::{Table, Write};
-use crate::types::{Index, LeaseId, LogPosition, Term};
 
 /// The maximum TTL in seconds. It is the same as in etcd.
 pub const TTL_SECONDS_MAX: i64 = 9_000_000_000;

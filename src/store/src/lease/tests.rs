@@ -9,11 +9,11 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_types::{Index, LeaseId, LogPosition, Term};
 
 use super::golden::{self, Interpreter, Line};
 use super::{Change, Clock, ClockOptions, Lease, Leases, Proposal, Renewal, by_remaining};
 use crate::storage::Write;
-use crate::types::{Index, LeaseId, LogPosition, Term};
 
 struct World {
     leases: Leases,
@@ -213,7 +213,7 @@ fn print(lease: &Lease, time: Duration) -> String {
 
 #[test]
 fn scripts_print_what_they_say() {
-    golden::check_all("lease/testscripts", World::new);
+    golden::check_all("src/lease/testscripts", World::new);
 }
 
 #[test]

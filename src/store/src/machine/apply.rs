@@ -2,10 +2,13 @@
 
 use std::sync::Arc;
 
+use mainstay_raft::{ConfChange, Entry, Payload};
+use mainstay_runtime::buggify;
+use mainstay_types::{Index, LeaseId, LogPosition, Term};
+
 use super::reader::{lease_key_from, lease_keys, lease_keys_up_to, leased_keys};
 use super::{Applied, Changes, Machine, UnknownEntry, conf, tables};
 use crate::auth::{self, Auth, Identity};
-use crate::buggify;
 use crate::cluster::{self, Alarm, ChangeError, MembershipError, Version, alarms};
 use crate::command::{
     AlarmAction, AuthOp, Command, DeleteRange, KeyRange, LeaseMark, LeaseRemaining, Op, Outcome,
@@ -13,9 +16,7 @@ use crate::command::{
 };
 use crate::lease::{self, Change, GrantError};
 use crate::mvcc::{Finished, LeaseChange, Postpone, Store, Writer};
-use crate::raft::{ConfChange, Entry, Payload};
 use crate::storage::Write;
-use crate::types::{Index, LeaseId, LogPosition, Term};
 
 impl Machine {
     /// Applies committed entries in order. It skips entries that are already applied.

@@ -5,13 +5,13 @@
 //! names its user, and the machine authorises the change when it applies the entry.
 
 use bytes::Bytes;
+use mainstay_raft::{ConfChange, ConfChangeItem, ConfChangeKind, ConfState, Entry, Payload};
+use mainstay_types::{ClusterId, Index, NodeId, Term};
 use serde_json::{Map, Value};
 
 use crate::auth::Principal;
 use crate::cluster::{Change, ChangeError, ChangeKind, MembershipError, membership};
 use crate::command::{Refusal, RequestId};
-use crate::raft::{ConfChange, ConfChangeItem, ConfChangeKind, ConfState, Entry, Payload};
-use crate::types::{ClusterId, Index, NodeId, Term};
 
 const REQUEST: &str = "requestID";
 const CLIENT: &str = "client";

@@ -56,19 +56,18 @@ mod tests;
 
 use std::sync::Arc;
 
-use crate::auth;
-use crate::cluster::membership::RowError;
-use crate::command::{Event, Outcome, Refusal, RequestId};
-use crate::lease;
-use crate::mvcc::{Erased, StoreError};
-use crate::raft::{ConfChange, ConfState};
-use crate::storage::Storage;
-use crate::types::{ClusterId, Index, LogPosition, NodeId, Revision};
 use bytes::Bytes;
-
 pub use conf::{bootstrap_entries, conf_change, conf_change_by};
+use mainstay_raft::{ConfChange, ConfState};
+use mainstay_types::{ClusterId, Index, LogPosition, NodeId, Revision};
 pub use reader::{LeaseInfo, Reader};
 use tables::LockedState;
+
+use crate::cluster::membership::RowError;
+use crate::command::{Event, Outcome, Refusal, RequestId};
+use crate::mvcc::{Erased, StoreError};
+use crate::storage::Storage;
+use crate::{auth, lease};
 
 /// The options of the machine.
 #[derive(Clone, Copy, Debug, Default)]

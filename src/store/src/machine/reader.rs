@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_types::{Index, LeaseId, LogPosition, NodeId, Revision};
 
 use super::tables::LockedState;
 use crate::auth::Auth;
@@ -14,7 +15,6 @@ use crate::command::KeyRange;
 use crate::lease::{self, Leases};
 use crate::mvcc::{LeaseChange, Store};
 use crate::storage::Table;
-use crate::types::{Index, LeaseId, LogPosition, NodeId, Revision};
 
 /// A reader of the machine's current state. It is cheap to clone, and any thread may have one.
 ///

@@ -6,6 +6,8 @@ use std::ops::Bound;
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
+use mainstay_raft::ConfState;
+use mainstay_types::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::MachineError;
@@ -14,9 +16,7 @@ use crate::cluster::membership::RowError;
 use crate::cluster::{Alarms, Membership};
 use crate::lease::Leases;
 use crate::mvcc::{Store, StoreError};
-use crate::raft::ConfState;
 use crate::storage::{Storage, Table, View, Write};
-use crate::types::{ClusterId, NodeId};
 
 /// In table `Cluster`: Raft's configuration, in etcd's JSON form.
 pub(super) const ROW_CONF_STATE: &[u8] = b"confState";

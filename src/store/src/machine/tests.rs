@@ -12,15 +12,15 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_raft::{ConfChange, Entry, Payload};
+use mainstay_types::{ClusterId, Index, LeaseId, LogPosition, Term};
 use tempfile::TempDir;
 
 use super::{Applied, Changes, Machine, MachineOptions};
 use crate::command::{
     Command, DeleteRange, KeyRange, Op, Put, Range, RangeEnd, RequestId, Txn, TxnOp,
 };
-use crate::raft::{ConfChange, Entry, Payload};
 use crate::storage::{Storage, StorageOptions, Table};
-use crate::types::{ClusterId, Index, LeaseId, LogPosition, Term};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0xc1);
 
@@ -73,7 +73,7 @@ impl World {
         let storage = open_storage(self.dir.path());
         self.machine =
             Some(Machine::open(storage, MachineOptions { cluster_id: CLUSTER }).unwrap());
-        self.machine().respond_to(crate::types::NodeId(0), 0);
+        self.machine().respond_to(mainstay_types::NodeId(0), 0);
     }
 
     /// Crashes and opens the machine again. Data that was not durable is lost.
@@ -143,7 +143,7 @@ fn only_the_member_with_the_client_reads_for_a_response_and_little_of_it_at_once
     success.push(TxnOp::DeleteRange(DeleteRange { range: KeyRange::all(), prev_kv: true }));
     let respond = |boot| {
         let mut world = World::new();
-        world.machine().respond_to(crate::types::NodeId(0), boot);
+        world.machine().respond_to(mainstay_types::NodeId(0), boot);
         world.apply_op(Op::Put(put("a")));
         world.apply_op(Op::Put(put("b")));
         let txn = Op::Txn(Txn { success: success.clone(), ..Txn::default() });
@@ -185,9 +185,9 @@ fn an_entry_that_may_take_long_is_left_to_somebody_else_and_does_the_same_there(
 
 #[test]
 fn the_machine_stops_before_an_entry_that_it_does_not_understand() {
-    use crate::raft::ConfChangeItem::{AddVoter, Remove};
+    use mainstay_raft::ConfChangeItem::{AddVoter, Remove};
     let change = |item, context| Payload::ConfChange(ConfChange::member(item, bytes(context)));
-    let member = crate::types::NodeId(7);
+    let member = mainstay_types::NodeId(7);
     for unknown in [
         Payload::Command(Bytes::from_static(b"\xff\xff\xff")),
         // A put with field 15.

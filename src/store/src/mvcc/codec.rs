@@ -17,9 +17,9 @@
 //! cannot have written.
 
 use bytes::{Bytes, BytesMut};
+use mainstay_types::{LeaseId, Revision};
 
 use crate::command::{KeyValue, RowId};
-use crate::types::{LeaseId, Revision};
 
 /// The number of rows between two anchors of the same level, counted in anchors of the level below.
 const FAN: u64 = 16;
@@ -501,7 +501,7 @@ mod tests {
                 encode_row(id, tombstone, prev, &chain, &kv, &mut BytesMut::new());
             let row = Row::decode(&row_key(id), &stored).expect("it was just written");
             prop_assert_eq!((row.tombstone, row.prev, &row.chain), (tombstone, prev, &chain));
-            let expected = crate::proto::mvccpb::KeyValue {
+            let expected = mainstay_proto::mvccpb::KeyValue {
                 key: kv.key.clone(),
                 create_revision: kv.create_revision.0,
                 mod_revision: kv.mod_revision.0,

@@ -30,15 +30,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use mainstay_runtime::buggify;
+use mainstay_types::Revision;
 
 use super::codec::{self, Body, KeyState};
-use super::frame::{Damage, decode_row};
 use super::hash::{HashKv, Present, Remembered, Rows};
+use super::read_view::{Damage, decode_row};
 use super::store::{Inner, Store};
-use crate::buggify;
 use crate::command::RowId;
 use crate::storage::{Table, View, Write, WriteTxn};
-use crate::types::Revision;
 
 /// In `Meta`, followed by the revision of a compaction whose scrub is not complete. The value is the previous
 /// compact revision. The key is written when the compaction is applied, and the scrub removes it.

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use bytes::{Bytes, BytesMut};
 
 use super::codec::{self, Body};
-use super::frame::decode_row;
+use super::read_view::decode_row;
 use crate::command::RowId;
 use crate::storage::{Storage, StorageError, Table};
 
@@ -14,7 +14,7 @@ use crate::storage::{Storage, StorageError, Table};
 ///
 /// # Errors
 /// If the store cannot be written.
-pub fn falsify(storage: &Storage) -> Result<Option<RowId>, StorageError> {
+pub fn alter_value(storage: &Storage) -> Result<Option<RowId>, StorageError> {
     storage.maintenance(|txn| {
         let mut newest = None;
         for (key, stored) in txn.scan(Table::Rows, Bound::Unbounded, Bound::Unbounded) {

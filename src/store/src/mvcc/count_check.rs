@@ -15,7 +15,7 @@
 
 use bytes::Bytes;
 
-use super::frame::{Damage, Way};
+use super::read_view::{Damage, Way};
 
 /// Some consecutive buckets in the order of a walk.
 #[derive(Debug, Default)]
@@ -82,9 +82,10 @@ impl<'l> Audit<'l> {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Bound;
+
     use super::super::counts::Counts;
     use super::*;
-    use std::ops::Bound;
 
     /// Walks the keys 00 to 99 without those in `lost`.
     fn walk(

@@ -8,17 +8,18 @@
 
 use std::ops::Bound;
 
+use mainstay_runtime::buggify;
+use mainstay_types::Revision;
+
 use super::codec::{self, Body};
 use super::counts::Plan;
-use super::frame::{ALL_ROWS, Damage, Frame, Unbroken, decode_row, span};
-use super::gather::{BATCH_BYTES, BATCH_KEYS, Gather};
 use super::read::{Overtaking, Stop};
+use super::read_view::{ALL_ROWS, Damage, Frame, Unbroken, decode_row, span};
 use super::recent::Since;
+use super::scan::{BATCH_BYTES, BATCH_KEYS, Gather};
 use super::store::Store;
-use crate::buggify;
 use crate::command::{KeyRange, Range, RowId};
 use crate::storage::Table;
-use crate::types::Revision;
 
 /// The data to count a range without a complete walk.
 #[derive(Clone, Debug)]

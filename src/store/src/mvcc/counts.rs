@@ -24,10 +24,10 @@ use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
+use mainstay_runtime::buggify;
 
-use super::frame::Way;
-use super::ledger::Ledger;
-use crate::buggify;
+use super::count_check::Ledger;
+use super::read_view::Way;
 use crate::command::RangeEnd;
 
 /// A bucket is split if it has more keys than this, including dead ones.

@@ -4,15 +4,15 @@
 //! for byte. They also contain links to older rows of the key, which are built again when a row is restored.
 
 use bytes::{Bytes, BytesMut};
+use mainstay_types::{LeaseId, Revision};
 
 use super::codec::{self, Body, KeyState, Row};
-use super::frame::Damage;
+use super::compaction;
 use super::hash::etcd_row_key;
-use super::scrub;
+use super::read_view::Damage;
 use super::store::{META_COMPACT, META_KEYLESS, META_REVISION, revision_write};
 use crate::command::{KeyValue, RowId};
 use crate::storage::{Table, Write};
-use crate::types::{LeaseId, Revision};
 
 /// A stored row as etcd stores it.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ impl<'a> EtcdRow<'a> {
     /// # Errors
     /// If it is damaged.
     pub fn read(key: &[u8], stored: &'a [u8]) -> Result<Self, Damage> {
-        Self::make(key, |id| super::frame::decode_row(id, stored))
+        Self::make(key, |id| super::read_view::decode_row(id, stored))
     }
 
     /// Reads a row whose length is needed. This ignores the checksum, so it does not read the whole value.
@@ -201,7 +201,7 @@ pub fn facts(
     writes.extend(keyless.map(|keyless| revision_write(META_KEYLESS, keyless)));
     if let Some(compact) = compact {
         writes.push(revision_write(META_COMPACT, compact));
-        writes.push(scrub::scrubbed_write(compact));
+        writes.push(compaction::scrubbed_write(compact));
     }
     writes
 }

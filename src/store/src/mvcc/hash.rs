@@ -30,13 +30,14 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use mainstay_types::Revision;
+
 use super::codec::{self, Body};
-use super::frame::{Damage, Unbroken, decode_row};
-use super::scrub::{Hold, scrubbed_in};
+use super::compaction::{Hold, scrubbed_in};
+use super::read_view::{Damage, Unbroken, decode_row};
 use super::store::{Inner, Published, Store};
 use crate::command::{Refusal, RowId};
 use crate::storage::Table;
-use crate::types::Revision;
 
 /// The answer to HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -189,7 +190,7 @@ impl HashJob {
     /// # Errors
     /// [`Refusal::Damaged`].
     pub fn advance(&mut self) -> Result<Option<HashKv>, Refusal> {
-        self.step(crate::buggify!("hash_reads_each_row", 1, BATCH_ROWS))
+        self.step(mainstay_runtime::buggify!("hash_reads_each_row", 1, BATCH_ROWS))
     }
 
     /// Reads up to `rows_max` further rows. Returns the hash when it is complete.

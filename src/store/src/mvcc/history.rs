@@ -14,12 +14,13 @@
 
 use std::ops::Bound;
 
+use mainstay_types::Revision;
+
 use super::codec::{self, Body};
-use super::frame::{Copier, Damage, Frame, decode_row};
+use super::read_view::{Copier, Damage, Frame, decode_row};
 use super::store::Store;
 use crate::command::{Event, KeyValue, Refusal, RowId};
 use crate::storage::{Data, Table};
-use crate::types::Revision;
 
 /// The size limit of one batch. A revision that begins within the limit is included completely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +99,11 @@ impl Store {
             match batch.revisions.last_mut() {
                 Some((main, events)) if *main == id.main => events.push(event),
                 _ => {
-                    let most = crate::buggify!("history_gives_one_revision", 1, budget.revisions);
+                    let most = mainstay_runtime::buggify!(
+                        "history_gives_one_revision",
+                        1,
+                        budget.revisions
+                    );
                     if batch.revisions.len() >= most.max(1)
                         || (copier.bytes > budget.bytes && !batch.revisions.is_empty())
                     {

@@ -10,12 +10,12 @@
 //! The bytes are not trusted. Invalid bytes are [`Damage`], and the caller has to refuse them.
 
 use bytes::{Bytes, BytesMut};
+use mainstay_types::LeaseId;
 
 use super::codec::{self, Body, Chain, KeyState, Row};
-use super::frame::{Damage, decode_row};
+use super::read_view::{Damage, decode_row};
 use crate::command::RowId;
 use crate::storage::{Table, Write};
-use crate::types::LeaseId;
 
 /// Decodes a key of table `Rows`.
 ///

@@ -5,13 +5,13 @@
 //! row with another. The caller has to do that.
 
 use bytes::Bytes;
+use mainstay_types::{LeaseId, Revision};
 
 use super::codec::{self, Body, KeyState};
-use super::frame::{Damage, decode_row};
-use super::scrub;
+use super::compaction;
+use super::read_view::{Damage, decode_row};
 use super::store::{META_COMPACT, META_KEYLESS, META_REVISION};
 use crate::command::RowId;
-use crate::types::{LeaseId, Revision};
 
 /// A row of table `Rows`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,9 +142,9 @@ impl StoredFacts {
             let fact = codec::decode_fact(key, stored).and_then(|fact| fact.try_into().ok());
             let fact = fact.map(i64::from_be_bytes).ok_or(Damage::Meta("revision"))?;
             *place = Some(Revision(fact));
-        } else if let Some(scrubbed) = scrub::scrubbed_fact(key, stored)? {
+        } else if let Some(scrubbed) = compaction::scrubbed_fact(key, stored)? {
             self.scrubbed = Some(scrubbed);
-        } else if let Some(pending) = scrub::pending_fact(key)? {
+        } else if let Some(pending) = compaction::pending_fact(key)? {
             self.pending.push(pending);
         }
         Ok(())
@@ -153,14 +153,16 @@ impl StoredFacts {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Bound;
+
+    use mainstay_raft::{Entry, Payload};
+    use mainstay_types::{Index, Term};
+
     use super::super::store::Store;
     use super::*;
     use crate::command::{Command, Op, Put, RequestId};
     use crate::machine::{Machine, MachineOptions};
-    use crate::raft::{Entry, Payload};
     use crate::storage::{Storage, StorageOptions, Table};
-    use crate::types::{Index, Term};
-    use std::ops::Bound;
 
     fn all(store: &Store, table: Table) -> Vec<(Bytes, Bytes)> {
         let view = store.storage().view();

@@ -1,13 +1,14 @@
 //! A read that takes long. It pauses between its slices, so that other work can come in between.
 
-use super::frame::ALL_ROWS;
-use super::gather::Gather;
+use mainstay_runtime::buggify;
+use mainstay_types::Revision;
+
+use super::compaction::Reading;
 use super::read::{Begun, Overtaking, Stop};
-use super::scrub::Reading;
+use super::read_view::ALL_ROWS;
+use super::scan::Gather;
 use super::store::Store;
-use crate::buggify;
 use crate::command::{KeyRange, KeyValue, LongRange, Range, Refusal, Slice};
-use crate::types::Revision;
 
 /// In a transaction, a range with more keys than this is read later.
 const LONG_KEYS: u64 = 1000;
@@ -51,7 +52,7 @@ pub struct LongRead {
     store: Store,
     request: Range,
     at: Revision,
-    /// See [`Frame::rows`](super::frame::Frame::rows).
+    /// See [`Frame::rows`](super::read_view::Frame::rows).
     rows: u32,
     current: Revision,
     _reading: Reading,

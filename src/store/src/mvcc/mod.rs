@@ -53,21 +53,22 @@
 //! transaction) is the task of `api`. Applying an invalid request is still safe.
 
 mod codec;
+mod compaction;
+#[cfg(feature = "corrupt")]
+pub mod corrupt;
+mod count_check;
 mod counting;
 mod counts;
-mod falsify;
-mod foreign;
-mod frame;
-mod gather;
+mod etcd_compat;
 mod hash;
 mod history;
+mod index_builder;
 mod inspect;
-mod ledger;
 mod long_read;
 mod read;
-mod rebuild;
+mod read_view;
 mod recent;
-mod scrub;
+mod scan;
 mod sorting;
 mod store;
 mod txn;
@@ -77,14 +78,13 @@ mod write;
 mod tests;
 
 pub use codec::last_row_key;
-pub use falsify::falsify;
-pub use foreign::{Adopter, EtcdRow, ForeignError, facts as foreign_facts};
-pub use frame::{Damage, Unbroken};
+pub use compaction::{HistoryGuard, Hold, ScrubProgress};
+pub use etcd_compat::{Adopter, EtcdRow, ForeignError, facts as foreign_facts};
 pub use hash::{HashJob, HashKv};
 pub use history::Budget;
+pub use index_builder::{CountsBuilder, ForeignRow, row_id};
 pub use inspect::{StoredFacts, StoredKey, StoredRow, stored_count};
 pub use read::Read;
-pub use rebuild::{CountsBuilder, ForeignRow, row_id};
-pub use scrub::{HistoryGuard, Hold, ScrubProgress};
+pub use read_view::{Damage, Unbroken};
 pub use store::{Store, StoreError};
 pub use write::{Erased, Finished, LeaseChange, Postpone, Writer};

@@ -11,14 +11,15 @@
 //! gets an error. If it asked for the newest revision, the read starts again. A [`LongRead`] is not disturbed,
 //! because the rows that it needs stay until it ends.
 
+use mainstay_runtime::buggify;
+use mainstay_types::Revision;
+
 use super::counting::{Count, Counting};
-use super::frame::{ALL_ROWS, Damage, Frame};
-use super::gather::{BATCH_BYTES, BATCH_KEYS, Gather};
 use super::long_read::{LongRead, sorting_bytes};
+use super::read_view::{ALL_ROWS, Damage, Frame};
+use super::scan::{BATCH_BYTES, BATCH_KEYS, Gather};
 use super::store::{Published, Store};
-use crate::buggify;
 use crate::command::{KeyRange, KeyValue, Range, RangeOutcome, Refusal, Slice};
-use crate::types::Revision;
 
 fn keys_in_view() -> usize {
     buggify!("read_takes_one_key", 1, BATCH_KEYS)
@@ -390,7 +391,7 @@ pub(super) fn read_at(
 pub(super) enum Overtaking {
     /// The read must end then, because its rows may be gone.
     Ends,
-    /// The rows stay, because the read has a [`Reading`](super::scrub::Reading).
+    /// The rows stay, because the read has a [`Reading`](super::compaction::Reading).
     Harmless,
 }
 

@@ -16,13 +16,13 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::{Bytes, BytesMut};
+use mainstay_types::{LeaseId, Revision};
 
 use super::codec::{self, Body, KeyState, Row};
+use super::count_check::{Audit, Ledger};
 use super::counts::Delta;
-use super::ledger::{Audit, Ledger};
 use crate::command::{KeyRange, KeyValue, RangeEnd, RowId};
 use crate::storage::{Data, Table, View};
-use crate::types::{LeaseId, Revision};
 
 /// A stored row, key or count is wrong. The member must stop, because its data is not reliable any more. Its
 /// peers have the correct data.

@@ -15,10 +15,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_types::Revision;
 
 use super::counts::Delta;
 use crate::command::KeyRange;
-use crate::types::Revision;
 
 const BLOCK: usize = 512;
 const BLOCKS_MAX: usize = 64;
@@ -117,7 +117,7 @@ impl Recent {
                 self.blocks.push_back(Arc::new(full));
             }
         }
-        if crate::buggify!("recent_forgets_all")
+        if mainstay_runtime::buggify!("recent_forgets_all")
             && let Some(newest) = self.active.last()
         {
             self.floor = newest.revision;

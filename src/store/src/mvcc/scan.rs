@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 
+use super::count_check::Ledger;
 use super::counts::Counts;
-use super::frame::{ALL_ROWS, Copier, Damage, Flow, Found, Frame, Way, bounds_after};
-use super::ledger::Ledger;
+use super::read_view::{ALL_ROWS, Copier, Damage, Flow, Found, Frame, Way, bounds_after};
 use super::sorting::{Order, Selection};
 use crate::command::{KeyRange, KeyValue, Range, SortOrder, SortTarget};
 

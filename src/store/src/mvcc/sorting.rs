@@ -15,7 +15,7 @@
 use std::cmp::Ordering;
 use std::vec::IntoIter;
 
-use super::frame::Found;
+use super::read_view::Found;
 use crate::command::{Range, RowId, SortOrder, SortTarget};
 
 /// A requested order that differs from the order of the keys.
@@ -217,9 +217,10 @@ impl Selection {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::types::{LeaseId, Revision};
+    use mainstay_types::{LeaseId, Revision};
     use proptest::prelude::*;
+
+    use super::*;
 
     /// A key with its value.
     type Key = (Found<'static>, Vec<u8>);

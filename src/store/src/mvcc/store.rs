@@ -14,15 +14,15 @@ use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
+use mainstay_types::{LogPosition, Revision};
 
 use super::codec;
+use super::compaction::Scrub;
 use super::counts::{self, Counts};
-use super::frame::{self, Damage, Frame};
+use super::read_view::{self, Damage, Frame};
 use super::recent::{self, Recent};
-use super::scrub::Scrub;
 use crate::command::{KeyRange, Refusal, Txn, TxnOp};
 use crate::storage::{ChangeSet, Postponed, Storage, StorageError, Table, View, Write};
-use crate::types::{LogPosition, Revision};
 
 /// In `Meta`: the current revision as a big-endian i64.
 pub(super) const META_REVISION: &[u8] = b"mvcc/revision";
@@ -165,7 +165,7 @@ impl Store {
             None => FIRST,
             Some((key, stored)) => {
                 let id = codec::parse_row_key(&key).ok_or(Damage::Meta("newest row"))?;
-                frame::decode_row(id, &stored)?;
+                read_view::decode_row(id, &stored)?;
                 id.main
             }
         };
@@ -395,7 +395,14 @@ impl<'s> Entered<'s> {
     /// Returns the keys at a revision.
     pub(super) fn frame(&self, at: Revision) -> Frame<'_, 's> {
         let compact = self.compact;
-        Frame { view: &self.view, pending: None, at, rows: frame::ALL_ROWS, compact, ledger: None }
+        Frame {
+            view: &self.view,
+            pending: None,
+            at,
+            rows: read_view::ALL_ROWS,
+            compact,
+            ledger: None,
+        }
     }
 }
 

@@ -16,17 +16,17 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
+use mainstay_types::Revision;
 
-use super::frame::{Damage, Flow, Found, Frame, Way};
-use super::gather::{BATCH_KEYS, Gather};
 use super::long_read::{Allowance, LongRead, sorting_bytes};
 use super::read::{Pace, Retry, patiently};
+use super::read_view::{Damage, Flow, Found, Frame, Way};
+use super::scan::{BATCH_KEYS, Gather};
 use super::store::{Entered, Store};
 use crate::command::{
     Compare, CompareResult, CompareTarget, KeyRange, Later, LaterOf, OpOutcome, Operand, Range,
     Refusal, Txn, TxnOp, TxnOutcome,
 };
-use crate::types::Revision;
 
 /// The branch that runs in a transaction and in its nested transactions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -305,7 +305,7 @@ impl Store {
     }
 }
 
-/// The state at one revision. A [`Reading`](super::scrub::Reading) keeps its rows.
+/// The state at one revision. A [`Reading`](super::compaction::Reading) keeps its rows.
 struct StateBefore<'s> {
     store: &'s Store,
     /// `None` only while the view is replaced.

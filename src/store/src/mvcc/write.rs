@@ -13,24 +13,26 @@
 //!   its state would differ from that of the other members.
 
 mod deleting;
-mod erasing;
 mod group;
+mod lazy_delete;
 mod response;
 
 use std::collections::btree_map::Entry;
 
 use bytes::{Bytes, BytesMut};
-
-pub use erasing::Erased;
-use erasing::Erasure;
 use group::Group;
+pub use lazy_delete::Erased;
+use lazy_delete::Erasure;
+use mainstay_types::{LeaseId, LogPosition, Revision};
 
 use super::codec::{self, KeyState};
 use super::counts::{self, Counts};
-use super::frame::{ALL_ROWS, Before, Copier, Damage, Flow, Frame, Pending, PendingKey, Way, span};
-use super::gather::BATCH_KEYS;
 use super::long_read::Allowance;
+use super::read_view::{
+    ALL_ROWS, Before, Copier, Damage, Flow, Frame, Pending, PendingKey, Way, span,
+};
 use super::recent;
+use super::scan::BATCH_KEYS;
 use super::store::{
     META_COMPACT, META_REVISION, Publish, Store, count_writes, empty_set, revision_write,
 };
@@ -40,7 +42,6 @@ use crate::command::{
     TxnOp, TxnOutcome,
 };
 use crate::storage::{ChangeSet, Table, View, Write};
-use crate::types::{LeaseId, LogPosition, Revision};
 
 /// About the mean size of a row's key and of a key's encoded state, in bytes.
 const INDEX_BYTES: usize = 24;
@@ -284,7 +285,7 @@ impl Writer<'_> {
         }
         if let Some((compact, previous)) = self.compaction {
             set.writes.push(revision_write(META_COMPACT, compact));
-            set.writes.push(super::scrub::compaction_write(compact, previous));
+            set.writes.push(super::compaction::compaction_write(compact, previous));
             publish.compact = Some((compact, previous));
         }
         let (events, lease_changes) = (self.events, self.lease_changes);

@@ -11,13 +11,13 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use mainstay_types::LogPosition;
 
 use super::error::StorageError;
 use super::flush::{encode_positions, write_applied, write_batch};
 use super::overlay::{Generation, Write, check_write};
 use super::schema::{META_LOADED, META_LOADING, Table};
 use super::{Data, Storage, StorageOptions};
-use crate::types::LogPosition;
 
 /// A store that is being filled. If it is dropped before it is finished, the caller has to delete its
 /// directory.
@@ -57,7 +57,9 @@ impl BulkLoader {
     pub fn add(&mut self, write: Write) -> Result<(), StorageError> {
         check_write(&write).map_err(StorageError::BadWrite)?;
         self.batch.put(write.table, write.key, write.value);
-        if self.batch.bytes() >= crate::buggify!("bulk_writes_each", 1, self.batch_bytes_max) {
+        if self.batch.bytes()
+            >= mainstay_runtime::buggify!("bulk_writes_each", 1, self.batch_bytes_max)
+        {
             self.write(|_| ())?;
         }
         Ok(())

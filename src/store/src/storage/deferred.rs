@@ -25,10 +25,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
+use mainstay_types::LogPosition;
 
 use super::overlay::{ChangeSet, Generation, Write};
 use super::schema::Table;
-use crate::types::LogPosition;
 
 /// A part of a table.
 #[derive(Clone, Debug)]

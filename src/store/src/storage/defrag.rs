@@ -37,6 +37,7 @@ use std::path::Path;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use mainstay_runtime::Disk;
 
 use super::bulk::BulkLoader;
 use super::error::StorageError;
@@ -44,7 +45,6 @@ use super::lmdb::{Closing, Lmdb, Order};
 use super::overlay::Generation;
 use super::schema::{RESERVED, Table};
 use super::{OpenStore, Storage, StorageOptions, generations};
-use crate::runtime::Disk;
 
 /// The size of a piece while nobody else uses the store.
 const ALONE_BYTES: usize = 16 << 20;

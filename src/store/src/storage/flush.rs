@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use mainstay_types::{Index, LogPosition, Term};
+
 use super::OpenStore;
 use super::error::StorageError;
 use super::lmdb::{Lmdb, WriteTxn};
 use super::overlay::{Generation, Layers};
 use super::schema::{META_APPLIED, Table};
 use super::view::outlive_views;
-use super::write_out::in_steps;
-use crate::types::{Index, LogPosition, Term};
+use super::writeback::in_steps;
 
 /// The pages of a larger batch go to the disk in small steps.
 const LARGE_BYTES: usize = 16 << 20;

@@ -17,7 +17,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::runtime::{Disk, OpenHow};
+use mainstay_runtime::{Disk, OpenHow};
 
 /// The file with the name of the current generation.
 const CURRENT: &str = "CURRENT";

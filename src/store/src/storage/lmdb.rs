@@ -54,16 +54,16 @@ use heed::{
 };
 
 use super::StorageOptions;
-use super::bucket::Bucket;
+use super::checksum::{seal, unseal};
 use super::error::StorageError;
+use super::long_key_list::Bucket;
 use super::long_keys::{self, Node, Place, ROW_KEY_MAX};
 use super::map_size::map_bytes;
 use super::neighbours::Tree;
 use super::overlay::Generation;
 use super::schema::Table;
-use super::seal::{seal, unseal};
 use super::view::outlive_views;
-use super::write_out::write_out;
+use super::writeback::write_out;
 
 /// The longest logical key that is its own physical key. LMDB's longest physical key has one byte more.
 const PLAIN_KEY_MAX: usize = ROW_KEY_MAX - 1;
@@ -269,8 +269,11 @@ impl Lmdb {
 
     /// Returns a read transaction for the newest announced commit, or a newer one.
     pub(super) fn reader(&self) -> Result<ReadTxn, StorageError> {
-        let idle =
-            if crate::buggify!("store_begins_a_reader") { None } else { self.pool().idle.pop() };
+        let idle = if mainstay_runtime::buggify!("store_begins_a_reader") {
+            None
+        } else {
+            self.pool().idle.pop()
+        };
         if let Some(txn) = idle {
             return Ok(txn);
         }
@@ -295,7 +298,10 @@ impl Lmdb {
     pub(super) fn give_back(&self, txn: ReadTxn) {
         let mut pool = self.pool();
         let is_current = txn.commits == pool.commits;
-        if is_current && pool.idle.len() < POOL_MAX && !crate::buggify!("store_ends_a_reader") {
+        if is_current
+            && pool.idle.len() < POOL_MAX
+            && !mainstay_runtime::buggify!("store_ends_a_reader")
+        {
             pool.idle.push(txn);
         }
     }

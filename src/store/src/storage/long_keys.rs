@@ -36,8 +36,8 @@
 //! read like any other, and the next write to it turns it into a layer. A program from before the layers
 //! reports a layer as damage ([`Layer::MARK`]), so it never overlooks the keys.
 
-use super::bucket::{self, Bucket, rot};
 use super::error::StorageError;
+use super::long_key_list::{self, Bucket, rot};
 use super::schema::Table;
 
 /// The longest key that LMDB takes. A logical key of this length is a long key already.
@@ -157,8 +157,8 @@ pub(super) fn set(
     let (existed, list) = loop {
         let node = rows.get(&place)?.map(Node::parse).transpose()?;
         match node {
-            None => break (false, bucket::merge(Bucket::EMPTY, key, value)?),
-            Some(Node::List(list)) => break (true, bucket::merge(list, key, value)?),
+            None => break (false, long_key_list::merge(Bucket::EMPTY, key, value)?),
+            Some(Node::List(list)) => break (true, long_key_list::merge(list, key, value)?),
             Some(Node::Layer(layer)) => {
                 let below = place.below(layer, key)?;
                 above.push((std::mem::replace(&mut place, below), layer));
@@ -201,7 +201,7 @@ fn put_list(rows: &mut impl Rows, place: Place, stored: &[u8]) -> Result<(), Sto
     let mut work = vec![(place, 0..list.len())];
     while let Some((place, part)) = work.pop() {
         if part.len() == 1 || list.bytes(&part)? <= LIST_BYTES_MAX {
-            rows.put(&place, &bucket::part(list, part)?)?;
+            rows.put(&place, &long_key_list::part(list, part)?)?;
             continue;
         }
         last_layer += 1;
@@ -304,7 +304,7 @@ mod tests {
         let mut list: Option<Vec<u8>> = None;
         for number in 0..200 {
             let old = list.as_deref().map_or(Bucket::EMPTY, |it| Bucket::parse(it).expect("fine"));
-            list = bucket::merge(old, &key(600, number), Some(b"old")).expect("merged");
+            list = long_key_list::merge(old, &key(600, number), Some(b"old")).expect("merged");
         }
         let mut rows = Counted::default();
         rows.rows.insert(Place::top(&key(600, 0)), list.expect("200 keys"));

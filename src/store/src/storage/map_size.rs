@@ -13,8 +13,9 @@
 //! - A member treats the end of the map like a quota ([`Storage::bytes_max`](super::Storage::bytes_max)), so it refuses writes
 //!   before a commit fails. After a restart or a defragmentation, the store has a new map.
 
+use mainstay_runtime::address_bytes_max;
+
 use super::error::StorageError;
-use crate::runtime::address_bytes_max;
 
 /// The number of parts into which the address space is divided.
 const PARTS: usize = 4;

@@ -35,25 +35,24 @@
 //! `lmdb.rs` lists the damage that remains unnoticed. There is also only one environment, and readers cannot
 //! write.
 
-mod bucket;
 mod bulk;
-mod copying;
+mod checksum;
+mod deferred;
+mod defrag;
 mod error;
 mod file_length;
 mod flush;
 pub mod generations;
 mod lmdb;
-pub mod log;
+mod long_key_list;
 mod long_keys;
 mod map_size;
 mod neighbours;
 mod overlay;
 pub(crate) mod pages;
-mod postponed;
 pub mod schema;
-mod seal;
 mod view;
-mod write_out;
+mod writeback;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -68,24 +67,23 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 pub use bulk::BulkLoader;
-pub use copying::Copied;
+use deferred::Unfinished;
+pub use deferred::{Part, Postponed};
+pub use defrag::Copied;
+use defrag::Copying;
 pub use error::StorageError;
+use file_length::check_length;
 pub use flush::FlushJob;
 pub use lmdb::{Closing, WriteTxn, closing};
-pub use overlay::{ChangeSet, Write};
-pub use postponed::{Part, Postponed};
-pub use schema::Table;
-pub use view::{Data, KeptView, View};
-pub use write_out::before_sync;
-
-use crate::buggify;
-use crate::types::{Index, LogPosition};
-use copying::Copying;
-use file_length::check_length;
 use lmdb::{Found, Lmdb, Order};
+use mainstay_runtime::buggify;
+use mainstay_types::{Index, LogPosition};
+pub use overlay::{ChangeSet, Write};
 use overlay::{Generation, Layers, Overlay};
-use postponed::Unfinished;
+pub use schema::Table;
 use schema::{FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING};
+pub use view::{Data, KeptView, View};
+pub use writeback::before_sync;
 
 /// A function that is called with a name between two effects. See the crash points of the runtime.
 pub type CrashPoint = Arc<dyn Fn(&'static str) + Send + Sync>;
@@ -623,7 +621,7 @@ fn version_of(stored: &[u8]) -> Result<Option<u32>, StorageError> {
         let version = format.strip_prefix(FORMAT_MAGIC)?;
         Some(u32::from_be_bytes(version.try_into().ok()?))
     };
-    match seal::unseal(Table::Meta, META_FORMAT, stored) {
+    match checksum::unseal(Table::Meta, META_FORMAT, stored) {
         Ok(format) => Ok(version(format)),
         // Version 1 had no seals. Any other row without a valid seal is damaged.
         Err(_) if version(stored) == Some(1) => Ok(Some(1)),

@@ -15,11 +15,11 @@ use std::ops::Bound;
 
 use heed::RoTxn;
 
+use super::checksum::{has_own_checksum, unseal};
 use super::error::StorageError;
 use super::lmdb::{Db, Entry, LAYERS, Map, Order, is_sealed, rot_in};
 use super::pages::Page;
 use super::schema::Table;
-use super::seal::{has_own_checksum, unseal};
 
 /// One LMDB database in one transaction.
 pub(super) struct Tree<'t> {

@@ -22,12 +22,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_runtime::buggify;
+use mainstay_types::LogPosition;
 
 use super::LARGE_SET;
-use super::postponed::Postponed;
+use super::deferred::Postponed;
 use super::schema::{RESERVED, Table};
-use crate::buggify;
-use crate::types::LogPosition;
 
 /// One write to one table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -343,10 +343,10 @@ pub(super) type Entries<'a> = btree_map::Range<'a, Bytes, Option<Bytes>>;
 
 #[cfg(test)]
 mod tests {
+    use mainstay_types::{Index, Term};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::types::{Index, Term};
 
     /// Returns the value that the newest layer has for a key.
     fn find(layers: &Layers, key: &[u8]) -> Option<Option<Bytes>> {

@@ -15,8 +15,9 @@ use std::fs::File;
 use std::path::Path;
 
 use super::error::StorageError;
-use super::file_length::{BRANCH, HEADER, LARGE, META_BYTES, Meta, NO_PAGE, read};
-use super::file_length::{u16_at, u32_at, u64_at};
+use super::file_length::{
+    BRANCH, HEADER, LARGE, META_BYTES, Meta, NO_PAGE, read, u16_at, u32_at, u64_at,
+};
 
 /// The flag of a page that is a leaf.
 const LEAF: u16 = 2;

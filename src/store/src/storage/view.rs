@@ -17,13 +17,13 @@ use std::ops::{Bound, Deref};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use mainstay_types::LogPosition;
 
 use super::OpenStore;
 use super::error::StorageError;
 use super::lmdb::{Cursor, Lmdb, Order, ReadTxn};
 use super::overlay::{Entries, Layers};
 use super::schema::Table;
-use crate::types::LogPosition;
 
 /// The bytes of a key or value. They are valid as long as the view exists.
 #[derive(Clone, Copy)]

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::types::{Index, LogPosition};
+use mainstay_types::{Index, LogPosition};
 
 /// Why the log could not be opened or written.
 #[derive(Debug, thiserror::Error)]

@@ -65,9 +65,9 @@
 //! in memory.
 
 mod error;
+mod preallocate;
 mod record;
 mod recover;
-mod spare;
 #[cfg(test)]
 mod tests;
 
@@ -76,19 +76,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use error::LogError;
-pub use record::{HardState, LogRecord, Mark, Metadata};
-pub use recover::{Recovered, salvage};
-pub use spare::SpareJob;
-
-use crate::buggify;
-use crate::runtime::{Disk, DiskFile, FileId, Lock, OpenHow};
-use crate::types::{Index, LogPosition};
 use bytes::Bytes;
 use error::At;
+pub use error::LogError;
+use mainstay_runtime::{Disk, DiskFile, FileId, Lock, OpenHow, buggify};
+use mainstay_types::{Index, LogPosition};
+pub use preallocate::SpareJob;
+use preallocate::Spares;
 use record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, SegmentHeader, TERMINATOR};
+pub use record::{HardState, LogRecord, Mark, Metadata};
 use recover::Tail;
-use spare::Spares;
+pub use recover::{Recovered, salvage};
 
 /// The settings of the log.
 #[derive(Clone, Copy, Debug)]

@@ -7,9 +7,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mainstay_runtime::{Disk, OpenHow, buggify};
+
 use super::error::{At, LogError};
-use crate::buggify;
-use crate::runtime::{Disk, OpenHow};
 
 /// The most spares that are kept. Further recycled files are deleted.
 const SPARES_MAX: usize = 2;

@@ -16,8 +16,7 @@
 //! checksum of the header covers all of this.
 
 use bytes::Bytes;
-
-use crate::types::{Index, LogPosition, NodeId, Term};
+use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 pub(super) const SEGMENT_HEADER: usize = 64;
 pub(super) const BATCH_HEADER: usize = 40;
@@ -315,8 +314,9 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn record() -> impl Strategy<Value = Record> {
         let data = prop::collection::vec(any::<u8>(), 0..20).prop_map(Bytes::from);

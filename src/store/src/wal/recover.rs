@@ -4,14 +4,15 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
+use mainstay_runtime::{Disk, DiskFile, OpenHow};
+use mainstay_types::{Index, LogPosition, Term};
+
 use super::error::{At, LogError};
 use super::record::{
     ALIGN, BATCH_HEADER, BATCH_MAGIC, BatchHeader, HardState, LogRecord, Mark, Metadata, Record,
     SEGMENT_HEADER, SegmentHeader, TERMINATOR, take,
 };
 use super::{any_segment_number, segment_path};
-use crate::runtime::{Disk, DiskFile, OpenHow};
-use crate::types::{Index, LogPosition, Term};
 
 /// The content of a log when it is opened.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,10 +10,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use mainstay_types::Revision;
 
 use super::event::{Encoded, append};
 use crate::command::{Event, KeyRange, RangeEnd, RowId};
-use crate::types::Revision;
 
 /// Encoded events of a watch response.
 #[derive(Debug, PartialEq, Eq)]

@@ -22,14 +22,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
+use mainstay_runtime::buggify;
+use mainstay_types::Revision;
+
 use super::bulk::Bulk;
 use super::event::Encoded;
 use super::hub::{Hub, State, StreamId, get};
 use super::index::WatcherKey;
 use super::queue::Item;
-use crate::buggify;
 use crate::command::Event;
-use crate::types::Revision;
 
 /// One revision has many events from this number on.
 const MANY_EVENTS: usize = 2000;

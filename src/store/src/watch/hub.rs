@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use mainstay_runtime::buggify;
+use mainstay_types::Revision;
+
 use super::catch_up::{Guard, GuardHistory, is_many};
 use super::event::Encoded;
 use super::index::{Index, WatcherKey};
 use super::queue::{Item, Queue};
 use super::ring::Ring;
 use super::spec::{Delivery, RegisterError, Registered, Taken, Wake, WatchSpec};
-use crate::buggify;
 use crate::command::{Event, KeyRange, RangeEnd};
-use crate::types::Revision;
 
 /// The limits of the hub.
 #[derive(Clone, Copy, Debug)]

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use mainstay_types::Revision;
 use proptest::prelude::*;
 
 use super::spec::Wake;
 use super::tests::Store;
 use super::{Delivery, Hub, HubOptions, Past, StreamId, WatchSpec};
 use crate::command::{Event, KeyRange};
-use crate::types::Revision;
 
 #[derive(Clone, Debug)]
 enum Step {

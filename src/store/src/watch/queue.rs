@@ -9,11 +9,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use mainstay_types::Revision;
+
 use super::bulk::Part;
 use super::event::Encoded;
 use super::index::WatcherKey;
 use super::ring::Ring;
-use crate::types::Revision;
 
 /// One item of a queue.
 #[derive(Clone, Debug)]

@@ -11,8 +11,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use mainstay_types::Revision;
+
 use super::event::Encoded;
-use crate::types::Revision;
 
 /// The ring.
 #[derive(Debug)]
@@ -74,7 +75,7 @@ impl Ring {
 
     /// If the ring exceeds its limit, returns the last revision that must be removed.
     pub fn overfull(&self) -> Option<Revision> {
-        let bytes_max = crate::buggify!("ring_is_small", 0, self.bytes_max);
+        let bytes_max = mainstay_runtime::buggify!("ring_is_small", 0, self.bytes_max);
         if self.bytes <= bytes_max {
             return None;
         }

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use mainstay_types::Revision;
+
 use super::bulk::Part;
 use super::event::Encoded;
 use crate::command::KeyRange;
-use crate::types::Revision;
 
 /// A client's request for a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]

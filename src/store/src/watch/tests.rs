@@ -11,6 +11,8 @@ use std::fmt::Write as _;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use mainstay_proto::EncodedWatchResponse;
+use mainstay_types::Revision;
 use prost::Message as _;
 
 use super::event::Encoded;
@@ -18,8 +20,6 @@ use super::spec::Wake;
 use super::{Delivery, Hub, HubOptions, Past, StreamId, Taken, WatchSpec};
 use crate::command::{Event, KeyRange, KeyValue, RangeEnd};
 use crate::lease::golden::{self, Interpreter, Line};
-use crate::proto::EncodedWatchResponse;
-use crate::types::Revision;
 
 /// The store, as far as the hub depends on it.
 pub(super) struct Store {
@@ -297,14 +297,13 @@ impl Interpreter for World {
 
 #[test]
 fn scripts_print_what_they_say() {
-    golden::check_all("watch/testscripts", World::new);
+    golden::check_all("src/watch/testscripts", World::new);
 }
 
 #[test]
 fn an_event_is_encoded_as_the_message_it_is() {
+    use mainstay_proto::mvccpb;
     use prost::Message as _;
-
-    use crate::proto::mvccpb;
 
     let kv = KeyValue {
         key: Bytes::from_static(b"k"),
@@ -312,9 +311,9 @@ fn an_event_is_encoded_as_the_message_it_is() {
         mod_revision: Revision(300),
         version: 7,
         value: Bytes::from(vec![b'v'; 300]),
-        lease: crate::types::LeaseId(-5),
+        lease: mainstay_types::LeaseId(-5),
     };
-    let bare = KeyValue { value: Bytes::new(), lease: crate::types::LeaseId(0), ..kv.clone() };
+    let bare = KeyValue { value: Bytes::new(), lease: mainstay_types::LeaseId(0), ..kv.clone() };
     let delete =
         Event::Delete { key: Bytes::from_static(b"k"), revision: Revision(9), sub: 3, prev: None };
     let puts = [kv, bare].map(|kv| Event::Put { kv, sub: 0, prev: None });

@@ -10,5 +10,5 @@ pub fn program() -> String {
 
 /// Switches on exactly these defects for this thread.
 pub fn activate(ids: &[String]) {
-    mainstay_core::mutants::activate(ids);
+    mainstay_types::mutants::activate(ids);
 }

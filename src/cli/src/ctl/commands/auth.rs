@@ -1,16 +1,16 @@
 //! `auth …`, `user …`, `role …`.
 
 use clap::{ArgMatches, Command};
+use mainstay_client as client;
+use mainstay_proto::authpb::permission::Type;
+use mainstay_proto::authpb::{Permission, UserAddOptions};
+use mainstay_proto::etcdserverpb::*;
 
 use super::{lossy, prefix_end};
-use crate::client;
 use crate::ctl::cli::{Given, arguments, command, group, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
-use crate::ctl::show::auth::{Done, RolePermissions, UserRoles};
+use crate::ctl::printer::auth::{Done, RolePermissions, UserRoles};
 use crate::ctl::{Shell, print, prompt};
-use crate::proto::authpb::permission::Type;
-use crate::proto::authpb::{Permission, UserAddOptions};
-use crate::proto::etcdserverpb::*;
 
 const ROOT: &str = "root";
 

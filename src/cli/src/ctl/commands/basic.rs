@@ -1,8 +1,8 @@
 //! The commands that need no server: `version`, `help` and `options`.
 
 use clap::{ArgMatches, Command};
+use mainstay_config::ETCD_VERSION;
 
-use crate::config::ETCD_VERSION;
 use crate::ctl::cli::{Given, arguments, command, root};
 use crate::ctl::failure::Outcome;
 use crate::ctl::{NAME, globals, print};

@@ -13,16 +13,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{ArgMatches, Command};
+use mainstay_client::Client;
+use mainstay_metrics::stats::Scrape;
+use mainstay_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+};
+use mainstay_runtime::Lane;
 use tokio::sync::mpsc;
 
 use super::{defrag, prefix_range};
-use crate::client::Client;
 use crate::ctl::cli::{Given, command, group, switch, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::{Shell, print};
-use crate::overview::Scrape;
-use crate::proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
-use crate::runtime::Lane;
 
 /// How long `check perf` writes.
 const PERF_SECONDS: u64 = 60;

@@ -2,21 +2,21 @@
 
 use clap::{ArgMatches, Command};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-
-use super::{hex_id, lossy};
-use crate::client::Client;
-use crate::ctl::cli::{Given, arguments, command, group, switch, text};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::show::cluster::{Changed, Downgraded, LeaderMoved};
-use crate::ctl::text::quote;
-use crate::ctl::{Shell, print};
-use crate::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
-use crate::proto::etcdserverpb::{
+use mainstay_client::Client;
+use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
+use mainstay_proto::etcdserverpb::downgrade_request::DowngradeAction;
+use mainstay_proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, DowngradeRequest, Member, MemberAddRequest, MemberListRequest,
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
     StatusRequest,
 };
+
+use super::{hex_id, lossy};
+use crate::ctl::cli::{Given, arguments, command, group, switch, text};
+use crate::ctl::failure::{Failure, Outcome, exit};
+use crate::ctl::printer::cluster::{Changed, Downgraded, LeaderMoved};
+use crate::ctl::text::quote;
+use crate::ctl::{Shell, print};
 
 pub(super) fn member() -> Command {
     let peer_urls = || text("peer-urls", "comma separated peer URLs for the member.");
@@ -218,7 +218,7 @@ pub(super) async fn run_downgrade(shell: &Shell, given: &ArgMatches, action: &st
 pub(super) async fn alarms(
     client: &Client,
     shell_limit: Option<std::time::Duration>,
-) -> Result<AlarmResponse, crate::client::Error> {
+) -> Result<AlarmResponse, mainstay_client::Error> {
     let request = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
     client.alarm(request, shell_limit).await
 }

@@ -8,16 +8,16 @@ use std::process::{ExitStatus, Stdio};
 
 use bytes::Bytes;
 use clap::{ArgMatches, Command};
+use mainstay_client::{Client, WatchSpec};
+use mainstay_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeResponse};
+use mainstay_proto::mvccpb::event::EventType;
+use mainstay_runtime::Lane;
 use tokio::sync::oneshot;
 
-use crate::client::{Client, WatchSpec};
 use crate::ctl::Shell;
 use crate::ctl::cli::{Given, arguments, command, integer, switch};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::text::quote;
-use crate::proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeResponse};
-use crate::proto::mvccpb::event::EventType;
-use crate::runtime::Lane;
 
 /// The TTL of a candidate's lease, unless `--ttl` says something else.
 const TTL_SECONDS: i64 = 60;

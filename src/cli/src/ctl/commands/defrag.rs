@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
+use mainstay_config::goflag::format_duration;
+use mainstay_proto::etcdserverpb::DefragmentRequest;
 
 use super::endpoint::endpoints;
-use crate::config::goflag::format_duration;
 use crate::ctl::cli::{Given, arguments, command, switch};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::{Shell, print};
-use crate::proto::etcdserverpb::DefragmentRequest;
 
 pub(super) fn definition() -> Command {
     command("defrag", "Defragments the storage of the members with given endpoints")

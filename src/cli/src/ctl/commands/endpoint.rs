@@ -1,19 +1,19 @@
 //! `endpoint …`: commands that ask each endpoint separately.
 
 use clap::{ArgMatches, Command};
+use mainstay_client::Client;
+use mainstay_config::goflag::format_duration;
+use mainstay_proto::etcdserverpb::{HashKvRequest, MemberListRequest, RangeRequest, StatusRequest};
+use mainstay_runtime::Lane;
 use tokio::sync::mpsc;
 use tonic::Code;
 
 use super::cluster::alarms;
-use crate::client::Client;
-use crate::config::goflag::format_duration;
 use crate::ctl::Shell;
 use crate::ctl::cli::{Given, arguments, command, group as group_of, integer, switch};
 use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::show::cluster::alarm_name;
-use crate::ctl::show::endpoint::{EndpointHash, EndpointStatus, Health};
-use crate::proto::etcdserverpb::{HashKvRequest, MemberListRequest, RangeRequest, StatusRequest};
-use crate::runtime::Lane;
+use crate::ctl::printer::cluster::alarm_name;
+use crate::ctl::printer::endpoint::{EndpointHash, EndpointStatus, Health};
 
 pub(super) fn group() -> Command {
     group_of("endpoint", "Endpoint related commands")

@@ -4,16 +4,18 @@ use std::io::Read;
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
+use mainstay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use mainstay_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+};
 
 use super::{decimal, hex_lease, range};
 use crate::ctl::cli::{Given, arguments, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::show::Format;
-use crate::ctl::show::kv::ValuesOnly;
+use crate::ctl::printer::Format;
+use crate::ctl::printer::kv::ValuesOnly;
 use crate::ctl::text::quote;
 use crate::ctl::{Shell, print};
-use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 
 pub(super) fn get() -> Command {
     command("get", "Gets the key or a range of keys")
@@ -205,7 +207,7 @@ pub(super) async fn run_get(shell: &Shell, given: &ArgMatches) -> Outcome {
     let request = range_request(given)?;
     let client = shell.client()?;
     let answer = if given.contains_id("at") || given.contains_id("archive") {
-        super::past::get(shell, given, request).await?
+        super::history::get(shell, given, request).await?
     } else if given.flag("stream") {
         client.range_stream(request, shell.limit()).await?
     } else {

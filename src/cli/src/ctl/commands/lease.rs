@@ -1,16 +1,16 @@
 //! `lease …`. Ids are in hex, in the arguments and in the output.
 
 use clap::{ArgMatches, Command};
-
-use super::{decimal, hex_lease};
-use crate::client;
-use crate::ctl::cli::{Given, arguments, command, group as group_of, switch};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::show::lease::{Revoked, TimeToLive};
-use crate::ctl::{Shell, print};
-use crate::proto::etcdserverpb::{
+use mainstay_client as client;
+use mainstay_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
+
+use super::{decimal, hex_lease};
+use crate::ctl::cli::{Given, arguments, command, group as group_of, switch};
+use crate::ctl::failure::{Failure, Outcome, exit};
+use crate::ctl::printer::lease::{Revoked, TimeToLive};
+use crate::ctl::{Shell, print};
 
 pub(super) fn group() -> Command {
     group_of("lease", "Lease related commands")

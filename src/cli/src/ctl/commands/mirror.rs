@@ -17,20 +17,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{ArgMatches, Command};
+use mainstay_client::{Client, Credentials, Error, WatchSpec};
+use mainstay_proto::etcdserverpb::request_op::Request;
+use mainstay_proto::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use mainstay_proto::mvccpb::event::EventType;
+use mainstay_proto::mvccpb::{Event, KeyValue};
+use mainstay_runtime::Lane;
 use tonic::Code;
 
 use super::prefix_range;
-use crate::client::{Client, Credentials, Error, WatchSpec};
 use crate::ctl::cli::{Given, arguments, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::{Security, Shell, print, prompt};
-use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-};
-use crate::proto::mvccpb::event::EventType;
-use crate::proto::mvccpb::{Event, KeyValue};
-use crate::runtime::Lane;
 
 /// The error of a request for a revision that was compacted.
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";

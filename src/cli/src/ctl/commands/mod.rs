@@ -5,14 +5,14 @@ mod auth;
 mod basic;
 mod check;
 mod cluster;
+mod concurrency;
 mod defrag;
 mod doctor;
 mod endpoint;
+mod history;
 mod kv;
 mod lease;
 mod mirror;
-mod past;
-mod queue;
 mod replace;
 mod replace_etcd;
 mod snapshot;
@@ -25,12 +25,12 @@ use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::{ArgMatches, Command};
+use mainstay_runtime::Runtime;
 
 use super::cli::root;
 use super::failure::{Failure, Outcome, exit};
 use super::globals::{self, Globals, Merged};
 use super::{Shell, Signals, completion, print};
-use crate::runtime::Runtime;
 
 /// Returns the definitions, ordered by name.
 pub(crate) fn all() -> Vec<Command> {
@@ -43,17 +43,17 @@ pub(crate) fn all() -> Vec<Command> {
         completion::definition(),
         defrag::definition(),
         kv::del(),
-        past::diff(),
+        history::diff(),
         doctor::definition(),
         // Our own commands must not take the abbreviations that work in etcdctl.
         cluster::downgrade().alias("do"),
-        queue::elect(),
+        concurrency::elect(),
         endpoint::group(),
-        past::with_moment(kv::get()),
+        history::with_moment(kv::get()),
         basic::help().alias("h"),
-        past::history(),
+        history::history(),
         lease::group(),
-        queue::lock(),
+        concurrency::lock(),
         mirror::definition(),
         cluster::member(),
         cluster::move_leader(),
@@ -64,7 +64,7 @@ pub(crate) fn all() -> Vec<Command> {
         snapshot::group(),
         top::definition(),
         txn::definition().alias("t"),
-        past::undelete(),
+        history::undelete(),
         auth::user().alias("u"),
         basic::version(),
         watch::definition(),
@@ -118,8 +118,8 @@ pub(crate) async fn dispatch(
         ("lease", "keep-alive") => lease::run_keep_alive(&shell, given).await?,
         ("check", "perf") => check::run_perf(&shell, given).await?,
         ("check", "datascale") => check::run_datascale(&shell, given).await?,
-        ("lock", _) => queue::run_lock(&shell, given).await?,
-        ("elect", _) => queue::run_elect(&shell, given).await?,
+        ("lock", _) => concurrency::run_lock(&shell, given).await?,
+        ("elect", _) => concurrency::run_elect(&shell, given).await?,
         ("member", "list") => cluster::run_list(&shell, given).await?,
         ("member", "add") => cluster::run_add(&shell, given).await?,
         ("member", "remove") => cluster::run_remove(&shell, given).await?,
@@ -129,9 +129,9 @@ pub(crate) async fn dispatch(
         ("archive", "run") => archive::run(&shell, given).await?,
         ("archive", "restore") => archive::restore(&shell, given).await?,
         ("archive", "status") => return archive::status(&shell, given).await,
-        ("history", _) => past::run_history(&shell, given).await?,
-        ("diff", _) => past::run_diff(&shell, given).await?,
-        ("undelete", _) => past::run_undelete(&shell, given).await?,
+        ("history", _) => history::run_history(&shell, given).await?,
+        ("diff", _) => history::run_diff(&shell, given).await?,
+        ("undelete", _) => history::run_undelete(&shell, given).await?,
         ("top", _) => top::run(&shell, given).await?,
         ("doctor", _) => return doctor::run(&shell, given, environment).await,
         ("replace-etcd", _) => replace_etcd::run(&shell, given).await?,

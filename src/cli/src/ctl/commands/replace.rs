@@ -19,16 +19,16 @@
 use std::collections::BTreeSet;
 
 use clap::{ArgMatches, Command};
+use mainstay_proto::etcdserverpb::{
+    Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
+    StatusRequest,
+};
 
 use super::cluster::settings;
 use super::{hex_id, lossy};
 use crate::ctl::cli::{Given, arguments, command, switch, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::{Shell, print};
-use crate::proto::etcdserverpb::{
-    Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
-    StatusRequest,
-};
 
 pub(super) fn definition() -> Command {
     command("replace", "Replaces a dead member step by step; run it again after each step")

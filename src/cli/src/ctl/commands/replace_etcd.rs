@@ -19,19 +19,19 @@
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
+use mainstay_client as client;
+use mainstay_config::PROGRAM;
+use mainstay_proto::etcdserverpb::{
+    HashKvRequest, Member, MemberListRequest, RangeRequest, StatusRequest, StatusResponse,
+};
+use mainstay_proto::health::HealthCheckRequest;
+use mainstay_proto::internal::DescribeRequest;
 use tonic::Code;
 
 use super::{hex_id, lossy};
-use crate::client;
-use crate::config::PROGRAM;
 use crate::ctl::cli::{Given, arguments, command, list, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::{NAME, Shell, print};
-use crate::proto::etcdserverpb::{
-    HashKvRequest, Member, MemberListRequest, RangeRequest, StatusRequest, StatusResponse,
-};
-use crate::proto::health::HealthCheckRequest;
-use crate::proto::internal::DescribeRequest;
 
 /// How long to wait for a member that may be down.
 const PROBE: Duration = Duration::from_secs(2);

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
+use mainstay_proto::etcdserverpb::SnapshotResponse;
+use mainstay_runtime::{Disk, DiskFile, Instant, OpenHow, timeout};
 use sha2::{Digest, Sha256};
 
 use crate::ctl::cli::{Given, arguments, command};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::text::size;
 use crate::ctl::{Shell, print};
-use crate::proto::etcdserverpb::SnapshotResponse;
-use crate::runtime::{Disk, DiskFile, Instant, OpenHow, timeout};
 
 /// How many bytes the hash at the end has.
 const HASH_BYTES: usize = 32;

@@ -14,6 +14,9 @@ use std::io::BufRead;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::{ArgMatches, Command};
+use mainstay_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use mainstay_proto::etcdserverpb::request_op::Request;
+use mainstay_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
 use super::{decimal, kv, lossy};
 use crate::ctl::cli::{Given, arguments, command};
@@ -21,9 +24,6 @@ use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::lines::{quoted, words};
 use crate::ctl::text::quote;
 use crate::ctl::{Shell, cli, print};
-use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
 pub(super) fn definition() -> Command {
     command("txn", "Processes all requests on stdin in one transaction")

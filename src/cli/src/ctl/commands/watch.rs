@@ -8,19 +8,19 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::process::Stdio;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use mainstay_client::{Client, WatchSpec};
+use mainstay_proto::etcdserverpb::WatchResponse;
+use mainstay_runtime::{Lane, Runtime, Worker};
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 use super::range;
-use crate::client::{Client, WatchSpec};
 use crate::ctl::cli::{Given, arguments, command, integer, sentence, switch};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::lines::words;
-use crate::ctl::show::watch::kind;
-use crate::ctl::show::{Style, render};
+use crate::ctl::printer::watch::kind;
+use crate::ctl::printer::{Style, render};
 use crate::ctl::text::quote;
 use crate::ctl::{Shell, print};
-use crate::proto::etcdserverpb::WatchResponse;
-use crate::runtime::{Lane, Runtime, Worker};
 
 pub(super) fn definition() -> Command {
     command("watch", "Watches events stream on keys or prefixes")

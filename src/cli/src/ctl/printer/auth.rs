@@ -1,14 +1,15 @@
 //! Users, roles and permissions.
 
+use mainstay_proto::authpb::Permission;
+use mainstay_proto::authpb::permission::Type;
+use mainstay_proto::etcdserverpb::{
+    AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse, AuthUserAddResponse,
+    AuthUserGetResponse, AuthUserListResponse, ResponseHeader,
+};
 use serde_json::Value;
 
 use super::{Lines, Object, Show, Style, encoded, quote};
 use crate::ctl::commands::prefix_end;
-use crate::proto::authpb::{Permission, permission::Type};
-use crate::proto::etcdserverpb::{
-    AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse, AuthUserAddResponse,
-    AuthUserGetResponse, AuthUserListResponse, ResponseHeader,
-};
 
 /// A change, with the sentence that tells of it. The answers to all changes have a header and nothing else.
 pub(crate) struct Done {

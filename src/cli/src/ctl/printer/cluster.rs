@@ -1,14 +1,14 @@
 //! Members, leadership and alarms.
 
-use serde_json::Value;
-
-use super::{Lines, Object, Show, Style, encoded, quote};
-use crate::ctl::text::table;
-use crate::proto::etcdserverpb::{
+use mainstay_proto::etcdserverpb::{
     AlarmMember, AlarmResponse, AlarmType, DowngradeResponse, Member, MemberAddResponse,
     MemberListResponse, MemberPromoteResponse, MemberRemoveResponse, MemberUpdateResponse,
     MoveLeaderResponse, ResponseHeader,
 };
+use serde_json::Value;
+
+use super::{Lines, Object, Show, Style, encoded, quote};
+use crate::ctl::text::table;
 
 /// A member in JSON. With `hex`, its id is a text and is always included.
 fn member(member: &Member, style: &Style) -> Value {

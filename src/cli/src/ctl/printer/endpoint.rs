@@ -1,10 +1,10 @@
 //! Output with one line per endpoint: health, status and hash.
 
+use mainstay_proto::etcdserverpb::{HashKvResponse, StatusResponse};
 use serde_json::Value;
 
 use super::{Lines, Object, Show, Style, quote};
 use crate::ctl::text::{size, table};
-use crate::proto::etcdserverpb::{HashKvResponse, StatusResponse};
 
 /// The health of an endpoint.
 pub(crate) struct Health {

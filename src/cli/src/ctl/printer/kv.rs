@@ -1,12 +1,12 @@
 //! The results of reads, writes, deletes and transactions.
 
+use mainstay_proto::etcdserverpb::response_op::Response;
+use mainstay_proto::etcdserverpb::{
+    DeleteRangeResponse, PutResponse, RangeResponse, ResponseOp, TxnResponse,
+};
 use serde_json::Value;
 
 use super::{Lines, Object, Show, Style, encoded, json_of_kv, plain, plain_kv};
-use crate::proto::etcdserverpb::response_op::Response;
-use crate::proto::etcdserverpb::{
-    DeleteRangeResponse, PutResponse, RangeResponse, ResponseOp, TxnResponse,
-};
 
 impl Show for RangeResponse {
     fn simple(&self, style: &Style) -> Vec<u8> {

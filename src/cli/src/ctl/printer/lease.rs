@@ -2,13 +2,13 @@
 //! fields of the header are beside the others, and zeros are printed. The protobuf format only contains the
 //! header.
 
-use serde_json::Value;
-
-use super::{Lines, Object, Show, Style, encoded};
-use crate::proto::etcdserverpb::{
+use mainstay_proto::etcdserverpb::{
     LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeResponse,
     LeaseTimeToLiveResponse, ResponseHeader,
 };
+use serde_json::Value;
+
+use super::{Lines, Object, Show, Style, encoded};
 
 fn flat(header: Option<&ResponseHeader>) -> Object {
     Object::default().flat_header(header.unwrap_or(&ResponseHeader::default()))

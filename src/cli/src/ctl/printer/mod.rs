@@ -17,13 +17,13 @@ pub(super) mod kv;
 pub(super) mod lease;
 pub(super) mod watch;
 
+use mainstay_proto::etcdserverpb::ResponseHeader;
+use mainstay_proto::mvccpb::KeyValue;
 use prost::Message;
 use serde_json::{Map, Value};
 
 use super::failure::{Failure, Outcome, exit};
 use super::text::{base64, hex, quote};
-use crate::proto::etcdserverpb::ResponseHeader;
-use crate::proto::mvccpb::KeyValue;
 
 /// A format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

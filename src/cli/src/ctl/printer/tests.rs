@@ -1,12 +1,13 @@
 //! Compares the formats with the output of etcdctl for the same responses.
 
-use super::*;
-use crate::proto::etcdserverpb::response_op::Response;
-use crate::proto::etcdserverpb::{
+use mainstay_proto::etcdserverpb::response_op::Response;
+use mainstay_proto::etcdserverpb::{
     LeaseGrantResponse, Member, MemberListResponse, PutResponse, RangeResponse, ResponseOp,
     TxnResponse, WatchResponse,
 };
-use crate::proto::mvccpb::Event;
+use mainstay_proto::mvccpb::Event;
+
+use super::*;
 
 fn header() -> Option<ResponseHeader> {
     Some(ResponseHeader { cluster_id: 11, member_id: 22, revision: 5, raft_term: 2 })
@@ -117,8 +118,8 @@ fn members_in_hex_are_text_and_always_there() {
 
 #[test]
 fn a_role_prints_as_etcdctl_prints_it() {
-    use crate::proto::authpb::Permission;
-    use crate::proto::etcdserverpb::AuthRoleGetResponse;
+    use mainstay_proto::authpb::Permission;
+    use mainstay_proto::etcdserverpb::AuthRoleGetResponse;
     let one = |perm_type, key: &'static str, end: &'static str| Permission {
         perm_type,
         key: key.into(),

@@ -1,11 +1,11 @@
 //! The responses of a watch.
 
+use mainstay_proto::etcdserverpb::WatchResponse;
+use mainstay_proto::mvccpb::event::EventType;
+use mainstay_proto::mvccpb::{Event, KeyValue};
 use serde_json::Value;
 
 use super::{Lines, Object, Show, Style, encoded, json_of_kv, plain_kv};
-use crate::proto::etcdserverpb::WatchResponse;
-use crate::proto::mvccpb::event::EventType;
-use crate::proto::mvccpb::{Event, KeyValue};
 
 /// Returns `PUT` or `DELETE`.
 pub(crate) fn kind(event: &Event) -> &'static str {

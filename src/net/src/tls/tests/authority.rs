@@ -8,7 +8,7 @@ use rcgen::{
 };
 use tempfile::TempDir;
 
-use crate::parts::net::tls::ServerTlsOptions;
+use super::ServerTlsOptions;
 
 /// A certificate authority and the directory for its certificates.
 pub(crate) struct Authority {

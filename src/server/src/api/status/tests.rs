@@ -2,8 +2,9 @@
 //!
 //! The tables name each variant, so the tests do not compile if an error has no row.
 
+use mainstay_types::Revision;
+
 use super::*;
-use crate::types::Revision;
 
 /// Makes a list of errors with etcd's codes and texts, and checks that the list is complete.
 macro_rules! table {

@@ -5,7 +5,7 @@
 //! the gateway turns the response into JSON.
 //!
 //! - [`paths`] has the table of the paths. All other facts about methods and messages come from the
-//!   [descriptors](crate::proto::descriptors).
+//!   [descriptors](mainstay_proto::descriptors).
 //! - [`request`] and [`response`] translate the bodies. [`reader`] reads the JSON of a message, and [`writer`] writes it
 //!   piece by piece.
 //!
@@ -28,16 +28,15 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
 use axum::response::Response;
 use axum::routing::any;
 use bytes::Bytes;
+use mainstay_net::grpc::parse_timeout;
+use mainstay_runtime::BoxFuture;
 use prost_reflect::MethodDescriptor;
 use tonic::Status;
 use tower_service::Service;
 
-use crate::net::grpc::parse_timeout;
-use crate::runtime::BoxFuture;
-use crate::server::Internals;
-
 use self::request::Requests;
 use self::response::{Messages, Pieces, copy_headers, error, json};
+use crate::frontend::Internals;
 
 mod paths;
 pub mod plain;

@@ -4,9 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use mainstay_proto::descriptors;
 use prost_reflect::MethodDescriptor;
-
-use crate::proto::descriptors;
 
 /// For each service, the paths below `/v3/` and the names of the methods.
 const PATHS: &[(&str, &[(&str, &str)])] = &[

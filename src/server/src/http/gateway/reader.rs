@@ -18,13 +18,13 @@ use std::collections::BTreeSet;
 use base64::Engine as _;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use mainstay_proto::TXN_DEPTH_MAX;
+use mainstay_store::command::Refusal;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
 use serde::de::IgnoredAny;
 use tonic::Status;
 
 use crate::api::status::refused;
-use crate::command::Refusal;
-use crate::proto::TXN_DEPTH_MAX;
 
 /// The maximum depth of messages. Only transactions can be nested so deep. Each one in another needs two messages, and its operations
 /// need another two.

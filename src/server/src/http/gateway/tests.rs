@@ -8,8 +8,9 @@ use std::task::{Context, Poll, Waker};
 
 use axum::body::Body;
 use bytes::Bytes;
-use http_body::Body as _;
-use http_body::Frame;
+use http_body::{Body as _, Frame};
+use mainstay_proto::mvccpb::{Event, KeyValue};
+use mainstay_proto::{TXN_DEPTH_MAX, descriptors, etcdserverpb as pb};
 use proptest::prelude::*;
 use prost::Message;
 use prost_reflect::{
@@ -23,8 +24,6 @@ use super::reader::from_json;
 use super::request::Requests;
 use super::response::{Messages, Pieces as Answer};
 use super::writer::{PIECE_BYTES, write_json};
-use crate::proto::mvccpb::{Event, KeyValue};
-use crate::proto::{TXN_DEPTH_MAX, descriptors, etcdserverpb as pb};
 
 fn kind(name: &str) -> MessageDescriptor {
     descriptors().get_message_by_name(&format!("etcdserverpb.{name}")).expect("it is declared")

@@ -29,6 +29,8 @@ use futures_util::{SinkExt, StreamExt};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use hyper::upgrade::Upgraded;
+use mainstay_net::ConnectionInfo;
+use mainstay_runtime::{BoxFuture, Lane};
 use sha1::{Digest, Sha1};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
@@ -38,9 +40,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
-use crate::net::ConnectionInfo;
-use crate::runtime::{BoxFuture, Lane};
-use crate::server::Internals;
+use crate::frontend::Internals;
 
 /// RFC 6455 defines this text. A server adds it to the client's key, to show that it knows the protocol.
 const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";

@@ -1,10 +1,11 @@
 //! The metrics of connections with clients and members.
 
+use mainstay_metrics::{CODES, Counter, Method, Metrics, PeerFigures, Transfers};
+use mainstay_types::NodeId;
+
 use super::hex;
 use super::page::Page;
-use crate::metrics::{CODES, Counter, Method, Metrics, PeerFigures, Transfers};
-use crate::server::Internals;
-use crate::types::NodeId;
+use crate::frontend::Internals;
 
 /// The label for snapshots whose sender is not known. It is etcd's.
 const UNKNOWN_SENDER: &str = "UNKNOWN_SNAPSHOT_SENDER";
@@ -246,8 +247,9 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
+    use mainstay_metrics::Transfer;
+
     use super::*;
-    use crate::metrics::Transfer;
 
     #[test]
     fn snapshots_and_failures_of_members_are_on_the_page() {

@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Write};
 
-use crate::metrics::{Histogram, Spread};
+use mainstay_metrics::{Histogram, Spread};
 
 /// The text of the page.
 #[derive(Default)]
@@ -119,8 +119,9 @@ fn number(bound: f64) -> String {
 mod tests {
     use std::time::Duration;
 
+    use mainstay_metrics::Buckets;
+
     use super::*;
-    use crate::metrics::Buckets;
 
     #[test]
     fn samples_are_written_in_prometheus_format() {

@@ -9,8 +9,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use http_body_util::Full;
-
-use crate::metrics::Pages;
+use mainstay_metrics::Pages;
 
 /// A response that is being made or sent. It is sent when it is dropped.
 pub(super) struct Sending(Arc<Pages>);

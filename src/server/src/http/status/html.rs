@@ -2,12 +2,13 @@
 //!
 //! NB: Clients choose keys, and members choose names. So every text goes through [`element`], which escapes it.
 
-use crate::cluster::Member;
-use crate::config::{ETCD_VERSION, timestamp};
+use mainstay_config::{ETCD_VERSION, timestamp};
+use mainstay_metrics::stats::{Busy, Figures, WINDOW, units};
+use mainstay_store::cluster::Member;
+use mainstay_types::NodeId;
+
+use crate::frontend::Internals;
 use crate::http::health::alarm_name;
-use crate::overview::{Busy, Figures, WINDOW, show};
-use crate::server::Internals;
-use crate::types::NodeId;
 
 /// The number of prefixes in each of the two tables.
 const PREFIXES_SHOWN: usize = 8;
@@ -53,7 +54,7 @@ fn notices(internals: &Internals, figures: &Figures) -> String {
     if let Some(seconds) = figures.disk_hangs {
         say(
             "notice bad",
-            &format!("The disk has not finished a write for {}.", show::time(seconds)),
+            &format!("The disk has not finished a write for {}.", units::time(seconds)),
         );
     }
     if internals.disk_space().is_short() {
@@ -73,7 +74,7 @@ fn notices(internals: &Internals, figures: &Figures) -> String {
     if let Some(store) = figures.store.filter(|store| store.is_nearly_full()) {
         say(
             "notice warn",
-            &format!("The store has {} of its quota.", show::percent(store.share())),
+            &format!("The store has {} of its quota.", units::percent(store.share())),
         );
     }
     if text.is_empty() {
@@ -97,7 +98,7 @@ fn members(internals: &Internals) -> String {
         };
         let connection = match connected.get(&member.id) {
             _ if member.id == internals.id() => "this member".to_owned(),
-            Some(since) => format!("connected for {}", show::time((now - *since).as_secs_f64())),
+            Some(since) => format!("connected for {}", units::time((now - *since).as_secs_f64())),
             None => "not connected".to_owned(),
         };
         let id = format!("{:x}", member.id.0);
@@ -117,7 +118,7 @@ fn members(internals: &Internals) -> String {
 
 fn cards(it: &Figures) -> String {
     let numbers = |heads, rows: &[(&str, Option<f64>)]| {
-        table(heads, rows.iter().map(|(name, n)| [(*name).to_owned(), show::number(*n)]))
+        table(heads, rows.iter().map(|(name, n)| [(*name).to_owned(), units::number(*n)]))
     };
     let rates = [
         ("Puts", it.puts),
@@ -126,18 +127,18 @@ fn cards(it: &Figures) -> String {
         ("Watch events", it.events),
     ];
     let latencies = [("Put", it.put), ("Log sync", it.sync), ("Apply", it.apply)]
-        .map(|(name, latency)| [name.to_owned(), show::mean(latency), show::p99(latency)]);
+        .map(|(name, latency)| [name.to_owned(), units::mean(latency), units::p99(latency)]);
     let store = it.store.map(|store| {
         let sizes = [
             ("In use", Some(store.used_bytes)),
             ("File", Some(store.file_bytes)),
             ("Quota", store.quota_bytes),
         ];
-        let sizes = sizes.map(|(name, bytes)| [name.to_owned(), show::bytes(bytes)]);
+        let sizes = sizes.map(|(name, bytes)| [name.to_owned(), units::bytes(bytes)]);
         match store.share() {
             Some(share) => format!(
                 "{}<meter value=\"{share:.3}\" low=\"0.8\" high=\"0.95\" optimum=\"0\"></meter>",
-                table(["Store", &format!("{} of quota", show::percent(share))], sizes)
+                table(["Store", &format!("{} of quota", units::percent(share))], sizes)
             ),
             None => table(["Store", "no quota"], sizes),
         }

@@ -18,13 +18,14 @@ use axum::http::header;
 use axum::response::{Html, Redirect};
 use axum::routing::get;
 use bytes::Bytes;
+use mainstay_metrics::stats::{Figures, Prefixes, Scrape, WINDOW};
+use mainstay_runtime::{Instant, Lane};
+use mainstay_store::command::Event;
+use mainstay_store::mvcc::{Budget, Store};
+use mainstay_types::Revision;
 
-use crate::command::Event;
-use crate::mvcc::{Budget, Store};
-use crate::overview::{Figures, Prefixes, Scrape, WINDOW};
-use crate::runtime::{Instant, Lane};
-use crate::server::{Internals, Periodic};
-use crate::types::Revision;
+use crate::frontend::Internals;
+use crate::maintenance::Periodic;
 
 /// The time between two looks. The page's script asks as often.
 const INTERVAL: Duration = Duration::from_secs(2);

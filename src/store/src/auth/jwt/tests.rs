@@ -1,9 +1,9 @@
 //! Checks that every method signs and verifies, and that no other token is accepted.
 
+use mainstay_runtime::secp521r1;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_ED25519};
 
 use super::*;
-use crate::runtime::secp521r1;
 
 /// An RSA key for tests. Making one takes seconds.
 const RSA: &[u8] = include_bytes!("../fixtures/rsa.pem");

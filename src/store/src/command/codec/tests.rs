@@ -1,11 +1,11 @@
 //! Every command must be the same after encoding and decoding. Commands that etcd has must be encoded like in
 //! etcd.
 
+use mainstay_proto::TXN_DEPTH_MAX;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::proto::TXN_DEPTH_MAX;
 
 fn bytes() -> impl Strategy<Value = Bytes> {
     vec(any::<u8>(), 0..6).prop_map(Bytes::from)

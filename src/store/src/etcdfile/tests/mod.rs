@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use mainstay_runtime::DiskFile;
+
 use super::*;
-use crate::runtime::DiskFile;
 
 mod damage;
 mod etcd;

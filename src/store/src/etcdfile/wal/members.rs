@@ -9,11 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use mainstay_proto::raftpb::{self, ConfChangeType};
+use mainstay_types::{Index, NodeId};
 use prost::Message;
 use serde::Deserialize;
-
-use crate::proto::raftpb::{self, ConfChangeType};
-use crate::types::{Index, NodeId};
 
 /// Raft's configuration at one index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -29,12 +29,12 @@ pub(crate) mod tests;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use mainstay_runtime::{Disk, DiskFile, OpenHow};
+use mainstay_types::{ClusterId, Index, LogPosition, NodeId, Term};
 
 use self::fields::{Fields, number, put_bytes, put_number};
 pub use self::members::MemberLog;
 use super::read::FileError;
-use crate::runtime::{Disk, DiskFile, OpenHow};
-use crate::types::{ClusterId, Index, LogPosition, NodeId, Term};
 
 const METADATA: u64 = 1;
 const ENTRY: u64 = 2;

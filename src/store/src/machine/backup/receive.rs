@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use bytes::Bytes;
+use mainstay_proto::{etcdserverpb, leasepb};
+use mainstay_types::{Index, LeaseId, LogPosition, Revision};
 use prost::Message;
 
 use crate::cluster::{Alarm, Alarms};
@@ -13,9 +15,7 @@ use crate::etcdfile::{FileError, Image};
 use crate::lease::{self, Leases};
 use crate::machine::snapshot::count_keys;
 use crate::mvcc::{Adopter, Damage, ForeignError, Unbroken, foreign_facts};
-use crate::proto::{etcdserverpb, leasepb};
 use crate::storage::{BulkLoader, Storage, StorageError, StorageOptions, Table, Write};
-use crate::types::{Index, LeaseId, LogPosition, Revision};
 
 /// Why a file cannot be restored. The caller must delete the directory.
 #[derive(Debug, thiserror::Error)]

@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use mainstay_proto::{etcdserverpb, leasepb};
+use mainstay_runtime::buggify;
+use mainstay_types::{LogPosition, Revision};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::{NAME_BYTES_MAX, STORAGE_VERSION};
-use crate::buggify;
 use crate::cluster::Alarms;
 use crate::etcdfile::{Changed, HASH_BYTES, Layout, Writer, rows};
 use crate::lease::Leases;
 use crate::machine::Reader;
 use crate::machine::tables::ROW_CONF_STATE;
 use crate::mvcc::{self, Damage, EtcdRow, Hold, Store, StoredFacts, Unbroken};
-use crate::proto::{etcdserverpb, leasepb};
 use crate::storage::{Table, View};
-use crate::types::{LogPosition, Revision};
 
 /// The most rows in one view. The machine applies nothing while a view is open.
 const VIEW_ROWS_MAX: usize = 1000;

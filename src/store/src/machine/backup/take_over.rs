@@ -2,6 +2,9 @@
 
 use std::path::Path;
 
+use mainstay_proto::etcdserverpb;
+use mainstay_raft::ConfState;
+use mainstay_types::{ClusterId, LogPosition, NodeId};
 use prost::Message;
 use serde_json::Value;
 
@@ -14,10 +17,7 @@ use crate::etcdfile::{FileError, Image, MemberLog};
 use crate::machine::snapshot::count_keys;
 use crate::machine::tables;
 use crate::mvcc::foreign_facts;
-use crate::proto::etcdserverpb;
-use crate::raft::ConfState;
 use crate::storage::{BulkLoader, StorageOptions, Table, Write};
-use crate::types::{ClusterId, LogPosition, NodeId};
 
 /// The versions of a cluster whose data was tried. Data of other versions may contain something that this program
 /// does not know.

@@ -31,14 +31,13 @@ mod receiver;
 mod sender;
 
 use bytes::Bytes;
-
-use crate::raft::ConfState;
-use crate::storage::Table;
-use crate::types::{ClusterId, LogPosition, Revision};
-
+use mainstay_raft::ConfState;
+use mainstay_types::{ClusterId, LogPosition, Revision};
 pub(super) use receiver::count_keys;
 pub use receiver::{ReceiveError, Receiver};
 pub use sender::Sender;
+
+use crate::storage::Table;
 
 /// The version of the format. A receiver accepts no other one.
 pub const FORMAT: u32 = 1;

@@ -4,6 +4,7 @@ use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
+use mainstay_types::ClusterId;
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, Trailer, stays};
 use crate::lease;
@@ -11,7 +12,6 @@ use crate::machine::MachineError;
 use crate::machine::tables::State;
 use crate::mvcc::{CountsBuilder, Damage, ForeignRow, Unbroken};
 use crate::storage::{BulkLoader, Storage, StorageError, StorageOptions, Table};
-use crate::types::ClusterId;
 
 /// The maximum number of keys that are read in one view while they are counted.
 const VIEW_KEYS_MAX: usize = 1000;
@@ -223,7 +223,7 @@ pub(in crate::machine) fn count_keys<E: From<Damage> + From<StorageError>>(
             Bound::Excluded(key) => Bound::Excluded(&key[..]),
             _ => Bound::Unbounded,
         };
-        let most = crate::buggify!("snapshot_counts_each_key", 1, VIEW_KEYS_MAX);
+        let most = mainstay_runtime::buggify!("snapshot_counts_each_key", 1, VIEW_KEYS_MAX);
         for (key, entry) in view.scan(Table::Keys, from, Bound::Unbounded).take(most) {
             writes.extend(counts.add(&key, &entry)?);
             last = Some(Bytes::copy_from_slice(&key));

@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use mainstay_runtime::buggify;
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, stays};
-use crate::buggify;
 use crate::machine::Machine;
 use crate::mvcc::{self, Damage, ForeignRow, Hold, Store, Unbroken};
 use crate::storage::Table;

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use mainstay_raft::Entry;
+use mainstay_types::{LeaseId, NodeId, Revision, Term};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
@@ -16,8 +18,6 @@ use crate::etcdfile::rows::MEMBERS;
 use crate::etcdfile::tests::Memory;
 use crate::etcdfile::{FileHash, Image, hash_kv, status};
 use crate::mvcc::Store;
-use crate::raft::Entry;
-use crate::types::{LeaseId, NodeId, Revision, Term};
 
 const ETCD_3_4: &[u8] = include_bytes!("../../etcdfile/fixtures/etcd-3.4.db");
 const ETCD_3_7: &[u8] = include_bytes!("../../etcdfile/fixtures/etcd-3.7.db");

@@ -16,6 +16,8 @@ use std::os::unix::fs::FileExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
+use mainstay_raft::Entry;
+use mainstay_types::LeaseId;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tempfile::TempDir;
@@ -31,10 +33,8 @@ use crate::machine::backup::{Backup, Piece};
 use crate::machine::snapshot::Sender;
 use crate::machine::{Machine, MachineOptions};
 use crate::mvcc::{Budget, ScrubProgress};
-use crate::raft::Entry;
 use crate::storage::pages::{PageUse, check_trees};
 use crate::storage::{Copied, Storage};
-use crate::types::LeaseId;
 
 /// The number of different keys, and of the seeds that share a store.
 const KEYS: u32 = 600;

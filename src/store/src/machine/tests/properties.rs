@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mainstay_raft::{Entry, Payload};
+use mainstay_types::{Index, LeaseId, NodeId, Term};
 use proptest::prelude::*;
 
 use super::super::{Applied, Changes, Machine, conf};
@@ -14,8 +16,6 @@ use crate::command::{
     LeaseRemaining, Op, Operand, Put, Range, Txn, TxnOp,
 };
 use crate::mvcc::ScrubProgress;
-use crate::raft::{Entry, Payload};
-use crate::types::{Index, LeaseId, NodeId, Term};
 
 /// An entry before its index is known.
 #[derive(Clone, Debug)]

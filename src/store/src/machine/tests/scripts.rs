@@ -2,6 +2,9 @@
 
 use std::fmt::Write as _;
 
+use mainstay_raft::{ConfChange, ConfChangeKind, Payload};
+use mainstay_types::{LeaseId, NodeId, Term};
+
 use super::super::{Applied, Changes, conf};
 use super::{World, bytes};
 use crate::cluster::{Change, Member};
@@ -11,8 +14,6 @@ use crate::command::{
 };
 use crate::lease::Change as LeaseChange;
 use crate::lease::golden::{self, Interpreter, Line};
-use crate::raft::{ConfChange, ConfChangeKind, Payload};
-use crate::types::{LeaseId, NodeId, Term};
 
 fn range(line: &Line, place: usize) -> KeyRange {
     let end = line.get("end").unwrap_or_default().replace("\\0", "\0");
@@ -249,5 +250,5 @@ impl Interpreter for World {
 
 #[test]
 fn scripts_print_what_they_say() {
-    golden::check_all("machine/testscripts", World::new);
+    golden::check_all("src/machine/testscripts", World::new);
 }

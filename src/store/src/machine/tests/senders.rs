@@ -1,5 +1,8 @@
 //! The machine authorises privileged entries by the users at their place in the log.
 
+use mainstay_raft::Payload;
+use mainstay_types::{LeaseId, NodeId};
+
 use super::{World, bytes};
 use crate::auth::Principal;
 use crate::cluster::{Change, Member};
@@ -7,8 +10,6 @@ use crate::command::{
     AlarmAction, AuthOp, Command, Op, Outcome, Refusal, RequestId, Secret, Sender,
 };
 use crate::machine::{conf_change, conf_change_by};
-use crate::raft::Payload;
-use crate::types::{LeaseId, NodeId};
 
 const ID: RequestId = RequestId { member: NodeId(1), boot: 1, sequence: 1 };
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use mainstay_types::{ClusterId, LeaseId};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
@@ -16,7 +17,6 @@ use super::{CLUSTER, World, bytes};
 use crate::command::{DeleteRange, KeyRange, Op, Put};
 use crate::mvcc::Damage;
 use crate::storage::{CrashPoint, Storage, StorageOptions, Table};
-use crate::types::{ClusterId, LeaseId};
 
 pub(super) fn options() -> StorageOptions {
     StorageOptions { map_bytes: 1 << 30, ..StorageOptions::default() }
@@ -232,7 +232,7 @@ fn a_flipped_bit_anywhere_is_refused() {
                 other.cluster_id = ClusterId(1);
                 broken.push(Chunk::Header(other));
                 let mut other = header.clone();
-                other.conf_state.learners.insert(crate::types::NodeId(99));
+                other.conf_state.learners.insert(mainstay_types::NodeId(99));
                 broken.push(Chunk::Header(other));
                 let mut other = header.clone();
                 other.format += 1;
@@ -346,7 +346,7 @@ proptest! {
         let mut copy = Machine::open(storage, MachineOptions { cluster_id: CLUSTER }).unwrap();
         copy.check();
         prop_assert_eq!(picture(&copy), picture(world.machine()));
-        copy.respond_to(crate::types::NodeId(0), 0);
+        copy.respond_to(mainstay_types::NodeId(0), 0);
         let told_there = super::properties::settled(copy.apply(after));
         let told_here = super::properties::settled(world.machine().apply(after));
         prop_assert_eq!(told(&[told_there]), told(&[told_here]));

@@ -1,10 +1,11 @@
 //! A damaged store must report the damage and must not answer from it.
 
+use mainstay_types::{LeaseId, Revision};
+
 use super::{Member, bytes};
 use crate::command::{DeleteRange, KeyRange, Op, Outcome, Put, Range, Refusal, RowId};
 use crate::mvcc::{Budget, Damage, StoreError};
 use crate::storage::{Storage, Table};
-use crate::types::{LeaseId, Revision};
 
 fn put(key: &str, value: &str) -> Op {
     Op::Put(Put { key: bytes(key), value: bytes(value), ..Put::default() })

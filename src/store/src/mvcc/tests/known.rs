@@ -2,13 +2,14 @@
 //! compactions, and it refuses the compact revision itself. So the tests only use later revisions, for which
 //! all versions agree.
 
+use mainstay_types::Revision;
+
 use super::{Member, bytes};
 use crate::command::{
     Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, Op, Operand, Outcome, Put, Txn,
     TxnOp,
 };
 use crate::mvcc::ScrubProgress;
-use crate::types::Revision;
 
 fn put(key: &str, value: &str) -> Put {
     Put { key: bytes(key), value: bytes(value), ..Put::default() }

@@ -1,6 +1,6 @@
 //! Tests of the store: a simple model, scripts, known answers of a real etcd, and damage.
 
-mod damage;
+mod corruption;
 mod known;
 mod model;
 mod props;
@@ -10,12 +10,12 @@ mod together;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use mainstay_types::{Index, LeaseId, LogPosition, Term};
 use tempfile::TempDir;
 
 use crate::command::{Event, Op, Outcome};
 use crate::mvcc::{ScrubProgress, Store};
 use crate::storage::{Storage, StorageOptions};
-use crate::types::{Index, LeaseId, LogPosition, Term};
 
 /// A store in its own directory and the log that it applies. After a restart, the entries that were not durable
 /// are applied again.

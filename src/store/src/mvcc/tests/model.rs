@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use mainstay_types::Revision;
 
 use crate::command::{
     Compare, CompareResult, CompareTarget, DeleteRange, KeyValue, Op, OpOutcome, Operand, Outcome,
     Put, Range, RangeOutcome, Refusal, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
 };
 use crate::mvcc::HashKv;
-use crate::types::Revision;
 
 /// A row as etcd has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -215,7 +215,7 @@ impl Model {
             if row.tombstone {
                 key.push(b't');
             }
-            let value = prost::Message::encode_to_vec(&crate::proto::mvccpb::KeyValue {
+            let value = prost::Message::encode_to_vec(&mainstay_proto::mvccpb::KeyValue {
                 key: row.kv.key.clone(),
                 create_revision: row.kv.create_revision.0,
                 mod_revision: if row.tombstone { 0 } else { row.kv.mod_revision.0 },

@@ -1,6 +1,7 @@
 //! Runs random operations against the store and the model. All replies, the history, hashes and counts must be
 //! equal, with flushes, crashes and scrubs in between.
 
+use mainstay_types::{LeaseId, Revision};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -14,7 +15,6 @@ use crate::command::{
 };
 use crate::mvcc::history::HistoryBatch;
 use crate::mvcc::{Budget, Read, ScrubProgress, Store};
-use crate::types::{LeaseId, Revision};
 
 /// One step. Its revision is relative to the current one, so that it is often near it.
 #[derive(Clone, Debug)]

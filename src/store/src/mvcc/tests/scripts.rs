@@ -22,6 +22,7 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use mainstay_types::{LeaseId, Revision};
 
 use super::{Member, bytes};
 use crate::command::{
@@ -31,11 +32,10 @@ use crate::command::{
 use crate::mvcc::codec::{KeyState, Row, parse_row_key};
 use crate::mvcc::{Budget, HistoryGuard, Hold};
 use crate::storage::Table;
-use crate::types::{LeaseId, Revision};
 
 #[test]
 fn scripts_print_what_they_did() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("mvcc/testscripts");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/mvcc/testscripts");
     let mut files: Vec<PathBuf> = std::fs::read_dir(&dir)
         .expect("the scripts are there")
         .map(|entry| entry.expect("a readable directory").path())
@@ -173,7 +173,7 @@ impl World {
             "hold" => self.hold = Some(self.member.store().hold_scrub()),
             "release" => (self.hold, self.guard) = (None, None),
             "guard" => {
-                let from = crate::types::Revision(words.0[0].parse().expect("a revision"));
+                let from = mainstay_types::Revision(words.0[0].parse().expect("a revision"));
                 self.guard = self.member.store().guard_history(from);
                 let _ = match self.member.store().retained_history(from, Budget::default()) {
                     Ok(batch) => writeln!(out, "{} revisions", batch.revisions.len()),

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use mainstay_types::Revision;
+
 use super::{Member, bytes};
 use crate::command::{DeleteRange, KeyRange, Op, Put, Range, Refusal, RowId, Txn, TxnOp};
 use crate::mvcc::{Budget, Store};
-use crate::types::Revision;
 
 const KEYS: u32 = 1500;
 

@@ -10,8 +10,8 @@ use bytes::{Bytes, BytesMut};
 use super::{Failure, Writer};
 use crate::command::{KeyRange, KeyValue};
 use crate::mvcc::codec::KeyState;
-use crate::mvcc::frame::{Before, Copier, Damage, Flow, PendingKey, Way, bounds_after};
-use crate::mvcc::gather::BATCH_KEYS;
+use crate::mvcc::read_view::{Before, Copier, Damage, Flow, PendingKey, Way, bounds_after};
+use crate::mvcc::scan::BATCH_KEYS;
 
 /// The size of the buffers for the rows of a long deletion.
 pub(super) const ROWS_BUFFER: usize = 64 << 10;

@@ -13,11 +13,11 @@
 //!   every entry, although they change only with the commit.
 
 use bytes::Bytes;
+use mainstay_types::{LogPosition, Revision};
 
 use super::Writer;
 use crate::command::Event;
-use crate::mvcc::frame::PendingKey;
-use crate::types::{LogPosition, Revision};
+use crate::mvcc::read_view::PendingKey;
 
 /// The maximum number of entries and of rows before the last entry of a group. Readers wait for the commit, which takes about a
 /// microsecond per row.

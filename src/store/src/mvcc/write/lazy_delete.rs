@@ -10,16 +10,15 @@
 use std::sync::Weak;
 
 use bytes::{Bytes, BytesMut};
+use mainstay_types::Revision;
 
 use super::deleting::ROWS_BUFFER;
 use super::{Failure, LeaseChange, Writer, next_row};
 use crate::command::{DeleteRange, KeyRange, KeyValue, RangeEnd, RowId};
-use crate::mvcc::codec;
-use crate::mvcc::counts;
-use crate::mvcc::frame::{ALL_ROWS, Copier, Damage, Flow, Frame, Way, span};
+use crate::mvcc::read_view::{ALL_ROWS, Copier, Damage, Flow, Frame, Way, span};
 use crate::mvcc::store::Inner;
+use crate::mvcc::{codec, counts};
 use crate::storage::{KeptView, Part, Postponed, Storage, Table, View, Write};
-use crate::types::Revision;
 
 /// The estimated memory for the row and the new state of one key.
 const KEY_BYTES: usize = 400;

@@ -9,12 +9,13 @@
 //!   others after the commit, while the client takes the response ([`Later`]).
 //! - A read sees exactly the earlier writes of its transaction, whenever it runs.
 
+use mainstay_types::Revision;
+
 use super::{Failure, Rest, Writer};
 use crate::command::{DeleteRange, KeyRange, Later, LaterOf, OpOutcome, Put, Range, RangeOutcome};
-use crate::mvcc::frame::{ALL_ROWS, Frame};
-use crate::mvcc::gather::{BATCH_BYTES, BATCH_KEYS, Gather};
 use crate::mvcc::long_read::{Allowance, LongRead};
-use crate::types::Revision;
+use crate::mvcc::read_view::{ALL_ROWS, Frame};
+use crate::mvcc::scan::{BATCH_BYTES, BATCH_KEYS, Gather};
 
 /// A state between two operations of an entry: a revision, and the number of its rows so far.
 type Moment = (Revision, u32);

@@ -117,10 +117,10 @@ fn a_row_under_another_key_or_in_another_table_is_refused() {
         let [_, up, down] = reads(&other_key, table, &key);
         assert!(is_rot(&up) && is_rot(&down), "{table:?}: {up:?}, {down:?}");
     }
-    let sealed = seal::seal(Table::Members, b"k", b"v", &mut Vec::new()).to_vec();
-    assert!(seal::unseal(Table::Members, b"k", &sealed).is_ok());
-    assert!(seal::unseal(Table::Alarms, b"k", &sealed).is_err());
-    assert!(seal::unseal(Table::Members, b"", &sealed[..3]).is_err());
+    let sealed = checksum::seal(Table::Members, b"k", b"v", &mut Vec::new()).to_vec();
+    assert!(checksum::unseal(Table::Members, b"k", &sealed).is_ok());
+    assert!(checksum::unseal(Table::Alarms, b"k", &sealed).is_err());
+    assert!(checksum::unseal(Table::Members, b"", &sealed[..3]).is_err());
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! Copies of a store that is written meanwhile.
 
+use mainstay_runtime::Disk;
 use proptest::prelude::*;
 
 use super::disk::MemDisk;
 use super::*;
-use crate::runtime::Disk;
 
 type Rows = Vec<(Table, Bytes, Bytes)>;
 
@@ -102,7 +102,7 @@ fn an_installed_snapshot_ends_a_copy_and_holds_off_the_next_one() {
 #[test]
 fn a_copy_that_fails_leaves_the_store_and_no_directory() {
     let dir = tempfile::tempdir().expect("a directory");
-    let disk = crate::runtime::files::Files;
+    let disk = mainstay_runtime::files::Files;
     let stores = dir.path().join("store");
     let first = generations::fresh(&disk, &stores).expect("made");
     let storage = open(&first);
@@ -151,7 +151,9 @@ fn a_row_that_a_scan_does_not_find_is_reported() {
     {
         // The copy loses a row, as if a scan had not found it.
         let mut copying = storage.shared.copying();
-        let copying::Copying::Yes(copy) = &mut *copying else { panic!("there is a copy") };
+        let super::super::defrag::Copying::Yes(copy) = &mut *copying else {
+            panic!("there is a copy")
+        };
         copy.lose(Table::Keys, b"5");
     }
     let error = storage.finish_copy(|_| Ok(()), || Ok(())).err().expect("damage");

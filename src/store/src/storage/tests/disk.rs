@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::runtime::{Disk, DiskFile, Lock, OpenHow};
+use mainstay_runtime::{Disk, DiskFile, Lock, OpenHow};
 
 pub(crate) const SECTOR: usize = 512;
 

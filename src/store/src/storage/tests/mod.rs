@@ -1,9 +1,9 @@
 //! Tests of the store on the real LMDB.
 
-mod copying;
+mod corruption;
+mod defrag;
 pub(crate) mod disk;
 mod mirror;
-mod rot;
 mod script;
 mod store;
 
@@ -12,9 +12,9 @@ use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
+use mainstay_types::Term;
 
 use super::*;
-use crate::types::Term;
 
 /// Opens or creates a store with a small map.
 fn open(dir: &Path) -> Storage {

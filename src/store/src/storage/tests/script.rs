@@ -167,7 +167,7 @@ fn replay(text: &str) -> String {
 
 #[test]
 fn scripts_print_what_they_did() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("storage/testscripts");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/storage/testscripts");
     let files = std::fs::read_dir(&dir).expect("there are scripts");
     let mut paths: Vec<_> = files.map(|file| file.expect("listed").path()).collect();
     paths.sort();

@@ -1,7 +1,6 @@
 //! Tests of single situations: opening, errors, crashes, loading and replacing a store.
 
-use std::sync::Mutex;
-use std::sync::mpsc;
+use std::sync::{Mutex, mpsc};
 
 use super::*;
 
@@ -341,7 +340,7 @@ fn an_idle_reader_pins_nothing() {
 }
 
 fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("storage/fixtures").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("src/storage/fixtures").join(name)
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::*;
 
 /// One segment of 512 bytes, as hexadecimal lines of 32 bytes.
-const FIXTURE: &str = include_str!("../../fixtures/log_v1.hex");
+const FIXTURE: &str = include_str!("../fixtures/log_v1.hex");
 
 fn example() -> MemDisk {
     let disk = MemDisk::default();
@@ -52,7 +52,7 @@ fn a_log_of_format_version_1_still_opens() {
 fn the_same_log_is_written_as_ever() {
     let written = hex(&example().read(&segment(1)));
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/storage/fixtures/log_v1.hex");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/wal/fixtures/log_v1.hex");
         std::fs::write(path, &written).expect("the fixture is written");
         return;
     }

@@ -1,16 +1,16 @@
 //! Tests of the log with a model of the acknowledged data and a disk that can lose power.
 
+mod corruption;
 mod crash;
 mod fixture;
-mod rot;
 
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use mainstay_types::{NodeId, Term};
 
 use super::*;
 use crate::storage::tests::disk::{self, MemDisk};
-use crate::types::{NodeId, Term};
 
 const OPTIONS: LogOptions = LogOptions { segment_bytes: 4096, unsynced: false };
 
@@ -398,7 +398,7 @@ fn nothing_is_durable_in_a_segment_that_was_deleted_moved_or_replaced() {
     for (accident, len) in accidents.into_iter().flat_map(|it| [(it, 10), (it, 5000)]) {
         let top = tempfile::tempdir().expect("a directory");
         let dir = top.path().join("segments");
-        let disk = crate::runtime::files::Files;
+        let disk = mainstay_runtime::files::Files;
         let mut log = Log::create(&disk, &dir, OPTIONS, (1, 2), 3, None).expect("created");
         log.check_files().expect("all files are there");
         accident(&dir).expect("done");
@@ -413,7 +413,7 @@ fn nothing_is_durable_in_a_segment_that_was_deleted_moved_or_replaced() {
 #[test]
 fn a_log_notices_that_its_segment_was_emptied() {
     let dir = tempfile::tempdir().expect("a directory");
-    let disk = crate::runtime::files::Files;
+    let disk = mainstay_runtime::files::Files;
     let mut log = Log::create(&disk, dir.path(), OPTIONS, (1, 2), 3, None).expect("created");
     std::fs::write(dir.path().join("0000000000000001.raft"), "").expect("emptied");
     let error = log.check_files().expect_err("no start would find the log").to_string();

@@ -8,16 +8,16 @@ use std::fs::File;
 use std::path::Path;
 
 use clap::{ArgMatches, Command};
+use mainstay_archive::{Moment, Spool, State, Written, date};
+use mainstay_store::etcdfile::Image;
 
 use super::url;
-use crate::archive::{Moment, Spool, State, Written, date};
 use crate::ctl::archives::{self, MOMENT};
 use crate::ctl::cli::{Given, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::restore::{Overrides, Restore, with_flags};
 use crate::ctl::text::hex;
 use crate::ctl::{Shell, print};
-use crate::etcdfile::Image;
 
 pub(super) fn definition() -> Command {
     with_flags(

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
+use mainstay_archive::Archive;
+use mainstay_archive::archiver::{Archiver, Metrics, Options};
+use mainstay_net as net;
+use mainstay_runtime::Address;
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 use super::{period, prometheus, url};
-use crate::archive::Archive;
-use crate::archive::archiver::{Archiver, Metrics, Options};
 use crate::ctl::cli::{Given, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::survey::Silence;
+use crate::ctl::probe::Silence;
 use crate::ctl::{Shell, archives, buckets};
-use crate::net;
-use crate::runtime::Address;
 
 pub(super) fn definition() -> Command {
     command("run", "Follows the cluster and writes its archive; if several run, one writes and the others stand by")
@@ -46,7 +46,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
     let (bucket, scratch) =
         (buckets::open(&shell.runtime, given.string("to"), true)?, archives::scratch());
     Archive::open(bucket.clone()).await.map_err(failed)?;
-    scratch().map_err(|error| failed(crate::archive::Error::Local(error)))?;
+    scratch().map_err(|error| failed(mainstay_archive::Error::Local(error)))?;
     let client = shell.client()?;
     let users = client.user_list(Default::default(), Some(shell.globals.dial_timeout)).await;
     if let Some(denied) = users.err().map(Silence::from).filter(|it| it.is_denied) {

@@ -4,16 +4,16 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
+use mainstay_archive::{Inventory, date, millis};
+use mainstay_metrics::stats::units;
+use mainstay_proto::etcdserverpb::StatusRequest;
 use serde_json::json;
 
 use super::{period, prometheus, url};
-use crate::archive::{Inventory, date, millis};
 use crate::ctl::archives::present;
 use crate::ctl::cli::{Given, OPTIONS_HINT, command, switch};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::{Shell, archives, print};
-use crate::overview::show;
-use crate::proto::etcdserverpb::StatusRequest;
 
 const WARNING: u8 = 1;
 const ERROR: u8 = 2;
@@ -85,7 +85,7 @@ async fn examine(shell: &Shell, given: &ArgMatches) -> Outcome<Status> {
             ERROR,
             format!(
                 "the archive has not grown for {}. Check `archive run` and its log",
-                show::time(lag)
+                units::time(lag)
             ),
         ));
     } else if lag.is_some_and(|lag| lag < -most) {
@@ -146,15 +146,15 @@ impl Status {
                 "Behind",
                 format!(
                     "{}, {revisions}",
-                    self.lag_seconds.map_or(show::UNKNOWN.to_owned(), show::time)
+                    self.lag_seconds.map_or(units::UNKNOWN.to_owned(), units::time)
                 ),
             ),
-            ("Bases", format!("{bases}, with {}", show::size(*base_bytes))),
-            ("Segments", format!("{segments}, with {}", show::size(*segment_bytes))),
+            ("Bases", format!("{bases}, with {}", units::size(*base_bytes))),
+            ("Segments", format!("{segments}, with {}", units::size(*segment_bytes))),
         ];
         lines.extend(windows.iter().map(|window| ("Restorable", archives::window(window))));
         lines.extend(self.problems.iter().map(|(code, text)| {
-            (if *code == ERROR { "ERROR" } else { "WARNING" }, show::printable(text))
+            (if *code == ERROR { "ERROR" } else { "WARNING" }, units::printable(text))
         }));
         lines.iter().map(|(name, text)| format!("{name:12}{text}\n")).collect()
     }

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
+use mainstay_metrics::stats::units;
+
 use super::Severity::{Error, Warning};
 use super::{Facts, Finding, Report, quoted};
-use crate::ctl::survey::Seen;
-use crate::overview::show;
+use crate::ctl::probe::Seen;
 
 pub(super) fn alarms(facts: &Facts, report: &mut Report) {
     let service = facts.service();
@@ -40,14 +41,14 @@ pub(super) fn quota(facts: &Facts, report: &mut Report) {
         let Some(store) = facts.figures(seen).store.filter(|it| it.is_nearly_full()) else {
             continue;
         };
-        let (size, quota) = (show::bytes(store.counted_bytes), show::bytes(store.quota_bytes));
+        let (size, quota) = (units::bytes(store.counted_bytes), units::bytes(store.quota_bytes));
         let finding = report
             .add(
                 Warning,
                 format!(
                     "The store of {} has {size}, {} of its quota of {quota}.",
                     seen.name(),
-                    show::percent(store.share())
+                    units::percent(store.share())
                 ),
             )
             .why("At the quota, the cluster refuses all writes except deletes.");
@@ -90,7 +91,7 @@ pub(super) fn backup(facts: &Facts, report: &mut Report) {
         Some((path, Ok(Some(written)))) => {
             match facts.time.saturating_sub(*written).as_secs_f64() {
                 age if age > most => {
-                    format!("The newest backup at {path} is {} old.", show::time(age))
+                    format!("The newest backup at {path} is {} old.", units::time(age))
                 }
                 _ => return,
             }
@@ -103,7 +104,7 @@ pub(super) fn backup(facts: &Facts, report: &mut Report) {
             }
             match known.iter().map(|(age, _)| *age).reduce(f64::min) {
                 Some(age) if age > most => {
-                    format!("No member has sent a backup for at least {}.", show::time(age))
+                    format!("No member has sent a backup for at least {}.", units::time(age))
                 }
                 _ => {
                     return report.unchecked(

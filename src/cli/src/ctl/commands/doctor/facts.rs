@@ -11,18 +11,18 @@ use std::{fs, io};
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use futures_util::future::join_all;
+use mainstay_client::Endpoint;
+use mainstay_metrics::stats::Figures;
+use mainstay_net::tls::Validity;
+use mainstay_proto::etcdserverpb::RangeRequest;
+use mainstay_runtime::timeout;
 
 use super::quoted;
-use crate::client::Endpoint;
 use crate::ctl::cli::Given;
 use crate::ctl::commands::cluster::alarms;
 use crate::ctl::failure::Outcome;
-use crate::ctl::survey::{Seen, Silence, Survey, Surveyor};
+use crate::ctl::probe::{Seen, Silence, Survey, Surveyor};
 use crate::ctl::{NAME, Shell, archives};
-use crate::net::tls::Validity;
-use crate::overview::Figures;
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::runtime::timeout;
 
 /// The time between the two surveys.
 const OBSERVATION: Duration = Duration::from_secs(2);

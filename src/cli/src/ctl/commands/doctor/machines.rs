@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use mainstay_config::timestamp;
+use mainstay_metrics::stats::units;
+use mainstay_net::tls::Validity;
+
 use super::Severity::{Error, Warning};
 use super::{Facts, Finding, Report, Severity};
-use crate::config::timestamp;
-use crate::ctl::survey::Seen;
-use crate::net::tls::Validity;
-use crate::overview::show;
+use crate::ctl::probe::Seen;
 
 /// The largest difference between two clocks without a warning, in seconds. etcd's log has the same limit.
 const CLOCK_DIFFERENCE_MAX: f64 = 1.0;
@@ -48,7 +49,7 @@ fn certificate(facts: &Facts, report: &mut Report, owner: &str, flag: &str, vali
     } else if validity.ends_soon(now) {
         format!(
             "expires in {}, on {}",
-            show::time((not_after - now).as_secs_f64()),
+            units::time((not_after - now).as_secs_f64()),
             date(not_after)
         )
     } else {
@@ -110,7 +111,7 @@ pub(super) fn clocks(facts: &Facts, report: &mut Report) {
         if (clock.0 - median.1).max(median.0 - clock.1) > CLOCK_DIFFERENCE_MAX {
             let ahead = middle(*clock) - middle(*median);
             let (by, side) =
-                (show::time(ahead.abs()), if ahead > 0.0 { "ahead of" } else { "behind" });
+                (units::time(ahead.abs()), if ahead > 0.0 { "ahead of" } else { "behind" });
             report
                 .add(Warning, format!("The clock of {name} is {by} {side} that of {reference}."))
                 .why("A wrong clock refuses valid certificates and tokens, and the logs no longer line up.")
@@ -126,7 +127,7 @@ pub(super) fn disk(facts: &Facts, report: &mut Report) {
         let Some(free) = seen.metric("mainstay_disk_free_bytes") else { continue };
         if is_short || seen.metric("etcd_mvcc_db_total_size_in_use_in_bytes") > Some(free) {
             report
-                .add(Severity::error_if(is_short), format!("The disk of {name} has only {} free.", show::bytes(free)))
+                .add(Severity::error_if(is_short), format!("The disk of {name} has only {} free.", units::bytes(free)))
                 .why("A snapshot needs space for a second store. With a full disk, the member refuses writes or stops.")
                 .step(format!("Enlarge the disk of {name}, or delete files outside the data directory. This lists the largest"), "du -xh \"$(findmnt -no TARGET -T DATA_DIR)\" | sort -h | tail");
         }
@@ -140,24 +141,24 @@ fn latency(facts: &Facts, report: &mut Report, seen: &Seen) {
     // By default, a tenth of the election timeout is one heartbeat interval.
     let (severity, state) = match (figures.disk_hangs, figures.sync, ever) {
         (Some(seconds), ..) => {
-            (Error, format!("has not finished a write for {}", show::time(seconds)))
+            (Error, format!("has not finished a write for {}", units::time(seconds)))
         }
         (_, Some(sync), _) if sync.mean > timeout / 10.0 => (
             Severity::error_if(sync.mean > timeout / 2.0),
-            format!("takes {} for a sync", show::time(sync.mean)),
+            format!("takes {} for a sync", units::time(sync.mean)),
         ),
         (.., Some(ever)) if ever.count >= 1000.0 && ever.p99.0 > timeout / 4.0 => (
             Warning,
             format!(
                 "took more than {} for 1% of its syncs since the start",
-                show::time(ever.p99.0)
+                units::time(ever.p99.0)
             ),
         ),
         (_, None, _) => return report.unchecked(format!("{name} has finished no sync meanwhile.")),
         _ => return,
     };
     let finding = report
-        .add(severity, format!("The disk of {name} {state}. The election timeout is {}.", show::time(timeout)))
+        .add(severity, format!("The disk of {name} {state}. The election timeout is {}.", units::time(timeout)))
         .why("Every write waits for the syncs of a quorum, and a leader with a slow disk can lose its office.");
     move_leader(facts, finding, seen);
     finding.step(format!("Find out what else uses the disk of {name}"), "pidstat -d 1 5").step(

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use mainstay_metrics::stats::units;
+
 use super::Severity::{Error, Warning};
 use super::{Facts, Report, quoted};
-use crate::ctl::survey::{Seen, Silence, Survey};
-use crate::overview::show;
+use crate::ctl::probe::{Seen, Silence, Survey};
 
 /// A member lags if it has applied this many entries fewer than another one had at the first survey.
 const LAG_ENTRIES: u64 = 1000;
@@ -169,7 +170,7 @@ pub(super) fn network(facts: &Facts, report: &mut Report) {
         {
             let (service, millis) = (facts.service(), (slow.mean * 1000.0).ceil());
             report
-                .add(Warning, format!("A round trip from {source} to {target} takes {}.", show::time(slow.mean)))
+                .add(Warning, format!("A round trip from {source} to {target} takes {}.", units::time(slow.mean)))
                 .why("An election timeout of only a few round trips causes needless elections.")
                 .step(format!("Set --heartbeat-interval={millis} and --election-timeout={} at all members. Restart one after the other", millis * 10.0), format!("systemctl restart {service}"));
         }

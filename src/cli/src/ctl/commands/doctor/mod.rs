@@ -16,14 +16,14 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 
 use clap::{ArgMatches, Command};
+use mainstay_metrics::stats::units::printable;
 use serde_json::json;
 
 use self::facts::Facts;
 use crate::ctl::cli::{Given, OPTIONS_HINT, command, duration, list, switch, text};
 use crate::ctl::failure::Outcome;
-use crate::ctl::survey::metrics_flag;
+use crate::ctl::probe::metrics_flag;
 use crate::ctl::{Shell, print};
-use crate::overview::show::printable;
 
 /// The checks by their names. Causes come before their effects.
 const CHECKS: [(&str, fn(&Facts, &mut Report)); 11] = [

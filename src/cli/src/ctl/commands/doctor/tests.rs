@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use mainstay_metrics::stats::Scrape;
+use mainstay_proto::etcdserverpb::{Member, StatusResponse};
+use mainstay_runtime::Instant;
+
 use super::{Facts, examine, quoted};
-use crate::ctl::survey::{Reading, Seen, Survey};
-use crate::overview::Scrape;
-use crate::proto::etcdserverpb::{Member, StatusResponse};
-use crate::runtime::Instant;
+use crate::ctl::probe::{Reading, Seen, Survey};
 
 /// Returns the problems of three healthy members after a change to each of them.
 fn problems(change: impl Fn(usize, &mut StatusResponse, &mut Reading)) -> Vec<String> {

@@ -6,22 +6,22 @@ mod undelete;
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgMatches, Command};
+use mainstay_archive::{Change, Moment, date};
+use mainstay_metrics::stats::units::{UNKNOWN, printable};
+use mainstay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use mainstay_proto::mvccpb::KeyValue;
+use mainstay_store::command::KeyRange;
 use serde_json::{Value, json};
 
 use self::source::Source;
 pub(super) use self::undelete::{definition as undelete, run as run_undelete};
 use super::{lossy, range};
-use crate::archive::{Change, Moment, date};
-use crate::command::KeyRange;
 use crate::ctl::archives::{MOMENT, given_moment};
 use crate::ctl::cli::{Given, arguments, command, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{base64, size};
 use crate::ctl::{Shell, print};
-use crate::overview::show::{UNKNOWN, printable};
-use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
-use crate::proto::mvccpb::KeyValue;
 
 fn archive() -> Arg {
     text("archive", "read the past from this archive, which also knows times").value_name("URL")

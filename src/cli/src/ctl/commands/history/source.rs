@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use clap::ArgMatches;
+use mainstay_archive::{Archive, Change, Moment, compact_revision, millis};
+use mainstay_client::{self as client, Client, WatchSpec};
+use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, StatusRequest};
+use mainstay_proto::mvccpb::KeyValue;
+use mainstay_runtime::timeout;
+use mainstay_store::command::KeyRange;
 use tonic::Code;
 
-use crate::archive::{Archive, Change, Moment, compact_revision, millis};
-use crate::client::{self, Client, WatchSpec};
-use crate::command::KeyRange;
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::{Shell, archives};
-use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, StatusRequest};
-use crate::proto::mvccpb::KeyValue;
-use crate::runtime::timeout;
 
 /// The number of keys in one response of the server.
 const PAGE_KEYS: i64 = 500;

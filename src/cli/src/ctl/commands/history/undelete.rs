@@ -6,20 +6,20 @@
 use std::collections::BTreeSet;
 
 use clap::{ArgMatches, Command};
+use mainstay_archive::Moment;
+use mainstay_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use mainstay_proto::etcdserverpb::request_op::Request;
+use mainstay_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
+use mainstay_proto::mvccpb::KeyValue;
+use mainstay_store::command::KeyRange;
 use tonic::Code;
 
 use super::source::Source;
 use super::{given_range, shown, with_moment};
-use crate::archive::Moment;
-use crate::command::KeyRange;
 use crate::ctl::archives::{self, given_moment};
 use crate::ctl::cli::{Given, arguments, command, switch};
 use crate::ctl::failure::{Outcome, failed};
 use crate::ctl::{Shell, print};
-use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
-use crate::proto::mvccpb::KeyValue;
 
 pub(in crate::ctl) fn definition() -> Command {
     with_moment(command(

@@ -8,16 +8,16 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::ArgMatches;
+use mainstay_client::{Client, WatchSpec};
+use mainstay_metrics::stats::{Busy, Figures, Prefixes, WINDOW, units};
+use mainstay_proto::etcdserverpb::LeaseLeasesRequest;
+use mainstay_runtime::Instant;
 
-use crate::client::{Client, WatchSpec};
 use crate::ctl::Shell;
 use crate::ctl::cli::Given;
 use crate::ctl::commands::prefix_range;
 use crate::ctl::failure::Outcome;
-use crate::ctl::survey::{Silence, Survey, Surveyor};
-use crate::overview::{Busy, Figures, Prefixes, WINDOW, show};
-use crate::proto::etcdserverpb::LeaseLeasesRequest;
-use crate::runtime::Instant;
+use crate::ctl::probe::{Silence, Survey, Surveyor};
 
 /// Everything on the screen.
 #[derive(Default)]
@@ -146,7 +146,7 @@ async fn sample(
     while !writes.is_full() || watched.key != prefix_range("").0 {
         let response = watch.next().await.map_err(|error| Silence::from(error).reason)?;
         if response.canceled {
-            return Err(show::printable(&response.cancel_reason));
+            return Err(units::printable(&response.cancel_reason));
         }
         if response.created {
             first = response.header.map_or(0, |header| header.revision);

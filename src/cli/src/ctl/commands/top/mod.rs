@@ -18,7 +18,7 @@ use self::collect::{Collector, View};
 use self::screen::Screen;
 use crate::ctl::cli::{Given, command, duration, switch, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::survey::metrics_flag;
+use crate::ctl::probe::metrics_flag;
 use crate::ctl::{Shell, print};
 
 /// The shortest time between two updates. Each one costs every member a page of metrics.

@@ -1,5 +1,7 @@
 //! Draws a view. It fits into 80 columns, and a wider terminal gets more columns.
 
+use mainstay_config::timestamp;
+use mainstay_metrics::stats::{Figures, units};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::{Layout, Rect};
@@ -8,9 +10,7 @@ use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Row, Table, Widget};
 
 use super::collect::View;
-use crate::config::timestamp;
-use crate::ctl::survey::Seen;
-use crate::overview::{Figures, show};
+use crate::ctl::probe::Seen;
 
 /// From this width on, the prefixes are listed in both orders.
 const WIDE: u16 = 130;
@@ -78,7 +78,7 @@ fn summary(view: &View) -> Vec<Line<'static>> {
     let at = survey.members.iter().position(|seen| std::ptr::eq(seen, newest));
     let figures = &view.figures[at.expect("it is one of the members")];
     let sum = |of: fn(&Figures) -> Option<f64>| {
-        show::number(view.figures.iter().filter_map(of).reduce(|a, b| a + b))
+        units::number(view.figures.iter().filter_map(of).reduce(|a, b| a + b))
     };
     let line = |pairs: [(&str, String); 4]| {
         let spans = pairs.into_iter().zip([(7, 19), (10, 8), (9, 11), (9, 0)]).flat_map(
@@ -94,7 +94,7 @@ fn summary(view: &View) -> Vec<Line<'static>> {
         None => "none".to_owned(),
     };
     let header = status.header.unwrap_or_default();
-    let version = newest.version().unwrap_or_else(|| show::printable(&status.version));
+    let version = newest.version().unwrap_or_else(|| units::printable(&status.version));
     vec![
         format!("{version}   cluster {:x}   {time}", header.cluster_id).into(),
         line([
@@ -104,15 +104,15 @@ fn summary(view: &View) -> Vec<Line<'static>> {
             ("members", format!("{}/{}", survey.responding().count(), survey.members.len())),
         ]),
         line([
-            ("puts/s", show::number(figures.puts)),
-            ("deletes/s", show::number(figures.deletes)),
+            ("puts/s", units::number(figures.puts)),
+            ("deletes/s", units::number(figures.deletes)),
             ("reads/s", sum(|it| it.reads)),
             ("events/s", sum(|it| it.events)),
         ]),
         line([
-            ("quota", show::bytes(figures.store.and_then(|store| store.quota_bytes))),
-            ("keys", show::number(figures.keys)),
-            ("leases", show::number(view.leases)),
+            ("quota", units::bytes(figures.store.and_then(|store| store.quota_bytes))),
+            ("keys", units::number(figures.keys)),
+            ("leases", units::number(view.leases)),
             ("watchers", sum(|it| it.watchers)),
         ]),
         Line::default(),
@@ -145,7 +145,7 @@ fn notices(view: &View) -> Vec<Line<'static>> {
             Ok(_) => {}
         }
         if let Some(seconds) = figures.disk_hangs {
-            bad.push(format!("DISK  {name} has waited {} for one write", show::time(seconds)));
+            bad.push(format!("DISK  {name} has waited {} for one write", units::time(seconds)));
         }
         if seen.metric("mainstay_disk_short") == Some(1.0) {
             bad.push(format!("DISK  {name} has little space left"));
@@ -154,7 +154,7 @@ fn notices(view: &View) -> Vec<Line<'static>> {
     let nearly_full =
         view.figures.iter().filter_map(|it| it.store).filter(|it| it.is_nearly_full());
     if let Some(share) = nearly_full.filter_map(|store| store.share()).reduce(f64::max) {
-        doubtful.push(format!("QUOTA  the store has {} of its quota", show::percent(share)));
+        doubtful.push(format!("QUOTA  the store has {} of its quota", units::percent(share)));
     }
     if bad.is_empty() && doubtful.is_empty() {
         return vec![
@@ -183,28 +183,28 @@ struct Column([&'static str; 2], u16, u8, fn(&Seen, &Figures) -> String);
 
 const COLUMNS: [Column; 16] = [
     Column(["", "ROLE"], 8, 0, |seen, _| role(seen).to_owned()),
-    Column(["READS", "/s"], 6, 2, |_, it| show::number(it.reads)),
-    Column(["PUT", "mean"], 7, 5, |_, it| show::mean(it.put)),
-    Column(["PUT", "p99"], 7, 1, |_, it| show::p99(it.put)),
-    Column(["SYNC", "mean"], 7, 5, |_, it| show::mean(it.sync)),
-    Column(["SYNC", "p99"], 7, 1, |_, it| show::p99(it.sync)),
-    Column(["APPLY", "mean"], 7, 5, |_, it| show::mean(it.apply)),
-    Column(["APPLY", "p99"], 7, 1, |_, it| show::p99(it.apply)),
+    Column(["READS", "/s"], 6, 2, |_, it| units::number(it.reads)),
+    Column(["PUT", "mean"], 7, 5, |_, it| units::mean(it.put)),
+    Column(["PUT", "p99"], 7, 1, |_, it| units::p99(it.put)),
+    Column(["SYNC", "mean"], 7, 5, |_, it| units::mean(it.sync)),
+    Column(["SYNC", "p99"], 7, 1, |_, it| units::p99(it.sync)),
+    Column(["APPLY", "mean"], 7, 5, |_, it| units::mean(it.apply)),
+    Column(["APPLY", "p99"], 7, 1, |_, it| units::p99(it.apply)),
     Column(["STORE", "in use"], 7, 0, |seen, _| {
-        show::bytes(seen.status.as_ref().ok().map(|it| it.db_size_in_use as f64))
+        units::bytes(seen.status.as_ref().ok().map(|it| it.db_size_in_use as f64))
     }),
     Column(["STORE", "file"], 7, 3, |seen, _| {
-        show::bytes(seen.status.as_ref().ok().map(|it| it.db_size as f64))
+        units::bytes(seen.status.as_ref().ok().map(|it| it.db_size as f64))
     }),
-    Column(["QUOTA", "used"], 6, 0, |_, it| show::percent(it.store.and_then(|it| it.share()))),
-    Column(["", "WATCHERS"], 9, 4, |_, it| show::number(it.watchers)),
+    Column(["QUOTA", "used"], 6, 0, |_, it| units::percent(it.store.and_then(|it| it.share()))),
+    Column(["", "WATCHERS"], 9, 4, |_, it| units::number(it.watchers)),
     Column(["APPLIED", "index"], 11, 7, |seen, _| {
         seen.status
             .as_ref()
-            .map_or(show::UNKNOWN.to_owned(), |it| it.raft_applied_index.to_string())
+            .map_or(units::UNKNOWN.to_owned(), |it| it.raft_applied_index.to_string())
     }),
-    Column(["", "CPU"], 5, 6, |_, it| show::percent(it.processors)),
-    Column(["", "MEMORY"], 7, 6, |_, it| show::bytes(it.memory_bytes)),
+    Column(["", "CPU"], 5, 6, |_, it| units::percent(it.processors)),
+    Column(["", "MEMORY"], 7, 6, |_, it| units::bytes(it.memory_bytes)),
     Column(["", "ID"], 17, 8, |seen, _| seen.id()),
 ];
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::os::unix::net::UnixDatagram;
 
-use mainstay::parts::config::LogLevel;
+use mainstay_config::LogLevel;
 
 const SOCKET: &str = "/run/systemd/journal/socket";
 

@@ -6,9 +6,9 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use mainstay::parts::config::{Config, texts};
-use mainstay_core::directory::{self, Places};
-use mainstay_core::runtime::files::Files;
+use mainstay_config::{Config, texts};
+use mainstay_runtime::files::Files;
+use mainstay_store::datadir::{self, Places};
 
 /// Restores the moment, unless an earlier start has done that.
 ///
@@ -20,7 +20,7 @@ pub(crate) fn prepare(config: &Config) -> Result<(), String> {
         return Ok(());
     }
     let (note, source) = (data_dir.join("forked-from"), format!("{url}\n{at}\n"));
-    if directory::exists(&Files, &Places::new(data_dir, config.wal_dir.as_deref())) {
+    if datadir::exists(&Files, &Places::new(data_dir, config.wal_dir.as_deref())) {
         if std::fs::read_to_string(&note).is_ok_and(|text| text == source) {
             tracing::info!(url, at, "continuing the fork that an earlier start has made");
             return Ok(());

@@ -10,7 +10,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mainstay::parts::config::{LogRotation, civil};
+use mainstay_config::{LogRotation, civil};
 
 /// An open log file.
 pub(super) struct LogFile {

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mainstay::parts::config::LogLevel;
+use mainstay_config::LogLevel;
 
 /// The memory for the lines that wait.
 const BYTES_MAX: usize = 4 << 20;

@@ -8,8 +8,8 @@
 //! process with the same signal, so that the parent process sees how it ended.
 
 #[cfg(target_os = "linux")]
-mod disk;
-mod fork;
+mod fdatasync_hook;
+mod from_archive;
 mod logging;
 mod memory;
 mod notify;
@@ -19,12 +19,11 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use mainstay::parts::config::{self, LogFormat, LogLevel, LogLine, LogOutput};
-use mainstay::parts::gateway;
-use mainstay::parts::server::StopReason;
-use mainstay::parts::start;
-use mainstay_core::runtime::Runtime;
-use mainstay_core::runtime::tokio::{ProcessLog, Settings, Tokio, processors, stop_signal};
+use mainstay_config::{self as config, LogFormat, LogLevel, LogLine, LogOutput};
+use mainstay_gateway as gateway;
+use mainstay_runtime::Runtime;
+use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, processors, stop_signal};
+use mainstay_server::{StopReason, start};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -99,7 +98,7 @@ fn main() -> ExitCode {
         sink.print(line);
     }
     let log = logging::install(sink);
-    if let Err(error) = fork::prepare(&config) {
+    if let Err(error) = from_archive::prepare(&config) {
         logging::fatal("failed to start from the archive", &error);
         return ExitCode::FAILURE;
     }

@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 
 use file::LogFile;
 use journal::Journal;
-use mainstay::parts::config::{LogFormat, LogLevel, LogLine, LogOutput, LogRotation};
+use mainstay_config::{LogFormat, LogLevel, LogLine, LogOutput, LogRotation};
 use output::{Line, Output};
 use sampler::Sampler;
 use serde_json::Value;
@@ -183,7 +183,7 @@ fn since_epoch() -> Duration {
 
 /// Formats the current time like etcd, in UTC: `2006-01-02T15:04:05.000000Z`.
 pub fn timestamp() -> String {
-    mainstay::parts::config::timestamp(since_epoch())
+    mainstay_config::timestamp(since_epoch())
 }
 
 struct Lines {
@@ -292,7 +292,7 @@ impl Visit for Fields {
 
 #[cfg(test)]
 mod tests {
-    use mainstay::parts::config::{LogFormat, LogLevel};
+    use mainstay_config::{LogFormat, LogLevel};
     use tracing::Level;
     use tracing_subscriber::layer::SubscriberExt;
 
@@ -304,8 +304,8 @@ mod tests {
             Arc::new(Sink::new(LogFormat::Json, LogLevel::Warn, &[], None).expect("no file"));
         let subscriber = tracing_subscriber::registry().with(Lines::new(sink));
         tracing::subscriber::with_default(subscriber, || {
-            assert!(tracing::enabled!(target: "mainstay::parts::server", Level::WARN));
-            assert!(!tracing::enabled!(target: "mainstay::parts::server", Level::INFO));
+            assert!(tracing::enabled!(target: "mainstay_server::driver", Level::WARN));
+            assert!(!tracing::enabled!(target: "mainstay_server::driver", Level::INFO));
             // The HTTP/2 library has dozens of these per request.
             assert!(!tracing::enabled!(target: "h2::proto", Level::TRACE));
             assert!(!tracing::enabled!(target: "h2::proto", Level::ERROR));

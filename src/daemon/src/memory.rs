@@ -10,7 +10,7 @@ use std::ffi::c_long;
 use std::time::Duration;
 
 use libmimalloc_sys::{mi_collect, mi_option_get, mi_option_set, mi_option_t};
-use mainstay_core::runtime::{Lane, Runtime};
+use mainstay_runtime::{Lane, Runtime};
 
 /// The option with the milliseconds until free memory is given back. The library has no name for it.
 const PURGE_DELAY: mi_option_t = 15;

@@ -1,0 +1,67 @@
+//! What the driver needs to know from the configuration and the membership.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_metrics::Metrics;
+use mainstay_store::cluster::Membership;
+use mainstay_types::NodeId;
+
+use crate::common::{Authentication, DiskSpace};
+use crate::transport::PeerAddress;
+
+/// The configuration values that the driver uses.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    /// The id of this member.
+    pub(crate) id: NodeId,
+    /// The length of a tick.
+    pub(crate) heartbeat_interval: Duration,
+    /// The longest time that a request may wait.
+    pub(crate) request_timeout: Duration,
+    /// How many applied entries stay in memory for slow peers.
+    pub(crate) catchup_entries: u64,
+    /// The number of applied entries after which the log in memory is trimmed again.
+    pub(crate) trim_every: u64,
+    /// The maximum number of waiting proposals. More are refused.
+    pub(crate) proposals_max: usize,
+    /// Whether urgent proposals are accepted when others are refused.
+    pub(crate) priority_requests: bool,
+    /// The number of ticks in an election timeout.
+    pub(crate) election_ticks: u32,
+    /// Whether this member runs a pre-vote before an election.
+    pub(crate) pre_vote: bool,
+    /// Whether the first wait for an election is shortened.
+    pub(crate) hasty_start: bool,
+    /// The longest time before an applied entry reaches the store's file. `None` means the default.
+    pub(crate) flush_interval: Option<Duration>,
+    /// How many rows one step of physical compaction reads.
+    pub(crate) scrub_rows: usize,
+    /// The pause between two of these steps.
+    pub(crate) scrub_pause: Duration,
+    /// If applying entries takes longer than this, the driver logs a warning.
+    pub(crate) slow_apply: Duration,
+    /// The number of times that this member has started.
+    pub(crate) boot: u64,
+    /// The options of the leader's lease clock.
+    pub(crate) lease_clock: mainstay_store::lease::ClockOptions,
+    /// The state of the disk space. The log writer reports what it uses.
+    pub(crate) disk_space: Arc<DiskSpace>,
+    /// The counters of this member.
+    pub(crate) metrics: Arc<Metrics>,
+    /// Identifies the callers.
+    pub(crate) authentication: Arc<Authentication>,
+}
+
+/// Returns the addresses of all other members.
+pub(crate) fn peer_addresses(
+    membership: &Membership,
+    own: NodeId,
+) -> BTreeMap<NodeId, PeerAddress> {
+    membership
+        .members()
+        .filter(|member| member.id != own)
+        .map(|member| (member.id, PeerAddress { urls: member.peer_urls.clone() }))
+        .collect()
+}

@@ -1,0 +1,76 @@
+//! Refuses writes that the store's quota or the disk has no space for. `common/disk_space.rs` has the rules.
+
+use mainstay_store::auth::Identity;
+use mainstay_store::cluster::alarms::NOSPACE;
+use mainstay_store::command::{AlarmAction, Op, Refusal, Sender, Txn, TxnOp};
+use mainstay_types::ConnectionId;
+use tracing::warn;
+
+use super::Internals;
+use crate::common::ServeError;
+
+/// Returns the size at which the store accepts no further data: its quota, or the end of its address space.
+pub(crate) fn quota(internals: &Internals) -> u64 {
+    let most = internals.reader().store().storage().bytes_max();
+    internals.limits().quota_bytes.map_or(most, |quota| quota.min(most))
+}
+
+/// The bytes that a put counts against the quota in addition to its key and value. The number is etcd's.
+const PUT_OVERHEAD_BYTES: u64 = 256;
+
+/// The bytes that a new lease counts against the quota. The number is etcd's.
+const GRANT_BYTES: u64 = 64;
+
+/// Estimates how many bytes a command adds to the store. Commands that free space cost nothing.
+fn cost(op: &Op) -> u64 {
+    match op {
+        Op::Put(put) => PUT_OVERHEAD_BYTES + (put.key.len() + put.value.len()) as u64,
+        Op::Txn(txn) => txn_cost(txn),
+        Op::LeaseGrant { .. } => GRANT_BYTES,
+        _ => 0,
+    }
+}
+
+/// A transaction costs as much as the larger of its two branches.
+fn txn_cost(txn: &Txn) -> u64 {
+    let branch = |ops: &[TxnOp]| -> u64 {
+        ops.iter()
+            .map(|op| match op {
+                TxnOp::Put(put) => PUT_OVERHEAD_BYTES + (put.key.len() + put.value.len()) as u64,
+                TxnOp::Txn(txn) => txn_cost(txn),
+                TxnOp::Range(_) | TxnOp::DeleteRange(_) => 0,
+            })
+            .sum()
+    };
+    branch(&txn.success).max(branch(&txn.failure))
+}
+
+/// Refuses a write that would exceed the store's quota, or that this member's disk has no space for. In both
+/// cases, it also raises the alarm, so that every member refuses writes.
+pub(super) async fn check_write(internals: &Internals, op: &Op) -> Result<(), ServeError> {
+    let disk_space = internals.disk_space();
+    let refused = Err(ServeError::Refused(Refusal::NoSpace, internals.reader().revision()));
+    if disk_space.is_out() {
+        return refused;
+    }
+    let bytes = cost(op);
+    if bytes == 0 {
+        return Ok(());
+    }
+    let (quota, used) = (quota(internals), internals.reader().store().storage().quota_bytes());
+    let over = used + bytes >= quota;
+    if !over && !disk_space.refuses() {
+        return Ok(());
+    }
+    let own = internals.id().0;
+    // NB: The alarm is raised once. Raising it with each refused write would fill the log.
+    if internals.reader().alarms().iter().any(|on| (on.kind, on.member) == (NOSPACE, own)) {
+        return refused;
+    }
+    if over {
+        warn!(quota, "message exceeded backend quota; raising alarm");
+    }
+    let alarm = Op::Alarm { action: AlarmAction::ActivateAutomatic, member: own, alarm: NOSPACE };
+    internals.submit(ConnectionId(0), Sender::Member, Identity::default(), alarm).await?;
+    refused
+}

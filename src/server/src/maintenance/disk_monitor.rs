@@ -1,0 +1,177 @@
+//! Checks the free disk space, and raises and clears the NOSPACE alarm. `common/disk_space.rs` has the rules.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use mainstay_raft::Role;
+use mainstay_runtime::{Disk, Runtime, Worker};
+use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
+use mainstay_store::command::{AlarmAction, Op};
+use mainstay_types::NodeId;
+use tracing::{error, info, warn};
+
+use crate::common::DiskSpace;
+use crate::frontend::local_member::{Internals, OnThread};
+use crate::frontend::quota::quota;
+
+/// The time between two checks of the disk.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// The alarm is cleared when the store is below the quota by this part of the quota, or by this many bytes if that
+/// is less.
+const QUOTA_MARGIN_PART: u64 = 10;
+const QUOTA_MARGIN_BYTES: u64 = 64 << 20;
+
+/// Returns the size below which the alarm of a store is cleared.
+fn clear_below(quota: u64) -> u64 {
+    quota - (quota / QUOTA_MARGIN_PART).min(QUOTA_MARGIN_BYTES)
+}
+
+/// Checks the free space under `dirs` as long as the member runs.
+pub(crate) async fn watch(
+    runtime: Runtime,
+    internals: Internals,
+    dirs: [PathBuf; 2],
+    clears: bool,
+) {
+    let disk_space = internals.disk_space().clone();
+    let mut status = internals.watch_status();
+    let member = Watched { shared: Arc::downgrade(&internals.shared), clears };
+    drop(internals);
+    let worker = runtime.worker("disk-space");
+    let mut blind = false;
+    loop {
+        match ask(&worker, runtime.disk(), dirs.clone()).await {
+            Some(Ok(free)) => {
+                blind = false;
+                disk_space.observe_reusable(free, || member.reusable_bytes());
+                let turned = disk_space.observe(free);
+                if member.act(&disk_space, turned).await.is_none() {
+                    return;
+                }
+            }
+            Some(Err(error)) if !blind => {
+                blind = true;
+                warn!(%error, "the file system does not say how much is free");
+            }
+            Some(Err(_)) => {}
+            None => return,
+        }
+        let pause = runtime.sleep(INTERVAL);
+        tokio::select! {
+            biased;
+            // An error means that the driver has ended, so the member has stopped too.
+            _ = status.wait_for(|status| status.stopped.is_some()) => return,
+            () = disk_space.check_due() => {}
+            () = pause => {}
+        }
+    }
+}
+
+/// Returns the smallest free space of the directories.
+async fn ask(
+    worker: &Worker,
+    disk: Arc<dyn Disk>,
+    dirs: [PathBuf; 2],
+) -> Option<std::io::Result<u64>> {
+    let free = move || {
+        dirs.iter()
+            .map(|dir| disk.free_bytes(dir))
+            .try_fold(u64::MAX, |least, free| free.map(|free| least.min(free)))
+    };
+    worker.ask(free).await
+}
+
+struct Watched {
+    shared: Weak<OnThread>,
+    clears: bool,
+}
+
+impl Watched {
+    /// Returns the bytes in the free pages of the store's file that the next batch will not take.
+    fn reusable_bytes(&self) -> u64 {
+        let Some(member) = self.shared.upgrade() else { return 0 };
+        let store = member.reader.store();
+        store.storage().file_bytes().saturating_sub(store.storage().quota_bytes())
+    }
+
+    /// Raises or clears alarms, depending on the free space. Returns `None` once the member is gone.
+    async fn act(&self, disk_space: &DiskSpace, turned: bool) -> Option<()> {
+        let internals = Internals { shared: self.shared.upgrade()? };
+        let own = internals.id();
+        let alarms = internals.reader().alarms();
+        let on = alarms.iter().any(|alarm| alarm.kind == NOSPACE && alarm.member == own.0);
+        let (needed, free) = (needed(&internals, disk_space.refuses()), disk_space.free_bytes());
+        let refuses = disk_space.is_short() && needed;
+        disk_space.set_refuses(refuses);
+        match (turned, disk_space.is_short()) {
+            (true, true) if needed => {
+                error!(free, "the disk is nearly full; writes are refused until there is room");
+            }
+            (true, true) => error!(
+                free,
+                "the disk is nearly full; the cluster goes on, and without this member once it is full"
+            ),
+            (true, false) => info!(free, "there is room on the disk again"),
+            (false, _) => {}
+        }
+        if disk_space.is_out() {
+            return Some(());
+        }
+        let is_automatic =
+            || internals.reader().is_automatic(Alarm { kind: NOSPACE, member: own.0 });
+        if refuses && !on {
+            set(&internals, AlarmAction::ActivateAutomatic, own.0).await;
+        } else if !refuses && self.clears && is_automatic() {
+            let used = internals.reader().store().storage().quota_bytes();
+            // After a restart, the entries that are not applied yet may contain an operator's alarm.
+            if used < clear_below(quota(&internals))
+                && internals.read_barrier().await.is_ok()
+                && is_automatic()
+                && set(&internals, AlarmAction::Deactivate, own.0).await
+            {
+                info!(used, free, "there is room again: the alarm is taken back");
+            }
+        }
+        if self.clears && internals.status().role == Role::Leader {
+            let members = internals.reader().members();
+            for alarm in alarms.iter().filter(|alarm| alarm.kind == NOSPACE) {
+                if members.is_removed(NodeId(alarm.member)) {
+                    set(&internals, AlarmAction::Deactivate, alarm.member).await;
+                }
+            }
+        }
+        Some(())
+    }
+}
+
+/// Raises or clears an alarm. A failure does not matter, because the next check tries again.
+async fn set(internals: &Internals, action: AlarmAction, member: u64) -> bool {
+    internals.propose(Op::Alarm { action, member, alarm: NOSPACE }).await.is_ok()
+}
+
+/// Tells whether the cluster needs this member for its quorum. The answer becomes true as soon as connections
+/// break. It becomes false only after the others have been connected for a while. So a short interruption does not
+/// change it back and forth.
+fn needed(internals: &Internals, was: bool) -> bool {
+    let (members, reachable) = (internals.reader().members(), internals.reachable());
+    if !members.voters().any(|id| id == internals.id()) {
+        return false;
+    }
+    let others = if was { &reachable.settled } else { &reachable.connected };
+    let voters = members.voters().count();
+    let reached = members.voters().filter(|id| others.contains(id)).count();
+    reached < voters / 2 + 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_alarm_of_a_quota_is_taken_back_well_below_it() {
+        assert_eq!(clear_below(1000), 900);
+        assert_eq!(clear_below(2 << 30), (2 << 30) - (64 << 20));
+    }
+}

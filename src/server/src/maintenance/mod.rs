@@ -1,0 +1,15 @@
+//! The periodic tasks of a member.
+//!
+//! - [`auto_compaction`] and [`auto_defrag`] keep the store small.
+//! - [`disk_monitor`] checks the free disk space, and raises and clears the NOSPACE alarm.
+//! - [`corruption`] compares the keys of the members.
+//! - [`health_monitor`] logs why the member cannot do its work.
+
+pub(crate) mod auto_compaction;
+pub(crate) mod auto_defrag;
+pub(crate) mod corruption;
+pub(crate) mod disk_monitor;
+pub(crate) mod health_monitor;
+mod periodic;
+
+pub(crate) use periodic::Periodic;
