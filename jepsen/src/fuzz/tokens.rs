@@ -43,7 +43,7 @@ static VALID: LazyLock<BTreeMap<String, Identity>> = LazyLock::new(|| {
     let users = (1..).zip(["root", "a\"b\\", ""]);
     let users = users.map(|(revision, user)| Identity { user: user.to_owned(), revision });
     let signed = users.flat_map(|who| {
-        SIGNERS.iter().map(move |jwt| (jwt.sign(&who, NOW).expect("a private key"), who.clone()))
+        SIGNERS.iter().map(move |jwt| (jwt.sign(&who, 0, NOW).expect("a private key"), who.clone()))
     });
     signed.collect()
 });
@@ -89,7 +89,7 @@ pub fn read_key(input: &[u8]) -> Result<(), String> {
         drop(jwt(method, Some(input), None));
         let Some(jwt) = jwt(method, None, Some(input)) else { continue };
         let token =
-            jwt.sign(&who, NOW).map_err(|error| format!("{method} does not sign: {error}"))?;
+            jwt.sign(&who, 0, NOW).map_err(|error| format!("{method} does not sign: {error}"))?;
         if jwt.verify(&token, NOW).as_ref() != Some(&who) {
             return Err(format!("{method} refuses its own token"));
         }

@@ -98,6 +98,18 @@ impl Authentication {
         }
     }
 
+    /// Tells whether a signed token was issued for a newer table of users than that at `revision`.
+    pub(crate) fn is_ahead(&self, proof: &Proof, revision: impl FnOnce() -> u64) -> bool {
+        self.binding(proof).is_some_and(|(_, issued)| issued > revision())
+    }
+
+    fn binding(&self, proof: &Proof) -> Option<(u32, u64)> {
+        match (&self.tokens, proof) {
+            (TokenKind::Signed(_), Proof::Token(token)) => Jwt::binding(&token.0),
+            _ => None,
+        }
+    }
+
     /// Returns the identity that belongs to a proof. It normally has the current revision of the permissions. For
     /// a signed token, it has the revision at which the token was made.
     pub(crate) fn identify(
@@ -123,7 +135,10 @@ impl Authentication {
             (Proof::Token(_), TokenKind::Disabled) => None,
         };
         let who = known.ok_or(ServeError::InvalidToken)?;
-        if auth.has_revoked(&who) {
+        // A restore lowers the auth revision, so the revision alone does not show that the password has changed.
+        let binding = self.binding(proof);
+        let has_changed = binding.is_some_and(|(bound, _)| bound != auth.credential(&who.user));
+        if has_changed || auth.has_revoked(&who) {
             return Err(ServeError::Refused(Refusal::AuthOldRevision, Revision(0)));
         }
         Ok(who)
@@ -133,12 +148,13 @@ impl Authentication {
     pub(crate) fn signed(
         &self,
         who: &Identity,
+        auth: &Auth,
         runtime: &Runtime,
     ) -> Option<Result<Secret, ServeError>> {
         match &self.tokens {
             TokenKind::Simple(_) => None,
             TokenKind::Signed(jwt) => {
-                let signed = jwt.sign(who, runtime.wall());
+                let signed = jwt.sign(who, auth.credential(&who.user), runtime.wall());
                 Some(signed.map(|token| Secret(token.into())).map_err(ServeError::Unsigned))
             }
             TokenKind::Disabled => Some(Err(ServeError::Unsigned(JwtError::MissingKey))),

@@ -94,11 +94,12 @@ impl Handle {
         if request.wants_leader && !has_leader {
             return Err(ServeError::NoLeader);
         }
-        if let Some(made) = self.internals.shared.authentication.made_at(&request.proof)
-            && made > self.internals.finished()
-            && self.internals.reader().auth().is_enabled()
-        {
-            // Another member issued this token a moment ago, and the driver here has not added it yet.
+        let authentication = &self.internals.shared.authentication;
+        let (proof, auth) = (&request.proof, || self.internals.reader().auth());
+        let is_new = authentication.made_at(proof).is_some_and(|at| at > self.internals.finished())
+            || authentication.is_ahead(proof, || auth().revision());
+        if is_new && auth().is_enabled() {
+            // Another member issued this token a moment ago, and the driver here has not caught up yet.
             self.internals.read_barrier().await?;
         }
         Ok(Caller { proof: request.proof, connection: request.connection })
@@ -476,7 +477,7 @@ impl Handle {
                 return Err(self.refused(Refusal::AuthFailed));
             }
             let who = Identity { user: user.clone(), revision: auth.revision() };
-            let (token, revision) = match authentication.signed(&who, runtime) {
+            let (token, revision) = match authentication.signed(&who, &auth, runtime) {
                 Some(token) => (token?, reader.auth().revision()),
                 None => {
                     let letters = Authentication::letters(runtime);

@@ -134,6 +134,34 @@ fn a_watch_sees_its_own_range_and_ends_with_the_permission() {
     });
 }
 
+/// The second cluster stands for a restored one, whose password was changed afterwards.
+#[test]
+fn a_signed_token_from_a_later_auth_revision_needs_the_same_password() {
+    let dir = tempfile::tempdir().expect("dir");
+    let key = dir.path().join("key");
+    std::fs::write(&key, "a secret").expect("written");
+    let flag = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", key.display());
+    run(|rt| async move {
+        let mut servers = Vec::new();
+        for name in ["original", "restored"] {
+            let config = config(&dir.path().join(name), &[CHEAP, &flag]);
+            let server = start(config, rt.clone()).await.expect("started");
+            set_up(&client(&rt, &server)).await;
+            servers.push(server);
+        }
+        permit(&user(&rt, &servers[0], "root"), "r", "x", "").await;
+        let options = mainstay_net::ChannelOptions::new(servers[0].client_addresses()[0].clone());
+        let mut auth = pb::auth_client::AuthClient::new(mainstay_net::Channel::new(&rt, options));
+        let request = pb::AuthenticateRequest { name: "root".into(), password: "root".into() };
+        let token = auth.authenticate(request).await.expect("a token").into_inner().token;
+        for (server, is_valid) in servers.into_iter().zip([true, false]) {
+            let holder = client_of(&rt, &server, Credentials::Token(token.clone()));
+            assert_eq!(put(&holder, "a").await.is_ok(), is_valid);
+            server.stop().await;
+        }
+    });
+}
+
 #[test]
 fn a_signed_token_is_good_until_permissions_change() {
     let dir = tempfile::tempdir().expect("dir");

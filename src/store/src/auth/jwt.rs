@@ -103,6 +103,15 @@ struct Claims {
     revision: f64,
     exp: Option<f64>,
     nbf: Option<f64>,
+    credential: Option<u32>,
+}
+
+impl Claims {
+    /// As in Go, a number that is too large becomes the largest integer.
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+    fn revision(&self) -> u64 {
+        self.revision as u64
+    }
 }
 
 impl Jwt {
@@ -140,15 +149,29 @@ impl Jwt {
     ///
     /// # Errors
     /// If there is only a public key.
-    pub fn sign(&self, who: &Identity, wall: Duration) -> Result<String, JwtError> {
+    pub fn sign(
+        &self,
+        who: &Identity,
+        credential: u32,
+        wall: Duration,
+    ) -> Result<String, JwtError> {
         let header = serde_json::json!({ "alg": self.name, "typ": "JWT" });
         let claims = serde_json::json!({
             "exp": (wall + self.ttl).as_secs(), "revision": who.revision, "username": who.user,
+            "credential": credential,
         });
         let encode = |part: serde_json::Value| BASE64.encode(part.to_string());
         let signed = format!("{}.{}", encode(header), encode(claims));
         let signature = self.signature(signed.as_bytes())?;
         Ok(format!("{signed}.{}", BASE64.encode(signature)))
+    }
+
+    /// Returns the [`Auth::credential`](super::Auth::credential) that a token is bound to, and its auth revision. This does
+    /// not verify the token. Tokens that other programs have signed are bound to none.
+    pub fn binding(token: &[u8]) -> Option<(u32, u64)> {
+        let claims = BASE64.decode(token.split(|byte| *byte == b'.').nth(1)?).ok()?;
+        let claims: Claims = serde_json::from_slice(&claims).ok()?;
+        Some((claims.credential?, claims.revision()))
     }
 
     /// Returns the user and the auth revision of a token. Returns `None` if the token is not valid or has expired.
@@ -165,10 +188,7 @@ impl Jwt {
         let is_valid = claims.exp.is_none_or(|end| now < end)
             && claims.nbf.is_none_or(|start| now >= start)
             && claims.revision >= 0.0;
-        // As in Go, a number that is too large becomes the largest integer.
-        #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-        let revision = claims.revision as u64;
-        is_valid.then_some(Identity { user: claims.username, revision })
+        is_valid.then_some(Identity { revision: claims.revision(), user: claims.username })
     }
 
     fn signature(&self, message: &[u8]) -> Result<Vec<u8>, JwtError> {

@@ -60,14 +60,15 @@ fn every_method_accepts_its_own_tokens_and_no_others() {
         })
         .collect();
     for signer in &all {
-        let token = signer.sign(&who(), NOW).expect("there is a private key");
+        let token = signer.sign(&who(), 0, NOW).expect("there is a private key");
         for verifier in &all {
             let known = verifier.verify(&token, NOW);
             let wanted = (signer.name == verifier.name).then(who);
             assert_eq!(known, wanted, "{} by {}", signer.name, verifier.name);
         }
         let (signed, signature) = token.rsplit_once('.').expect("three parts");
-        let other = signer.sign(&Identity { user: "root".to_owned(), revision: 17 }, NOW).unwrap();
+        let other =
+            signer.sign(&Identity { user: "root".to_owned(), revision: 17 }, 0, NOW).unwrap();
         let (forged, _) = other.rsplit_once('.').expect("three parts");
         assert_eq!(signer.verify(&format!("{forged}.{signature}"), NOW), None, "{}", signer.name);
         assert_eq!(signer.verify(&format!("{signed}."), NOW), None, "{}", signer.name);
@@ -151,7 +152,7 @@ fn the_published_attacks_fail_with_every_method() {
 #[test]
 fn a_token_ends_with_its_time() {
     let jwt = Jwt::new("HS256", None, Some(b"secret"), TTL, provider()).unwrap();
-    let token = jwt.sign(&who(), NOW).unwrap();
+    let token = jwt.sign(&who(), 0, NOW).unwrap();
     assert!(jwt.verify(&token, NOW + TTL - Duration::from_secs(1)).is_some());
     assert_eq!(jwt.verify(&token, NOW + TTL), None);
 }
@@ -162,9 +163,9 @@ fn a_public_key_verifies_and_does_not_sign() {
     let (private, public) = keys("ES256");
     let signer = Jwt::new("ES256", None, Some(&private), TTL, provider.clone()).unwrap();
     let verifier = Jwt::new("ES256", Some(&public), None, TTL, provider.clone()).unwrap();
-    let token = signer.sign(&who(), NOW).unwrap();
+    let token = signer.sign(&who(), 0, NOW).unwrap();
     assert_eq!(verifier.verify(&token, NOW), Some(who()));
-    assert_eq!(verifier.sign(&who(), NOW), Err(JwtError::VerifyOnly));
+    assert_eq!(verifier.sign(&who(), 0, NOW), Err(JwtError::VerifyOnly));
 
     let refused = |method: &str, public: Option<&[u8]>, private: Option<&[u8]>| {
         Jwt::new(method, public, private, TTL, provider.clone()).err()
