@@ -71,6 +71,7 @@ pub fn import(
         takeover::clear(disk, places)?;
         return Ok(());
     }
+    directory::check_fresh(disk, places)?;
     // etcd holds this lock as long as it runs. If it starts during the import, it waits for the lock, and then finds
     // the barrier.
     let _etcd = if disk.exists(&database) { Some(lock(disk, &database)?) } else { None };

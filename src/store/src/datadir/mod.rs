@@ -259,6 +259,8 @@ pub fn refuse_foreign(disk: &dyn Disk, places: &Places) -> Result<(), BootError>
     if exists(disk, places) {
         return Ok(());
     }
+    // The remains of a member come first, because an import would replace them.
+    check_fresh(disk, places)?;
     let holds = |dir: &Path, end: &str| {
         let names = disk.list(dir).unwrap_or_default();
         names.iter().any(|name| name.ends_with(end))
@@ -568,7 +570,9 @@ pub(super) fn write_store_id(
 ) -> Result<(), BootError> {
     let path = store_id_path(places);
     let write = || {
-        let file = disk.open(&path, OpenHow::Create)?;
+        // NB: An interrupted attempt may have left a store. So the file must never be empty again.
+        let how = if disk.exists(&path) { OpenHow::Write } else { OpenHow::Create };
+        let file = disk.open(&path, how)?;
         file.write_at(store_id_text(id, mark).as_bytes(), 0)?;
         file.sync_data()?;
         disk.sync_dir(&places.member)
@@ -577,16 +581,17 @@ pub(super) fn write_store_id(
 }
 
 fn read_mark(disk: &dyn Disk, places: &Places) -> Result<Mark, BootError> {
-    let path = store_id_path(places);
-    if !disk.exists(&path) {
-        // The id is written before any store. So this store is the rest of a member, and nothing may replace it.
-        let has_store = disk.list(&places.stores).is_ok_and(|names| !names.is_empty());
-        return Ok(if has_store { *LOG_MARK } else { *NO_MARK });
+    let (path, mut mark) = (store_id_path(places), Mark::default());
+    if disk.exists(&path) {
+        let mut read = || disk.open(&path, OpenHow::Read)?.read_at(&mut mark, MARK_OFFSET);
+        read().map_err(io(&path))?;
     }
-    let mut mark = Mark::default();
-    let mut read = || disk.open(&path, OpenHow::Read)?.read_at(&mut mark, MARK_OFFSET);
-    read().map_err(io(&path))?;
-    Ok(mark)
+    if [NO_MARK, LOG_MARK, RESTORE_MARK].contains(&&mark) {
+        return Ok(mark);
+    }
+    // The mark is written before any store. So this store is the rest of a member, and nothing may replace it.
+    let has_store = disk.list(&places.stores).is_ok_and(|names| !names.is_empty());
+    Ok(if has_store { *LOG_MARK } else { *NO_MARK })
 }
 
 fn mark_log(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
@@ -837,11 +842,18 @@ mod tests {
     }
 
     #[test]
-    fn a_store_without_any_other_file_is_not_replaced() {
-        let (disk, places) = (MemDisk::default(), Places::new(Path::new("/d"), None));
-        disk.put(&places.stores.join("0000000000000001/data.mdb"), vec![1]);
-        let error = check_fresh(&disk, &places).expect_err("it has a store");
-        assert_eq!(error.loss(), Some(salvage::Loss::Promises));
-        assert!(!is_restorable(&disk, &places).expect("read"));
+    fn nothing_replaces_a_store_whose_log_and_mark_are_lost() {
+        for id in [None, Some(&b""[..]), Some(b"0000000000000007\nlof\n")] {
+            let (disk, places) = (MemDisk::default(), Places::new(Path::new("/d"), None));
+            disk.put(&places.stores.join("0000000000000001/data.mdb"), vec![1]);
+            disk.put(&places.member.join("snap/db"), vec![1]);
+            id.inspect(|id| disk.put(&store_id_path(&places), id.to_vec()));
+            let error = refuse_foreign(&disk, &places).expect_err("it has a store");
+            assert_eq!(error.loss(), Some(salvage::Loss::Promises));
+            assert!(!is_restorable(&disk, &places).expect("read"));
+            let log = LogOptions { segment_bytes: 64 << 10, unsynced: false };
+            let imported = import::import(&disk, &places, log, || 9, |_| (), &|_, _| ());
+            assert!(matches!(imported, Err(import::ImportError::Boot(BootError::LogGone { .. }))));
+        }
     }
 }
