@@ -27,8 +27,13 @@ impl Presence {
     /// Checks that the next start would find the files that the member uses.
     pub fn check(&mut self) -> Result<(), BootError> {
         let disk = &*self.disk;
-        // A failed read does not show that a file is gone, and the next check reads again.
-        let Ok(current) = generations::peek(disk, &self.stores) else { return Ok(()) };
+        let Ok(current) = generations::peek(disk, &self.stores) else {
+            // A failed read does not show that a file is gone. If it fails again, no switch explains a lost file.
+            let lost =
+                self.seen.iter().try_for_each(|(path, id)| id.check(disk, path).map_err(io(path)));
+            return lost
+                .or_else(|error| generations::peek(disk, &self.stores).map(drop).or(Err(error)));
+        };
         let gone = |path: &Path| {
             let text = "its data was deleted or moved while the member was running; \
                         put the original back, or replace this member";
@@ -68,6 +73,19 @@ mod tests {
         std::fs::write(dir.join("data.mdb"), "rows").expect("written");
         generations::switch(&Files, stores, &dir).expect("switched");
         dir
+    }
+
+    #[test]
+    fn a_damaged_name_of_the_generation_hides_no_loss() {
+        let member = tempfile::tempdir().expect("a directory");
+        let stores = member.path().join("store");
+        std::fs::write(member.path().join(STORE_ID), "id").expect("written");
+        let dir = switch(&stores);
+        let mut presence = Presence::new(Files.share(), &stores);
+        presence.check().expect("all files are there");
+        std::fs::write(stores.join("CURRENT"), "").expect("written");
+        std::fs::remove_dir_all(dir).expect("removed");
+        presence.check().expect_err("the store is gone");
     }
 
     #[test]
