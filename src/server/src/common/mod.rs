@@ -17,6 +17,10 @@ pub use disk_space::{DiskSpace, Shares};
 pub use error::ServeError;
 pub use status::NodeStatus;
 
+/// How to replace a member that must not vote again.
+pub(crate) const REPLACE: &str = "replace this member: run `mainstayctl member remove ID` and `mainstayctl member add NAME \
+     --peer-urls URLS`, and start it with empty directories and the settings that the second command prints";
+
 /// The reason why a member has stopped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StopReason {

@@ -88,12 +88,12 @@ use self::snapshots::{Arrived, Opened, Snapshots, Staged};
 use self::store_writer::StoreWriter;
 use self::transfer::Transfers;
 use self::wal_writer::{LogReport, LogWriter};
-use crate::common::StopReason;
 use crate::common::disk_space::has_space;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 use crate::common::status::NodeStatus;
 use crate::common::timeout_cause::Lateness;
+use crate::common::{REPLACE, StopReason};
 use crate::transport::Transport;
 
 /// The maximum number of events in one turn. It limits how long the first of them waits for the node's reaction.
@@ -586,7 +586,7 @@ impl Driver {
         for violation in ready.violations {
             match violation {
                 raft::Violation::LostEntries { .. } => self.fail(&format!(
-                    "{violation} The data directory may be an older copy. Remove this member, then add it anew"
+                    "{violation} The data directory may be an older copy, so {REPLACE}"
                 )),
                 _ => error!(%violation, "a peer broke the protocol"),
             }

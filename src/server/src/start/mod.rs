@@ -301,7 +301,8 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         }
     }
     startup_log::announce(&config, exists);
-    let add_remedy = |error| remedy::add(error, &config);
+    let add_remedy =
+        |error| remedy::add(error, &config, datadir::salvage::has_store(&*runtime.disk(), &places));
     let (booted, origin) = tokio::select! {
         biased;
         booted = boot(&config, &runtime, &places, &tls) => booted.map_err(add_remedy)?,

@@ -131,7 +131,7 @@ fn known(id: NodeId) -> StartError {
     StartError::Bootstrap(format!(
         "member {:x} has already been bootstrapped. Start it with its data directory. If that is lost, {}",
         id.0,
-        super::remedy::REPLACE
+        crate::common::REPLACE
     ))
 }
 

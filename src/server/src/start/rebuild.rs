@@ -56,13 +56,6 @@ pub(super) async fn rebuild(
         ?urls,
         "rebuilding the store from another member"
     );
-    if urls.is_empty() {
-        return Err(StartError::Bootstrap(format!(
-            "cannot rebuild member {:x}: no other member is known; name one in --initial-cluster, or delete member/rebuild in \
-                 the data directory to cancel the request",
-            identity.id.0
-        )));
-    }
     let problems = LogLimit::new(runtime, WARN_INTERVAL);
     let mut has_read_store = false;
     loop {

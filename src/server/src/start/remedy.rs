@@ -6,25 +6,24 @@ use mainstay_config::{Config, texts};
 use mainstay_store::datadir::salvage::Loss;
 
 use super::StartError;
-
-/// How to replace a member that must not vote again.
-pub(super) const REPLACE: &str = "replace this member: run `mainstayctl member remove ID` and `mainstayctl member add NAME \
-     --peer-urls URLS`, and start it with empty directories and the settings that the second command prints";
+use crate::common::REPLACE;
 
 /// Adds the remedy to an error that reports lost data.
-pub(super) fn add(error: StartError, config: &Config) -> StartError {
+pub(super) fn add(error: StartError, config: &Config, has_store: bool) -> StartError {
     let loss = match &error {
         StartError::Boot(error) => error.loss(),
         StartError::Restore(_) => Some(Loss::Promises),
         _ => None,
     };
     match loss {
-        Some(loss) => StartError::DataLost { error: Box::new(error), remedy: remedy(loss, config) },
+        Some(loss) => {
+            StartError::DataLost { error: Box::new(error), remedy: remedy(loss, config, has_store) }
+        }
         None => error,
     }
 }
 
-fn remedy(loss: Loss, config: &Config) -> String {
+fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
     // This drops a slash at the end.
     let data_dir: PathBuf = config.data_dir.components().collect();
     let (old, new) = (path(&data_dir), word(&format!("{}.new", data_dir.display())));
@@ -34,10 +33,10 @@ fn remedy(loss: Loss, config: &Config) -> String {
             format!("run `mainstayutl rebuild {old}` and start this member again")
         }
     };
-    let (action, source) = match (loss, &config.wal_dir) {
-        (Loss::Store, _) => ("restore a backup", "BACKUP".to_owned()),
-        (_, None) => ("salvage the data", old),
-        (_, Some(wal)) => ("salvage the data", format!("{old} --source-wal-dir {}", path(wal))),
+    let (action, source) = match &config.wal_dir {
+        _ if loss == Loss::Store || !has_store => ("restore a backup", "BACKUP".to_owned()),
+        None => ("salvage the data", old),
+        Some(wal) => ("salvage the data", format!("{old} --source-wal-dir {}", path(wal))),
     };
     let urls = texts(&config.initial_advertise_peer_urls);
     let cluster: Vec<String> = urls.iter().map(|url| format!("{}={url}", config.name)).collect();

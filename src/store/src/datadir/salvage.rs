@@ -62,6 +62,7 @@ impl BootError {
             Self::Storage(
                 StorageError::NotMainstay(_)
                 | StorageError::Unreadable { .. }
+                | StorageError::CutOff { .. }
                 | StorageError::Incomplete(_)
                 | StorageError::Rot(_)
                 | StorageError::Engine(_),
@@ -184,6 +185,11 @@ impl Source {
             }
         }
     }
+}
+
+/// Tells whether a directory has any store to salvage.
+pub fn has_store(disk: &dyn Disk, places: &Places) -> bool {
+    find_store(disk, &places.stores).is_some()
 }
 
 /// Returns the file of the current store. A copy that was made during a switch may lack it. Then the oldest generation is

@@ -30,8 +30,7 @@ pub enum StorageError {
     },
     /// The end of LMDB's file is missing.
     #[error(
-        "{} is cut off: the file has {len} bytes instead of {expected}. If the cluster has other members, let this one copy \
-         their state with `mainstayutl rebuild`. Otherwise, restore a backup",
+        "{} is cut off: the file has {len} bytes instead of {expected}",
         path.display()
     )]
     CutOff {
