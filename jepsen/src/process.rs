@@ -117,7 +117,7 @@ pub fn command(launcher: &[impl AsRef<OsStr>], binary: &Path) -> Command {
 /// A launcher whose process is killed when the thread that started it ends.
 pub const ENDS_WITH_PARENT: [&str; 2] = ["setpriv", "--pdeathsig=KILL"];
 
-/// Returns the processor time that a process has used so far. `self` means this process.
+/// Returns the CPU time that a process has used so far. `self` means this process.
 pub fn cpu_time(process: &str) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
     // The name in parentheses may hold blanks; fields 14 and 15 (user, system) are counted after it.
@@ -125,7 +125,7 @@ pub fn cpu_time(process: &str) -> Duration {
     ticks(after.split_whitespace().skip(11).take(2))
 }
 
-/// Returns the processor time that all programs of this machine have used so far.
+/// Returns the CPU time that all programs of this machine have used so far.
 pub fn cpu_time_of_all() -> Duration {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let fields: Vec<_> = stat.split_whitespace().take(9).collect();
@@ -230,7 +230,7 @@ impl Process {
         false
     }
 
-    /// The processor time used so far, by all its threads.
+    /// The CPU time used so far, by all its threads.
     pub fn cpu(&self) -> Duration {
         cpu_time(&self.child.id().to_string())
     }
@@ -240,7 +240,7 @@ impl Process {
         self.child.id()
     }
 
-    /// Returns the name of each of its threads, and the processor time that the thread has used so far.
+    /// Returns the name of each of its threads, and the CPU time that the thread has used so far.
     pub fn threads(&self) -> BTreeMap<u32, (String, Duration)> {
         let tasks = fs::read_dir(format!("/proc/{}/task", self.id()));
         let thread = |task: io::Result<fs::DirEntry>| {

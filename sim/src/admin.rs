@@ -16,7 +16,7 @@ pub struct Admin {
     patience: Duration,
 }
 
-/// An answer, or the text of the error. The text is for people, and it tells one refusal from another.
+/// An answer, or the text of the error. The text is for people, and it tells one rejection from another.
 pub type Outcome<T> = Result<T, String>;
 
 fn flat<T>(answer: Option<Result<tonic::Response<T>, Status>>) -> Outcome<T> {
@@ -136,7 +136,7 @@ impl Admin {
         self.send_put(member, request).await
     }
 
-    /// Puts a key with the value that it already has. The member refuses this if there is no such key, but it
+    /// Puts a key with the value that it already has. The member rejects this if there is no such key, but it
     /// checks first whether it may accept puts at all.
     pub async fn put_again(&mut self, member: &str, key: &str) -> Outcome<pb::PutResponse> {
         let request = pb::PutRequest {

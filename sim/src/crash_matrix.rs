@@ -14,7 +14,7 @@
 //!
 //! The matrix also takes the power in every call of the recovery of some images, and checks the same.
 //!
-//! A power loss damages nothing, so no image may be refused. A refusal is counted and fails the matrix.
+//! A power loss damages nothing, so no image may be rejected. A rejection is counted and fails the matrix.
 //!
 //! The [import](import) of a stopped etcd member is tried in the same way.
 //!
@@ -71,7 +71,7 @@ pub struct Row {
     /// Images that were no member yet, because nobody had been told that the member exists.
     pub fresh: u64,
     /// Images on which the member refused to start.
-    pub refused: u64,
+    pub rejected: u64,
     /// Images that kept all promises.
     pub recovered: u64,
     /// Images whose recovery was crashed in each of its calls.
@@ -291,8 +291,8 @@ fn take(row: &mut Row, what: &str, came: Result<Came, String>) {
     match came {
         Ok(Came::Back) => row.recovered += 1,
         Ok(Came::Fresh) => row.fresh += 1,
-        Ok(Came::Refused(error)) => {
-            row.refused += 1;
+        Ok(Came::Rejected(error)) => {
+            row.rejected += 1;
             row.broken(format!("{what}: refused: {error}"));
         }
         Err(wrong) => row.broken(format!("{what}: {wrong}")),
@@ -329,8 +329,8 @@ fn crash_again<T: Trial>(
                 let what = format!("{what}, then recovery's call {call}, {model:?} {draw}");
                 match trial.recover(&machine.host, promise) {
                     Ok(Came::Back | Came::Fresh) => {}
-                    Ok(Came::Refused(error)) => {
-                        row.refused += 1;
+                    Ok(Came::Rejected(error)) => {
+                        row.rejected += 1;
                         row.broken(format!("{what}: refused: {error}"));
                     }
                     Err(wrong) => row.broken(format!("{what}: {wrong}")),

@@ -396,7 +396,7 @@ impl HostDisk {
         self.epoch.load(Ordering::SeqCst) == epoch
     }
 
-    /// Takes space for new data, or refuses if the disk is full.
+    /// Takes space for new data, or rejects if the disk is full.
     fn needs_room(&self, bytes: u64) -> io::Result<()> {
         let mut state = lock(&self.state);
         if !state.full && state.room.is_none_or(|room| room >= bytes) {

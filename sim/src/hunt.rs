@@ -39,7 +39,7 @@ pub struct Effort {
     pub hunts: u64,
     /// The maximum number of seeds per hunt.
     pub seeds: u64,
-    /// The processor time in seconds for one defect at one level. Its hunts share this time equally.
+    /// The CPU time in seconds for one defect at one level. Its hunts share this time equally.
     pub seconds: u64,
 }
 

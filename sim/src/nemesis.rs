@@ -2,7 +2,7 @@
 //!
 //! Each strike is a task of its own. The plan says whether strikes overlap, or each one waits for the end of the
 //! one before. Membership changes overlap with everything. A strike counts only if it took effect. A planted crash
-//! that the process never reached does not count, nor does a membership change that was refused.
+//! that the process never reached does not count, nor does a membership change that was rejected.
 //!
 //! The cluster can always recover from the faults of its disks. A power loss takes only unsynced data, and no
 //! committed entry depends on that, so any number of machines may lose their power. Only one disk is lost or
@@ -55,7 +55,7 @@ pub struct Nemesis {
     /// Slots whose process only the present strike may start.
     barred: Mutex<BTreeSet<usize>>,
     /// How often a slot's process refused to start.
-    refusals: Mutex<BTreeMap<usize, u64>>,
+    rejections: Mutex<BTreeMap<usize, u64>>,
     /// Planted crashes that have not happened yet.
     planted: Mutex<BTreeMap<usize, Fault>>,
     /// Held during a membership change.
@@ -86,7 +86,7 @@ impl Nemesis {
             failing: Mutex::default(),
             removed: Mutex::default(),
             barred: Mutex::default(),
-            refusals: Mutex::default(),
+            rejections: Mutex::default(),
             planted: Mutex::default(),
             membership: tokio::sync::Mutex::default(),
             alarms: tokio::sync::Mutex::default(),
@@ -218,7 +218,7 @@ impl Nemesis {
         loop {
             sleep(Duration::from_millis(100)).await;
             for i in 0..self.world.slots.len() {
-                // One unexplained end is enough. A process that refuses to start would refuse for ever.
+                // One unexplained end is enough. A process that refuses to start would reject for ever.
                 if self.found.any() {
                     return;
                 }
@@ -234,8 +234,8 @@ impl Nemesis {
         let now = self.world.time.elapsed();
         let excused = lock(&self.excused).get(&i).is_some_and(|until| *until > now);
         let removed = lock(&self.removed).contains(&i);
-        if matches!(end, End::Refused(_)) {
-            *lock(&self.refusals).entry(i).or_default() += 1;
+        if matches!(end, End::Rejected(_)) {
+            *lock(&self.rejections).entry(i).or_default() += 1;
         }
         match end {
             End::Crashed => {
@@ -244,9 +244,9 @@ impl Nemesis {
                 }
             }
             End::Removed if removed => {}
-            End::Failed(_) | End::Refused(_) if excused || removed => {}
+            End::Failed(_) | End::Rejected(_) if excused || removed => {}
             End::Failed(_) if lock(&self.failing).get(&i).is_some_and(|until| *until > now) => {}
-            End::Stopped | End::Removed | End::Failed(_) | End::Refused(_) => {
+            End::Stopped | End::Removed | End::Failed(_) | End::Rejected(_) => {
                 let text = format!("{name} ended by itself, and no fault explains it: {end:?}");
                 self.found.add(Violation::new("unexplained-end", text));
             }

@@ -1,6 +1,6 @@
 //! The simulated network: byte streams between machines. The seed decides every delay and loss.
 //!
-//! madsim's own sockets have one latency for all links, and refuse a connection over a cut link at once. The
+//! madsim's own sockets have one latency for all links, and reject a connection over a cut link at once. The
 //! streams here behave like a kernel's TCP instead. A *link* is one direction between two machines. A *packet* is
 //! the data of one write, the end of a stream (FIN), or its abort (RST). One task, the *pump*, delivers each
 //! packet when it is due:
@@ -9,7 +9,7 @@
 //!   resets.
 //! - Over a cut link, a packet is sent again with growing pauses. If a sender hears nothing back for
 //!   [`Params::give_up`], it resets its own side. The other side notices only when it sends.
-//! - A connection over a cut link times out. A connection to a port that nobody listens on is refused after a
+//! - A connection over a cut link times out. A connection to a port that nobody listens on is rejected after a
 //!   round trip.
 //! - When a process is killed, its kernel closes its streams by FIN or RST, which travel like all packets.
 //! - A machine without power sends nothing. Its peers hear nothing until it has restarted and they send again.
@@ -94,8 +94,8 @@ pub struct Counters {
     pub http1: u64,
     /// Connections that spoke anything else.
     pub foreign: u64,
-    /// Connections refused.
-    pub refused: u64,
+    /// Connections rejected.
+    pub rejected: u64,
     /// Connections that timed out.
     pub timed_out: u64,
     /// Sides of streams that were reset, for whatever reason.
@@ -447,10 +447,10 @@ impl Network {
         state.undialled.clear();
     }
 
-    /// Refuses new connections to the port that a member has for its peers, or accepts them again.
-    pub fn refuse_dials(&self, to: Host, refuse: bool) {
+    /// Rejects new connections to the port that a member has for its peers, or accepts them again.
+    pub fn reject_dials(&self, to: Host, reject: bool) {
         let mut state = lock(&self.state);
-        if refuse {
+        if reject {
             state.undialled.insert(to);
         } else {
             state.undialled.remove(&to);
@@ -546,7 +546,7 @@ impl State {
         let undialled = port == PEER_PORT && self.undialled.contains(&to);
         if undialled || self.listeners.get(&(to, port)).is_none_or(mpsc::UnboundedSender::is_closed)
         {
-            self.counters.refused += 1;
+            self.counters.rejected += 1;
             return None;
         }
         let id = self.next;
@@ -585,7 +585,7 @@ impl Port {
         lock(&self.network.state).epoch(self.host) == self.epoch
     }
 
-    /// Opens a listening port. Like a kernel, this refuses a second listener on the same port.
+    /// Opens a listening port. Like a kernel, this rejects a second listener on the same port.
     pub fn listen(&self, port: u16) -> io::Result<SimListener> {
         if !self.alive() {
             return Err(reset_error());
@@ -643,12 +643,12 @@ impl Port {
         let accept = state.listeners.get(&(to, port)).cloned();
         // NB: If nobody takes the stream, it is dropped here, and its destructor takes the lock again.
         drop(state);
-        let refused = || io::Error::new(io::ErrorKind::ConnectionRefused, "connection refused");
+        let rejected = || io::Error::new(io::ErrorKind::ConnectionRefused, "connection refused");
         Some(match (made, accept) {
             (Some([near, far]), Some(accept)) => {
-                accept.send(far).map(|()| near).map_err(|_| refused())
+                accept.send(far).map(|()| near).map_err(|_| rejected())
             }
-            _ => Err(refused()),
+            _ => Err(rejected()),
         })
     }
 }

@@ -53,7 +53,7 @@ pub struct Plan {
     /// How many of a million rare code paths are active: see [`crate::buggify`].
     pub buggify: u32,
     /// Whether all connections use TLS. That is so in one of sixteen runs, because the handshakes take more
-    /// processor time than all the rest of a run.
+    /// CPU time than all the rest of a run.
     pub mtls: bool,
     /// Whether the ids of two members agree in their low 16 bits.
     pub colliding_ids: bool,
@@ -105,9 +105,9 @@ pub struct Tuning {
     /// `--backend-batch-interval`, in milliseconds.
     pub batch_interval: u64,
     /// `--compaction-batch-limit`.
-    pub scrub_rows: u64,
+    pub compaction_rows: u64,
     /// `--compaction-sleep-interval`, in milliseconds.
-    pub scrub_pause: u64,
+    pub compaction_pause: u64,
     /// `--watch-progress-notify-interval`, in milliseconds.
     pub progress_interval: u64,
     /// `--pre-vote`.
@@ -255,7 +255,7 @@ kinds! {
         RestartStorm = "restart-storm",
         /// A process is stopped by SIGTERM, and started again.
         Stop = "stop",
-        /// A process gets no processor time for a while.
+        /// A process gets no CPU time for a while.
         Pause = "pause",
         /// The leader's process gets none, for longer than leases and elections last.
         PauseLeader = "pause-leader",
@@ -291,7 +291,7 @@ kinds! {
         ClockRate = "clock-rate",
         /// A wall clock stands still for a while.
         ClockFreeze = "clock-freeze",
-        /// A process gets processor time only now and then.
+        /// A process gets CPU time only now and then.
         SlowCpu = "slow-cpu",
         /// A machine loses its power in the n-th sync from now, when the data is written but not yet durable.
         PowerLossInSync = "power-loss-in-sync",
@@ -530,8 +530,8 @@ impl Tuning {
             // absence.
             catchup: if rng.below(3) == 0 { rng.between(1, 20) } else { skewed(rng, 1, 5_000) },
             batch_interval: skewed(rng, 5, 500),
-            scrub_rows: skewed(rng, 1, 1_000),
-            scrub_pause: skewed(rng, 1, 20),
+            compaction_rows: skewed(rng, 1, 1_000),
+            compaction_pause: skewed(rng, 1, 20),
             progress_interval: skewed(rng, 200, 10_000),
             pre_vote: rng.chance(900_000),
             // Mostly so short that several files are filled within the run.
@@ -594,8 +594,8 @@ impl fmt::Display for Plan {
             self.members,
             self.rough,
             self.tuning.batch_interval,
-            self.tuning.scrub_rows,
-            self.tuning.scrub_pause,
+            self.tuning.compaction_rows,
+            self.tuning.compaction_pause,
             self.tuning.progress_interval,
             self.tuning.pre_vote,
             self.tuning.segment,

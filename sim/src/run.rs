@@ -338,7 +338,7 @@ fn ambient(
         ("full-window", network.full_windows),
         ("silence-ends-stream", network.gave_up),
         ("connect-timeout", network.timed_out),
-        ("connect-refused", network.refused),
+        ("connect-refused", network.rejected),
         ("unsynced-lost", nothing),
         ("unsynced-kept", all),
         ("unsynced-end-lost", prefix),
@@ -550,7 +550,7 @@ async fn rough_and_calm(world: Arc<World>, base: Base, _logs: Logs, plan: Plan) 
     let least = (plan.tuning.election * 3 / 2).div_ceil(1_000);
     let ttl_max = u64::try_from(plan.load.ttl.1).unwrap_or(0).max(least) * 1_000_000_000;
     outcome.judgement.lease_slack_ns = ttl_max / 1_000_000 * drift * 2;
-    // A leader that hands over refuses its own writes about leases as well.
+    // A leader that hands over rejects its own writes about leases as well.
     let hands_over = plan.faults.iter().any(|(fault, _)| *fault == Fault::MoveLeader);
     // So does one that needs long to apply them, because the end of a lease is an entry as well.
     let in_time = !hands_over && plan.strain == Strain::default();
@@ -869,7 +869,7 @@ impl Demands<'_> {
         for on in
             alarms.into_iter().filter(|on| crate::nemesis::ALARM_ABOUT.contains(&on.member_id))
         {
-            // If this fails, the next refused put tries again.
+            // If this fails, the next rejected put tries again.
             let _ = self.admin.alarm(name, AlarmAction::Deactivate, on).await;
         }
     }

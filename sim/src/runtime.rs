@@ -18,8 +18,8 @@ use std::time::Duration;
 use madsim::task::AbortHandle;
 use madsim::time::TimeHandle;
 use mainstay_runtime::{
-    Address, BoxFuture, Disk, Instant, Lane, Listener, Names, Runtime, Stream, System, TaskHandle,
-    Worker,
+    Address, BoxFuture, Disk, Executor, Instant, Listener, Resolver, Runtime, Stream, System,
+    TaskHandle, Worker,
 };
 use tokio::sync::mpsc;
 
@@ -135,7 +135,7 @@ fn lasting(d: Duration, rate: u64) -> Duration {
 }
 
 /// Machines are known by their addresses.
-impl Names for SimRuntime {}
+impl Resolver for SimRuntime {}
 
 impl System for SimRuntime {
     fn now(&self) -> Instant {
@@ -166,7 +166,7 @@ impl System for SimRuntime {
 
     fn spawn_boxed(
         &self,
-        _lane: Lane,
+        _executor: Executor,
         _name: &'static str,
         task: BoxFuture<'static, ()>,
     ) -> TaskHandle {
@@ -191,7 +191,7 @@ impl System for SimRuntime {
         let (queue, mut jobs) = mpsc::unbounded_channel::<mainstay_runtime::Job>();
         let runtime = self.clone();
         drop(self.spawn_boxed(
-            Lane::Engine,
+            Executor::Engine,
             name,
             Box::pin(async move {
                 while let Some(job) = jobs.recv().await {
@@ -220,7 +220,7 @@ impl System for SimRuntime {
         let (queue, mut jobs) = mpsc::unbounded_channel::<mainstay_runtime::Job>();
         let runtime = self.clone();
         drop(self.spawn_boxed(
-            Lane::Engine,
+            Executor::Engine,
             name,
             Box::pin(async move {
                 while let Some(job) = jobs.recv().await {

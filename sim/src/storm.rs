@@ -98,8 +98,8 @@ pub struct Counts {
     pub reads: u64,
     /// Reads given up.
     pub failed_reads: u64,
-    /// Proposals refused.
-    pub refused: u64,
+    /// Proposals rejected.
+    pub rejected: u64,
     /// Membership changes applied, on all nodes together.
     pub changes: u64,
     /// Snapshots installed.
@@ -121,7 +121,7 @@ impl Counts {
         self.applied += other.applied;
         self.reads += other.reads;
         self.failed_reads += other.failed_reads;
-        self.refused += other.refused;
+        self.rejected += other.rejected;
         self.changes += other.changes;
         self.installs += other.installs;
         self.kills += other.kills;
@@ -349,10 +349,10 @@ fn miss_some_entries(world: &mut World, leader: NodeId, away: NodeId) -> Outcome
 
 /// One voter, the hub, hears everyone, and the others hear only the hub. So only the hub can lead more than two
 /// nodes, and a leader that has lost its quorum must step down for it. This happened in the Cloudflare outage of
-/// November 2020 (Howard & Abraham, «Raft does not Guarantee Liveness in the face of Network Faults»).
+/// November 2020 (Howard & Abraham, "Raft does not Guarantee Liveness in the face of Network Faults").
 ///
 /// Pre-votes keep nodes that cannot win from deposing the one that can. Without pre-votes, nothing is promised
-/// here: seven candidates raise the term in turn, and they refuse a hub that lacks an entry for ever.
+/// here: seven candidates raise the term in turn, and they reject a hub that lacks an entry for ever.
 fn demand_progress_through_a_hub(world: &mut World) -> Outcome {
     if !world.plan.pre_vote {
         return Ok(());
@@ -414,8 +414,8 @@ mod tests {
 
     /// If a fault never took effect, the storms prove nothing about it.
     fn assert_rough(total: &Counts) {
-        let Counts { elections, applied, reads, refused, changes, installs, kills, .. } = *total;
-        let least = [elections, applied, reads, refused, changes, installs, kills];
+        let Counts { elections, applied, reads, rejected, changes, installs, kills, .. } = *total;
+        let least = [elections, applied, reads, rejected, changes, installs, kills];
         assert!(least.iter().all(|count| *count > 100), "too calm to mean anything: {total:?}");
     }
 
@@ -438,10 +438,10 @@ mod tests {
         //   voter.
         // - The third seed was a false alarm: a repeated message from the storm arrived when the faults were over.
         // - `vote_request_tells_commit`: the nodes that knew of a promotion had shorter logs.
-        // - `refused_vote_keeps_the_wait`: without pre-votes, nodes that could not win delayed the one that could.
+        // - `rejected_vote_keeps_the_wait`: without pre-votes, nodes that could not win delayed the one that could.
         // - `rival_with_a_longer_log`: the node with the faster clock campaigned first, and the one with the
         //   longer log second.
-        // - `late_refusals`: a leader sent again and again what had overtaken an append.
+        // - `late_rejections`: a leader sent again and again what had overtaken an append.
         let mut seeds = vec![3_065_309, 3_026_917, 3_126_566, 20_107_962, 30_122_920];
         seeds.extend([240_018_913, 200_199_946]);
         for seed in seeds {

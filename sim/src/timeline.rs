@@ -392,7 +392,7 @@ fn clients(history: &[Record], end: f64) -> Vec<String> {
         let from = begun.time as f64 / 1e9;
         add(process, from, end, "unknown", begun.node, name(operation), &text);
     }
-    let lane = |(process, operations): (u64, Vec<String>)| {
+    let executor = |(process, operations): (u64, Vec<String>)| {
         let name = match process {
             9_999 => "judge".to_owned(),
             1_000.. => format!("watcher {}", process - 1_000),
@@ -400,7 +400,7 @@ fn clients(history: &[Record], end: f64) -> Vec<String> {
         };
         format!("{{\"name\":{},\"ops\":{}}}", quoted(&name), list(operations))
     };
-    lanes.into_iter().map(lane).collect()
+    lanes.into_iter().map(executor).collect()
 }
 
 /// Nobody reads long values.

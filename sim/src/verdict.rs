@@ -15,7 +15,7 @@ impl fmt::Display for Report {
             self.simulated.as_secs_f64(),
             self.score.sent,
             self.score.answered,
-            self.score.refused,
+            self.score.rejected,
             self.score.unknown,
             self.revision,
             self.events,

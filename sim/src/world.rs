@@ -36,7 +36,7 @@ use crate::runtime::{Machine, SimRuntime, Tasks};
 use crate::time::{sleep, within};
 use crate::trace::{Trace, lock};
 use crate::workload::endpoint::{Badge, CLIENT_PORT, Endpoint, PROBE_PORT};
-use crate::workload::internals::internals;
+use crate::workload::internal_ops::propose_internal_ops;
 
 /// How a process ended by itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub enum End {
     /// It stopped because of this error.
     Failed(String),
     /// It refused to start, for this reason.
-    Refused(String),
+    Rejected(String),
     /// A planted crash killed it.
     Crashed,
 }
@@ -534,8 +534,8 @@ impl World {
             ("snapshot-count", tuning.snapshot_count.to_string()),
             ("snapshot-catchup-entries", tuning.catchup.to_string()),
             ("backend-batch-interval", format!("{}ms", tuning.batch_interval)),
-            ("compaction-batch-limit", tuning.scrub_rows.to_string()),
-            ("compaction-sleep-interval", format!("{}ms", tuning.scrub_pause)),
+            ("compaction-batch-limit", tuning.compaction_rows.to_string()),
+            ("compaction-sleep-interval", format!("{}ms", tuning.compaction_pause)),
             ("watch-progress-notify-interval", format!("{}ms", tuning.progress_interval)),
             ("quota-backend-bytes", tuning.quota.to_string()),
             ("pre-vote", tuning.pre_vote.to_string()),
@@ -612,7 +612,7 @@ async fn serve(
         () = &mut stopped => return End::Stopped,
         started = starting => match started {
             Ok(server) => server,
-            Err(error) => return End::Refused(error.to_string()),
+            Err(error) => return End::Rejected(error.to_string()),
         },
     };
     {
@@ -621,7 +621,7 @@ async fn serve(
             state.phase = Phase::Serving;
         }
     }
-    let inside = internals(server.internals().clone(), chance);
+    let inside = propose_internal_ops(server.local().clone(), chance);
     tokio::select! {
         biased;
         () = &mut stopped => {

@@ -16,7 +16,7 @@ fn flipped_bits_are_found_or_harmless() {
         sweeps.iter().partition(|sweep| sweep.file.ends_with("data.mdb"));
     // A log that was closed, and the name of the store in force, notice each flip that matters.
     for sweep in &logs {
-        let sound = count(sweep, Verdict::Harmless) + count(sweep, Verdict::Refused);
+        let sound = count(sweep, Verdict::Harmless) + count(sweep, Verdict::Rejected);
         assert_eq!(sound, sweep.flips, "{sweep:?}");
     }
     assert!(logs.len() > 4 && logs.iter().map(|sweep| sweep.flips).sum::<u64>() > 150);
@@ -25,5 +25,5 @@ fn flipped_bits_are_found_or_harmless() {
     let [store] = stores[..] else { panic!("one store: {sweeps:?}") };
     let wrong = count(store, Verdict::Wrong) + count(store, Verdict::WrongLater);
     assert_eq!(wrong, 0, "{:#?}", store.places);
-    assert!(count(store, Verdict::Refused) + count(store, Verdict::Noticed) > 100, "{store:?}");
+    assert!(count(store, Verdict::Rejected) + count(store, Verdict::Noticed) > 100, "{store:?}");
 }

@@ -30,14 +30,14 @@ macro_rules! scenarios {
 
 scenarios! {
     writes_resume_soon_after_the_leader_is_killed = "leader-kill",
-    a_wiped_voter_is_refused_and_replaced = "disk-loss",
-    a_wiped_leader_is_refused_and_replaced = "disk-loss-leader",
+    a_wiped_voter_is_rejected_and_replaced = "disk-loss",
+    a_wiped_leader_is_rejected_and_replaced = "disk-loss-leader",
     every_log_boots_after_a_torn_write = "torn-tail",
     a_single_member_keeps_what_it_acknowledged = "single-member-power-loss",
     a_power_loss_in_any_disk_call_loses_nothing = "power-loss-in-every-call",
     a_follower_catches_up_by_a_snapshot_under_compaction = "snapshot-under-compaction",
     a_full_disk_stops_nobody_else = "full-disk",
-    a_filling_disk_refuses_writes_before_one_fails = "filling-disk",
+    a_filling_disk_rejects_writes_before_one_fails = "filling-disk",
     a_filling_disk_alarms_only_where_it_is_needed = "filling-disk-of-one",
     a_member_that_was_removed_while_it_was_away_ends = "removed-while-away",
     a_leader_that_removed_itself_answers_once_it_is_not_needed = "removed-leader-thrown-away",
@@ -48,7 +48,7 @@ scenarios! {
     an_entry_that_takes_long_causes_no_election = "long-entry",
     a_slow_write_delays_no_renewal = "renewal-behind-slow-write",
     a_watch_begins_after_what_its_client_has_read = "read-then-watch",
-    an_old_token_is_refused_as_soon_as_the_new_password_is_applied = "changed-password",
+    an_old_token_is_rejected_as_soon_as_the_new_password_is_applied = "changed-password",
     a_lagging_member_does_not_authorise_by_its_old_users = "lagging-authority",
     a_member_with_a_wrong_value_is_named_and_rebuilt = "wrong-value",
     a_leader_with_a_wrong_value_is_named_and_rebuilt = "wrong-value-of-the-leader",
@@ -107,6 +107,6 @@ fn a_founder_that_lost_power_starts_or_is_none_yet() {
         |_| (),
     );
     let [row] = &rows[..] else { panic!("one row") };
-    assert!(row.broken.is_empty() && row.refused == 0, "{row:?}");
+    assert!(row.broken.is_empty() && row.rejected == 0, "{row:?}");
     assert!(row.fresh > 40 && row.recovered >= 3, "{row:?}");
 }

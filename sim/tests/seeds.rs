@@ -38,7 +38,7 @@ fn run_all(seeds: &[u64]) -> Vec<Report> {
     let reports = Mutex::new(BTreeMap::new());
     let failures = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
-        for _ in 0..mainstay_runtime::tokio::processors().min(THREADS_MAX) {
+        for _ in 0..mainstay_runtime::tokio::cpus().min(THREADS_MAX) {
             scope.spawn(|| {
                 while failures.lock().unwrap().is_empty() {
                     let Some(seed) = seeds.get(next.fetch_add(1, Ordering::SeqCst)) else { break };

@@ -265,7 +265,7 @@ impl Run {
             Operation::Range(range) if stale && range.revision == 0 => Ok(self.stale(range)),
             operation => self.store.step(operation),
         };
-        let mut reply = result.map_err(|refusal| refusal.to_string())?;
+        let mut reply = result.map_err(|rejection| rejection.to_string())?;
         match (operation, &mut reply) {
             (Operation::LeaseGrant(_), Reply::LeaseGrant(reply)) => {
                 let ttl = u64::try_from(reply.ttl).expect("positive") * SECOND;

@@ -3,7 +3,7 @@
 //! A *record* is one thing that one process (a logical client) did or learnt at one moment. An operation begins
 //! with an `invoke` and later ends with one of these:
 //! - `ok`: it happened, and this is the reply.
-//! - `fail`: it certainly did not happen. The server refused it before it was proposed or applied.
+//! - `fail`: it certainly did not happen. The server rejected it before it was proposed or applied.
 //! - `info`: the outcome is unknown. It may have happened at any time since the invocation, may still happen, or
 //!   may never happen. An invocation without an end means the same.
 //!
@@ -104,7 +104,7 @@ pub enum WatchRecord {
         /// The watch.
         watch: u64,
     },
-    /// The server ended the watch, or refused it.
+    /// The server ended the watch, or rejected it.
     Canceled {
         /// The watch.
         watch: u64,

@@ -104,7 +104,7 @@ fn collect<'a, 'h>(op: &'a Op<'h>, lives: &mut BTreeMap<i64, Life<'a, 'h>>) {
     }
     match (op.operation, op.outcome) {
         (_, Outcome::Fail(error)) => {
-            // A refused put may say that the lease is gone. A refused txn does not tell which lease it means.
+            // A rejected put may say that the lease is gone. A rejected txn does not tell which lease it means.
             if let Operation::Put(put) = op.operation
                 && put.lease != 0
                 && error.contains("requested lease not found")

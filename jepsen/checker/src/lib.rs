@@ -74,7 +74,7 @@ mod witness;
 
 pub use blob::Blob;
 pub use history::{Record, WatchRecord, WatchRequest, What};
-pub use model::{Etcd, Refusal};
+pub use model::{Etcd, Rejection};
 pub use verdict::{
     FinalState, GroundTruth, Options, Stats, Verdict, Violation, check, check_with_truth,
 };

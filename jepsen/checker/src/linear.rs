@@ -3,8 +3,8 @@
 //! Every acknowledged write names its revision, which is its place in the order of all writes. So no search for an
 //! order is needed. This module sorts the writes by revision, replays them through the model, and checks:
 //! - No two writes claim the same revision (`revision-unique`), and the order agrees with real time (realtime.rs).
-//! - Each reply is the model's, field by field (the names are in compare.rs). `refused` means that etcd must have
-//!   refused the request, and `effect` that keys changed which the reply does not mention.
+//! - Each reply is the model's, field by field (the names are in compare.rs). `rejected` means that etcd must have
+//!   rejected the request, and `effect` that keys changed which the reply does not mention.
 //! - Somebody can have made each revision that no write claims (`gap`, `duplicate-apply`, `lease-atomic`;
 //!   explain.rs), and acknowledged revokes removed their keys (`lease-revoke`).
 //! - The members' final states are the model's (`final-state`), and the ground truth agrees, if there is one
@@ -245,8 +245,8 @@ impl<'h> Replay<'_, 'h> {
         let op = &self.ops.all[number];
         let reply = op.reply().expect("writes are acknowledged");
         let found = match self.store.step(op.operation) {
-            Err(refusal) => {
-                Some(("refused", format!("acknowledged, the model refuses with «{refusal}»")))
+            Err(rejection) => {
+                Some(("refused", format!("acknowledged, the model refuses with «{rejection}»")))
             }
             Ok(expected) => {
                 let context =
@@ -412,8 +412,11 @@ impl<'h> Replay<'_, 'h> {
         let reply = op.reply().expect("observers were answered");
         let expected = match self.store.step(op.operation) {
             Ok(expected) => expected,
-            Err(refusal) => {
-                return Some(("refused", format!("answered, the model refuses with «{refusal}»")));
+            Err(rejection) => {
+                return Some((
+                    "refused",
+                    format!("answered, the model refuses with «{rejection}»"),
+                ));
             }
         };
         let serializable = op.operation.serializable();

@@ -1,7 +1,7 @@
 //! A sequential etcd. It does one operation at a time, and answers each one as etcd would.
 //!
 //! `Etcd::default()` is a fresh store at revision 1. [`Etcd::step`] applies one operation and returns the reply or
-//! the refusal, and `==` compares two states. The model is slow where etcd is fast, because it walks a range to
+//! the rejection, and `==` compares two states. The model is slow where etcd is fast, because it walks a range to
 //! count its keys. It forgets nothing, so any revision can be read and undone.
 //!
 //! Invariants:
@@ -23,10 +23,10 @@ use crate::validate::validate;
 /// Largest time to live that a lease may ask for, in seconds.
 pub const TTL_MAX: i64 = 9_000_000_000;
 
-/// Why a request was refused; displayed as etcd's own text.
+/// Why a request was rejected; displayed as etcd's own text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum Refusal {
+pub enum Rejection {
     EmptyKey,
     KeyNotFound,
     ValueProvided,
@@ -42,21 +42,21 @@ pub enum Refusal {
     NotInTxn,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Refusal::EmptyKey => "etcdserver: key is not provided",
-            Refusal::KeyNotFound => "etcdserver: key not found",
-            Refusal::ValueProvided => "etcdserver: value is provided",
-            Refusal::LeaseProvided => "etcdserver: lease is provided",
-            Refusal::TooManyOps => "etcdserver: too many operations in txn request",
-            Refusal::DuplicateKey => "etcdserver: duplicate key given in txn request",
-            Refusal::Compacted => "etcdserver: mvcc: required revision has been compacted",
-            Refusal::FutureRevision => "etcdserver: mvcc: required revision is a future revision",
-            Refusal::LeaseNotFound => "etcdserver: requested lease not found",
-            Refusal::LeaseExists => "etcdserver: lease already exists",
-            Refusal::TtlTooLarge => "etcdserver: too large lease TTL",
-            Refusal::NotInTxn => "etcdserver: key not found",
+            Rejection::EmptyKey => "etcdserver: key is not provided",
+            Rejection::KeyNotFound => "etcdserver: key not found",
+            Rejection::ValueProvided => "etcdserver: value is provided",
+            Rejection::LeaseProvided => "etcdserver: lease is provided",
+            Rejection::TooManyOps => "etcdserver: too many operations in txn request",
+            Rejection::DuplicateKey => "etcdserver: duplicate key given in txn request",
+            Rejection::Compacted => "etcdserver: mvcc: required revision has been compacted",
+            Rejection::FutureRevision => "etcdserver: mvcc: required revision is a future revision",
+            Rejection::LeaseNotFound => "etcdserver: requested lease not found",
+            Rejection::LeaseExists => "etcdserver: lease already exists",
+            Rejection::TtlTooLarge => "etcdserver: too large lease TTL",
+            Rejection::NotInTxn => "etcdserver: key not found",
         })
     }
 }
@@ -144,8 +144,8 @@ impl Etcd {
         self.leases.iter().map(|(&id, &ttl)| (id, ttl))
     }
 
-    /// Applies one operation. A refused one changes nothing. Headers contain only the revision.
-    pub fn step(&mut self, op: &Operation) -> Result<Reply, Refusal> {
+    /// Applies one operation. A rejected one changes nothing. Headers contain only the revision.
+    pub fn step(&mut self, op: &Operation) -> Result<Reply, Rejection> {
         validate(op)?;
         Ok(match op {
             Operation::Put(_) | Operation::DeleteRange(_) => {
@@ -168,24 +168,24 @@ impl Etcd {
             }
             Operation::Compact(compact) => {
                 if compact.revision > self.revision() {
-                    return Err(Refusal::FutureRevision);
+                    return Err(Rejection::FutureRevision);
                 }
                 if compact.revision <= self.compacted {
-                    return Err(Refusal::Compacted);
+                    return Err(Rejection::Compacted);
                 }
                 self.compacted = compact.revision;
                 Reply::Compact(PlainReply { header: self.header() })
             }
             Operation::LeaseGrant(grant) => {
                 if grant.ttl > TTL_MAX {
-                    return Err(Refusal::TtlTooLarge);
+                    return Err(Rejection::TtlTooLarge);
                 }
                 let id = match grant.id {
                     0 => self.leases.keys().max().map_or(1, |id| id.saturating_add(1).max(1)),
                     id => id,
                 };
                 if self.leases.contains_key(&id) {
-                    return Err(Refusal::LeaseExists);
+                    return Err(Rejection::LeaseExists);
                 }
                 let ttl = grant.ttl.max(self.ttl_min);
                 self.leases.insert(id, ttl);
@@ -193,7 +193,7 @@ impl Etcd {
             }
             Operation::LeaseRevoke(revoke) => {
                 if self.leases_known && !self.leases.contains_key(&revoke.id) {
-                    return Err(Refusal::LeaseNotFound);
+                    return Err(Rejection::LeaseNotFound);
                 }
                 self.end_lease(revoke.id);
                 Reply::LeaseRevoke(PlainReply { header: self.header() })
@@ -278,37 +278,37 @@ impl Etcd {
         if self.timeline.at(open).is_empty() { open - 1 } else { open }
     }
 
-    fn read_revision(&self, asked: i64) -> Result<i64, Refusal> {
+    fn read_revision(&self, asked: i64) -> Result<i64, Rejection> {
         match asked {
             0 => Ok(self.revision()),
-            asked if asked > self.revision() => Err(Refusal::FutureRevision),
-            asked if asked < self.compacted => Err(Refusal::Compacted),
+            asked if asked > self.revision() => Err(Rejection::FutureRevision),
+            asked if asked < self.compacted => Err(Rejection::Compacted),
             asked if asked < 0 => Ok(self.revision()),
             asked => Ok(asked),
         }
     }
 
-    /// Refuses impossible operations before anything is written.
-    fn admit(&self, op: &Operation, now: i64) -> Result<(), Refusal> {
+    /// Rejects impossible operations before anything is written.
+    fn admit(&self, op: &Operation, now: i64) -> Result<(), Rejection> {
         match op {
             Operation::Put(put) => {
                 if self.leases_known && put.lease != 0 && !self.leases.contains_key(&put.lease) {
-                    return Err(Refusal::LeaseNotFound);
+                    return Err(Rejection::LeaseNotFound);
                 }
                 if (put.ignore_value || put.ignore_lease) && self.get(&put.key).is_none() {
-                    return Err(Refusal::KeyNotFound);
+                    return Err(Rejection::KeyNotFound);
                 }
                 Ok(())
             }
-            Operation::Range(range) if range.revision > now => Err(Refusal::FutureRevision),
+            Operation::Range(range) if range.revision > now => Err(Rejection::FutureRevision),
             Operation::Range(range) if range.revision != 0 && range.revision < self.compacted => {
-                Err(Refusal::Compacted)
+                Err(Rejection::Compacted)
             }
             _ => Ok(()),
         }
     }
 
-    fn admit_txn(&self, txn: &Txn, path: &Path) -> Result<(), Refusal> {
+    fn admit_txn(&self, txn: &Txn, path: &Path) -> Result<(), Rejection> {
         let mut nested = path.nested.iter();
         for op in path.branch(txn) {
             match op {

@@ -92,15 +92,15 @@ fn no_order_with_a_target_is_ascending() {
 fn old_revisions_read_until_they_are_compacted() {
     let mut s = store(&[("a", "1"), ("a", "2"), ("a", "3")]);
     let at = |revision| Operation::Range(Range { revision, ..range("a", "") });
-    assert_eq!(s.step(&at(5)), Err(Refusal::FutureRevision));
+    assert_eq!(s.step(&at(5)), Err(Rejection::FutureRevision));
     s.step(&Operation::Compact(Compact { revision: 3, physical: false })).unwrap();
-    assert_eq!(s.step(&at(2)), Err(Refusal::Compacted));
+    assert_eq!(s.step(&at(2)), Err(Rejection::Compacted));
     let reply = read(&mut s, Range { revision: 3, ..range("a", "") });
     assert_eq!((&*reply.kvs[0].value, reply.header.revision), (&b"2"[..], 4));
     let again = Operation::Compact(Compact { revision: 3, physical: false });
-    assert_eq!(s.step(&again), Err(Refusal::Compacted));
+    assert_eq!(s.step(&again), Err(Rejection::Compacted));
     let late = Operation::Compact(Compact { revision: 5, physical: false });
-    assert_eq!(s.step(&late), Err(Refusal::FutureRevision));
+    assert_eq!(s.step(&late), Err(Rejection::FutureRevision));
 }
 
 #[test]
@@ -161,10 +161,10 @@ fn a_branch_may_not_write_a_key_twice() {
         let (key, range_end) = (key.into(), end.into());
         Operation::DeleteRange(DeleteRange { key, range_end, prev_kv: false })
     };
-    assert_eq!(txn(vec![put("a", "1"), put("a", "2")]), Err(Refusal::DuplicateKey));
-    assert_eq!(txn(vec![delete("a", "z"), put("k", "2")]), Err(Refusal::DuplicateKey));
+    assert_eq!(txn(vec![put("a", "1"), put("a", "2")]), Err(Rejection::DuplicateKey));
+    assert_eq!(txn(vec![delete("a", "z"), put("k", "2")]), Err(Rejection::DuplicateKey));
     let nested = |op| Operation::Txn(Txn { success: vec![op], ..Txn::default() });
-    assert_eq!(txn(vec![nested(put("k", "1")), put("k", "2")]), Err(Refusal::DuplicateKey));
+    assert_eq!(txn(vec![nested(put("k", "1")), put("k", "2")]), Err(Rejection::DuplicateKey));
     let either =
         Txn { success: vec![put("k", "3")], failure: vec![put("k", "4")], ..Txn::default() };
     assert!(txn(vec![Operation::Txn(either)]).is_ok());
@@ -173,7 +173,7 @@ fn a_branch_may_not_write_a_key_twice() {
     assert_eq!(s.get(b"k").unwrap().version, 1);
     let many = vec![delete("x", ""); TXN_OPERATIONS_MAX + 1];
     let many = Operation::Txn(Txn { success: many, ..Txn::default() });
-    assert_eq!(s.step(&many), Err(Refusal::TooManyOps));
+    assert_eq!(s.step(&many), Err(Rejection::TooManyOps));
 }
 
 #[test]
@@ -184,18 +184,18 @@ fn put_flags_keep_value_and_lease_and_leases_take_their_keys_along() {
         panic!()
     };
     assert_eq!((granted.ttl, s.revision()), (2, 1));
-    assert_eq!(s.step(&Operation::LeaseGrant(grant)), Err(Refusal::LeaseExists));
+    assert_eq!(s.step(&Operation::LeaseGrant(grant)), Err(Rejection::LeaseExists));
     let leased = |key: &str, lease| {
         Operation::Put(Put { key: key.into(), value: "v".into(), lease, ..Put::default() })
     };
-    assert_eq!(s.step(&leased("a", 8)), Err(Refusal::LeaseNotFound));
+    assert_eq!(s.step(&leased("a", 8)), Err(Rejection::LeaseNotFound));
     s.step(&leased("a", 7)).unwrap();
     s.step(&leased("b", 7)).unwrap();
     let keep = Put { key: "a".into(), ignore_value: true, ignore_lease: true, ..Put::default() };
     s.step(&Operation::Put(keep.clone())).unwrap();
     assert_eq!((s.get(b"a").unwrap().lease, &*s.get(b"a").unwrap().value), (7, &b"v"[..]));
     let missing = Operation::Put(Put { key: "x".into(), ..keep });
-    assert_eq!(s.step(&missing), Err(Refusal::KeyNotFound));
+    assert_eq!(s.step(&missing), Err(Rejection::KeyNotFound));
     s.step(&put("b", "free")).unwrap();
     s.step(&leased("c", 7)).unwrap();
     let before = s.revision();

@@ -5,7 +5,7 @@
 //! | `real-time` | a write gets a revision above everything that was shown before it was invoked |
 //! | `stale-read` | a linearizable answer is not older than anything that was shown before the request |
 //! | `watch-stale` | a member creates no watch at an older revision than it had shown before the request |
-//! | `compaction` | nobody reads below an acknowledged compaction, and nobody is refused as compacted without one |
+//! | `compaction` | nobody reads below an acknowledged compaction, and nobody is rejected as compacted without one |
 //!
 //! The greatest revision that was shown before an operation is its *floor* (ops.rs).
 
@@ -90,7 +90,7 @@ pub(crate) fn reads_keys(operation: &Operation) -> bool {
 }
 
 /// Finds linearizable reads below a revision whose compaction was acknowledged before (`compaction`). Also finds
-/// refusals as compacted without such a compaction.
+/// rejections as compacted without such a compaction.
 pub(crate) fn reads_below_compaction(
     ops: &Ops<'_>,
     options: &Options,

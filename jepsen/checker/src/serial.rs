@@ -8,7 +8,7 @@
 //!
 //! A strictly serializable history has no cycle of such edges. Tarjan's strongly connected components find the
 //! cycles. For each component, the check reports a shortest one (`serial`) with its class: G0 (only ww), G1c (ww
-//! and wr), G-single (one rw) or G2 (more). The class ends with «-realtime» if an rt edge is needed.
+//! and wr), G-single (one rw) or G2 (more). The class ends with "-realtime" if an rt edge is needed.
 //!
 //! The order of a key's versions comes from etcd's mod revisions (a whole history), from lists ([`list_append`]),
 //! or from transactions that read and then write ([`registers`], with unique values). If the writer of a version

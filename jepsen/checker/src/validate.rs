@@ -1,16 +1,16 @@
-//! The requests that etcd refuses without looking at its state: missing keys, contradictory flags, and txns that
+//! The requests that etcd rejects without looking at its state: missing keys, contradictory flags, and txns that
 //! are too large or write a key twice.
 
 use std::collections::BTreeSet;
 
 use crate::blob::Blob;
-use crate::model::Refusal;
+use crate::model::Rejection;
 use crate::op::*;
 
 /// Largest number of operations (or compares) at one level of a txn.
 pub const TXN_OPERATIONS_MAX: usize = 128;
-/// Refuses requests that are wrong in every state.
-pub(crate) fn validate(op: &Operation) -> Result<(), Refusal> {
+/// Rejects requests that are wrong in every state.
+pub(crate) fn validate(op: &Operation) -> Result<(), Rejection> {
     match op {
         Operation::Txn(txn) => {
             validate_txn(txn, TXN_OPERATIONS_MAX)?;
@@ -22,24 +22,24 @@ pub(crate) fn validate(op: &Operation) -> Result<(), Refusal> {
     }
 }
 
-fn validate_simple(op: &Operation) -> Result<(), Refusal> {
+fn validate_simple(op: &Operation) -> Result<(), Rejection> {
     match op {
-        Operation::Put(put) if put.key.is_empty() => Err(Refusal::EmptyKey),
+        Operation::Put(put) if put.key.is_empty() => Err(Rejection::EmptyKey),
         Operation::Put(put) if put.ignore_value && !put.value.is_empty() => {
-            Err(Refusal::ValueProvided)
+            Err(Rejection::ValueProvided)
         }
-        Operation::Put(put) if put.ignore_lease && put.lease != 0 => Err(Refusal::LeaseProvided),
-        Operation::Range(range) if range.key.is_empty() => Err(Refusal::EmptyKey),
-        Operation::DeleteRange(delete) if delete.key.is_empty() => Err(Refusal::EmptyKey),
+        Operation::Put(put) if put.ignore_lease && put.lease != 0 => Err(Rejection::LeaseProvided),
+        Operation::Range(range) if range.key.is_empty() => Err(Rejection::EmptyKey),
+        Operation::DeleteRange(delete) if delete.key.is_empty() => Err(Rejection::EmptyKey),
         _ => Ok(()),
     }
 }
 
-fn validate_txn(txn: &Txn, room: usize) -> Result<(), Refusal> {
+fn validate_txn(txn: &Txn, room: usize) -> Result<(), Rejection> {
     let used = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
-    let room = room.checked_sub(used).ok_or(Refusal::TooManyOps)?;
+    let room = room.checked_sub(used).ok_or(Rejection::TooManyOps)?;
     if txn.compare.iter().any(|compare| compare.key.is_empty()) {
-        return Err(Refusal::EmptyKey);
+        return Err(Rejection::EmptyKey);
     }
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
@@ -47,7 +47,7 @@ fn validate_txn(txn: &Txn, room: usize) -> Result<(), Refusal> {
             Operation::Put(_) | Operation::Range(_) | Operation::DeleteRange(_) => {
                 validate_simple(op)?;
             }
-            _ => return Err(Refusal::NotInTxn),
+            _ => return Err(Rejection::NotInTxn),
         }
     }
     Ok(())
@@ -55,9 +55,9 @@ fn validate_txn(txn: &Txn, room: usize) -> Result<(), Refusal> {
 
 type Deletes<'a> = Vec<(&'a Blob, &'a Blob)>;
 
-/// Returns the keys that a branch puts and the ranges that it deletes. Refuses a key that is written twice. Like
+/// Returns the keys that a branch puts and the ranges that it deletes. Rejects a key that is written twice. Like
 /// etcd, this takes the end of an open range literally, so such a delete conflicts with nothing.
-fn writes(branch: &[Operation]) -> Result<(BTreeSet<&Blob>, Deletes<'_>), Refusal> {
+fn writes(branch: &[Operation]) -> Result<(BTreeSet<&Blob>, Deletes<'_>), Rejection> {
     let hit = |deletes: &Deletes<'_>, key: &Blob| {
         deletes.iter().any(|(start, end)| match end.is_empty() {
             true => key == *start,
@@ -77,7 +77,7 @@ fn writes(branch: &[Operation]) -> Result<(BTreeSet<&Blob>, Deletes<'_>), Refusa
         let (then_puts, then_deletes) = writes(&inner.success)?;
         let (else_puts, else_deletes) = writes(&inner.failure)?;
         if then_puts.iter().chain(&else_puts).any(|key| puts.contains(key) || hit(&deletes, key)) {
-            return Err(Refusal::DuplicateKey);
+            return Err(Rejection::DuplicateKey);
         }
         puts.extend(then_puts);
         puts.extend(else_puts);
@@ -87,7 +87,7 @@ fn writes(branch: &[Operation]) -> Result<(BTreeSet<&Blob>, Deletes<'_>), Refusa
     for op in branch {
         let Operation::Put(put) = op else { continue };
         if hit(&deletes, &put.key) || !puts.insert(&put.key) {
-            return Err(Refusal::DuplicateKey);
+            return Err(Rejection::DuplicateKey);
         }
     }
     Ok((puts, deletes))

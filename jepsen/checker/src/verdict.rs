@@ -120,7 +120,7 @@ pub struct Stats {
     pub records: usize,
     /// Operations invoked.
     pub operations: usize,
-    /// Operations that were answered. The next fields have those that were certainly refused, and those with an
+    /// Operations that were answered. The next fields have those that were certainly rejected, and those with an
     /// unknown outcome.
     pub ok: usize,
     /// See `ok`.
@@ -251,7 +251,7 @@ fn limit(violations: &mut Vec<Violation>, most: usize) {
     });
 }
 
-/// Converts the ground truth to a timeline. Refuses it if it has gaps.
+/// Converts the ground truth to a timeline. Rejects it if it has gaps.
 fn timeline(base: i64, truth: &GroundTruth) -> Result<Timeline, Violation> {
     let mut timeline = Timeline::new(base);
     for (revision, changes) in &truth.revisions {

@@ -49,7 +49,7 @@ struct Watcher<'h> {
     ended: bool,
     /// The client has asked for the end, and has no answer yet.
     cancel_asked: bool,
-    /// The first revision wanted. If the request said «from now on», this is known once the watch is created.
+    /// The first revision wanted. If the request said "from now on", this is known once the watch is created.
     start: i64,
     /// The numbers of the changes that it must see, ascending.
     expected: Vec<u32>,
@@ -185,7 +185,7 @@ impl<'h> Run<'_, '_, 'h> {
             _ => None,
         };
         // The client may cancel the watch while the news of a compaction is on its way. Then the server answers
-        // both with «canceled».
+        // both with "canceled".
         let answered = canceled == Some(0) && std::mem::take(&mut watcher.cancel_asked);
         if watcher.ended {
             if !answered {

@@ -121,7 +121,7 @@ fn dirty_read_of_a_value_nobody_wrote_is_found() {
 }
 
 #[test]
-fn dirty_read_of_a_refused_write_is_found() {
+fn dirty_read_of_a_rejected_write_is_found() {
     let mut s = Story::new();
     s.put(1, "a", "1");
     s.add(1, What::Invoke(put("a", "2")));
@@ -453,7 +453,7 @@ fn delete_of_something_that_says_nothing_happened_is_found() {
 }
 
 #[test]
-fn acknowledged_write_that_had_to_be_refused_is_found() {
+fn acknowledged_write_that_had_to_be_rejected_is_found() {
     let mut s = Story::new();
     s.put(1, "a", "1");
     let bad = Put { key: "x".into(), ignore_value: true, ..Put::default() };

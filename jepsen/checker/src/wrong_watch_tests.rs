@@ -213,7 +213,7 @@ fn event_before_the_start_revision_is_found() {
     let all = s.events_of(3..=7);
     s.deliver(1, all);
     s.assert_only("watch-filtered");
-    // «From now on» begins after the revision in the server's confirmation.
+    // "From now on" begins after the revision in the server's confirmation.
     let mut s = watched(WatchRequest { start_revision: 0, ..watch_all() });
     let all = s.events_of(7..=7);
     s.deliver(1, all);

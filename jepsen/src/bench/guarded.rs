@@ -89,8 +89,8 @@ mod tests {
         let found = pb::RangeResponse { kvs: vec![found], ..Default::default() };
         let response = Some(response_op::Response::ResponseRange(found));
         let responses = vec![pb::ResponseOp { response }];
-        let refused = pb::TxnResponse { succeeded: false, responses, ..applied };
-        let answer = Answer::read(&refused.encode_to_vec()).expect("a complete answer");
+        let rejected = pb::TxnResponse { succeeded: false, responses, ..applied };
+        let answer = Answer::read(&rejected.encode_to_vec()).expect("a complete answer");
         assert_eq!((answer.succeeded, answer.revision), (false, 7));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The *gRPC client* is tonic's generated code over one HTTP/2 connection of ours, and it uses different keys. The
 //! *light client* is h2load, which sends one prepared body again and again. It takes a fraction of the gRPC
-//! client's processor time, so the server reaches its limit earlier. It sees only HTTP statuses and not those of
+//! client's CPU time, so the server reaches its limit earlier. It sees only HTTP statuses and not those of
 //! gRPC. So the benchmark counts revisions to know that the puts succeeded.
 
 use std::fs;

@@ -2,11 +2,11 @@
 //!
 //! A *case* is one kind of load. It runs in several rounds. Each round measures both servers one after the other,
 //! and begins with the other one each time. So a slow minute of the machine affects both. The report has the rate
-//! over all rounds, the latencies of all answers, and the server's processor time per operation. That time comes
+//! over all rounds, the latencies of all answers, and the server's CPU time per operation. That time comes
 //! from `/proc/<pid>/stat`, and includes all threads and all members. Ratios above 1 are in Mainstay's favour.
 //!
 //! NB: The client runs on the same cores. With two cores, the rate shows what server *and* client achieve
-//! together. The server's processor time per operation also holds for other machines.
+//! together. The server's CPU time per operation also holds for other machines.
 
 mod cases;
 mod disks;

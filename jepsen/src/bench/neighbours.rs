@@ -44,9 +44,9 @@ const NEIGHBOUR_NICE: i32 = 10;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Neighbour {
     None,
-    /// A program that has nothing to do with the server. A virtual machine whose processors are all busy may lose each of
+    /// A program that has nothing to do with the server. A virtual machine whose CPUs are all busy may lose each of
     /// them for some milliseconds at a time. This case shows how much of the other latencies comes from that.
-    BusyProcessors,
+    BusyCpus,
     Lists(usize),
     Transaction,
     UnreadStreams(usize),
@@ -63,7 +63,7 @@ impl Neighbour {
     /// come last, because etcd ends only a thousand of them in a second, and would disturb the next case.
     const ALL: [Self; 12] = [
         Self::None,
-        Self::BusyProcessors,
+        Self::BusyCpus,
         Self::Lists(1),
         Self::Lists(8),
         Self::Transaction,
@@ -79,7 +79,7 @@ impl Neighbour {
     fn name(self, keys: u64) -> String {
         match self {
             Self::None => "nobody".into(),
-            Self::BusyProcessors => "another program that keeps all processors busy".into(),
+            Self::BusyCpus => "another program that keeps all processors busy".into(),
             Self::Lists(1) => format!("a client that lists {keys} keys"),
             Self::Lists(clients) => format!("{clients} clients that list {keys} keys"),
             Self::Transaction => format!("a transaction of eight sorted ranges over {keys} keys"),
@@ -318,7 +318,7 @@ async fn make_noise(subject: &Subject, neighbour: Neighbour, time: Duration) -> 
         |channel| pb::kv_client::KvClient::new(channel).max_decoding_message_size(usize::MAX);
     match neighbour {
         Neighbour::None => {}
-        Neighbour::BusyProcessors => {
+        Neighbour::BusyCpus => {
             // The threads inherit the neighbour's priority.
             let threads = std::thread::available_parallelism()?.get();
             let until = Instant::now() + time;
@@ -350,7 +350,7 @@ async fn make_noise(subject: &Subject, neighbour: Neighbour, time: Duration) -> 
             let mut ops = vec![pb::RequestOp { request: Some(sorted) }; 8];
             ops.push(pb::RequestOp { request: Some(write) });
             let txn = pb::TxnRequest { success: ops, ..Default::default() };
-            // The server may refuse or cancel this request. Only the small client's latency matters.
+            // The server may reject or cancel this request. Only the small client's latency matters.
             let _ = client(connect(subject).await?).txn(txn).await;
         }
         Neighbour::Deletion => {

@@ -1,6 +1,6 @@
 //! The longest pause of a put while somebody takes a backup or defragments a large store, under full write load.
 //!
-//! A *pause* is the time between two successful answers to one writer, which sends its next put at once. So a refused put
+//! A *pause* is the time between two successful answers to one writer, which sends its next put at once. So a rejected put
 //! does not end a pause. In each round, the same load also runs beside nothing, for as long as the work took. This baseline
 //! shows the pauses that the load and the disk cause by themselves. It would be too low if it were shorter, because a disk is
 //! slow for a moment every few seconds.

@@ -147,7 +147,7 @@ impl Subject {
         Ok((plan, peer))
     }
 
-    /// Returns the processor time of all its processes so far.
+    /// Returns the CPU time of all its processes so far.
     pub fn cpu(&self) -> Duration {
         self.processes.iter().map(Process::cpu).sum()
     }

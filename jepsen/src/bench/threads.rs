@@ -1,6 +1,6 @@
-//! How much processor time does each thread of a server need for one operation?
+//! How much CPU time does each thread of a server need for one operation?
 //!
-//! A thread cannot use more than one processor. So on a machine with many processors, the thread that needs the most time for
+//! A thread cannot use more than one CPU. So on a machine with many CPUs, the thread that needs the most time for
 //! an operation limits the rate. The table shows this limit. The machine for the measurement may be small.
 
 use std::collections::HashMap;
@@ -22,7 +22,7 @@ use super::wire::{Value, Wire, field};
 use crate::channel::Endpoint;
 use crate::process::flags;
 
-/// The start of these cases' names. `--only` takes it, or a longer start such as «threads, 4 serving, mTLS».
+/// The start of these cases' names. `--only` takes it, or a longer start such as "threads, 4 serving, mTLS".
 pub(super) const THREAD_CASE: &str = "threads";
 
 /// The numbers of serving threads, if the server has that flag.

@@ -1,4 +1,4 @@
-//! A light gRPC client. It writes and reads the frames of HTTP/2 itself, because it shares the processors with the
+//! A light gRPC client. It writes and reads the frames of HTTP/2 itself, because it shares the CPUs with the
 //! servers.
 //!
 //! One task owns a [`Wire`] and calls [`Wire::turn`] again and again. Each request has the same few headers, and the

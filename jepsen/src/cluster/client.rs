@@ -1,7 +1,7 @@
 //! A client that records each request and its end.
 //!
 //! A client records a request before it sends it, and the end after the answer. An error counts as a certain
-//! refusal only if its code says so about the request itself. After any other error, the outcome of a write is
+//! rejection only if its code says so about the request itself. After any other error, the outcome of a write is
 //! unknown, and the client never sends it again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -213,7 +213,7 @@ impl Client {
 /// Returns the record for an error.
 fn failure(operation: &Operation, status: &Status) -> What {
     let text = format!("{:?}: {}", status.code(), status.message());
-    let refused = matches!(
+    let rejected = matches!(
         status.code(),
         Code::InvalidArgument
             | Code::NotFound
@@ -223,7 +223,7 @@ fn failure(operation: &Operation, status: &Status) -> What {
     );
     let reads =
         matches!(operation, Operation::Range(_) | Operation::Txn(_)) && !operation.mutates();
-    if refused || reads { What::Fail(text) } else { What::Info(text) }
+    if rejected || reads { What::Fail(text) } else { What::Info(text) }
 }
 
 /// Returns a token for a user.

@@ -64,7 +64,7 @@ pub async fn fill(members: &Members, keys: u64) -> Result<Etcd> {
     }
     for operation in &operations {
         let reply = ask(channel.clone(), operation).await?;
-        let expected = model.step(operation).map_err(|refusal| anyhow::anyhow!("{refusal}"))?;
+        let expected = model.step(operation).map_err(|rejection| anyhow::anyhow!("{rejection}"))?;
         let revision = |reply: &Reply| reply.header().revision;
         ensure!(
             revision(&reply) == revision(&expected),
@@ -117,10 +117,10 @@ pub async fn check_users(members: &Members) -> Result<()> {
         ensure!(found.count == 1, "{} has lost a key", plan.endpoint.address);
         let mut write = Request::new(pb::PutRequest { key: key(1).into(), ..Default::default() });
         write.metadata_mut().insert("token", token.parse()?);
-        let refused = kv.put(write).await.err().map(|status| status.code());
+        let rejected = kv.put(write).await.err().map(|status| status.code());
         ensure!(
-            refused == Some(Code::PermissionDenied),
-            "{} lets a reader write: {refused:?}",
+            rejected == Some(Code::PermissionDenied),
+            "{} lets a reader write: {rejected:?}",
             plan.endpoint.address
         );
     }

@@ -123,7 +123,7 @@ async fn write(kv: KvClient<crate::channel::Channel>, name: String, answered: An
             Ok(Ok(_)) => {
                 answered.lock().unwrap_or_else(PoisonError::into_inner).push((Instant::now(), key));
             }
-            // A refusal comes at once. Without a pause, the next attempt would only load the machine.
+            // A rejection comes at once. Without a pause, the next attempt would only load the machine.
             _ => tokio::time::sleep(Duration::from_millis(2)).await,
         }
     }

@@ -51,7 +51,7 @@ impl Load {
         for (process, workload) in (0..).zip(&workloads) {
             let mut endpoints = members.endpoints();
             if *workload == Workload::Gateway {
-                // The gateway refuses certificates that name a user.
+                // The gateway rejects certificates that name a user.
                 let tls = members.authority.client("gateway", None)?;
                 endpoints.iter_mut().for_each(|endpoint| endpoint.tls = Some(tls.clone()));
             }

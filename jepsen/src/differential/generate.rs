@@ -35,15 +35,15 @@ pub struct Generator {
 }
 
 /// The requests that both servers understand. If a request changes the store of an older reference and a newer
-/// server refuses it, the two stores would differ from then on.
+/// server rejects it, the two stores would differ from then on.
 pub struct Abilities {
     /// `RangeStream`; since 3.7.
     pub stream_ranges: bool,
     /// How deep txns may be nested.
     pub nesting: usize,
-    /// Numbers that are no valid sort option; refused since 3.6.
+    /// Numbers that are no valid sort option; rejected since 3.6.
     pub sort_checked: bool,
-    /// Watches that start at a negative revision; refused since 3.6.
+    /// Watches that start at a negative revision; rejected since 3.6.
     pub start_checked: bool,
 }
 
@@ -183,7 +183,7 @@ impl Generator {
             0..20 => Bytes::new(),
             20..30 => vec![b'v'; self.random.random_range(100..5_000)].into(),
             30 => vec![b'V'; self.random.random_range(5_000..200_000)].into(),
-            // This one must be refused.
+            // This one must be rejected.
             31 if self.once_in(20) => vec![b'V'; 1_600_000].into(),
             _ => format!("value {}", self.random.random_range(0..60)).into(),
         }
@@ -321,7 +321,7 @@ impl Generator {
                 if range.revision < 0 && !self.once_in(4) {
                     range.revision = 0;
                 }
-                // If one operation is refused, the whole txn is. So this is rare as well.
+                // If one operation is rejected, the whole txn is. So this is rare as well.
                 if range.revision > self.revision || range.revision < self.compacted {
                     range.revision = if self.once_in(5) { range.revision } else { 0 };
                 }

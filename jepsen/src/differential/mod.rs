@@ -1,12 +1,12 @@
 //! The differential test. It sends one random stream of requests to Mainstay and to an etcd. Both answers must be
-//! equal, field by field. This includes refusals and watch events.
+//! equal, field by field. This includes rejections and watch events.
 //!
 //! It sends one request at a time, to both servers at once, and draws the next request when both have answered. So
 //! events have the same order on both servers. During the test, both servers are killed and started again on their
 //! data. Before each compaction or kill, and sometimes in between, the test asks the watch streams for progress.
 //! Then it compares all events until that point.
 //!
-//! At the beginning, it sends bad requests one by one. Each must get the right code and text ([`refusals`]).
+//! At the beginning, it sends bad requests one by one. Each must get the right code and text ([`rejections`]).
 //!
 //! A compaction takes effect at once, but its old rows go later. Until then, older etcds may return a hash that
 //! belongs to no state. So the test waits until each compaction is finished: it sends a second, physical one,
@@ -21,7 +21,7 @@
 
 mod compare;
 mod generate;
-mod refusals;
+mod rejections;
 mod request;
 mod side;
 mod tally;
@@ -83,7 +83,7 @@ pub async fn run(options: Options) -> Result<bool> {
             Side::start("server", &options.server, &ours, &options.server_argument, STREAMS),
             Side::start("reference", &options.reference, &theirs, &[], STREAMS),
         );
-        refusals::run(&mut ours?, &mut theirs?).await?
+        rejections::run(&mut ours?, &mut theirs?).await?
     };
     let (ours, theirs) = (directory.join("server"), directory.join("reference"));
     let (ours, theirs) = tokio::join!(
@@ -336,7 +336,7 @@ impl Run {
             self.sent,
             self.options.seed,
             self.rate(),
-            self.tally.refused,
+            self.tally.rejected,
             self.tally.events,
             self.tally.hashes,
             self.generator.revision,

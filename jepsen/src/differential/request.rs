@@ -74,7 +74,7 @@ pub struct Level {
     pub progress: i64,
 }
 
-/// A refusal, from the view of the client.
+/// A rejection, from the view of the client.
 #[derive(Clone, PartialEq)]
 pub struct Error {
     /// gRPC's code.

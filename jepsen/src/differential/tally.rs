@@ -8,20 +8,20 @@ use mainstay_proto::mvccpb;
 
 use super::request::{Answer, Request};
 
-/// Counts by kind, by feature, by refusal.
+/// Counts by kind, by feature, by rejection.
 #[derive(Default)]
 pub struct Tally {
     /// All requests.
     pub requests: u64,
-    /// Refusals.
-    pub refused: u64,
+    /// Rejections.
+    pub rejected: u64,
     /// Events of watchers that were compared.
     pub events: u64,
     /// Hashes of the whole keyspace that were compared.
     pub hashes: u64,
     kinds: BTreeMap<&'static str, u64>,
     features: BTreeMap<&'static str, u64>,
-    refusals: BTreeMap<String, u64>,
+    rejections: BTreeMap<String, u64>,
 }
 
 impl Tally {
@@ -32,9 +32,9 @@ impl Tally {
         self.note_request(request);
         match answer {
             Answer::Error(error) => {
-                self.refused += 1;
+                self.rejected += 1;
                 let text = format!("{}: {:?} {}", request.kind(), error.code, error.message);
-                *self.refusals.entry(text).or_default() += 1;
+                *self.rejections.entry(text).or_default() += 1;
             }
             Answer::HashKv(_) => self.hashes += 1,
             Answer::Watch(said) => {
@@ -44,7 +44,7 @@ impl Tally {
                         ("", _) => "(no text, but the compacted revision)",
                         (reason, _) => reason,
                     };
-                    *self.refusals.entry(format!("{}: {why}", request.kind())).or_default() += 1;
+                    *self.rejections.entry(format!("{}: {why}", request.kind())).or_default() += 1;
                 }
             }
             Answer::Level(streams) => {
@@ -145,6 +145,6 @@ impl Tally {
         println!("of what they asked for and were told, those inside txns included:");
         self.features.iter().for_each(|(feature, count)| println!("  {count:>8} {feature}"));
         println!("refusals:");
-        self.refusals.iter().for_each(|(text, count)| println!("  {count:>8} {text}"));
+        self.rejections.iter().for_each(|(text, count)| println!("  {count:>8} {text}"));
     }
 }

@@ -69,7 +69,7 @@ pub fn read_file(input: &[u8]) -> Result<(), String> {
     files[usize::from(*which) % files.len()] = content;
     let server = DIRECTORY.with(|directory| load(directory.path(), files));
     if let Some(server) = server {
-        // The client may be refused, because its CA may be another one now.
+        // The client may be rejected, because its CA may be another one now.
         let _ = server.judge(&[der(ALICE)]);
     }
     Ok(())

@@ -21,10 +21,10 @@ use super::mutate::mutate;
 use super::{TARGETS, Target};
 use crate::memory;
 
-/// The most processor time that one input may take.
+/// The most CPU time that one input may take.
 const TIME_MAX: Duration = Duration::from_secs(1);
 
-/// If the child needs longer for one input, it hangs. It may wait for the processor, so this is much more than [`TIME_MAX`].
+/// If the child needs longer for one input, it hangs. It may wait for the CPU, so this is much more than [`TIME_MAX`].
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// The most memory that an input may need: a fixed part, and a part for each byte.
@@ -262,11 +262,11 @@ fn remember_panics() {
 fn judge(target: &Target, input: &[u8]) -> Result<(), String> {
     remember_panics();
     memory::begin();
-    let before = processor_time();
+    let before = cpu_time();
     JUDGES.set(true);
     let outcome = catch_unwind(AssertUnwindSafe(|| (target.read)(input)));
     JUDGES.set(false);
-    let (took, held) = (processor_time().saturating_sub(before), memory::peak());
+    let (took, held) = (cpu_time().saturating_sub(before), memory::peak());
     if let Some(panic) = last_panic() {
         return Err(panic);
     }
@@ -280,8 +280,8 @@ fn judge(target: &Target, input: &[u8]) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the processor time of this thread. Other programs on the machine do not change it.
-fn processor_time() -> Duration {
+/// Returns the CPU time of this thread. Other programs on the machine do not change it.
+fn cpu_time() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the kernel writes one value to this place.
     #[allow(unsafe_code)]

@@ -18,7 +18,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use mainstay_runtime::{Disk, DiskFile, Lock, OpenHow};
+use mainstay_runtime::{Disk, DiskFile, Lock, OpenMode};
 use mainstay_store::etcdfile::rows::Facts;
 use mainstay_store::etcdfile::{Image, Wal, Writer, hash_kv, status};
 use mainstay_types::Index;
@@ -84,7 +84,7 @@ impl Memory {
     }
 }
 
-fn refused<T>() -> io::Result<T> {
+fn rejected<T>() -> io::Result<T> {
     Err(io::ErrorKind::PermissionDenied.into())
 }
 
@@ -97,14 +97,14 @@ impl DiskFile for Memory {
         buf[..len].copy_from_slice(&rest[..len]);
         let read = self.read.fetch_add(len as u64 + 1, Ordering::Relaxed);
         if read > PASSES_MAX * (self.bytes.len() as u64 + BUFFER_BYTES) {
-            refused()
+            rejected()
         } else {
             Ok(len)
         }
     }
 
     fn write_at(&self, _buf: &[u8], _offset: u64) -> io::Result<()> {
-        refused()
+        rejected()
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -112,7 +112,7 @@ impl DiskFile for Memory {
     }
 
     fn set_len(&self, _len: u64) -> io::Result<()> {
-        refused()
+        rejected()
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -129,7 +129,7 @@ impl Disk for Directory {
         Arc::new(self.clone())
     }
 
-    fn open(&self, path: &Path, _how: OpenHow) -> io::Result<Box<dyn DiskFile>> {
+    fn open(&self, path: &Path, _how: OpenMode) -> io::Result<Box<dyn DiskFile>> {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let file = self.0.get(name).cloned().ok_or(io::ErrorKind::NotFound)?;
         Ok(Box::new(file))
@@ -140,23 +140,23 @@ impl Disk for Directory {
     }
 
     fn rename(&self, _from: &Path, _to: &Path) -> io::Result<()> {
-        refused()
+        rejected()
     }
 
     fn remove_file(&self, _path: &Path) -> io::Result<()> {
-        refused()
+        rejected()
     }
 
     fn remove_dir_all(&self, _path: &Path) -> io::Result<()> {
-        refused()
+        rejected()
     }
 
     fn create_dir_all(&self, _path: &Path) -> io::Result<()> {
-        refused()
+        rejected()
     }
 
     fn create_dir(&self, _path: &Path) -> io::Result<()> {
-        refused()
+        rejected()
     }
 
     fn sync_dir(&self, _dir: &Path) -> io::Result<()> {
@@ -164,11 +164,11 @@ impl Disk for Directory {
     }
 
     fn exists(&self, path: &Path) -> bool {
-        self.open(path, OpenHow::Read).is_ok()
+        self.open(path, OpenMode::Read).is_ok()
     }
 
     fn lock(&self, _path: &Path) -> io::Result<Lock> {
-        refused()
+        rejected()
     }
 
     fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
@@ -331,7 +331,7 @@ fn correct_metas(bytes: &mut [u8]) {
     }
 }
 
-/// Returns whether the reader refused the file.
+/// Returns whether the reader rejected the file.
 fn database(random: &mut StdRng) -> Result<bool, String> {
     let sound = &databases()[random.random_range(0..databases().len())];
     let mut bytes = sound.bytes.clone();
@@ -371,7 +371,7 @@ fn database(random: &mut StdRng) -> Result<bool, String> {
 }
 
 /// A record of a log: its type and its data.
-type LogRecord = (u64, Option<Vec<u8>>);
+type WalRecord = (u64, Option<Vec<u8>>);
 
 const CHECKSUM: u64 = 4;
 
@@ -397,7 +397,7 @@ fn varint(bytes: &mut &[u8]) -> u64 {
 }
 
 /// Splits a sound segment into its records.
-fn records(mut bytes: &[u8]) -> Vec<LogRecord> {
+fn records(mut bytes: &[u8]) -> Vec<WalRecord> {
     let mut records = Vec::new();
     while bytes.len() >= 8 {
         let (head, rest) = bytes.split_at(8);
@@ -426,7 +426,7 @@ fn records(mut bytes: &[u8]) -> Vec<LogRecord> {
 }
 
 /// Joins records to a segment with correct checksums. Returns the end of each record too.
-fn segment(records: &[LogRecord], checksum: &mut u32) -> (Vec<u8>, Vec<usize>) {
+fn segment(records: &[WalRecord], checksum: &mut u32) -> (Vec<u8>, Vec<usize>) {
     let (mut bytes, mut ends) = (Vec::new(), Vec::new());
     for (kind, data) in records {
         if *kind != CHECKSUM {
@@ -454,7 +454,7 @@ fn segment(records: &[LogRecord], checksum: &mut u32) -> (Vec<u8>, Vec<usize>) {
 /// A sound log of two segments, and what reading returns after a cut between two records.
 struct SoundLog {
     segments: [Vec<u8>; 2],
-    records: [Vec<LogRecord>; 2],
+    records: [Vec<WalRecord>; 2],
     states: Vec<Wal>,
 }
 
@@ -480,12 +480,12 @@ fn logs() -> &'static SoundLog {
         );
         let metadata = first[1].clone();
         // The second segment begins before entry 12.
-        let is_entry = |record: &LogRecord| record.0 == 2;
+        let is_entry = |record: &WalRecord| record.0 == 2;
         let entries = first.iter().enumerate().filter(|(_, record)| is_entry(record));
         let split = entries.map(|(place, _)| place).nth(11).expect("the log has 18 entries");
         let state = first[..split].iter().rev().find(|record| record.0 == 3).cloned();
         let rest = first.split_off(split);
-        let second: Vec<LogRecord> =
+        let second: Vec<WalRecord> =
             [(CHECKSUM, None), metadata].into_iter().chain(state).chain(rest).collect();
         let mut checksum = 0;
         let (one, _) = segment(&first, &mut checksum);
@@ -501,7 +501,7 @@ fn anywhere(random: &mut StdRng, len: usize) -> usize {
     random.random_range(0..len)
 }
 
-/// Returns whether the reader refused the log.
+/// Returns whether the reader rejected the log.
 fn log(random: &mut StdRng) -> Result<bool, String> {
     let sound = logs();
     if random.random_range(0..3) == 0 {
@@ -563,14 +563,14 @@ mod tests {
         let readers: [(fn(&mut StdRng) -> Result<bool, String>, u64); 2] =
             [(database, 1_500), (log, 6_000)];
         for (judge, cases) in readers {
-            let mut refused = 0;
+            let mut rejected = 0;
             for case in 0..cases {
                 match judge(&mut random(&case.to_le_bytes())) {
-                    Ok(is_refused) => refused += u64::from(is_refused),
+                    Ok(is_rejected) => rejected += u64::from(is_rejected),
                     Err(wrong) => panic!("case {case}: {wrong}"),
                 }
             }
-            assert!(refused > cases / 4 && refused < cases, "{refused} of {cases} were refused");
+            assert!(rejected > cases / 4 && rejected < cases, "{rejected} of {cases} were refused");
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Each target has a few valid inputs. [`mutate`] changes them, and [`engine`] passes the results to the target. An input
 //! fails if one of these things happens:
 //! - The code panics, or the process dies.
-//! - The input costs more than a second of processor time, or much more memory than its length explains.
+//! - The input costs more than a second of CPU time, or much more memory than its length explains.
 //! - The target finds that the meaning has changed, for example after another round through the encoder.
 //!
 //! `jepsen fuzz --seconds 60` runs all targets. A failing input is made smaller and printed with the command that replays
@@ -30,7 +30,7 @@ pub struct Target {
     name: &'static str,
     /// Returns valid inputs.
     corpus: fn() -> Vec<Vec<u8>>,
-    /// Reads an input. The error says what is wrong with the decoder. A refused input is no error.
+    /// Reads an input. The error says what is wrong with the decoder. A rejected input is no error.
     read: fn(&[u8]) -> Result<(), String>,
 }
 

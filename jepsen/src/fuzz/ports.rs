@@ -21,7 +21,7 @@ use crate::process::{flags, free_ports};
 /// How long the input's connection may be silent before it is closed.
 const SILENCE: Duration = Duration::from_millis(3);
 
-/// How long the next request may take. Other programs may need the processor meanwhile.
+/// How long the next request may take. Other programs may need the CPU meanwhile.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
 /// The most bytes that are read from a connection. Some requests have an endless answer.

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_is_missing_or_comes_twice_is_refused() {
+    fn a_text_that_is_missing_or_comes_twice_is_rejected() {
         let wrong = apply("a(); a();", &[("X", &edit("a();", "b();")), ("Y", &edit("c", "d"))]);
         let wrong = wrong.expect_err("neither fits");
         assert!(wrong[0].contains("X.edit: `a();` occurs 2 times"), "{wrong:?}");

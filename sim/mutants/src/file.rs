@@ -62,7 +62,7 @@ fn push_line(text: &mut String, line: &str) {
     text.push_str(line.strip_prefix(' ').unwrap_or(line));
 }
 
-/// Refuses a file that lacks information for hunting the defect.
+/// Rejects a file that lacks information for hunting the defect.
 fn judge(mutant: &Mutant) -> Result<(), String> {
     let hunted = !mutant.levels.is_empty();
     let switch = format!("crate::mutants::active(\"{}\")", mutant.id);
@@ -115,13 +115,13 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_plant_its_defect_is_refused() {
-        let refused = |text: &str| parse("X1", text).expect_err("it is refused");
-        assert!(refused(&GOOD.replace("X1", "X2")).contains("switch"));
-        assert!(refused(&GOOD.replace("levels", "level")).contains("line 2"));
-        assert!(refused(&GOOD.replace("unit", "L1")).contains("tests"));
-        assert!(refused(&GOOD.replace("- one", "one")).contains("line 7"));
-        assert!(refused("defect: it is not planted\n").contains("note"));
-        assert!(refused(&GOOD.replace("checks", "draws: users\nchecks")).contains("L1"));
+    fn a_file_that_cannot_plant_its_defect_is_rejected() {
+        let rejected = |text: &str| parse("X1", text).expect_err("it is refused");
+        assert!(rejected(&GOOD.replace("X1", "X2")).contains("switch"));
+        assert!(rejected(&GOOD.replace("levels", "level")).contains("line 2"));
+        assert!(rejected(&GOOD.replace("unit", "L1")).contains("tests"));
+        assert!(rejected(&GOOD.replace("- one", "one")).contains("line 7"));
+        assert!(rejected("defect: it is not planted\n").contains("note"));
+        assert!(rejected(&GOOD.replace("checks", "draws: users\nchecks")).contains("L1"));
     }
 }

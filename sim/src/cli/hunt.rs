@@ -131,17 +131,17 @@ fn run_tests(hunted: &[(&'static Mutant, Level)], found: &Found<'_>) -> Result<(
 
 fn hunt_seeds(args: &Hunt, tasks: Vec<(&'static Mutant, Level)>, found: &Found<'_>) {
     let effort = Effort { hunts: args.hunts.max(1), seeds: args.seeds, seconds: args.seconds };
-    // Processor time bounds a hunt, so that a busy machine makes it no shorter; what a seed does is
+    // CPU time bounds a hunt, so that a busy machine makes it no shorter; what a seed does is
     // decided by the seed alone.
     let threads = args.threads.max(1);
     let share = effort.seconds as f64 * threads as f64 / effort.hunts as f64;
     let begin = || {
         let flag = Arc::<AtomicBool>::default();
         let raised = Arc::clone(&flag);
-        let until = super::processor_seconds() + share;
+        let until = super::cpu_seconds() + share;
         drop(std::thread::spawn(move || {
             // Whoever holds the other end may have been quicker: then nobody is left to tell.
-            while super::processor_seconds() < until && Arc::strong_count(&raised) > 1 {
+            while super::cpu_seconds() < until && Arc::strong_count(&raised) > 1 {
                 std::thread::sleep(Duration::from_millis(20));
             }
             raised.store(true, Ordering::Relaxed);

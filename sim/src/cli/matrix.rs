@@ -83,7 +83,7 @@ fn power(args: &CrashMatrix) -> bool {
             row.losses,
             row.images,
             row.fresh,
-            row.refused,
+            row.rejected,
             row.recovered,
             row.crashed_again,
             row.deeper_images
@@ -101,7 +101,7 @@ fn power(args: &CrashMatrix) -> bool {
         losses: sum(|r| r.losses),
         images: sum(|r| r.images),
         fresh: sum(|r| r.fresh),
-        refused: sum(|r| r.refused),
+        rejected: sum(|r| r.rejected),
         recovered: sum(|r| r.recovered),
         crashed_again: sum(|r| r.crashed_again),
         deeper_images: sum(|r| r.deeper_images),

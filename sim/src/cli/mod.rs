@@ -319,7 +319,7 @@ fn run_storm(args: &Storm) -> bool {
     let options = storm::Options { standard: args.standard, ..Default::default() };
     let mut counts = storm::Counts::default();
     let (mut simulated, mut held, mut failed) = (0, 0, Vec::new());
-    let began = processor_seconds();
+    let began = cpu_seconds();
     let mut told = swarm::wall_now();
     sim::switch::activate(args.mutant.as_slice());
     for seed in seeds.clone() {
@@ -351,7 +351,7 @@ fn run_storm(args: &Storm) -> bool {
         }
     }
     if args.seed.is_none() {
-        let (took, simulated) = (processor_seconds() - began, simulated as f64 / 1e6);
+        let (took, simulated) = (cpu_seconds() - began, simulated as f64 / 1e6);
         println!("{held} seeds held, failed {failed:?}: {counts:?}");
         println!(
             "{:.1} cluster hours in {took:.1} s of one core: {:.0}× real time, {:.1} h a minute",
@@ -386,8 +386,8 @@ fn write_trace(args: &Trace) -> bool {
     true
 }
 
-/// Returns the processor time that this process has used. Other processes on the same core do not change it.
-fn processor_seconds() -> f64 {
+/// Returns the CPU time that this process has used. Other processes on the same core do not change it.
+fn cpu_seconds() -> f64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call writes the struct it is given.
     #[allow(unsafe_code)]

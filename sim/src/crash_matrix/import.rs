@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mainstay_store::datadir::import::import;
-use mainstay_store::datadir::{self, Places};
+use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::wal::Log;
 
 use super::member::{Came, Content, LOG, close, picture};
@@ -55,8 +55,8 @@ fn broken(what: String) -> Row {
     row
 }
 
-fn places(host: &HostDisk) -> Places {
-    Places::new(&host.root().join("data"), None)
+fn paths(host: &HostDisk) -> DataDirPaths {
+    DataDirPaths::new(&host.root().join("data"), None)
 }
 
 /// Runs the import in a process of its own.
@@ -65,14 +65,14 @@ fn run(host: &Arc<HostDisk>, call: Option<u64>) -> Result<(), String> {
     if let Some(call) = call {
         host.crash_in(call);
     }
-    let done = import(&disk, &places(host), LOG, || 0x5eed, |_| (), &|_, _| ());
+    let done = import(&disk, &paths(host), LOG, || 0x5eed, |_| (), &|_, _| ());
     host.freeze();
     done.map_err(|error| format!("the import fails: {error}"))
 }
 
 /// Compares the log with what the member has promised as etcd.
 fn promises(host: &Arc<HostDisk>, cluster: &Cluster, member: &Stopped) -> Result<(), String> {
-    let log = Log::open(&host.boot(), &places(host).log, LOG);
+    let log = Log::open(&host.boot(), &paths(host).log, LOG);
     let compared = match log {
         Ok((_, found)) => member.compare(cluster, &found),
         Err(error) => Err(error.to_string()),
@@ -110,12 +110,12 @@ struct Seen {
 impl Seen {
     /// Starts the member. Returns `None` if there is none.
     fn of(host: &Arc<HostDisk>) -> Result<Option<Self>, String> {
-        let (disk, places) = (host.boot(), places(host));
-        if !datadir::exists(&disk, &places) {
+        let (disk, paths) = (host.boot(), paths(host));
+        if !datadir::exists(&disk, &paths) {
             return Ok(None);
         }
-        let lock = datadir::take(&disk, &places).map_err(|error| error.to_string())?;
-        let boot = || datadir::boot(&disk, &places, lock, LOG, 1);
+        let lock = datadir::take(&disk, &paths).map_err(|error| error.to_string())?;
+        let boot = || datadir::boot(&disk, &paths, lock, LOG, 1);
         let booted = catch_unwind(AssertUnwindSafe(boot)).map_err(|_| "the start panics")?;
         let booted = booted.map_err(|error| format!("the member does not start: {error}"))?;
         let data = picture(&booted.machine);
@@ -177,7 +177,7 @@ impl Trial for Import {
         run(host, None)?;
         // The import must not have relied on data that was only in the page cache.
         host.power_loss(Persistence::Nothing, &mut Rng::new(0, "again"));
-        if places(host).log.join("takeover").exists() {
+        if paths(host).log.join("takeover").exists() {
             return Err("the second import leaves its working directory behind".to_owned());
         }
         let seen = Seen::of(host)?.ok_or("the second import made no member")?;

@@ -11,16 +11,16 @@ use mainstay_runtime::Lock;
 use mainstay_store::cluster::{Change, Member as ClusterMember};
 use mainstay_store::codec::messages;
 use mainstay_store::command::{AuthOp, Command, DeleteRange, KeyRange, Op, Put, Range, RequestId};
-use mainstay_store::datadir::{self, NewMember, Places};
+use mainstay_store::datadir::{self, DataDirPaths, NewMember};
 use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
 use mainstay_store::storage::{Storage, StorageOptions};
-use mainstay_store::wal::{self, Log, LogBatch, LogOptions, LogRecord, Mark};
+use mainstay_store::wal::{self, Log, Mark, WalBatch, WalOptions, WalRecord};
 use mainstay_types::{ClusterId, Index, LeaseId, LogPosition, NodeId, Term};
 
 use crate::disk::{HostDisk, SimDisk};
 
 /// The segments are small, so that the log soon begins another one.
-pub(super) const LOG: LogOptions = LogOptions { segment_bytes: 3_072, unsynced: false };
+pub(super) const LOG: WalOptions = WalOptions { segment_bytes: 3_072, unsynced: false };
 
 /// The story: all entries, and the state that clients must see after each of them.
 pub(super) struct Reference {
@@ -181,7 +181,7 @@ pub(super) struct Promise {
 pub(super) struct Stage<'a> {
     pub(super) reference: &'a Reference,
     pub(super) disk: SimDisk,
-    pub(super) places: Places,
+    pub(super) paths: DataDirPaths,
     pub(super) log: Option<Log>,
     pub(super) machine: Option<Machine>,
     lock: Option<Lock>,
@@ -195,8 +195,8 @@ pub(super) fn said<T, E: std::fmt::Display>(result: Result<T, E>) -> Result<T, S
     result.map_err(|error| error.to_string())
 }
 
-fn places(root: &Path) -> Places {
-    Places::new(&root.join("data"), None)
+fn paths(root: &Path) -> DataDirPaths {
+    DataDirPaths::new(&root.join("data"), None)
 }
 
 impl<'a> Stage<'a> {
@@ -205,7 +205,7 @@ impl<'a> Stage<'a> {
         Self {
             reference,
             disk: host.boot(),
-            places: places(host.root()),
+            paths: paths(host.root()),
             log: None,
             machine: None,
             lock: None,
@@ -218,8 +218,8 @@ impl<'a> Stage<'a> {
         if fresh {
             return;
         }
-        let lock = datadir::take(&self.disk, &self.places).expect("nobody has it");
-        let booted = datadir::boot(&self.disk, &self.places, lock, LOG, 1);
+        let lock = datadir::take(&self.disk, &self.paths).expect("nobody has it");
+        let booted = datadir::boot(&self.disk, &self.paths, lock, LOG, 1);
         let booted = booted.expect("the prepared member starts");
         let content = Content {
             mark: booted.restored.base,
@@ -241,7 +241,7 @@ impl<'a> Stage<'a> {
 
     /// Creates the member, with the founders' entries.
     pub(super) fn found(&mut self) -> Act {
-        let lock = said(datadir::take(&self.disk, &self.places))?;
+        let lock = said(datadir::take(&self.disk, &self.paths))?;
         self.lock = Some(lock);
         let entries = self.reference.story(1, FOUNDERS).to_vec();
         let last = entries.last().expect("there are founders").position();
@@ -251,7 +251,7 @@ impl<'a> Stage<'a> {
         (self.promise.synced, self.promise.next) = (content.clone(), content);
         (self.promise.stored, self.promise.stored_next) = (last.index, last.index);
         let new_member = NewMember { id, cluster_id, entries };
-        said(datadir::create(&self.disk, &self.places, &new_member, LOG, || 0x5eed, |_| ()))?;
+        said(datadir::create(&self.disk, &self.paths, &new_member, LOG, || 0x5eed, |_| ()))?;
         self.promise.founded = true;
         Ok(())
     }
@@ -272,7 +272,7 @@ impl<'a> Stage<'a> {
 
     /// Appends without a sync.
     pub(super) fn pend(&mut self, entries: &[Entry], hard: Option<HardState>) -> Act {
-        let records: Vec<LogRecord> = entries.iter().map(record).collect();
+        let records: Vec<WalRecord> = entries.iter().map(record).collect();
         let next = &mut self.promise.next;
         let mut truncate_from = None;
         if let Some(first) = entries.first() {
@@ -284,7 +284,7 @@ impl<'a> Stage<'a> {
         }
         next.hard = hard.unwrap_or(next.hard);
         let hard_state = hard.map(stored);
-        said(self.log().append(LogBatch { hard_state, truncate_from, entries: &records }))
+        said(self.log().append(WalBatch { hard_state, truncate_from, entries: &records }))
     }
 
     /// Syncs the appended entries. From then on, they are promised.
@@ -341,10 +341,10 @@ impl<'a> Stage<'a> {
     }
 }
 
-fn record(entry: &Entry) -> LogRecord {
+fn record(entry: &Entry) -> WalRecord {
     let (kind, data) = messages::encode_payload(&entry.payload);
     let kind = u8::try_from(kind).expect("there are three kinds of entries");
-    LogRecord { index: entry.index, term: entry.term, kind, data }
+    WalRecord { index: entry.index, term: entry.term, kind, data }
 }
 
 fn stored(hard: HardState) -> wal::HardState {
@@ -358,7 +358,7 @@ pub(super) enum Came {
     /// There is no member, and none was promised.
     Fresh,
     /// The start failed.
-    Refused(String),
+    Rejected(String),
 }
 
 /// Starts on an image twice, and compares the result with what was promised. An error means a broken promise.
@@ -379,7 +379,7 @@ pub(super) fn recover(
         Ok(seen) => {
             Err(format!("the second start finds {seen:?}, but the first one found {first:?}"))
         }
-        Err(Came::Refused(error)) => {
+        Err(Came::Rejected(error)) => {
             Err(format!("the first start succeeded, but the second one refused: {error}"))
         }
         Err(_) => Err("the second start finds no member".to_owned()),
@@ -393,21 +393,21 @@ fn look(
     promise: &Promise,
 ) -> Result<Result<(Content, Index), Came>, String> {
     let disk = host.boot();
-    let places = places(host.root());
-    let lock = match datadir::take(&disk, &places) {
+    let paths = paths(host.root());
+    let lock = match datadir::take(&disk, &paths) {
         Ok(lock) => lock,
-        Err(error) => return Ok(Err(Came::Refused(error.to_string()))),
+        Err(error) => return Ok(Err(Came::Rejected(error.to_string()))),
     };
-    if !datadir::exists(&disk, &places) {
+    if !datadir::exists(&disk, &paths) {
         if promise.founded {
             return Err("the member is gone".to_owned());
         }
         return Ok(Err(Came::Fresh));
     }
-    let boot = || datadir::boot(&disk, &places, lock, LOG, 1);
+    let boot = || datadir::boot(&disk, &paths, lock, LOG, 1);
     let booted = match catch_unwind(AssertUnwindSafe(boot)) {
         Ok(Ok(booted)) => booted,
-        Ok(Err(error)) => return Ok(Err(Came::Refused(error.to_string()))),
+        Ok(Err(error)) => return Ok(Err(Came::Rejected(error.to_string()))),
         Err(_) => return Err("the start panics".to_owned()),
     };
     let applied = booted.machine.applied();
@@ -486,12 +486,12 @@ fn brief(content: &Content) -> String {
 pub(super) fn boot_and_die(host: &Arc<HostDisk>, call: u64) {
     let disk = host.boot();
     host.crash_in(call);
-    let places = places(host.root());
-    let Ok(lock) = datadir::take(&disk, &places) else { return };
-    if !datadir::exists(&disk, &places) {
+    let paths = paths(host.root());
+    let Ok(lock) = datadir::take(&disk, &paths) else { return };
+    if !datadir::exists(&disk, &paths) {
         return;
     }
-    if let Ok(booted) = datadir::boot(&disk, &places, lock, LOG, 1) {
+    if let Ok(booted) = datadir::boot(&disk, &paths, lock, LOG, 1) {
         drop(booted.log);
         close(booted.machine);
     }

@@ -7,7 +7,7 @@ use mainstay_raft::{Entry, HardState};
 use mainstay_runtime::Disk;
 use mainstay_store::machine::snapshot::{Receiver, Sender};
 use mainstay_store::machine::{Machine, MachineOptions};
-use mainstay_store::mvcc::ScrubProgress;
+use mainstay_store::mvcc::CompactionProgress;
 use mainstay_store::storage::{Copied, Storage, StorageOptions, generations};
 use mainstay_types::{Index, NodeId, Term};
 
@@ -104,7 +104,7 @@ fn rotate(stage: &mut Stage<'_>) -> Act {
             index += 1;
             assert!(index < 40, "the segments are too large for the story");
         }
-        if let Some(job) = stage.log().spare_job() {
+        if let Some(job) = stage.log().preallocate_job() {
             said(job.run())?;
         }
     }
@@ -204,10 +204,10 @@ fn compact(stage: &mut Stage<'_>) -> Act {
     stage.apply(33);
     stage.flush()?;
     let (storage, store) = (stage.machine().storage(), stage.machine().reader().store());
-    assert!(store.scrub_pending(), "the story has compacted by then");
+    assert!(store.compaction_pending(), "the story has compacted by then");
     loop {
-        let stepped = said(storage.maintenance(|txn| store.scrub_step(txn, 5)))?;
-        if said(stepped)? == ScrubProgress::Idle {
+        let stepped = said(storage.maintenance(|txn| store.compaction_step(txn, 5)))?;
+        if said(stepped)? == CompactionProgress::Idle {
             return Ok(());
         }
     }
@@ -235,7 +235,7 @@ fn peer(stage: &Stage<'_>) -> (tempfile::TempDir, Machine) {
 fn receive_into(stage: &mut Stage<'_>) -> Result<(std::path::PathBuf, Storage), String> {
     let (_dir, machine) = peer(stage);
     let built = (|| {
-        let dir = said(generations::fresh(&stage.disk, &stage.places.stores))?;
+        let dir = said(generations::fresh(&stage.disk, &stage.paths.stores))?;
         let options = StorageOptions::default();
         let mut receiver = said(Receiver::create(&dir, options, stage.reference.cluster))?;
         let mut sender = Sender::new(&machine);
@@ -262,7 +262,7 @@ fn install(stage: &mut Stage<'_>) -> Act {
     // From here on, the new store may be the active one.
     stage.promise.stored_next = position.index;
     stage.promise.installs = Some(position);
-    let switched = said(generations::switch(&stage.disk, &stage.places.stores, &dir));
+    let switched = said(generations::switch(&stage.disk, &stage.paths.stores, &dir));
     if let Err(error) = switched {
         storage.close().wait();
         return Err(error);
@@ -279,7 +279,7 @@ fn install(stage: &mut Stage<'_>) -> Act {
 /// meanwhile. The very last one comes after the last piece, so the copy gets it only as a change.
 fn defragment(stage: &mut Stage<'_>) -> Act {
     let storage = stage.machine().storage();
-    let (old, new) = (storage.dir(), said(generations::fresh(&stage.disk, &stage.places.stores))?);
+    let (old, new) = (storage.dir(), said(generations::fresh(&stage.disk, &stage.paths.stores))?);
     said(storage.begin_copy(&new, StorageOptions::default()))?;
     let mut applied = stage.machine().applied().index.0;
     let end = u64::try_from(stage.reference.entries.len()).expect("few");
@@ -293,8 +293,8 @@ fn defragment(stage: &mut Stage<'_>) -> Act {
     assert!(applied == end - 1, "the pieces are too large for the story");
     stage.apply(end);
     stage.flush()?;
-    let prepare = |dir: &Path| generations::prepare(&stage.disk, &stage.places.stores, dir);
-    let switch = || generations::switch_prepared(&stage.disk, &stage.places.stores);
+    let prepare = |dir: &Path| generations::prepare(&stage.disk, &stage.paths.stores, dir);
+    let switch = || generations::switch_prepared(&stage.disk, &stage.paths.stores);
     said(storage.finish_copy(prepare, switch))?.wait();
     said(stage.disk.remove_dir_all(&old))
 }

@@ -1,7 +1,7 @@
 //! Flips one bit of every byte in a small member's files. After each flip, it starts the member, asks it
 //! everything, gives it its last entries, and starts it again.
 //!
-//! A flip may be *harmless*: then every answer is right. Or it is *noticed*: the start refuses, a read is refused,
+//! A flip may be *harmless*: then every answer is right. Or it is *noticed*: the start rejects, a read is rejected,
 //! or the member stops. There must never be a *wrong* answer.
 //!
 //! LMDB reads its pages without checksums, and may follow a damaged page number even out of its map. So each test
@@ -16,9 +16,9 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use mainstay_store::datadir::{self, Places};
+use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::machine::Machine;
-use mainstay_store::mvcc::ScrubProgress;
+use mainstay_store::mvcc::CompactionProgress;
 
 use super::member::{LOG, Reference, Stage, close, picture};
 use super::{Machine as Computer, operations};
@@ -29,8 +29,8 @@ pub enum Verdict {
     /// Every answer is right, even after more entries and a restart.
     Harmless,
     /// The member refuses to start.
-    Refused,
-    /// A read is refused, or the member stops.
+    Rejected,
+    /// A read is rejected, or the member stops.
     Noticed,
     /// The process dies of a signal, or hangs and must be killed.
     Died,
@@ -46,7 +46,7 @@ impl Verdict {
     /// All results.
     pub const ALL: [Self; 7] = [
         Self::Harmless,
-        Self::Refused,
+        Self::Rejected,
         Self::Noticed,
         Self::NoticedLater,
         Self::Died,
@@ -58,7 +58,7 @@ impl Verdict {
     pub fn name(self) -> &'static str {
         match self {
             Self::Harmless => "harmless",
-            Self::Refused => "refused",
+            Self::Rejected => "refused",
             Self::Noticed => "noticed",
             Self::NoticedLater => "noticed later",
             Self::Died => "died",
@@ -111,7 +111,7 @@ fn prepare(root: &Path) {
 
 /// Returns the store's file and the log's segments.
 fn files(root: &Path) -> Vec<String> {
-    let places = Places::new(&root.join("data"), None);
+    let paths = DataDirPaths::new(&root.join("data"), None);
     let below = |dir: &Path| {
         let entries = std::fs::read_dir(dir).expect("the directory is there");
         let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("one").path()).collect();
@@ -119,7 +119,7 @@ fn files(root: &Path) -> Vec<String> {
         paths
     };
     let mut found = Vec::new();
-    for path in below(&places.stores) {
+    for path in below(&paths.stores) {
         if path.is_dir() {
             found.push(path.join("data.mdb"));
         } else {
@@ -127,7 +127,7 @@ fn files(root: &Path) -> Vec<String> {
         }
     }
     found.extend(
-        below(&places.log).into_iter().filter(|p| p.extension().is_some_and(|e| e == "raft")),
+        below(&paths.log).into_iter().filter(|p| p.extension().is_some_and(|e| e == "raft")),
     );
     let name = |path: PathBuf| {
         path.strip_prefix(root).expect("it is below").to_str().expect("plain names").to_owned()
@@ -217,7 +217,7 @@ fn judge(computer: &Computer, reference: &Reference) -> (Verdict, String) {
         Err(_) => Seen::Noticed,
     };
     match first {
-        Seen::Refused => (Verdict::Refused, String::new()),
+        Seen::Rejected => (Verdict::Rejected, String::new()),
         Seen::Wrong(words) => (Verdict::Wrong, words),
         _ => (Verdict::Noticed, String::new()),
     }
@@ -233,7 +233,7 @@ fn second(computer: &Computer, reference: &Reference) -> (Verdict, String) {
 
 enum Seen {
     Right,
-    Refused,
+    Rejected,
     Noticed,
     Wrong(String),
 }
@@ -242,11 +242,11 @@ enum Seen {
 /// to the file. `Err` is a panic, which means that the member stops.
 fn look(computer: &Computer, reference: &Reference, goes_on: bool) -> std::thread::Result<Seen> {
     let disk = computer.host.boot();
-    let places = Places::new(&computer.root().join("data"), None);
+    let paths = DataDirPaths::new(&computer.root().join("data"), None);
     let act = AssertUnwindSafe(|| {
-        let Ok(lock) = datadir::take(&disk, &places) else { return Seen::Refused };
-        let Ok(booted) = datadir::boot(&disk, &places, lock, LOG, 1) else {
-            return Seen::Refused;
+        let Ok(lock) = datadir::take(&disk, &paths) else { return Seen::Rejected };
+        let Ok(booted) = datadir::boot(&disk, &paths, lock, LOG, 1) else {
+            return Seen::Rejected;
         };
         drop(booted.log);
         let mut machine = booted.machine;
@@ -263,7 +263,7 @@ fn look(computer: &Computer, reference: &Reference, goes_on: bool) -> std::threa
     seen
 }
 
-/// Compares every answer with the right one. A refusal does not count as wrong.
+/// Compares every answer with the right one. A rejection does not count as wrong.
 fn asked(machine: &Machine, reference: &Reference) -> Seen {
     let (seen, wanted) = (picture(machine), reference.picture(machine.applied().index));
     if seen == wanted {
@@ -287,8 +287,8 @@ fn go_on(machine: &mut Machine, reference: &Reference) -> Seen {
         return Seen::Noticed;
     }
     loop {
-        match storage.maintenance(|txn| store.scrub_step(txn, 100)) {
-            Ok(Ok(ScrubProgress::Idle)) => break,
+        match storage.maintenance(|txn| store.compaction_step(txn, 100)) {
+            Ok(Ok(CompactionProgress::Idle)) => break,
             Ok(Ok(_)) => {}
             _ => return Seen::Noticed,
         }

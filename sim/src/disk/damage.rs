@@ -15,7 +15,7 @@ use crate::trace::lock;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteDamage {
     /// One bit is flipped.
-    Rot,
+    Corruption,
     /// The data goes elsewhere in the file, to a sector's boundary.
     Misdirected,
     /// The data is not written at all.

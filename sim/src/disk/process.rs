@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mainstay_runtime::{Disk, DiskFile, Lock, OpenHow};
+use mainstay_runtime::{Disk, DiskFile, Lock, OpenMode};
 
 use super::damage::{flip, is_log};
 use super::undo::NameOp;
@@ -61,20 +61,20 @@ impl Disk for SimDisk {
         Arc::new(self.clone())
     }
 
-    fn open(&self, path: &Path, how: OpenHow) -> io::Result<Box<dyn DiskFile>> {
-        self.host.operation(self.epoch, matches!(how, OpenHow::Create | OpenHow::CreateNew))?;
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<Box<dyn DiskFile>> {
+        self.host.operation(self.epoch, matches!(how, OpenMode::Create | OpenMode::CreateNew))?;
         self.host.has_descriptor()?;
         let fresh = !path.exists();
-        if fresh && matches!(how, OpenHow::Create | OpenHow::CreateNew) {
+        if fresh && matches!(how, OpenMode::Create | OpenMode::CreateNew) {
             self.host.needs_room(0)?;
         }
         let file = match how {
-            OpenHow::Read => File::open(path)?,
-            OpenHow::Write => File::options().read(true).write(true).open(path)?,
-            OpenHow::Create => {
+            OpenMode::Read => File::open(path)?,
+            OpenMode::Write => File::options().read(true).write(true).open(path)?,
+            OpenMode::Create => {
                 File::options().read(true).write(true).create(true).truncate(true).open(path)?
             }
-            OpenHow::CreateNew => {
+            OpenMode::CreateNew => {
                 File::options().read(true).write(true).create_new(true).open(path)?
             }
         };
@@ -82,7 +82,7 @@ impl Disk for SimDisk {
             let dir = path.parent().unwrap_or(Path::new("")).to_owned();
             lock(&self.host.state).names.push(NameOp::Created { dir, path: path.to_owned() });
         }
-        let owner = if how == OpenHow::Read {
+        let owner = if how == OpenMode::Read {
             // The tracker needs a handle of its own that can write, because it resets files after a power loss.
             let writable = File::options().read(true).write(true).open(path)?;
             self.host.track(&writable, self.epoch)?
@@ -221,7 +221,7 @@ impl DiskFile for SimFile {
         };
         match how {
             WriteDamage::Lost => self.owner.host.operation(self.owner.epoch, true),
-            WriteDamage::Rot => {
+            WriteDamage::Corruption => {
                 let mut rotten = buf.to_vec();
                 flip(&mut rotten, noise);
                 self.owner.write(&self.file, &rotten, offset, false)

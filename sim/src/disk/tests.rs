@@ -1,8 +1,8 @@
 use std::os::fd::AsRawFd;
 
-use mainstay_runtime::{Disk as _, OpenHow};
+use mainstay_runtime::{Disk as _, OpenMode};
 use mainstay_store::storage::{ChangeSet, Storage, StorageOptions, Table, Write};
-use mainstay_store::wal::{Log, LogBatch, LogOptions, LogRecord};
+use mainstay_store::wal::{Log, WalBatch, WalOptions, WalRecord};
 use mainstay_types::{Index, LogPosition, Term};
 
 use super::*;
@@ -28,7 +28,7 @@ fn a_kill_keeps_what_was_written_and_a_power_loss_what_was_synced() {
     check(|host| {
         let disk = host.boot();
         let path = host.root().join("f");
-        let file = disk.open(&path, OpenHow::CreateNew).unwrap();
+        let file = disk.open(&path, OpenMode::CreateNew).unwrap();
         disk.sync_dir(host.root()).unwrap();
         file.write_at(b"synced", 0).unwrap();
         file.sync_data().unwrap();
@@ -37,9 +37,9 @@ fn a_kill_keeps_what_was_written_and_a_power_loss_what_was_synced() {
         host.freeze();
         assert_eq!(written(&host, "f"), b"SYNcedmore");
         assert!(file.write_at(b"x", 0).is_err() && file.sync_data().is_err());
-        assert!(disk.open(&path, OpenHow::Read).is_err());
+        assert!(disk.open(&path, OpenMode::Read).is_err());
         let disk = host.boot();
-        let file = disk.open(&path, OpenHow::Write).unwrap();
+        let file = disk.open(&path, OpenMode::Write).unwrap();
         assert_eq!(file.len().unwrap(), 10);
         host.power_loss(Persistence::Nothing, &mut Rng::new(1, "test"));
         assert_eq!(written(&host, "f"), b"synced");
@@ -54,7 +54,7 @@ fn each_persistence_model_leaves_what_it_says() {
         check(|host| {
             for round in 0..64 {
                 let disk = host.boot();
-                let file = disk.open(&host.root().join("f"), OpenHow::Create).unwrap();
+                let file = disk.open(&host.root().join("f"), OpenMode::Create).unwrap();
                 disk.sync_dir(host.root()).unwrap();
                 file.write_at(&[b'.'; 1024], 0).unwrap();
                 file.sync_data().unwrap();
@@ -81,14 +81,14 @@ fn lengths_and_names_are_rolled_back_too() {
     check(|host| {
         let disk = host.boot();
         let (f, g) = (host.root().join("f"), host.root().join("g"));
-        let file = disk.open(&f, OpenHow::CreateNew).unwrap();
+        let file = disk.open(&f, OpenMode::CreateNew).unwrap();
         file.write_at(b"0123456789", 0).unwrap();
         file.sync_data().unwrap();
         disk.sync_dir(host.root()).unwrap();
         file.set_len(4).unwrap();
         file.set_len(20).unwrap();
         disk.rename(&f, &g).unwrap();
-        disk.open(&f, OpenHow::CreateNew).unwrap();
+        disk.open(&f, OpenMode::CreateNew).unwrap();
         host.power_loss(Persistence::Nothing, &mut Rng::new(1, "test"));
         assert_eq!(written(&host, "f"), b"0123456789");
         assert!(!g.exists());
@@ -106,14 +106,14 @@ fn lengths_and_names_are_rolled_back_too() {
 fn a_full_disk_takes_overwrites_only() {
     check(|host| {
         let disk = host.boot();
-        let file = disk.open(&host.root().join("f"), OpenHow::CreateNew).unwrap();
+        let file = disk.open(&host.root().join("f"), OpenMode::CreateNew).unwrap();
         file.write_at(b"0123", 0).unwrap();
         host.set_full(true);
         file.write_at(b"ab", 2).unwrap();
         let full =
             |result: io::Result<()>| result.unwrap_err().raw_os_error() == Some(libc::ENOSPC);
         assert!(full(file.write_at(b"x", 4)) && full(file.set_len(5)));
-        assert!(full(disk.open(&host.root().join("g"), OpenHow::CreateNew).map(drop)));
+        assert!(full(disk.open(&host.root().join("g"), OpenMode::CreateNew).map(drop)));
         assert_eq!(disk.free_bytes(host.root()).unwrap(), 0);
         host.set_full(false);
         file.write_at(b"x", 4).unwrap();
@@ -135,7 +135,7 @@ fn a_full_disk_takes_overwrites_only() {
 fn what_a_failed_sync_was_to_write_is_lost_though_later_syncs_succeed() {
     check(|host| {
         let disk = host.boot();
-        let file = disk.open(&host.root().join("f"), OpenHow::CreateNew).unwrap();
+        let file = disk.open(&host.root().join("f"), OpenMode::CreateNew).unwrap();
         disk.sync_dir(host.root()).unwrap();
         file.write_at(b"0123456789", 0).unwrap();
         file.sync_data().unwrap();
@@ -157,11 +157,11 @@ fn what_a_failed_sync_was_to_write_is_lost_though_later_syncs_succeed() {
 fn a_log_that_is_opened_after_a_failed_sync_makes_durable_what_it_returns() {
     check(|host| {
         let dir = host.root().join("log");
-        let options = LogOptions { segment_bytes: 64 << 10, unsynced: false };
+        let options = WalOptions { segment_bytes: 64 << 10, unsynced: false };
         let mut log = Log::create(&host.boot(), &dir, options, (1, 2), 3, None).unwrap();
         let data = vec![7; 3_000].into();
-        let entries = [LogRecord { index: Index(1), term: Term(1), kind: 0, data }];
-        log.append(LogBatch { entries: &entries, ..LogBatch::default() }).unwrap();
+        let entries = [WalRecord { index: Index(1), term: Term(1), kind: 0, data }];
+        log.append(WalBatch { entries: &entries, ..WalBatch::default() }).unwrap();
         host.fail_sync();
         assert!(log.sync().is_err());
         drop(log);
@@ -181,7 +181,7 @@ fn a_crash_in_the_nth_operation_silences_the_process_at_once() {
         let told = Arc::new(AtomicBool::new(false));
         let tell = told.clone();
         host.on_crash(move || tell.store(true, Ordering::SeqCst));
-        let file = disk.open(&host.root().join("f"), OpenHow::CreateNew).unwrap();
+        let file = disk.open(&host.root().join("f"), OpenMode::CreateNew).unwrap();
         host.crash_in(2);
         file.write_at(b"a", 0).unwrap();
         assert!(!told.load(Ordering::SeqCst));

@@ -15,7 +15,7 @@
 //! [`Stopped::compare`] says what an import must keep of the log. For the data, the history of the clients begins in etcd
 //! ([`Cluster::answered`]), so the usual checks cover both programs.
 //!
-//! Left out, because the import refuses it: a change of the members that etcd has not applied, and damaged files. Also left
+//! Left out, because the import rejects it: a change of the members that etcd has not applied, and damaged files. Also left
 //! out are snapshots that one member of etcd sends to another.
 
 mod files;
@@ -89,7 +89,7 @@ pub struct Answered {
     pub member: u64,
     /// The operation.
     pub operation: Operation,
-    /// The answer, or the text of the refusal.
+    /// The answer, or the text of the rejection.
     pub reply: Result<Reply, String>,
 }
 
@@ -195,7 +195,7 @@ impl Cluster {
             group.propose(Arc::new(Request::Publish(*id, name.clone())));
         }
         group.propose(Arc::new(Request::Version(version)));
-        // The import refuses a member whose cluster has no version yet.
+        // The import rejects a member whose cluster has no version yet.
         group.agree(rng);
         live(&mut group, &mut clients, rng, 60);
         administrate(&mut group, &ids, rng);

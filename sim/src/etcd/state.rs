@@ -223,14 +223,14 @@ impl State {
                 return Some(Err("etcdserver: mvcc: database space exceeded".to_owned()));
             }
             Request::Client(_, operation) => {
-                return Some(self.store.step(operation).map_err(|refusal| refusal.to_string()));
+                return Some(self.store.step(operation).map_err(|rejection| rejection.to_string()));
             }
         }
         None
     }
 }
 
-/// Tells whether the alarm NOSPACE refuses an operation.
+/// Tells whether the alarm NOSPACE rejects an operation.
 fn takes_space(operation: &Operation) -> bool {
     match operation {
         Operation::Put(_) | Operation::LeaseGrant(_) => true,

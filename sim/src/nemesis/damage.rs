@@ -47,7 +47,7 @@ impl Strike {
         let before = disk.counters().damages;
         let noise = self.rng.next_u64();
         let how = match fault {
-            Fault::RotOnWrite => Some(WriteDamage::Rot),
+            Fault::RotOnWrite => Some(WriteDamage::Corruption),
             Fault::MisdirectedWrite => Some(WriteDamage::Misdirected),
             Fault::LostWrite => Some(WriteDamage::Lost),
             _ => None,
@@ -66,10 +66,10 @@ impl Strike {
             _ => {}
         }
         let harmed = disk.counters().damages > before || fault == Fault::RotOnRead;
-        let refused = !whole || (harmed && self.refuses_to_start(i).await);
+        let rejected = !whole || (harmed && self.refuses_to_start(i).await);
         let rot_on_read = fault == Fault::RotOnRead;
         disk.spare();
-        let replaced = refused && !(whole && rot_on_read);
+        let replaced = rejected && !(whole && rot_on_read);
         if replaced {
             lock(&self.nemesis.members).retain(|other| *other != name);
         }
@@ -87,18 +87,19 @@ impl Strike {
         Some(disk.counters().damages > before)
     }
 
-    /// Starts a process, and returns whether it refuses at once, as it must.
+    /// Starts a process, and returns whether it rejects at once, as it must.
     async fn refuses_to_start(&mut self, i: usize) -> bool {
-        let refusals = |nemesis: &Nemesis| lock(&nemesis.refusals).get(&i).copied().unwrap_or(0);
-        let before = refusals(&self.nemesis);
+        let rejections =
+            |nemesis: &Nemesis| lock(&nemesis.rejections).get(&i).copied().unwrap_or(0);
+        let before = rejections(&self.nemesis);
         self.world().start(i).await;
         let until = self.world().time.elapsed() + Duration::from_secs(60);
-        while refusals(&self.nemesis) == before
+        while rejections(&self.nemesis) == before
             && self.world().phase(i) != Phase::Serving
             && self.world().time.elapsed() < until
         {
             sleep(Duration::from_millis(20)).await;
         }
-        refusals(&self.nemesis) > before
+        rejections(&self.nemesis) > before
     }
 }

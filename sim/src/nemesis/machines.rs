@@ -31,7 +31,7 @@ impl Strike {
         !slots.is_empty()
     }
 
-    /// Gives a process no processor time for a while.
+    /// Gives a process no CPU time for a while.
     pub(super) async fn pause(&mut self, i: usize, length: Duration) -> bool {
         self.world().pause(i);
         self.nemesis.hold(length).await;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_runtime::{Disk as _, OpenHow};
+use mainstay_runtime::{Disk as _, OpenMode};
 
 use super::{Nemesis, Strike};
 use crate::invariants::Violation;
@@ -26,8 +26,8 @@ const MISSED_MAX: u64 = 150;
 /// How long the members may take to follow a leader before that.
 const ELECTION_LIMIT: Duration = Duration::from_secs(5);
 
-/// How long a member may take to refuse a start on foreign data.
-const REFUSAL_LIMIT: Duration = Duration::from_secs(5);
+/// How long a member may take to reject a start on foreign data.
+const REJECTION_LIMIT: Duration = Duration::from_secs(5);
 
 impl Nemesis {
     /// Lets nobody connect to one member, before there are other faults. The faults that the plan has drawn begin after that,
@@ -115,7 +115,7 @@ impl Strike {
             && self.has_to_itself(UNDIALLED_LIMIT)
             && self.all_well().await;
         let (name, own) = (self.world().slots[i].name.clone(), self.world().slots[i].host);
-        self.world().network.refuse_dials(own, true);
+        self.world().network.reject_dials(own, true);
         for other in self.hosts().into_iter().filter(|host| *host != own) {
             self.world().network.reset_between(own, other);
         }
@@ -135,11 +135,11 @@ impl Strike {
             }
         }
         self.nemesis.hold(self.length).await;
-        self.world().network.refuse_dials(own, false);
+        self.world().network.reject_dials(own, false);
         true
     }
 
-    /// A member is started on a directory that holds etcd's data. It must refuse.
+    /// A member is started on a directory that holds etcd's data. It must reject.
     pub(super) async fn foreign_data(&mut self) -> Option<()> {
         let nemesis = self.nemesis.clone();
         let _change = nemesis.membership.try_lock().ok()?;
@@ -152,21 +152,21 @@ impl Strike {
         let (dir, file) = *self.rng.pick(&[("wal", "0-0.wal"), ("snap", "db")]);
         let dir = member.join(dir);
         disk.create_dir_all(&dir).ok()?;
-        drop(disk.open(&dir.join(file), OpenHow::CreateNew).ok()?);
+        drop(disk.open(&dir.join(file), OpenMode::CreateNew).ok()?);
         // With these flags alone, the member could found a cluster of its own.
         let name = &world.slots[spare].name;
         world.prepare_to_found(spare, format!("{name}={}", world.peer_url(name)));
-        let refusals = || lock(&nemesis.refusals).get(&spare).copied().unwrap_or(0);
-        let before = refusals();
+        let rejections = || lock(&nemesis.rejections).get(&spare).copied().unwrap_or(0);
+        let before = rejections();
         world.start(spare).await;
-        let until = world.time.elapsed() + REFUSAL_LIMIT;
-        while refusals() == before && world.time.elapsed() < until {
+        let until = world.time.elapsed() + REJECTION_LIMIT;
+        while rejections() == before && world.time.elapsed() < until {
             sleep(Duration::from_millis(20)).await;
         }
-        let refused = refusals() > before;
+        let rejected = rejections() > before;
         world.wipe(spare).await;
         lock(&nemesis.removed).remove(&spare);
-        if !refused {
+        if !rejected {
             let text =
                 format!("{} starts on a directory with etcd's data", world.slots[spare].name);
             nemesis.found.add(Violation::new("foreign-data-refused", text));

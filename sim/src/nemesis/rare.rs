@@ -162,9 +162,9 @@ impl Strike {
     async fn learns_of_its_removal(&self, i: usize) {
         let world = self.world();
         let until = world.time.elapsed() + REMOVED_LIMIT;
-        let refusals = || lock(&self.nemesis.refusals).get(&i).copied().unwrap_or(0);
-        let before = refusals();
-        while world.wanted(i) && refusals() == before && !self.nemesis.found.any() {
+        let rejections = || lock(&self.nemesis.rejections).get(&i).copied().unwrap_or(0);
+        let before = rejections();
+        while world.wanted(i) && rejections() == before && !self.nemesis.found.any() {
             if world.time.elapsed() > until {
                 let text = format!("{} was removed, but goes on", world.slots[i].name);
                 self.nemesis.found.add(Violation::new("removed-member", text));

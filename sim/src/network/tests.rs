@@ -154,7 +154,7 @@ fn a_writer_waits_for_a_slow_reader() {
 }
 
 #[test]
-fn a_stream_that_no_listener_takes_is_refused() {
+fn a_stream_that_no_listener_takes_is_rejected() {
     check(Params::default(), |network, a, near, far| async move {
         drop((near, far));
         let b = network.boot(B);

@@ -1,4 +1,4 @@
-//! A bit of a value flips in a member's store. The member refuses a read of this value and stops, because nobody
+//! A bit of a value flips in a member's store. The member rejects a read of this value and stops, because nobody
 //! can trust its other answers any more. The other members continue.
 
 use std::os::unix::fs::FileExt as _;
@@ -36,8 +36,8 @@ async fn rot(scene: &mut Scene) -> Act {
     scene.world.start(i).await;
     scene.all_serve(Duration::from_secs(30)).await?;
     let read = scene.admin.all_keys(&victim, 0).await;
-    let refused = read.as_ref().is_err_and(|text| text.contains("etcdserver: corrupt cluster"));
-    must(refused, format!("a damaged value was not refused: {read:?}"))?;
+    let rejected = read.as_ref().is_err_and(|text| text.contains("etcdserver: corrupt cluster"));
+    must(rejected, format!("a damaged value was not refused: {read:?}"))?;
 
     let phase = scene.end_of(i, Duration::from_secs(5)).await;
     let stopped =

@@ -1,4 +1,4 @@
-//! A voter loses its disk. The others refuse it under its old id, because it has forgotten its votes. A
+//! A voter loses its disk. The others reject it under its old id, because it has forgotten its votes. A
 //! replacement makes the cluster complete again.
 
 use std::time::Duration;
@@ -47,8 +47,8 @@ async fn lose(scene: &mut Scene, of_leader: bool) -> Act {
             Phase::Down | Phase::Starting => {}
         }
     }
-    let refused = matches!(end, Some(End::Refused(_)));
-    must(refused, format!("a wiped voter was not refused under its old id: {end:?}"))?;
+    let rejected = matches!(end, Some(End::Rejected(_)));
+    must(rejected, format!("a wiped voter was not refused under its old id: {end:?}"))?;
     scene.world.wipe(i).await;
 
     let removed = scene.admin.member_remove(&others[0], id).await;

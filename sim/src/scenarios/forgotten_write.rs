@@ -47,7 +47,7 @@ async fn forget(scene: &mut Scene) -> Act {
     scene.world.start(third).await;
 
     let phase = scene.end_of(i, Duration::from_secs(10)).await;
-    let Phase::Ended(End::Failed(why) | End::Refused(why)) = &phase else {
+    let Phase::Ended(End::Failed(why) | End::Rejected(why)) = &phase else {
         return must(
             false,
             format!("a member has lost acknowledged data, but continues: {phase:?}"),

@@ -11,8 +11,8 @@ use checker::history::What;
 use checker::op::{KeyValue, LeaseTimeToLive, OPEN_END, Operation, Range, Reply};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_store::datadir::import::import;
-use mainstay_store::datadir::{self, Places};
-use mainstay_store::wal::{Log, LogOptions};
+use mainstay_store::datadir::{self, DataDirPaths};
+use mainstay_store::wal::{Log, WalOptions};
 use pb::alarm_request::AlarmAction;
 
 use super::{Act, Held, Scene, calm, must, play};
@@ -105,14 +105,14 @@ async fn import_member(scene: &Scene, cluster: &Cluster, member: &Stopped, rng: 
     let i = scene.at(&member.name);
     let disk = &scene.world.slots[i].disk;
     let data_dir = disk.root().join("data");
-    let places = Places::new(&data_dir, None);
+    let paths = DataDirPaths::new(&data_dir, None);
     let written = cluster.write(member, &data_dir);
     must(written.is_ok(), format!("the files of etcd: {written:?}"))?;
     let import = |call: Option<u64>| {
         let process = disk.boot();
         call.into_iter().for_each(|call| disk.crash_in(call));
         let random = || scene.world.plan.seed;
-        import(&process, &places, LogOptions::default(), random, |_| (), &|_, _| ())
+        import(&process, &paths, WalOptions::default(), random, |_| (), &|_, _| ())
     };
     for _ in 0..rng.between(1, 4) {
         let interrupted = import(Some(rng.between(1, CALLS_MAX)));
@@ -121,17 +121,17 @@ async fn import_member(scene: &Scene, cluster: &Cluster, member: &Stopped, rng: 
         } else {
             scene.world.power_loss(i, *rng.pick(&Persistence::ALL)).await;
         }
-        let is_whole = datadir::exists(&disk.boot(), &places);
+        let is_whole = datadir::exists(&disk.boot(), &paths);
         disk.freeze();
         must(interrupted.is_err() || is_whole, "a finished import is lost")?;
         if !is_whole {
-            refuses(scene, i).await?;
+            rejects(scene, i).await?;
         }
     }
     let imported = import(None);
     must(imported.is_ok(), format!("{} is not imported: {imported:?}", member.name))?;
     scene.world.power_loss(i, Persistence::Nothing).await;
-    let log = Log::open(&disk.boot(), &places.log, LogOptions::default());
+    let log = Log::open(&disk.boot(), &paths.log, WalOptions::default());
     disk.freeze();
     let (_, found) = log.map_err(|error| Violation::new("scenario", error.to_string()))?;
     member
@@ -140,12 +140,12 @@ async fn import_member(scene: &Scene, cluster: &Cluster, member: &Stopped, rng: 
 }
 
 /// Mainstay does not start on the data of etcd.
-async fn refuses(scene: &Scene, i: usize) -> Act {
+async fn rejects(scene: &Scene, i: usize) -> Act {
     scene.world.start(i).await;
     let end = scene.end_of(i, Duration::from_secs(10)).await;
-    let refused =
-        matches!(&end, Phase::Ended(End::Refused(text)) if text.contains("of an etcd member"));
-    must(refused, format!("a start on a half import: {end:?}"))?;
+    let rejected =
+        matches!(&end, Phase::Ended(End::Rejected(text)) if text.contains("of an etcd member"));
+    must(rejected, format!("a start on a half import: {end:?}"))?;
     scene.world.kill(i).await;
     Ok(())
 }
@@ -228,7 +228,7 @@ async fn ask(
             scene.history.record(AFTER, node, What::Ok(reply.clone()));
             return Ok(reply);
         }
-        Answer::Refused(text) | Answer::Unknown(text) => text,
+        Answer::Rejected(text) | Answer::Unknown(text) => text,
     };
     scene.history.record(AFTER, node, What::Info(text.clone()));
     Err(Violation::new("scenario", format!("{name}: {operation:?}: {text}")))

@@ -68,7 +68,7 @@ impl Scene {
     }
 }
 
-/// The disk of a single member fills. The member refuses writes before one fails, and still accepts requests that
+/// The disk of a single member fills. The member rejects writes before one fails, and still accepts requests that
 /// free space. Once there is space, it accepts writes again, without a restart or an operator.
 pub(super) fn filling(options: &Options) -> Held {
     play(calm(1, 9), options, async |scene| {
@@ -80,16 +80,18 @@ pub(super) fn filling(options: &Options) -> Held {
             scene.put_padded(&only, &format!("k{key}"), VALUE).await.expect("a calm member");
         }
         disk.set_room(Some(ROOM));
-        let mut refused = None;
+        let mut rejected = None;
         for n in 0..2000 {
             if let Err(text) = scene.put_padded(&only, &format!("k{}", n % 50), VALUE).await {
-                refused = Some(text);
+                rejected = Some(text);
                 break;
             }
         }
         must(
-            refused.as_deref() == Some(NO_SPACE),
-            format!("a member with a filling disk refuses a put with the wrong error: {refused:?}"),
+            rejected.as_deref() == Some(NO_SPACE),
+            format!(
+                "a member with a filling disk refuses a put with the wrong error: {rejected:?}"
+            ),
         )?;
         must(disk.counters().full == 0, "a write to the disk has failed")?;
         sleep(Duration::from_secs(5)).await;
@@ -97,10 +99,10 @@ pub(super) fn filling(options: &Options) -> Held {
         for key in 0..5 {
             scene.delete(&only, &format!("k{key}")).await?;
         }
-        let refused = scene.put_padded(&only, "k", 0).await;
+        let rejected = scene.put_padded(&only, "k", 0).await;
         must(
-            refused == Err(NO_SPACE.to_owned()),
-            format!("a put without free space was not refused: {refused:?}"),
+            rejected == Err(NO_SPACE.to_owned()),
+            format!("a put without free space was not refused: {rejected:?}"),
         )?;
         must(scene.world.phase(i) == Phase::Serving, "the member has stopped")?;
         // The same holds after a restart.
@@ -111,10 +113,10 @@ pub(super) fn filling(options: &Options) -> Held {
         scene.world.start(i).await;
         scene.all_serve(Duration::from_secs(60)).await?;
         sleep(Duration::from_secs(2)).await;
-        let refused = scene.put_padded(&only, "k", 0).await;
+        let rejected = scene.put_padded(&only, "k", 0).await;
         must(
-            refused == Err(NO_SPACE.to_owned()),
-            format!("after a restart, a put without free space was not refused: {refused:?}"),
+            rejected == Err(NO_SPACE.to_owned()),
+            format!("after a restart, a put without free space was not refused: {rejected:?}"),
         )?;
         disk.set_room(None);
         scene.put_until_done(&only, "k", Duration::from_secs(5)).await?;
@@ -144,7 +146,7 @@ pub(super) fn free_pages(options: &Options) -> Held {
         must(scene.alarmed(&only).await, "the full disk raises no alarm")?;
         must(scene.admin.compact(&only, revision).await.is_ok(), "the compaction is refused")?;
         scene.put_until_done(&only, "k", Duration::from_secs(10)).await?;
-        // The member uses the pages, and refuses writes again before one fails.
+        // The member uses the pages, and rejects writes again before one fails.
         let mut puts = 0;
         while puts < 2000 && scene.admin.put(&only, "k", &value).await.is_ok() {
             puts += 1;
@@ -157,7 +159,7 @@ pub(super) fn free_pages(options: &Options) -> Held {
     })
 }
 
-/// One disk of three fills. The other two members are a quorum, so no write is refused. When one of them stops,
+/// One disk of three fills. The other two members are a quorum, so no write is rejected. When one of them stops,
 /// the member with the full disk is needed, and raises the alarm until it is not needed any more.
 pub(super) fn filling_one_of_three(options: &Options) -> Held {
     play(calm(3, 10), options, async |scene| {
@@ -191,10 +193,10 @@ pub(super) fn filling_one_of_three(options: &Options) -> Held {
             scene.alarmed(&leader).await,
             "there is no alarm, although the full member is needed",
         )?;
-        let refused = scene.put_padded(&leader, "k", 0).await;
+        let rejected = scene.put_padded(&leader, "k", 0).await;
         must(
-            refused == Err(NO_SPACE.to_owned()),
-            format!("a put was not refused, although the full member is needed: {refused:?}"),
+            rejected == Err(NO_SPACE.to_owned()),
+            format!("a put was not refused, although the full member is needed: {rejected:?}"),
         )?;
         scene.world.start(at_other).await;
         scene.all_serve(Duration::from_secs(60)).await?;

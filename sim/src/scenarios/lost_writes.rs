@@ -65,7 +65,7 @@ pub(super) fn run(options: &Options) -> Held {
             let leader = scene.leader().await?;
             let others: Vec<String> =
                 scene.names.iter().filter(|n| **n != leader).cloned().collect();
-            let heir = scene.id(&others[0]).await;
+            let transferee = scene.id(&others[0]).await;
             let until = scene.world.time.elapsed() + Duration::from_secs(3);
             let writers: Vec<_> = (0..WRITERS)
                 .map(|writer| write(scene, writer, others[writer % 2].clone(), until))
@@ -75,7 +75,7 @@ pub(super) fn run(options: &Options) -> Held {
             if dies {
                 scene.world.kill(scene.at(&leader)).await;
             } else {
-                let moved = scene.admin.move_leader(&leader, heir).await;
+                let moved = scene.admin.move_leader(&leader, transferee).await;
                 must(moved.is_ok(), format!("leadership does not move: {moved:?}"))?;
             }
             for writer in writers {

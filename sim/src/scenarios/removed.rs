@@ -31,9 +31,9 @@ pub(super) fn run(options: &Options) -> Held {
         scene.world.supervise(i).await;
         scene.world.start(i).await;
         let end = scene.end_of(i, Duration::from_secs(10)).await;
-        let refused = matches!(&end, Phase::Ended(End::Refused(text)) if text.contains("permanently removed"));
+        let rejected = matches!(&end, Phase::Ended(End::Rejected(text)) if text.contains("permanently removed"));
         must(
-            refused,
+            rejected,
             format!("a removed member was started again and did not end as removed: {end:?}"),
         )?;
         scene.world.wipe(i).await;

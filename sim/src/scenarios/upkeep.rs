@@ -63,7 +63,7 @@ impl Scene {
             sleep(Duration::from_millis(200)).await;
         }
         must(self.alarmed(&leader).await, "the runaway client does not reach the quota")?;
-        let (full, mut refused) = (self.largest_file().await?, 0);
+        let (full, mut rejected) = (self.largest_file().await?, 0);
         for put in 0..minutes * PUTS_PER_MINUTE {
             let (key, value) = (format!("k{}", put % 50), format!("{put:010000}"));
             if let Err(error) = self.admin.put(&leader, &key, &value).await {
@@ -72,14 +72,14 @@ impl Scene {
                     error == NO_SPACE && minute <= 2 * RETENTION + 1,
                     format!("minute {minute}: {error}"),
                 )?;
-                refused += 1;
+                rejected += 1;
             }
             sleep(Duration::from_secs(60 / PUTS_PER_MINUTE)).await;
         }
         let small = self.largest_file().await?;
         println!(
             "day {day}: the alarm lasted {} s, and the largest file shrank from {} to {} MiB",
-            refused * 60 / PUTS_PER_MINUTE,
+            rejected * 60 / PUTS_PER_MINUTE,
             full >> 20,
             small >> 20
         );

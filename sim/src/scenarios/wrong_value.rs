@@ -52,9 +52,9 @@ async fn compare(scene: &mut Scene, leads: bool) -> Act {
     must(named == [corrupt], format!("the alarms name {named:?} instead of {id}"))?;
     sleep(Duration::from_secs(3)).await;
     let read = scene.admin.all_keys(&victim, 0).await;
-    let refused =
+    let rejected =
         read.as_ref().is_err_and(|text| text.contains("the data of this member is corrupt"));
-    must(refused, format!("a member with a wrong value answers: {read:?}"))?;
+    must(rejected, format!("a member with a wrong value answers: {read:?}"))?;
     let read = scene.admin.all_keys(&leader, 0).await;
     must(read.is_ok(), format!("a sound member does not answer: {read:?}"))?;
     must(scene.leader().await? != victim, "a member with a wrong value leads")?;

@@ -196,12 +196,13 @@ impl World<'_> {
         self.after(slow_for, Event::DiskRecovers(id));
         let Some(leader) = self.some_leader() else { return };
         let voters = &self.members[&leader].machine.conf.voters;
-        let heirs = voters.iter().copied().filter(|heir| *heir != leader && *heir != id);
+        let heirs =
+            voters.iter().copied().filter(|transferee| *transferee != leader && *transferee != id);
         let heirs: Vec<NodeId> = heirs.collect();
         if !heirs.is_empty() {
-            let heir = self.director.rng.pick(&heirs);
+            let transferee = self.director.rng.pick(&heirs);
             let delay = self.director.rng.within(1, self.plan.tick);
-            self.step_later(delay, leader, Input::TransferLeader(heir));
+            self.step_later(delay, leader, Input::TransferLeader(transferee));
         }
     }
 

@@ -79,7 +79,7 @@ impl World<'_> {
             member.reads.remove(&failed.id);
         }
         self.counts.failed_reads += u64::try_from(ready.failed_reads.len()).unwrap_or(u64::MAX);
-        self.counts.refused += u64::try_from(ready.refused.len()).unwrap_or(u64::MAX);
+        self.counts.rejected += u64::try_from(ready.rejected.len()).unwrap_or(u64::MAX);
         self.judge(contiguous)?;
         for (floor, index) in reads {
             self.judge(must::reads_are_linearizable(id, floor, index))?;

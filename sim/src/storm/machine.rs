@@ -4,8 +4,8 @@
 use mainstay_raft::{ConfChange, ConfState, Entry, Payload};
 use mainstay_types::LogPosition;
 
-/// The machine refuses a change whose context begins with this byte. Every node refuses it alike.
-pub(super) const REFUSED: u8 = 0xff;
+/// The machine rejects a change whose context begins with this byte. Every node rejects it alike.
+pub(super) const REJECTED: u8 = 0xff;
 
 /// Machine state; cloned, it is a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl Machine {
 }
 
 fn accepts(change: &ConfChange) -> bool {
-    change.context.first() != Some(&REFUSED)
+    change.context.first() != Some(&REJECTED)
 }
 
 /// Returns a hash of an entry's content.

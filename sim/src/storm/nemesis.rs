@@ -4,7 +4,7 @@ use bytes::Bytes;
 use mainstay_raft::{ConfChange, ConfChangeItem, ConfState, Input, Payload, Role};
 use mainstay_types::{Index, NodeId, Term};
 
-use super::machine::REFUSED;
+use super::machine::REJECTED;
 use super::plan::{Draw, Fault};
 use super::world::{Event, Outcome, World};
 
@@ -59,7 +59,7 @@ impl World<'_> {
         let mut context = self.next_id().to_be_bytes().to_vec();
         // Ids are small, so the first byte can tell the machine whether to accept the change.
         if self.rng.chance(100_000) {
-            context[0] = REFUSED;
+            context[0] = REJECTED;
         }
         let context = Bytes::from(context);
         if self.rng.below(10) == 0 {

@@ -69,10 +69,10 @@ impl Network {
         {
             return Vec::new();
         }
-        // A transport must not repeat a proposal. Nor may it repeat a refusal, because the sender proposes again
+        // A transport must not repeat a proposal. Nor may it repeat a rejection, because the sender proposes again
         // after each one.
         let repeats =
-            !matches!(envelope.message, Message::Propose { .. } | Message::ProposeRefused { .. });
+            !matches!(envelope.message, Message::Propose { .. } | Message::ProposeRejected { .. });
         let copies = if !self.calm && repeats && rng.chance(plan.duplicate) { 2 } else { 1 };
         let mut delays: Vec<u64> = (0..copies).map(|_| self.delay(plan, rng)).collect();
         if let Some((from, later)) = self.echo

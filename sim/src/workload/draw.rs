@@ -350,7 +350,7 @@ impl Draw {
         Txn { compare, success, failure }
     }
 
-    /// Returns the operations of a transaction. None writes a key twice, because that would be refused.
+    /// Returns the operations of a transaction. None writes a key twice, because that would be rejected.
     fn branch(&mut self, depth: u32, written: &mut Vec<(Blob, Blob)>) -> Vec<Operation> {
         let mut ops = Vec::new();
         for _ in 0..self.rng.below(5) {

@@ -61,7 +61,7 @@ pub enum Answer {
     /// It happened.
     Ok(Reply),
     /// It surely did not.
-    Refused(String),
+    Rejected(String),
     /// The outcome is unknown.
     Unknown(String),
 }
@@ -348,9 +348,9 @@ pub fn is_unreachable(text: &str) -> bool {
 /// Decides from an error whether the operation may have happened.
 fn judge(op: &Operation, status: &Status) -> Answer {
     let text = format!("{:?}: {}", status.code(), status.message());
-    // The state machine refused the operation, or it was refused before it was proposed. After any other error, it
+    // The state machine rejected the operation, or it was rejected before it was proposed. After any other error, it
     // may have been proposed.
-    let refused = match status.code() {
+    let rejected = match status.code() {
         Code::InvalidArgument
         | Code::NotFound
         | Code::AlreadyExists
@@ -365,5 +365,5 @@ fn judge(op: &Operation, status: &Status) -> Answer {
         _ => false,
     };
     let has_no_effect = matches!(op, Operation::Range(_) | Operation::LeaseTimeToLive(_));
-    if refused || has_no_effect { Answer::Refused(text) } else { Answer::Unknown(text) }
+    if rejected || has_no_effect { Answer::Rejected(text) } else { Answer::Unknown(text) }
 }

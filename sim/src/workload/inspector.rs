@@ -1,5 +1,5 @@
 //! A client with requests that nobody else makes: one read in several forms, compares that make no sense, lists of
-//! leases and members, and requests that must be refused. It changes only a lease of its own, and checks each
+//! leases and members, and requests that must be rejected. It changes only a lease of its own, and checks each
 //! answer at once.
 //!
 //! | checker | rule |
@@ -10,7 +10,7 @@
 //! | `lease-exists` | an existing lease is not granted again |
 //! | `lease-list` | the list has only leases that somebody asked for, and none twice |
 //! | `member-list` | each member has an id and a peer URL that no other member has |
-//! | `refusal` | an impossible request is refused with etcd's code and text |
+//! | `rejection` | an impossible request is rejected with etcd's code and text |
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -56,7 +56,7 @@ const FUTURE: i64 = 1 << 40;
 /// A key that nobody writes.
 const NO_KEY: &str = "none";
 
-/// A request that must be refused.
+/// A request that must be rejected.
 enum Bad {
     Put(pb::PutRequest),
     Range(pb::RangeRequest),
@@ -106,7 +106,7 @@ impl Inspector {
                 5 => self.members(&member).await,
                 6 => self.grant_twice(&member).await,
                 7 => self.odd_compare(&member).await,
-                _ => self.refusal(&member).await,
+                _ => self.rejection(&member).await,
             };
             if let Some(violation) = seen {
                 self.found.add(violation);
@@ -269,7 +269,7 @@ impl Inspector {
         Some(Violation::new("member-list", format!("{member} lists {members:?}")))
     }
 
-    async fn refusal(&mut self, member: &str) -> Option<Violation> {
+    async fn rejection(&mut self, member: &str) -> Option<Violation> {
         let cases = cases();
         let (bad, code, text) = self.rng.pick(&cases);
         let said = within(self.patience, self.ask(member, bad)).await?;

@@ -10,7 +10,7 @@ pub mod endpoint;
 pub mod flood;
 pub mod history;
 pub mod inspector;
-pub mod internals;
+pub mod internal_ops;
 pub mod locker;
 pub mod prober;
 pub mod users;
@@ -40,8 +40,8 @@ pub struct Score {
     pub sent: u64,
     /// Operations answered.
     pub answered: u64,
-    /// Operations refused.
-    pub refused: u64,
+    /// Operations rejected.
+    pub rejected: u64,
     /// Operations of unknown outcome.
     pub unknown: u64,
     /// Operations sent and answered, by kind.
@@ -192,7 +192,7 @@ async fn perform(
         lock(&shared.leases).insert(grant.id);
     }
     let answer = endpoint.call(to, op, patience).await;
-    let down = matches!(&answer, Answer::Refused(text) if endpoint::is_unreachable(text));
+    let down = matches!(&answer, Answer::Rejected(text) if endpoint::is_unreachable(text));
     let ok = take_in(process, node, answer, op, shared, draw);
     if down {
         // The member is not running. Like a client library, this client waits before it tries again.
@@ -233,8 +233,8 @@ fn take_in(
             }
             (What::Ok(reply), true)
         }
-        Answer::Refused(text) => {
-            score.refused += 1;
+        Answer::Rejected(text) => {
+            score.rejected += 1;
             (What::Fail(text), false)
         }
         Answer::Unknown(text) => {

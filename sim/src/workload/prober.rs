@@ -38,7 +38,7 @@ pub struct Prober {
 enum Form {
     /// One JSON text with a reason.
     Health,
-    /// A line for each of these checks, or only «ok».
+    /// A line for each of these checks, or only "ok".
     Checks(&'static [&'static str]),
     Version,
     Metrics,
@@ -99,7 +99,7 @@ impl Prober {
             let wrong = match answer {
                 Ok((status, body)) => judge(target, form, status, &body),
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error.to_string()),
-                // The connection was refused, reset or closed too early, so there is no answer.
+                // The connection was rejected, reset or closed too early, so there is no answer.
                 Err(_) => Ok(()),
             };
             if let Err(wrong) = wrong {

@@ -175,7 +175,7 @@ impl Watcher {
                 self.shared.compacted.fetch_max(CROWD_COMPACTS_AT, Ordering::SeqCst);
                 What::Ok(reply)
             }
-            Answer::Refused(text) => What::Fail(text),
+            Answer::Rejected(text) => What::Fail(text),
             Answer::Unknown(text) => What::Info(text),
         };
         self.shared.history.record(process, node, what);
@@ -342,7 +342,7 @@ fn take_in(
         let Some(watch) = watches.get_mut(*created) else { return };
         *created += 1;
         if reply.canceled {
-            // A refused watch has no id of its own. Its answer has -1, which otherwise means the whole stream.
+            // A rejected watch has no id of its own. Its answer has -1, which otherwise means the whole stream.
             watch.over = true;
             record(WatchRecord::Canceled {
                 watch: watch.number,

@@ -217,7 +217,7 @@ pub(crate) fn unseal<M: Message + Default>(name: &str, sealed: &[u8]) -> Result<
     let message = match content.strip_prefix(MAGIC) {
         Some([VERSION, compressed @ ..]) => zstd::decode_all(compressed).ok(),
         Some(_) => {
-            return Err(Error::Refused(format!("a newer release has written the object {name}")));
+            return Err(Error::Rejected(format!("a newer release has written the object {name}")));
         }
         None => None,
     };

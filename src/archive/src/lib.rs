@@ -18,7 +18,7 @@
 //! - A reader returns exactly the moment that the caller asks for, or an error. It never returns an older one instead.
 //!
 //! # What is not exact
-//! - Times come from the archiver's clock. If it has shown a time twice, readers refuse that time.
+//! - Times come from the archiver's clock. If it has shown a time twice, readers reject that time.
 //! - Every key keeps its lease, and each lease starts again with its whole TTL. A lease without keys can be missing if it is
 //!   less than ten seconds old. One that has ended can come back, and then expires again.
 //! - The API does not show the hashes of passwords. So a change of users or roles causes a new base, at most once a minute.
@@ -38,7 +38,7 @@ pub use archiver::compact_revision;
 pub use bucket::{Bucket, Object};
 use mainstay_client as client;
 use mainstay_store::etcdfile::FileError;
-pub use reader::{Archive, Change, Inventory, Moment, State, Window, Written};
+pub use reader::{Archive, Change, Inventory, RestorePoint, State, Window, Written};
 pub use spool::{Scratch, Spool};
 
 /// The accuracy of times. A state stands for a time if it was still the newest one at most this long before.
@@ -69,10 +69,10 @@ pub enum Error {
     },
     /// The archive does not have the moment.
     #[error("{0}")]
-    Moment(String),
+    RestorePoint(String),
     /// This program must not use the archive. Another attempt does not help.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 impl Error {

@@ -82,8 +82,8 @@ fn requests(items: &mut Items) {
     for service in services.filter(|service| service.package_name() != "mainstay.internal") {
         let is_served = served.contains(&format!("\"{}\"", service.full_name()));
         for method in service.methods() {
-            let refused = api.contains(&format!("unimplemented(\"{}\")", method.name()));
-            let code = if is_served && !refused { Code::Has } else { Code::Lacks(String::new()) };
+            let rejected = api.contains(&format!("unimplemented(\"{}\")", method.name()));
+            let code = if is_served && !rejected { Code::Has } else { Code::Lacks(String::new()) };
             items.insert(("rpc", format!("{}.{}", service.name(), method.name())), code);
         }
     }

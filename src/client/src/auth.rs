@@ -45,7 +45,7 @@ pub(super) enum Token {
     Known(AsciiMetadataValue),
 }
 
-/// Tells whether the server refused the token, and not the request. Such a request had no effect.
+/// Tells whether the server rejected the token, and not the request. Such a request had no effect.
 pub(super) fn is_stale(status: &Status) -> bool {
     matches!(
         status.message(),
@@ -68,7 +68,7 @@ impl Client {
     /// the client signs in at the next endpoint, because a second token does no harm.
     ///
     /// # Errors
-    /// [`Error::SignIn`] if the server refuses user or password.
+    /// [`Error::SignIn`] if the server rejects user or password.
     pub(super) async fn signed_in(&self) -> Result<(Channel, Option<AsciiMetadataValue>), Error> {
         let mut attempts = 0;
         loop {
@@ -124,7 +124,7 @@ impl Client {
         can_help
     }
 
-    /// Opens a stream with the client's token, and once more with a new one if the server refuses the first. Returns the
+    /// Opens a stream with the client's token, and once more with a new one if the server rejects the first. Returns the
     /// stream and its channel.
     pub(super) async fn open_signed<T, F, A>(&self, mut open: F) -> Result<(T, Channel), Error>
     where

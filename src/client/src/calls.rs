@@ -35,7 +35,7 @@ macro_rules! calls {
             $(#[$doc])*
             ///
             /// # Errors
-            /// When the server refuses the request, there is no response, or `limit` has passed.
+            /// When the server rejects the request, there is no response, or `limit` has passed.
             pub async fn $name(
                 &self,
                 request: $request,
@@ -135,7 +135,7 @@ calls! {
 }
 
 impl Client {
-    /// Refuses a message that is too large, with grpc-go's text. NB: tonic would only notice this while it
+    /// Rejects a message that is too large, with grpc-go's text. NB: tonic would only notice this while it
     /// sends the message, and would break the stream without a reason.
     fn check_size(&self, message: &impl Message) -> Result<(), Error> {
         let (size, limit) = (message.encoded_len(), self.shared.send_bytes_max);
@@ -149,7 +149,7 @@ impl Client {
     /// Reads keys with the streaming call, and combines the parts.
     ///
     /// # Errors
-    /// When the server refuses the request, there is no response, or `limit` has passed.
+    /// When the server rejects the request, there is no response, or `limit` has passed.
     pub async fn range_stream(
         &self,
         request: RangeRequest,

@@ -41,7 +41,7 @@ impl Client {
     /// Puts a candidate at the end of a queue. No other candidate may have the same lease.
     ///
     /// # Errors
-    /// When the server refuses the key. If the result is unknown, the key may exist until its lease ends.
+    /// When the server rejects the key. If the result is unknown, the key may exist until its lease ends.
     pub async fn queue_up(
         &self,
         name: &[u8],

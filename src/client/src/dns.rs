@@ -1,6 +1,6 @@
 //! Finds the servers of a cluster in the SRV records of a DNS domain.
 
-use mainstay_runtime::{Names, Service};
+use mainstay_runtime::{Resolver, Service};
 
 /// Returns the servers that a domain lists for clients, and whether each one uses TLS. `suffix` is the end of the name of the
 /// service, or an empty text.
@@ -8,7 +8,7 @@ use mainstay_runtime::{Names, Service};
 /// # Errors
 /// If there are neither records for servers with TLS nor for servers without it.
 pub async fn servers(
-    dns: &dyn Names,
+    dns: &dyn Resolver,
     domain: &str,
     suffix: &str,
 ) -> Result<Vec<(bool, Service)>, String> {

@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 pub enum Error {
     /// The server answered with an error, or the connection broke.
     Status(Status),
-    /// The server refused user or password, and nothing else was asked.
+    /// The server rejected user or password, and nothing else was asked.
     SignIn(Status),
     /// The deadline has passed. If the last attempt to connect failed, this contains the reason.
     Deadline(Option<String>),

@@ -43,7 +43,7 @@ impl KeepAlive {
     /// because repeating a renewal does no harm.
     ///
     /// # Errors
-    /// When the server permanently refuses the request.
+    /// When the server permanently rejects the request.
     pub async fn next(&mut self) -> Result<LeaseKeepAliveResponse, Error> {
         if let Some(pause) = self.pause {
             self.client.runtime().sleep(pause).await;

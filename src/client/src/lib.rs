@@ -8,7 +8,7 @@
 //! repeated with the next endpoint. A write is not repeated, because the server may have executed it, and only
 //! the caller knows whether a second execution would be wrong.
 //!
-//! A learner refuses most requests. They go to another endpoint, too.
+//! A learner rejects most requests. They go to another endpoint, too.
 //!
 //! A server may freeze while its connections stay open. The client notices this because the server does not answer a
 //! ping. Then reads, watches and renewals of leases go to another endpoint, and so do new writes.
@@ -304,7 +304,7 @@ impl Client {
             let may_repeat = effect == Effect::Reads
                 && status.code() == Code::Unavailable
                 && attempts < RETRIES_MAX;
-            // A learner refuses a request before it does anything. Each of the other endpoints may be a voter.
+            // A learner rejects a request before it does anything. Each of the other endpoints may be a voter.
             let is_learner = status.message() == "etcdserver: rpc not supported for learner"
                 && u32::try_from(self.shared.channels.len()).is_ok_and(|count| attempts < count);
             if !may_repeat && !is_learner && !was_not_sent(&status) {

@@ -16,7 +16,7 @@ impl Client {
     /// Asks for a backup. `limit` is for the connection; the backup takes its time.
     ///
     /// # Errors
-    /// When no connection comes about, or the server refuses.
+    /// When no connection comes about, or the server rejects.
     pub async fn snapshot(&self, limit: Duration) -> Result<Snapshot, Error> {
         let deadline = Some(self.runtime().now() + limit);
         self.until(deadline, self.connected()).await?;

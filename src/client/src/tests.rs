@@ -10,7 +10,7 @@ use mainstay_net::{Endpoint, Security, Serving, serve};
 use mainstay_proto::etcdserverpb::kv_server::{Kv, KvServer};
 use mainstay_proto::etcdserverpb::*;
 use mainstay_runtime::tokio::{Settings, Tokio};
-use mainstay_runtime::{Address, Lane, Runtime, timeout};
+use mainstay_runtime::{Address, Executor, Runtime, timeout};
 use tokio::sync::Notify;
 use tonic::codegen::tokio_stream::Empty;
 use tonic::{Code, Request, Response, Status};
@@ -24,10 +24,10 @@ fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {
     limited.expect("a runtime")
 }
 
-/// Answers the first `refusals` calls with `Unavailable`, and counts all calls.
+/// Answers the first `rejections` calls with `Unavailable`, and counts all calls.
 #[derive(Clone, Default)]
 struct Moody {
-    refusals: u32,
+    rejections: u32,
     is_learner: bool,
     calls: Arc<AtomicU32>,
 }
@@ -38,7 +38,7 @@ impl Moody {
         if self.is_learner {
             return Err(Status::failed_precondition("etcdserver: rpc not supported for learner"));
         }
-        if calls < self.refusals {
+        if calls < self.rejections {
             return Err(Status::unavailable("etcdserver: leader changed"));
         }
         Ok(Response::new(T::default()))
@@ -119,13 +119,13 @@ fn directory() -> tempfile::TempDir {
 #[test]
 fn a_read_is_sent_again_and_a_write_is_not() {
     run(|rt| async move {
-        let kv = Moody { refusals: 2, ..Moody::default() };
+        let kv = Moody { rejections: 2, ..Moody::default() };
         let serving = server(&rt, &kv).await;
         let client = client(&rt, &[serving.address().to_string()]);
         client.range(RangeRequest::default(), LIMIT).await.expect("the third attempt");
         assert_eq!(kv.calls(), 3);
 
-        let kv = Moody { refusals: 1, ..Moody::default() };
+        let kv = Moody { rejections: 1, ..Moody::default() };
         let serving = server(&rt, &kv).await;
         let client = self::client(&rt, &[serving.address().to_string()]);
         let error = client.put(PutRequest::default(), LIMIT).await.expect_err("refused once");
@@ -137,7 +137,7 @@ fn a_read_is_sent_again_and_a_write_is_not() {
 }
 
 #[test]
-fn a_write_that_a_learner_refuses_goes_to_the_next_endpoint() {
+fn a_write_that_a_learner_rejects_goes_to_the_next_endpoint() {
     run(|rt| async move {
         let (learner, voter) = (Moody { is_learner: true, ..Moody::default() }, Moody::default());
         let (first, second) = (server(&rt, &learner).await, server(&rt, &voter).await);
@@ -207,7 +207,7 @@ async fn relay(rt: &Runtime, to: &Address, frozen: Arc<Notify>) -> String {
     let mut listener = rt.listen(&Address::tcp("127.0.0.1", 0)).await.expect("listen");
     let (at, rt, to) = (listener.local_addr().to_string(), rt.clone(), to.clone());
     let relayed = rt.clone();
-    drop(rt.spawn(Lane::Serve, "relay", async move {
+    drop(rt.spawn(Executor::Serve, "relay", async move {
         let mut from = listener.accept().await.expect("accept");
         let mut to = relayed.connect(&to).await.expect("connect");
         tokio::select! {

@@ -78,7 +78,7 @@ impl Watcher {
     /// waits.
     ///
     /// # Errors
-    /// When the server permanently refuses the request.
+    /// When the server permanently rejects the request.
     pub async fn next(&mut self) -> Result<WatchResponse, Error> {
         loop {
             let result = match &mut self.stream {

@@ -209,14 +209,14 @@ pub fn read_duration(value: &str) -> Result<Duration, String> {
 }
 
 /// Reads the values of flags and arguments.
-pub trait Given {
+pub trait Args {
     fn arguments(&self) -> Vec<Vec<u8>>;
     fn flag(&self, name: &str) -> bool;
     fn number(&self, name: &str) -> i64;
     fn string(&self, name: &str) -> &str;
 }
 
-impl Given for ArgMatches {
+impl Args for ArgMatches {
     fn arguments(&self) -> Vec<Vec<u8>> {
         let values = self.get_many::<OsString>("arguments").unwrap_or_default();
         values.map(|value| OsStr::as_bytes(value).to_vec()).collect()

@@ -13,7 +13,7 @@ const PREFIX: &str = "ETCD_";
 
 /// The reason why the environment cannot be used.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum Rejection {
     /// A variable and a flag set the same value. The log contains the error already.
     Conflict,
     /// The value of a variable is bad, for this reason.
@@ -33,7 +33,7 @@ pub(super) fn apply(
     raw: &mut Raw,
     env: &BTreeMap<String, String>,
     log: &mut Vec<LogLine>,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let mut env = env.clone();
     // Container images put their version into `ETCD_VERSION`. It must not act like `--version`.
     if let Some(value) = env.get("ETCD_VERSION").filter(|value| !value.is_empty()).cloned() {
@@ -72,7 +72,7 @@ pub(super) fn apply(
                         command-line flag (either unset environment variable or disable flag))";
             let fields = vec![("environment-variable", key.as_str().into())];
             log.push(LogLine::new(LogLevel::Fatal, text, fields).early());
-            return Err(Refusal::Conflict);
+            return Err(Rejection::Conflict);
         }
         if key.starts_with(PREFIX) {
             let setting = format!("{key}={}", shown(key, value));
@@ -81,5 +81,5 @@ pub(super) fn apply(
             log.push(LogLine::warn(text, fields).early());
         }
     }
-    bad.map_or(Ok(()), |text| Err(Refusal::BadValue(text)))
+    bad.map_or(Ok(()), |text| Err(Rejection::BadValue(text)))
 }

@@ -31,7 +31,7 @@ pub enum Feature {
     SetMemberLocalAddr,
     /// The leader renews a lease without waiting until it has applied all committed entries.
     FastLeaseKeepAlive,
-    /// The server accepts revocations of leases when it refuses other writes because of overload.
+    /// The server accepts revocations of leases when it rejects other writes because of overload.
     PriorityRequest,
 }
 
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_gates_are_refused_in_etcds_words() {
+    fn bad_gates_are_rejected_in_etcds_words() {
         for (text, error) in [
             ("X=true", "unrecognized feature gate: X"),
             ("LeaseCheckpoint", "missing bool value for LeaseCheckpoint"),

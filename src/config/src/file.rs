@@ -20,21 +20,21 @@ use super::raw::Raw;
 
 /// The reason why a configuration file cannot be used.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum Rejection {
     /// etcd reports this error like a bad combination of flags.
     Verify(String),
     /// etcd writes this error to standard error and does not log it.
     Print(String),
 }
 
-impl From<String> for Refusal {
-    fn from(text: String) -> Refusal {
-        Refusal::Verify(text)
+impl From<String> for Rejection {
+    fn from(text: String) -> Rejection {
+        Rejection::Verify(text)
     }
 }
 
 /// Reads a configuration file.
-pub(super) fn load(path: &str) -> Result<Raw, Refusal> {
+pub(super) fn load(path: &str) -> Result<Raw, Rejection> {
     let text = std::fs::read_to_string(path).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => format!("open {path}: no such file or directory"),
         io::ErrorKind::PermissionDenied => format!("open {path}: permission denied"),
@@ -45,7 +45,7 @@ pub(super) fn load(path: &str) -> Result<Raw, Refusal> {
 }
 
 /// Parses the text of a configuration file. Settings that it does not contain keep their defaults.
-pub(super) fn parse(text: &str) -> Result<Raw, Refusal> {
+pub(super) fn parse(text: &str) -> Result<Raw, Rejection> {
     let documents = Yaml::load_from_str(text)
         .map_err(|error| format!("error converting YAML to JSON: yaml: {error}"))?;
     let mut raw = Raw::default();
@@ -114,7 +114,7 @@ pub(super) fn place(flag: &'static str) -> Option<Vec<&'static str>> {
 }
 
 /// Stores the value of a key. A null value changes nothing.
-fn apply(raw: &mut Raw, flag: &Flag, key: &str, value: &Yaml<'_>) -> Result<(), Refusal> {
+fn apply(raw: &mut Raw, flag: &Flag, key: &str, value: &Yaml<'_>) -> Result<(), Rejection> {
     if is_null(value) {
         return Ok(());
     }
@@ -143,7 +143,7 @@ fn apply(raw: &mut Raw, flag: &Flag, key: &str, value: &Yaml<'_>) -> Result<(), 
             }
             flag.slot.set(raw, &text).map_err(|why| match flag.slot {
                 Slot::Urls(_) => {
-                    Refusal::Print(format!("unexpected error setting up {key}: {why}\n"))
+                    Rejection::Print(format!("unexpected error setting up {key}: {why}\n"))
                 }
                 Slot::Choice(..) => format!("unexpected clusterState {}", quote(&text)).into(),
                 _ => why.into(),

@@ -23,7 +23,7 @@ pub(super) enum Stop {
     /// There was a `--help` or `-h`.
     Help,
     /// There was a bad argument. This is the message.
-    Refused(String),
+    Rejected(String),
 }
 
 /// Parses `args`, which do not include the name of the program, and sets the values of `flags`. Parsing ends at `--` or at the
@@ -38,7 +38,7 @@ pub(super) fn cut<'a>(args: &'a [String], flags: &mut impl Flags) -> Result<&'a 
         }
         let body = body.strip_prefix('-').unwrap_or(body);
         if body.starts_with(['-', '=']) {
-            return Err(Stop::Refused(format!("bad flag syntax: {arg}")));
+            return Err(Stop::Rejected(format!("bad flag syntax: {arg}")));
         }
         rest = after;
         let (name, value) = match body.split_once('=') {
@@ -48,15 +48,15 @@ pub(super) fn cut<'a>(args: &'a [String], flags: &mut impl Flags) -> Result<&'a 
         match (flags.is_boolean(name), value) {
             (None, _) if name == "help" || name == "h" => return Err(Stop::Help),
             (None, _) => {
-                return Err(Stop::Refused(format!("flag provided but not defined: -{name}")));
+                return Err(Stop::Rejected(format!("flag provided but not defined: -{name}")));
             }
             // NB: A boolean never uses the next argument. In `--auto-tls false`, "false" is an argument of its own.
             (Some(true), None) => flags
                 .set(name, "true")
-                .map_err(|why| Stop::Refused(format!("invalid boolean flag {name}: {why}")))?,
+                .map_err(|why| Stop::Rejected(format!("invalid boolean flag {name}: {why}")))?,
             (Some(true), Some(value)) => flags.set(name, value).map_err(|why| {
                 let value = quote(value);
-                Stop::Refused(format!("invalid boolean value {value} for -{name}: {why}"))
+                Stop::Rejected(format!("invalid boolean value {value} for -{name}: {why}"))
             })?,
             (Some(false), value) => {
                 let value = match (value, rest.split_first()) {
@@ -66,12 +66,12 @@ pub(super) fn cut<'a>(args: &'a [String], flags: &mut impl Flags) -> Result<&'a 
                         next
                     }
                     (None, None) => {
-                        return Err(Stop::Refused(format!("flag needs an argument: -{name}")));
+                        return Err(Stop::Rejected(format!("flag needs an argument: -{name}")));
                     }
                 };
                 flags.set(name, value).map_err(|why| {
                     let value = quote(value);
-                    Stop::Refused(format!("invalid value {value} for flag -{name}: {why}"))
+                    Stop::Rejected(format!("invalid value {value} for flag -{name}: {why}"))
                 })?;
             }
         }
@@ -306,7 +306,7 @@ pub(super) fn quote_list<T: ToString>(list: &[T]) -> String {
 mod tests {
     use super::*;
 
-    /// Two flags: the boolean `-b`, and `-s`, which refuses the value "bad".
+    /// Two flags: the boolean `-b`, and `-s`, which rejects the value "bad".
     #[derive(Default)]
     struct Two(Vec<(String, String)>);
 
@@ -334,7 +334,7 @@ mod tests {
         let end = match cut(&args, &mut flags) {
             Ok(rest) => format!("rest {rest:?}"),
             Err(Stop::Help) => "help".to_owned(),
-            Err(Stop::Refused(message)) => message,
+            Err(Stop::Rejected(message)) => message,
         };
         let set: Vec<String> = flags.0.iter().map(|(n, v)| format!("{n}={v}")).collect();
         format!("{} | {end}", set.join(" "))

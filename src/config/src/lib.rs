@@ -10,7 +10,7 @@
 //! - A configuration file replaces the environment and all other flags (`file`).
 //! - The variable `ETCD_SOME_FLAG` has the same effect as `--some-flag`. It is an error to use both for one flag, even with
 //!   equal values. The server ignores an empty variable. It warns about a variable that belongs to no flag.
-//! - `validate` then compares the settings with one another, `resolve` fills in the defaults, and `flags` refuses settings
+//! - `validate` then compares the settings with one another, `resolve` fills in the defaults, and `flags` rejects settings
 //!   for missing features.
 //!
 //! Invariants:
@@ -18,7 +18,7 @@
 //!   scripts. The help texts are our own.
 //! - A [`Config`] has passed all checks that need no I/O. The checks for a new member come later, in
 //!   [`Config::check_bootstrap`], because a member with a log does not need them.
-//! - The server uses or refuses every flag, or behaves correctly without it (`flags`).
+//! - The server uses or rejects every flag, or behaves correctly without it (`flags`).
 //!
 //! The other command lines use clap. It cannot parse Go's syntax, where `--auto-tls=false` is valid and `--auto-tls false`
 //! is not. It also cannot print Go's messages, and it does not report a flag that is also set in the environment.
@@ -62,7 +62,7 @@ pub use settings::{
     AuthToken, AutoCompaction, ClusterState, Config, Discovery, TlsSettings, TlsVersion, Tracing,
 };
 pub use url::{Url, texts};
-use validate::Complaint;
+use validate::ValidationError;
 
 /// Reads a length of time as Go writes it; a negative one counts as none.
 ///
@@ -127,15 +127,15 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
             let stderr = format!("{USAGE}\n");
             return Err(Exit { stdout: flags::help(), stderr, ..Exit::default() });
         }
-        Err(Stop::Refused(message)) => {
+        Err(Stop::Rejected(message)) => {
             let stderr = format!("{message}\n{USAGE}\n");
             return Err(Exit { code: 2, stderr, ..Exit::default() });
         }
     };
     let mut log = Vec::new();
     if let Some(word) = rest.first() {
-        let complaint = Complaint::Verify(format!("{} is not a valid flag", quote(word)));
-        return Err(refuse(args, log, &Logging::default(), complaint));
+        let complaint = ValidationError::Verify(format!("{} is not a valid flag", quote(word)));
+        return Err(reject(args, log, &Logging::default(), complaint));
     }
     if raw.version {
         return Err(Exit { stdout: version(), ..Exit::default() });
@@ -148,21 +148,21 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
     if raw.config_file.is_empty() {
         match environment::apply(&mut raw, env, &mut log) {
             Ok(()) => {}
-            Err(environment::Refusal::Conflict) => {
+            Err(environment::Rejection::Conflict) => {
                 return Err(Exit { code: 1, log, ..Exit::default() });
             }
-            Err(environment::Refusal::BadValue(text)) => {
-                return Err(refuse(args, log, &Logging::default(), text.into()));
+            Err(environment::Rejection::BadValue(text)) => {
+                return Err(reject(args, log, &Logging::default(), text.into()));
             }
         }
     } else {
         let path = std::mem::take(&mut raw.config_file);
         raw = match file::load(&path) {
             Ok(raw) => raw,
-            Err(file::Refusal::Verify(text)) => {
-                return Err(refuse(args, log, &Logging::default(), text.into()));
+            Err(file::Rejection::Verify(text)) => {
+                return Err(reject(args, log, &Logging::default(), text.into()));
             }
-            Err(file::Refusal::Print(stderr)) => {
+            Err(file::Rejection::Print(stderr)) => {
                 return Err(Exit { code: 1, stderr, ..Exit::default() });
             }
         };
@@ -173,17 +173,17 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
     resolve::raise_peer_timeouts(&mut raw, &mut log);
     let logging = match validate::fallback(&raw).and_then(|()| validate::logging(&raw)) {
         Ok(logging) => logging,
-        Err(complaint) => return Err(refuse(args, log, &Logging::default(), complaint)),
+        Err(complaint) => return Err(reject(args, log, &Logging::default(), complaint)),
     };
     let checked = validate::check(&raw, &mut log);
     resolve::warn_of_deprecated(&raw, &mut log);
     if let Err(complaint) = checked {
-        return Err(refuse(args, log, &logging, complaint));
+        return Err(reject(args, log, &logging, complaint));
     }
     log.push(running(args));
     match resolve::resolve(&raw, &logging, &mut log) {
         Ok(config) => Ok(Parsed { config, log: shown(log, logging.level) }),
-        Err(complaint) => Err(refuse(args, log, &logging, complaint)),
+        Err(complaint) => Err(reject(args, log, &logging, complaint)),
     }
 }
 
@@ -198,9 +198,9 @@ fn shown(log: Vec<LogLine>, level: LogLevel) -> Vec<LogLine> {
 }
 
 /// Reports an error in the way that its variant asks for.
-fn refuse(args: &[String], mut log: Vec<LogLine>, logging: &Logging, why: Complaint) -> Exit {
+fn reject(args: &[String], mut log: Vec<LogLine>, logging: &Logging, why: ValidationError) -> Exit {
     let code = match &why {
-        Complaint::Panic(text) => {
+        ValidationError::Panic(text) => {
             let stderr = format!("panic: {text}\n");
             return Exit { code: 2, stderr, log, ..Exit::default() };
         }
@@ -212,17 +212,17 @@ fn refuse(args: &[String], mut log: Vec<LogLine>, logging: &Logging, why: Compla
     }
     let error = |text: &str| vec![("error", text.into())];
     match why {
-        Complaint::Start(text) => {
+        ValidationError::Start(text) => {
             log.push(LogLine::new(LogLevel::Fatal, "discovery failed", error(&text)));
         }
-        Complaint::NoAdvertisedClientUrls => {
+        ValidationError::NoAdvertisedClientUrls => {
             let text =
                 "--advertise-client-urls is required when --listen-client-urls is set explicitly";
             for message in ["failed to verify flags", "advertise client URLs are not set"] {
                 log.push(LogLine::new(LogLevel::Warn, message, error(text)));
             }
         }
-        Complaint::Verify(text) | Complaint::Panic(text) => {
+        ValidationError::Verify(text) | ValidationError::Panic(text) => {
             log.push(LogLine::new(LogLevel::Warn, "failed to verify flags", error(&text)));
         }
     }

@@ -11,7 +11,7 @@ use super::logline::LogLine;
 use super::raw::Raw;
 use super::settings::{TlsSettings, path};
 use super::url::{Scheme, Url};
-use super::validate::{Complaint, tls_version};
+use super::validate::{ValidationError, tls_version};
 
 /// The IANA names of the cipher suites that etcd accepts, including the insecure ones. The TLS library knows fewer, and `net`
 /// logs a warning for each one that it lacks.
@@ -44,7 +44,7 @@ const CIPHER_SUITES: [&str; 25] = [
 ];
 
 /// Parses the name of a cipher suite. Two suites also have a shorter name, from the documentation of older releases.
-fn cipher_suite(name: &str) -> Result<String, Complaint> {
+fn cipher_suite(name: &str) -> Result<String, ValidationError> {
     let full = match name {
         "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305" | "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305" => {
             format!("{name}_SHA256")
@@ -52,13 +52,16 @@ fn cipher_suite(name: &str) -> Result<String, Complaint> {
         _ => name.to_owned(),
     };
     if !CIPHER_SUITES.contains(&full.as_str()) {
-        return Err(Complaint::Start(format!("unexpected TLS cipher suite {}", quote(name))));
+        return Err(ValidationError::Start(format!("unexpected TLS cipher suite {}", quote(name))));
     }
     Ok(full)
 }
 
 /// Makes the TLS settings for clients and for peers, and checks them against the listeners.
-pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<[TlsSettings; 2], Complaint> {
+pub(super) fn check(
+    raw: &Raw,
+    log: &mut Vec<LogLine>,
+) -> Result<[TlsSettings; 2], ValidationError> {
     let suites =
         raw.cipher_suites.iter().map(|name| cipher_suite(name)).collect::<Result<Vec<_>, _>>()?;
     let common = TlsSettings {
@@ -102,7 +105,7 @@ fn check_peer_listeners(
     raw: &Raw,
     tls: &TlsSettings,
     log: &mut Vec<LogLine>,
-) -> Result<(), Complaint> {
+) -> Result<(), ValidationError> {
     if tls.auto_tls && tls.has_files() {
         log.push(LogLine::warn("ignoring peer auto TLS since certs given", Vec::new()));
     }
@@ -111,7 +114,7 @@ fn check_peer_listeners(
         if url.is_tls() {
             if !tls.is_enabled() {
                 let address = url.address();
-                return Err(Complaint::Start(format!(
+                return Err(ValidationError::Start(format!(
                     "cannot listen on TLS for {address}: KeyFile and CertFile are not presented"
                 )));
             }
@@ -136,7 +139,7 @@ fn check_client_listeners(
     raw: &Raw,
     tls: &TlsSettings,
     log: &mut Vec<LogLine>,
-) -> Result<(), Complaint> {
+) -> Result<(), ValidationError> {
     if tls.auto_tls && tls.has_files() {
         log.push(LogLine::warn("ignoring client auto TLS since certs given", Vec::new()));
     }
@@ -145,7 +148,7 @@ fn check_client_listeners(
         let field = || vec![("client-url", url.as_str().into())];
         if url.is_tls() {
             if !tls.is_enabled() {
-                return Err(Complaint::Start(format!(
+                return Err(ValidationError::Start(format!(
                     "TLS key/cert (--cert-file, --key-file) must be provided for client url \
                      {url} with HTTPS scheme"
                 )));
@@ -165,7 +168,7 @@ fn check_client_listeners(
     }
     let place = |url: &Url| url.socket_path().unwrap_or_else(|| url.address().to_owned());
     if let Some(url) = http.iter().find(|url| grpc.iter().any(|other| place(other) == place(url))) {
-        return Err(Complaint::Start(format!(
+        return Err(ValidationError::Start(format!(
             "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url \
              {url}"
         )));
@@ -176,32 +179,36 @@ fn check_client_listeners(
     if raw.listen_metrics_urls.urls.iter().any(Url::is_tls) && !tls.is_enabled() {
         let text = "client TLS key/cert (--cert-file, --key-file) must be provided for metrics \
                     secure url";
-        return Err(Complaint::Start(text.to_owned()));
+        return Err(ValidationError::Start(text.to_owned()));
     }
     Ok(())
 }
 
 /// Checks the files and the lists of accepted names for a listener with TLS. The last two arguments are the files for
 /// outgoing connections.
-fn check_tls_files(tls: &TlsSettings, dial_cert: &str, dial_key: &str) -> Result<(), Complaint> {
+fn check_tls_files(
+    tls: &TlsSettings,
+    dial_cert: &str,
+    dial_key: &str,
+) -> Result<(), ValidationError> {
     let text = |file: &Option<PathBuf>| match file {
         Some(path) => path.display().to_string(),
         None => String::new(),
     };
     if !tls.makes_certificate() && tls.cert_file.is_some() != tls.key_file.is_some() {
         let (key, cert) = (text(&tls.key_file), text(&tls.cert_file));
-        return Err(Complaint::Start(format!(
+        return Err(ValidationError::Start(format!(
             "KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"
         )));
     }
     if dial_cert.is_empty() != dial_key.is_empty() {
-        return Err(Complaint::Start(format!(
+        return Err(ValidationError::Start(format!(
             "ClientKeyFile and ClientCertFile must both be present or both absent: key: \
              {dial_key}, cert: {dial_cert}]"
         )));
     }
     if !tls.allowed_cns.is_empty() && !tls.allowed_hostnames.is_empty() {
-        return Err(Complaint::Start(format!(
+        return Err(ValidationError::Start(format!(
             "AllowedCNs and AllowedHostnames are mutually exclusive (cns={}, hostnames={})",
             quote_list(&tls.allowed_cns),
             quote_list(&tls.allowed_hostnames)

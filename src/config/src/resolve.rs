@@ -12,7 +12,7 @@ use super::settings::{
     duration_or_none, path,
 };
 use super::url::texts;
-use super::validate::{self, Complaint};
+use super::validate::{self, ValidationError};
 use super::{bootstrap, flags, listeners};
 
 impl Default for Config {
@@ -27,7 +27,7 @@ pub(super) fn resolve(
     raw: &Raw,
     logging: &Logging,
     log: &mut Vec<LogLine>,
-) -> Result<Config, Complaint> {
+) -> Result<Config, ValidationError> {
     let tls = listeners::check(raw, log)?;
     let auto_compaction = validate::auto_compaction(raw)?;
     let auth_token = validate::auth_token(&raw.auth_token)?;

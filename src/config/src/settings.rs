@@ -97,7 +97,7 @@ pub struct Config {
     pub snapshot_catchup_entries: u64,
     /// The number of free megabytes in the store's file from which the store is defragmented at the start; 0 for never.
     pub bootstrap_defrag_threshold_megabytes: u64,
-    /// Whether membership changes are refused if they could cost the quorum.
+    /// Whether membership changes are rejected if they could cost the quorum.
     pub strict_reconfig_check: bool,
     /// The highest number of learners in the cluster.
     pub max_learners: usize,
@@ -140,7 +140,7 @@ pub struct Config {
     pub grpc_keepalive_timeout: Duration,
     /// Whether the kernel must keep the memory of this process out of the swap space.
     pub memory_mlock: bool,
-    /// The number of threads that serve clients. 0 means one for each processor.
+    /// The number of threads that serve clients. 0 means one for each CPU.
     pub serving_threads: u32,
     /// Whether the listening sockets set SO_REUSEPORT.
     pub socket_reuse_port: bool,

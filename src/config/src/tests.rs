@@ -63,7 +63,7 @@ fn config(line: &str) -> Config {
 }
 
 #[track_caller]
-fn refusal(line: &str) -> Exit {
+fn rejection(line: &str) -> Exit {
     match run(line) {
         Ok(_) => panic!("{line} was accepted"),
         Err(exit) => exit,
@@ -103,7 +103,7 @@ fn every_flag_of_the_contract_exists_and_no_other() {
     for name in OLD.split_whitespace() {
         config(&format!("--{name} --{name}=x"));
     }
-    let help = refusal("--help").stdout;
+    let help = rejection("--help").stdout;
     for name in FLAGS.split_whitespace().chain(OURS.split_whitespace()) {
         assert!(help.contains(&format!("  --{name} '")), "{name}");
     }
@@ -219,7 +219,7 @@ fn flags_reach_the_configuration() {
 }
 
 #[test]
-fn refused_flags_end_with_usage_and_exit_2() {
+fn rejected_flags_end_with_usage_and_exit_2() {
     for (line, message) in [
         ("-x", "flag provided but not defined: -x"),
         ("--discovery http://x", "flag provided but not defined: -discovery"),
@@ -279,7 +279,7 @@ fn refused_flags_end_with_usage_and_exit_2() {
             "invalid value \"X=true\" for flag -feature-gates: unrecognized feature gate: X",
         ),
     ] {
-        let exit = refusal(line);
+        let exit = rejection(line);
         assert_eq!(exit.code, 2, "{line}");
         assert_eq!(exit.stderr, format!("{message}\n{USAGE}\n"), "{line}");
         assert!(exit.stdout.is_empty() && exit.log.is_empty(), "{line}");
@@ -390,7 +390,7 @@ fn complaints_are_etcds_with_exit_1() {
             "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",
         ),
     ] {
-        let exit = refusal(line);
+        let exit = rejection(line);
         assert_eq!(exit.code, 1, "{line}");
         assert_eq!(reason(&exit), format!("warn failed to verify flags: {message}"), "{line}");
         assert!(exit.stdout.is_empty() && exit.stderr.is_empty(), "{line}");
@@ -450,7 +450,7 @@ fn complaints_of_the_listeners_are_fatal() {
         ("--auth-token jwt,a", "auth: invalid auth options"),
         ("--auth-token jwt,a=1,a=2", "auth: invalid auth options"),
     ] {
-        let exit = refusal(line);
+        let exit = rejection(line);
         assert_eq!(exit.code, 1, "{line}");
         assert_eq!(reason(&exit), format!("fatal discovery failed: {message}"), "{line}");
     }
@@ -463,14 +463,14 @@ fn mutual_exclusion_counts_only_where_tls_is_spoken() {
 
 #[test]
 fn an_unknown_level_ends_like_a_panic() {
-    let exit = refusal("--log-level loud");
+    let exit = rejection("--log-level loud");
     assert_eq!(exit.code, 2);
     assert_eq!(exit.stderr, "panic: unrecognized level: \"loud\"\n");
 }
 
 #[test]
 fn listening_without_advertising_is_told_twice() {
-    let exit = refusal("--listen-client-urls http://127.0.0.1:1");
+    let exit = rejection("--listen-client-urls http://127.0.0.1:1");
     let lines: Vec<String> = exit.log.iter().map(short).collect();
     let error =
         "error=\"--advertise-client-urls is required when --listen-client-urls is set explicitly\"";
@@ -893,7 +893,7 @@ fn bad_configuration_files_end_with_etcds_messages() {
 #[test]
 fn help_and_version_exit_0() {
     for line in ["--help", "-h", "-name x --help"] {
-        let exit = refusal(line);
+        let exit = rejection(line);
         assert_eq!((exit.code, exit.stderr), (0, format!("{USAGE}\n")), "{line}");
         assert!(exit.stdout.starts_with("\nMember:\n  --name 'default'\n"), "{line}");
     }
@@ -906,8 +906,8 @@ fn help_and_version_exit_0() {
 }
 
 #[test]
-fn a_refusal_is_rendered_where_and_how_the_log_flags_say() {
-    let exit = refusal("--log-format=console --log-outputs=stdout --heartbeat-interval=0");
+fn a_rejection_is_rendered_where_and_how_the_log_flags_say() {
+    let exit = rejection("--log-format=console --log-outputs=stdout --heartbeat-interval=0");
     let (stdout, stderr) = exit.render("T");
     assert_eq!(stderr, "");
     let last = stdout.lines().last().expect("there is a line");
@@ -917,13 +917,13 @@ fn a_refusal_is_rendered_where_and_how_the_log_flags_say() {
         "{last}"
     );
 
-    let (stdout, stderr) = refusal("word").render("T");
+    let (stdout, stderr) = rejection("word").render("T");
     assert_eq!(stdout, "");
     let last = stderr.lines().last().expect("there is a line");
     assert!(last.starts_with("{\"level\":\"warn\",\"ts\":\"T\",\"caller\":\""), "{last}");
 
-    // The level hides the refusal itself, as it does in etcd.
-    assert_eq!(refusal("--log-level=error --heartbeat-interval=0").log, []);
+    // The level hides the rejection itself, as it does in etcd.
+    assert_eq!(rejection("--log-level=error --heartbeat-interval=0").log, []);
 }
 
 #[test]

@@ -336,7 +336,7 @@ fn check_host<'a>(scheme: &str, host: &'a str) -> Result<&'a str, String> {
     Ok(host)
 }
 
-/// Refuses characters that cannot be in a host name.
+/// Rejects characters that cannot be in a host name.
 fn check_host_characters(host: &str) -> Result<(), String> {
     check_escapes(host)?;
     // A host name may contain an escaped percent sign, but no other escaped ASCII character.
@@ -350,7 +350,7 @@ fn check_host_characters(host: &str) -> Result<(), String> {
     }
 }
 
-/// Refuses characters that cannot be in the part before the `@`.
+/// Rejects characters that cannot be in the part before the `@`.
 fn check_user(user: &str) -> Result<(), String> {
     let odd = |c: char| !c.is_ascii_alphanumeric() && !"-._:~!$&'()*+,;=%@".contains(c);
     if user.contains(odd) {
@@ -386,7 +386,7 @@ fn unescaped(path: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Refuses a percent sign without two hexadecimal digits after it.
+/// Rejects a percent sign without two hexadecimal digits after it.
 fn check_escapes(text: &str) -> Result<(), String> {
     for (at, _) in text.match_indices('%') {
         let digits = text.as_bytes().get(at + 1..at + 3);
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_urls_are_refused_in_etcds_words() {
+    fn rejected_urls_are_rejected_in_etcds_words() {
         for (text, error) in [
             ("", "URL scheme must be http, https, unix, or unixs: "),
             ("ftp://h:1", "URL scheme must be http, https, unix, or unixs: ftp://h:1"),

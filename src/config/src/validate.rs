@@ -1,6 +1,6 @@
 //! Checks that compare the flags with one another. They run in etcd's order, so both servers report the same error first.
 //!
-//! etcd reports errors in several ways, and [`Complaint`] has one variant for each way.
+//! etcd reports errors in several ways, and [`ValidationError`] has one variant for each way.
 
 use mainstay_types::SERVING_THREADS_MAX;
 
@@ -13,7 +13,7 @@ use super::url::{self, Url};
 
 /// An error in the settings, by the way in which etcd reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Complaint {
+pub(super) enum ValidationError {
     /// A warning `failed to verify flags`, then exit code 1.
     Verify(String),
     /// The same, with a second warning `advertise client URLs are not set`.
@@ -25,14 +25,14 @@ pub(super) enum Complaint {
     Panic(String),
 }
 
-impl From<String> for Complaint {
-    fn from(text: String) -> Complaint {
-        Complaint::Verify(text)
+impl From<String> for ValidationError {
+    fn from(text: String) -> ValidationError {
+        ValidationError::Verify(text)
     }
 }
 
-/// Refuses the fallback that etcd has removed.
-pub(super) fn fallback(raw: &Raw) -> Result<(), Complaint> {
+/// Rejects the fallback that etcd has removed.
+pub(super) fn fallback(raw: &Raw) -> Result<(), ValidationError> {
     if raw.discovery_fallback == "proxy" {
         let text = "v2 proxy is deprecated, and --discovery-fallback can't be configured as";
         return Err(format!("{text} \"proxy\"").into());
@@ -41,7 +41,7 @@ pub(super) fn fallback(raw: &Raw) -> Result<(), Complaint> {
 }
 
 /// Parses the settings of the log. This comes first, because these settings decide how later errors are reported.
-pub(super) fn logging(raw: &Raw) -> Result<Logging, Complaint> {
+pub(super) fn logging(raw: &Raw) -> Result<Logging, ValidationError> {
     match raw.logger.as_str() {
         "zap" => {}
         "capnslog" => return Err("--logger=capnslog is removed in v3.5".to_owned().into()),
@@ -79,7 +79,7 @@ pub(super) fn logging(raw: &Raw) -> Result<Logging, Complaint> {
         });
     }
     let level = LogLevel::parse(&raw.log_level).ok_or_else(|| {
-        Complaint::Panic(format!("unrecognized level: {}", quote(&raw.log_level)))
+        ValidationError::Panic(format!("unrecognized level: {}", quote(&raw.log_level)))
     })?;
     let format = match raw.log_format.as_str() {
         "json" | "" => LogFormat::Json,
@@ -131,7 +131,7 @@ pub(super) fn warn_of_rotation(raw: &Raw, log: &mut Vec<LogLine>) {
 }
 
 /// Makes the checks whose errors are reported as `failed to verify flags`.
-pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), Complaint> {
+pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), ValidationError> {
     check_bound_hosts(&raw.listen_peer_urls.urls)?;
     check_bound_hosts(&raw.listen_client_urls.urls)?;
     check_bound_hosts(&raw.listen_client_http_urls.urls)?;
@@ -145,7 +145,7 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), Complaint> 
     check_bootstrap_flags(raw)?;
     check_timing(raw)?;
     if lacks_advertised_client_urls(raw) {
-        return Err(Complaint::NoAdvertisedClientUrls);
+        return Err(ValidationError::NoAdvertisedClientUrls);
     }
     match raw.auto_compaction_mode.as_str() {
         "periodic" | "revision" => {}
@@ -194,7 +194,7 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), Complaint> 
     Ok(())
 }
 
-/// Refuses host names other than `localhost` in the URLs of listeners.
+/// Rejects host names other than `localhost` in the URLs of listeners.
 fn check_bound_hosts(urls: &[Url]) -> Result<(), String> {
     let bound = |url: &Url| {
         let host = url.host();
@@ -318,7 +318,7 @@ fn check_tls_versions(raw: &Raw) -> Result<(), String> {
 }
 
 /// Parses the retention: a number of revisions, a number of hours, or a duration.
-pub(super) fn auto_compaction(raw: &Raw) -> Result<AutoCompaction, Complaint> {
+pub(super) fn auto_compaction(raw: &Raw) -> Result<AutoCompaction, ValidationError> {
     let text = if raw.auto_compaction_retention.is_empty() {
         "0"
     } else {
@@ -328,15 +328,16 @@ pub(super) fn auto_compaction(raw: &Raw) -> Result<AutoCompaction, Complaint> {
     let amount = match text.parse::<i64>() {
         Ok(hours) if hours >= 0 && periodic => hours.saturating_mul(3_600_000_000_000),
         Ok(revisions) if revisions >= 0 => revisions,
-        _ => goflag::parse_duration(text)
-            .map_err(|why| Complaint::Start(format!("error parsing CompactionRetention: {why}")))?,
+        _ => goflag::parse_duration(text).map_err(|why| {
+            ValidationError::Start(format!("error parsing CompactionRetention: {why}"))
+        })?,
     };
     Ok(match (amount, periodic) {
         (..=0, _) => AutoCompaction::Off,
         (_, true) => AutoCompaction::Periodic(duration(amount)),
         // etcd reads a duration as a number of nanoseconds and keeps so many revisions, so it never compacts.
         (_, false) if text.parse::<i64>().is_err() => {
-            return Err(Complaint::Start(format!(
+            return Err(ValidationError::Start(format!(
                 "--auto-compaction-retention={text} is a duration, but --auto-compaction-mode=revision needs a number of \
                  revisions. Give a number, or set --auto-compaction-mode=periodic"
             )));
@@ -346,8 +347,8 @@ pub(super) fn auto_compaction(raw: &Raw) -> Result<AutoCompaction, Complaint> {
 }
 
 /// Parses the type of the tokens and its options.
-pub(super) fn auth_token(text: &str) -> Result<AuthToken, Complaint> {
-    let invalid = || Complaint::Start("auth: invalid auth options".to_owned());
+pub(super) fn auth_token(text: &str) -> Result<AuthToken, ValidationError> {
+    let invalid = || ValidationError::Start("auth: invalid auth options".to_owned());
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();
     let mut options: Vec<(String, String)> = Vec::new();

@@ -15,7 +15,7 @@ extern "C" fn fdatasync(file: c_int) -> c_int {
     #[cfg(test)]
     tests::CALLS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     before_sync();
-    // SAFETY: The call gets no pointers, and it refuses a number that belongs to no file.
+    // SAFETY: The call gets no pointers, and it rejects a number that belongs to no file.
     let status = unsafe { libc::syscall(libc::SYS_fdatasync, file) };
     c_int::try_from(status).expect("the status is 0 or -1")
 }

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use mainstay_config::{Config, texts};
 use mainstay_runtime::files::Files;
-use mainstay_store::datadir::{self, Places};
+use mainstay_store::datadir::{self, DataDirPaths};
 
 /// Restores the moment, unless an earlier start has done that.
 ///
@@ -20,7 +20,7 @@ pub(crate) fn prepare(config: &Config) -> Result<(), String> {
         return Ok(());
     }
     let (note, source) = (data_dir.join("forked-from"), format!("{url}\n{at}\n"));
-    if datadir::exists(&Files, &Places::new(data_dir, config.wal_dir.as_deref())) {
+    if datadir::exists(&Files, &DataDirPaths::new(data_dir, config.wal_dir.as_deref())) {
         if std::fs::read_to_string(&note).is_ok_and(|text| text == source) {
             tracing::info!(url, at, "continuing the fork that an earlier start has made");
             return Ok(());

@@ -71,7 +71,7 @@ impl Sink {
                 LogOutput::Journal => {
                     let open = Journal::open();
                     let journal = open.map_err(|error| format!("can't find journal ({error})"))?;
-                    // A line that the journal refuses goes to standard error.
+                    // A line that the journal rejects goes to standard error.
                     let mut spare = (!logs_to_stderr).then(stderr).transpose().map_err(failed)?;
                     let write = move |line: &Line| {
                         let written = journal.write(line.level, &line.caller, line.text.trim_end());
@@ -171,7 +171,7 @@ pub fn finish() {
     }
 }
 
-/// Returns the number of lines that an output did not take in time, or refused.
+/// Returns the number of lines that an output did not take in time, or rejected.
 pub fn lost_lines() -> u64 {
     let sink = INSTALLED.get();
     sink.map_or(0, |sink| sink.outputs.iter().chain([&sink.stderr]).map(Output::lost).sum())

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use mainstay_config::{self as config, LogFormat, LogLevel, LogLine, LogOutput};
 use mainstay_gateway as gateway;
 use mainstay_runtime::Runtime;
-use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, processors, stop_signal};
+use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, cpus, stop_signal};
 use mainstay_server::{StopReason, start};
 
 #[global_allocator]
@@ -107,7 +107,7 @@ fn main() -> ExitCode {
         peer_source: config.peer_source_address,
         lock_memory: config.memory_mlock,
         serving_threads: match config.serving_threads {
-            0 => processors(),
+            0 => cpus(),
             threads => threads as usize,
         },
         log: LOG,
@@ -216,7 +216,7 @@ fn die_of(name: &str) -> ExitCode {
     } else {
         signal_hook::consts::SIGTERM
     };
-    // This only returns if the kernel refuses, and there is no other way to use the signal.
+    // This only returns if the kernel rejects, and there is no other way to use the signal.
     let _ = signal_hook::low_level::emulate_default_handler(number);
     ExitCode::SUCCESS
 }

@@ -10,7 +10,7 @@ use std::ffi::c_long;
 use std::time::Duration;
 
 use libmimalloc_sys::{mi_collect, mi_option_get, mi_option_set, mi_option_t};
-use mainstay_runtime::{Lane, Runtime};
+use mainstay_runtime::{Executor, Runtime};
 
 /// The option with the milliseconds until free memory is given back. The library has no name for it.
 const PURGE_DELAY: mi_option_t = 15;
@@ -40,7 +40,7 @@ pub(crate) fn leave_to_worker() -> bool {
 /// Starts the worker.
 pub(crate) fn give_back(runtime: &Runtime) {
     let (worker, clock) = (runtime.computer("memory", true), runtime.clone());
-    drop(runtime.spawn(Lane::Serve, "give memory back", async move {
+    drop(runtime.spawn(Executor::Serve, "give memory back", async move {
         loop {
             clock.sleep(PAUSE).await;
             // SAFETY: Any thread may call this function at any time.

@@ -1,12 +1,12 @@
 //! Distributes TCP connections over the members of a cluster.
 //!
 //! A new connection goes to a member of the best priority that works. Members with a weight get connections in proportion to
-//! it, and the others take turns. A member that refuses a connection gets no others until it accepts one again.
+//! it, and the others take turns. A member that rejects a connection gets no others until it accepts one again.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mainstay_runtime::{Address, Lane, Listener, Runtime, Service, Stream, timeout};
+use mainstay_runtime::{Address, Executor, Listener, Runtime, Service, Stream, timeout};
 use tracing::{info, warn};
 
 use super::announce;
@@ -82,12 +82,12 @@ pub(super) async fn run(
     announce(&balancer.remotes);
     let balancer = Arc::new(Mutex::new(balancer));
     let retries = retry(runtime.clone(), balancer.clone(), retry_delay);
-    drop(runtime.spawn(Lane::Serve, "retries", retries));
+    drop(runtime.spawn(Executor::Serve, "retries", retries));
     loop {
         match listener.accept().await {
             Ok(client) => {
                 let task = serve(runtime.clone(), balancer.clone(), client, retry_delay);
-                drop(runtime.spawn(Lane::Serve, "connection", task));
+                drop(runtime.spawn(Executor::Serve, "connection", task));
             }
             Err(error) => {
                 warn!(%error, "accepting a connection failed");

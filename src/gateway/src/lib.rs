@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use clap::{ColorChoice, Command};
 use mainstay_client::{Endpoint, servers};
-use mainstay_config::cli::{self, Given, duration, list, switch, text};
+use mainstay_config::cli::{self, Args, duration, list, switch, text};
 use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_net::{Change, Channel, ChannelOptions};
 use mainstay_runtime::{Address, BoxFuture, Runtime, Service};
@@ -71,7 +71,7 @@ async fn serve(runtime: &Runtime, args: &[OsString], ready: fn()) -> u8 {
         let listen = given.string("listen-addr");
         let address: Address =
             listen.parse().map_err(|_| format!("failed to validate listen address: {listen}"))?;
-        refuse_circle(runtime, &address, &remotes).await?;
+        reject_circle(runtime, &address, &remotes).await?;
         let listener = runtime.listen(&address).await;
         let listener = listener.map_err(|error| format!("listen tcp {address}: bind: {error}"))?;
         Ok::<_, String>((listener, remotes))
@@ -158,8 +158,8 @@ async fn proven(
     }
 }
 
-/// Refuses a member that is the gateway itself.
-async fn refuse_circle(
+/// Rejects a member that is the gateway itself.
+async fn reject_circle(
     runtime: &Runtime,
     listen: &Address,
     remotes: &[Remote],

@@ -76,7 +76,7 @@ pub struct Histogram {
 
 /// The values of a histogram at one moment, in the unit of the metric.
 #[derive(Debug, PartialEq)]
-pub struct Spread {
+pub struct HistogramSnapshot {
     /// For each bucket, its upper bound and the number of values up to this bound.
     pub below: Vec<(f64, u64)>,
     /// The number of all values.
@@ -118,7 +118,7 @@ impl Histogram {
     }
 
     /// Returns the current values.
-    pub fn read(&self) -> Spread {
+    pub fn read(&self) -> HistogramSnapshot {
         let unit = self.buckets.unit;
         let mut count = 0;
         let mut below = Vec::with_capacity(self.buckets.count);
@@ -127,7 +127,7 @@ impl Histogram {
             below.push((in_units(*bound, unit), count));
         }
         count += self.counts[self.buckets.count].load(Ordering::Relaxed);
-        Spread { below, count, sum: in_units(self.sum.load(Ordering::Relaxed), unit) }
+        HistogramSnapshot { below, count, sum: in_units(self.sum.load(Ordering::Relaxed), unit) }
     }
 }
 
@@ -157,7 +157,7 @@ mod tests {
         }
         histogram.observe_each(Duration::from_millis(11), 2);
         assert!(!histogram.is_empty());
-        let spread = Spread { below: vec![(0.005, 2), (0.01, 4)], count: 6, sum: 0.044 };
+        let spread = HistogramSnapshot { below: vec![(0.005, 2), (0.01, 4)], count: 6, sum: 0.044 };
         assert_eq!(histogram.read(), spread);
     }
 
@@ -168,13 +168,13 @@ mod tests {
         histogram.observe(Duration::from_micros(1500));
         assert_eq!(
             histogram.read(),
-            Spread { below: vec![(1.0, 0), (2.0, 1)], count: 1, sum: 1.5 }
+            HistogramSnapshot { below: vec![(1.0, 0), (2.0, 1)], count: 1, sum: 1.5 }
         );
         let histogram = Histogram::new(Buckets::numbers(3));
         histogram.observe_number(3);
         histogram.observe_number(9_000_000_000);
         let below = vec![(1.0, 0), (2.0, 0), (4.0, 1)];
-        assert_eq!(histogram.read(), Spread { below, count: 2, sum: 9_000_000_003.0 });
+        assert_eq!(histogram.read(), HistogramSnapshot { below, count: 2, sum: 9_000_000_003.0 });
     }
 
     #[test]

@@ -27,9 +27,9 @@ use std::time::Duration;
 
 pub use calls::{CODES, Calls, Method, Streams};
 pub use family::Family;
-pub use histogram::{Buckets, Histogram, Spread, seconds};
+pub use histogram::{Buckets, Histogram, HistogramSnapshot, seconds};
 use mainstay_types::NodeId;
-pub use peers::{PeerFigures, Transfer, Transfers};
+pub use peers::{PeerMetrics, Transfer, Transfers};
 pub use requests::Requests;
 pub use versions::Versions;
 pub use waits::Waits;
@@ -200,8 +200,8 @@ pub struct Metrics {
     pub applied: Requests,
     /// Learners that this member has promoted as the leader.
     pub promotions: Counter,
-    /// Promotions that this member has refused as the leader, by reason.
-    pub promotions_refused: Family<String, Counter>,
+    /// Promotions that this member has rejected as the leader, by reason.
+    pub promotions_rejected: Family<String, Counter>,
     /// Hashes of the keys at a revision.
     pub hash: Histogram,
     /// Hashes of the whole store.
@@ -212,7 +212,7 @@ pub struct Metrics {
     pub heartbeats_late: Counter,
     /// Waiting proposals of clients.
     pub proposals_pending: Gauge,
-    /// Proposals that were refused or got no answer.
+    /// Proposals that were rejected or got no answer.
     pub proposals_failed: Counter,
     /// Pages of entries whose application took long.
     pub slow_applies: Counter,
@@ -256,7 +256,7 @@ pub struct Metrics {
     pub pages: Arc<Pages>,
     /// Snapshots that ended before this member knew their sender.
     pub snapshots_of_nobody: Counter,
-    peers: Family<NodeId, PeerFigures>,
+    peers: Family<NodeId, PeerMetrics>,
 }
 
 impl Metrics {
@@ -286,7 +286,7 @@ impl Metrics {
             range: [Histogram::new(APPLY), Histogram::new(APPLY)],
             applied: Requests::new(APPLY),
             promotions: Counter::default(),
-            promotions_refused: Family::default(),
+            promotions_rejected: Family::default(),
             hash: Histogram::new(HASH),
             whole_hash: Histogram::new(HASH),
             snapshot_install: Gauge::default(),
@@ -324,18 +324,18 @@ impl Metrics {
     }
 
     /// Returns the metrics about another member. This takes a lock, so the caller should keep the result.
-    pub fn peer(&self, id: NodeId) -> Arc<PeerFigures> {
+    pub fn peer(&self, id: NodeId) -> Arc<PeerMetrics> {
         self.peers.of(id)
     }
 
     /// Returns the metrics about another member, if there was any communication with it. Use this method if somebody
     /// unknown has chosen the id.
-    pub fn known_peer(&self, id: NodeId) -> Option<Arc<PeerFigures>> {
+    pub fn known_peer(&self, id: NodeId) -> Option<Arc<PeerMetrics>> {
         self.peers.get(&id)
     }
 
     /// Returns the metrics about all members with which there was any communication.
-    pub fn peers(&self) -> Vec<(NodeId, Arc<PeerFigures>)> {
+    pub fn peers(&self) -> Vec<(NodeId, Arc<PeerMetrics>)> {
         self.peers.all()
     }
 }

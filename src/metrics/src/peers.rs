@@ -13,7 +13,7 @@ const TRANSFER: Buckets = Buckets::doubling(Duration::from_millis(100), 10);
 
 /// The metrics about the communication with another member.
 #[derive(Debug)]
-pub struct PeerFigures {
+pub struct PeerMetrics {
     /// The total size of sent messages.
     pub sent_bytes: Counter,
     /// The total size of received messages.
@@ -35,7 +35,7 @@ pub struct PeerFigures {
     release: Mutex<String>,
 }
 
-impl PeerFigures {
+impl PeerMetrics {
     /// Returns the other member's version of Mainstay, if its last hello had one.
     pub fn release(&self) -> Option<String> {
         let release = self.release.lock().unwrap_or_else(PoisonError::into_inner);
@@ -48,7 +48,7 @@ impl PeerFigures {
     }
 }
 
-impl Default for PeerFigures {
+impl Default for PeerMetrics {
     fn default() -> Self {
         Self {
             sent_bytes: Counter::default(),

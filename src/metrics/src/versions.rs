@@ -35,7 +35,7 @@ pub struct Versions {
 
 impl Versions {
     /// Adds a request. `version` is the header of the request, if it has one. A header that is not text is not counted,
-    /// because such a request is refused.
+    /// because such a request is rejected.
     pub fn count(&self, streams: Streams, version: Option<&[u8]>) {
         let Ok(version) = version.map_or(Ok(UNKNOWN), std::str::from_utf8) else { return };
         let slot = usize::from(streams != Streams::Unary);

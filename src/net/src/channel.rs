@@ -33,8 +33,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
-use hyper::rt::Executor;
-use mainstay_runtime::{Address, Instant, Lane, Runtime, latest, timeout};
+use mainstay_runtime::{Address, Executor, Instant, Runtime, latest, timeout};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -269,7 +268,7 @@ impl Connector {
                 *state = State::Connecting { done: done.clone(), failures: *failures };
                 drop(state);
                 let shared = self.clone();
-                self.runtime.spawn(Lane::Serve, "connect", async move {
+                self.runtime.spawn(Executor::Serve, "connect", async move {
                     shared.make_connection().await;
                     drop(tell);
                 });
@@ -386,7 +385,7 @@ impl Connector {
             }
         }
         let watching = Arc::downgrade(self);
-        self.runtime.spawn(Lane::Serve, "channel", async move {
+        self.runtime.spawn(Executor::Serve, "channel", async move {
             let reason = ended.await.to_string();
             // If there is no channel any more, nobody needs the change.
             if let Some(shared) = watching.upgrade() {
@@ -529,7 +528,7 @@ impl End {
     fn of(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => Self::Closed,
-            _ => Self::Error(tls::refusal(error).unwrap_or_else(|| error.to_string())),
+            _ => Self::Error(tls::rejection(error).unwrap_or_else(|| error.to_string())),
         }
     }
 }
@@ -591,7 +590,7 @@ impl<S> Clone for TurnTasks<S> {
     }
 }
 
-impl<S, F> Executor<F> for TurnTasks<S>
+impl<S, F> hyper::rt::Executor<F> for TurnTasks<S>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     F: Future + Send + 'static,

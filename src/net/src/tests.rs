@@ -17,7 +17,7 @@ use hyper::rt::{Read, Write};
 use mainstay_metrics::{CODES, Calls, Counter, Streams};
 use mainstay_proto::Codec;
 use mainstay_runtime::tokio::{Settings, Tokio};
-use mainstay_runtime::{Address, BoxFuture, Lane, Runtime, Stream, timeout};
+use mainstay_runtime::{Address, BoxFuture, Executor, Runtime, Stream, timeout};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 use tonic::codec::CompressionEncoding;
@@ -193,7 +193,7 @@ async fn server(rt: &Runtime, at: &Address, options: Options) -> Server {
 /// Upgrades the connection and returns all bytes until it ends.
 async fn switch(rt: Runtime, request: axum::extract::Request) -> Response<axum::body::Body> {
     let upgrading = hyper::upgrade::on(request);
-    rt.spawn(Lane::Serve, "switched", async move {
+    rt.spawn(Executor::Serve, "switched", async move {
         let mut stream = upgrading.await.expect("upgraded");
         loop {
             let mut room = [0; 100];
@@ -516,22 +516,22 @@ fn tls_clients_are_known_by_their_certificate() {
             (Some(&same_name), "refused the certificate of this client: its signature is wrong"),
             (Some(&other_name), "refused the certificate of this client: it does not trust the CA"),
         ];
-        let mut refusals = 0;
+        let mut rejections = 0;
         // With TLS 1.3, the client finishes the handshake before the server has its certificate.
         for version_max in [None, Some(tls::Version::Tls12)] {
             for (stranger, reason) in &strangers {
                 let own = stranger.map(|(_, cert, key)| (cert.clone(), key.clone()));
                 let mut options = with(own);
                 options.protocol.version_max = version_max;
-                let refused = who(&secure_channel(&rt, to, options)).await.expect_err("refused");
-                assert_eq!(refused.code(), Code::Unavailable, "{refused}");
-                assert!(refused.message().contains(reason), "{refused}");
-                refusals += 1;
-                // The server counts the refusal after the client has got it.
-                while server.serving.stats().refused() < refusals {
+                let rejected = who(&secure_channel(&rt, to, options)).await.expect_err("refused");
+                assert_eq!(rejected.code(), Code::Unavailable, "{rejected}");
+                assert!(rejected.message().contains(reason), "{rejected}");
+                rejections += 1;
+                // The server counts the rejection after the client has got it.
+                while server.serving.stats().rejected() < rejections {
                     rt.sleep(Duration::from_millis(1)).await;
                 }
-                assert_eq!(server.serving.stats().refused(), refusals);
+                assert_eq!(server.serving.stats().rejected(), rejections);
             }
         }
 
@@ -587,7 +587,7 @@ fn a_server_of_a_foreign_ca_or_with_another_name_is_not_trusted() {
 }
 
 #[test]
-fn refusals_after_the_handshake_go_by_revocation_names_and_address() {
+fn rejections_after_the_handshake_go_by_revocation_names_and_address() {
     run(|rt| async move {
         let ca = Authority::new("ca");
         let ask = |cn, hosts: &[&str], serial| Ask {
@@ -610,9 +610,9 @@ fn refusals_after_the_handshake_go_by_revocation_names_and_address() {
                 ..ClientTlsOptions::default()
             };
             let answer = who(&secure_channel(&rt, server.serving.address(), client)).await;
-            if let Err(refused) = &answer {
+            if let Err(rejected) = &answer {
                 let hint = "perhaps because it refuses the certificate of this client";
-                assert!(refused.message().contains(hint), "{refused}");
+                assert!(rejected.message().contains(hint), "{rejected}");
             }
             answer.is_ok()
         };
@@ -766,7 +766,7 @@ fn a_tls_port_closes_on_plain_text_unless_it_takes_either() {
 }
 
 #[test]
-fn a_renewed_certificate_is_used_and_a_broken_one_refuses() {
+fn a_renewed_certificate_is_used_and_a_broken_one_rejects() {
     run(|rt| async move {
         let (old, new) = (Authority::new("old"), Authority::new("new"));
         let options = old.server();
@@ -799,11 +799,11 @@ fn shutdown_lets_running_requests_end_and_takes_no_new_ones() {
         let slow_page = rt.connect(&to).await.expect("connect");
         let (tell, mut told) = mpsc::channel(2);
         let told_http2 = tell.clone();
-        rt.spawn(Lane::Serve, "http2", async move {
+        rt.spawn(Executor::Serve, "http2", async move {
             let answer = call(&client, "/test.Echo/Slow", Bytes::from("late")).await;
             told_http2.send(answer.expect("answered").to_vec()).await.expect("told");
         });
-        rt.spawn(Lane::Serve, "http1", async move {
+        rt.spawn(Executor::Serve, "http1", async move {
             let mut stream = slow_page;
             stream.write_all(b"GET /slow HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("write");
             let mut answer = Vec::new();
@@ -815,7 +815,7 @@ fn shutdown_lets_running_requests_end_and_takes_no_new_ones() {
         }
         let (runtime, go) = (rt.clone(), server.go.clone());
         let address = to.clone();
-        rt.spawn(Lane::Serve, "later", async move {
+        rt.spawn(Executor::Serve, "later", async move {
             while runtime.connect(&address).await.is_ok() {
                 runtime.sleep(Duration::from_millis(1)).await;
             }
@@ -836,7 +836,7 @@ fn shutdown_drops_what_does_not_end_in_time() {
         let mut server = plain(&rt).await;
         let client = channel(&rt, server.serving.address());
         let (tell, mut told) = mpsc::channel(1);
-        rt.spawn(Lane::Serve, "hangs", async move {
+        rt.spawn(Executor::Serve, "hangs", async move {
             let answer = call(&client, "/test.Echo/Hang", Bytes::new()).await;
             tell.send(answer.expect_err("dropped").code()).await.expect("told");
         });
@@ -890,8 +890,8 @@ fn a_channel_reports_a_lost_server_fails_fast_and_comes_back() {
         first.serving.shutdown(Duration::ZERO).await;
         assert!(matches!(told.recv().await, Some(Change::Lost(_))));
         assert!(!channel.is_connected());
-        let refused = echo(&channel, "b").await.expect_err("nobody listens");
-        assert!(refused.message().contains(&format!("dial {to}")), "{refused}");
+        let rejected = echo(&channel, "b").await.expect_err("nobody listens");
+        assert!(rejected.message().contains(&format!("dial {to}")), "{rejected}");
         assert!(matches!(told.recv().await, Some(Change::Failed(_))));
 
         let second = server(&rt, &to, Options::new(Endpoint::Client, Security::Plain)).await;
@@ -914,7 +914,7 @@ fn many_calls_at_once_share_one_connection() {
         let (tell, mut told) = mpsc::channel(1);
         for i in 0..500_u32 {
             let (channel, tell) = (channel.clone(), tell.clone());
-            rt.spawn(Lane::Serve, "call", async move {
+            rt.spawn(Executor::Serve, "call", async move {
                 let body = Bytes::from(i.to_be_bytes().repeat(100));
                 let answer = call(&channel, "/test.Echo/Unary", body.clone()).await;
                 assert_eq!(answer.expect("echo"), body);

@@ -23,14 +23,14 @@ pub struct Config {
     /// `--initial-election-tick-advance`). The only voter of a cluster then campaigns at its first tick, and
     /// other nodes campaign after two ticks at the earliest. Without `pre_vote`, nodes with peers wait for the
     /// full timeout, because an early campaign would unseat a leader that they have not heard yet.
-    pub hasty_start: bool,
+    pub initial_election_tick_advance: bool,
     /// The most bytes in one append. A single larger entry is still sent.
     pub append_bytes_max: u64,
     /// The most appends that may be unacknowledged by one peer.
     pub inflight_max: usize,
     /// The most bytes that may be unacknowledged by one peer.
     pub inflight_bytes_max: u64,
-    /// The node refuses proposals when the entries that are appended but not committed exceed this many bytes.
+    /// The node rejects proposals when the entries that are appended but not committed exceed this many bytes.
     pub uncommitted_bytes_max: u64,
     /// The most bytes of committed entries in one [`Ready`](super::Ready).
     pub committed_bytes_max: u64,
@@ -46,7 +46,7 @@ impl Config {
             election_ticks: 10,
             heartbeat_ticks: 1,
             pre_vote: true,
-            hasty_start: false,
+            initial_election_tick_advance: false,
             append_bytes_max: 1 << 20,
             inflight_max: 256,
             inflight_bytes_max: 16 << 20,

@@ -60,15 +60,15 @@ pub enum Input {
 /// A request to append an entry to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// Identifies the proposal in refusals. The core does not compare it with anything.
+    /// Identifies the proposal in rejections. The core does not compare it with anything.
     pub id: ProposalId,
     /// The content of the entry.
     pub payload: Payload,
 }
 
-/// The driver's id for a proposal. Refusals contain it, including refusals from the leader.
+/// The driver's id for a proposal. Rejections contain it, including rejections from the leader.
 ///
-/// A refusal may arrive after the node has restarted. The number of the start shows that the refusal does not
+/// A rejection may arrive after the node has restarted. The number of the start shows that the rejection does not
 /// belong to a new proposal. Otherwise, the new proposal would be proposed twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId {

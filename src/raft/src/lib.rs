@@ -34,7 +34,7 @@
 //! - An entry that is appended but not durable never counts for a commit, an apply or an answer. This also
 //!   holds in a cluster with one member.
 //! - Two nodes with the same inputs have the same effects, byte for byte.
-//! - Memory is bounded. The node refuses proposals when too many bytes are uncommitted, and a window limits the
+//! - Memory is bounded. The node rejects proposals when too many bytes are uncommitted, and a window limits the
 //!   data on its way to a slow peer. The driver limits the log with [`Input::Trim`]. A peer that needs trimmed
 //!   entries gets a snapshot.
 //! - A read is confirmed by answers that a quorum sent after the read began. It does not depend on clocks.
@@ -79,6 +79,6 @@ pub use message::{AppendResponse, Envelope, Message};
 pub use node::Node;
 pub use quorum::{Tally, tally};
 pub use ready::{
-    ReadFailure, Ready, Refusal, RefusedProposal, Role, SnapshotRequest, SoftState, Violation,
+    ReadFailure, Ready, RejectedProposal, Rejection, Role, SnapshotRequest, SoftState, Violation,
 };
 pub use rng::Random;

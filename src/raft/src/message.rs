@@ -6,7 +6,7 @@ use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 use super::entry::{Entry, SnapshotMeta};
 use super::input::{Proposal, ProposalId};
-use super::ready::Refusal;
+use super::ready::Rejection;
 
 /// A message with its sender and receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,12 +99,12 @@ pub enum Message {
         /// The proposals, in order.
         proposals: Vec<Proposal>,
     },
-    /// The leader refuses a forwarded proposal.
-    ProposeRefused {
-        /// The refused proposal.
+    /// The leader rejects a forwarded proposal.
+    ProposeRejected {
+        /// The rejected proposal.
         id: ProposalId,
         /// The reason.
-        reason: Refusal,
+        reason: Rejection,
     },
     /// Asks the leader which index a read that begins now must wait for.
     ReadIndex {
@@ -136,7 +136,7 @@ pub enum AppendResponse {
     },
     /// The follower's log does not contain the position `prev` of the append.
     Reject {
-        /// The `prev.index` of the refused append.
+        /// The `prev.index` of the rejected append.
         prev: Index,
         /// The last position in the follower's log that may match. Its index and its term are at most those of
         /// `prev`. The leader uses it to skip whole terms (Ongaro & Ousterhout 2014, end of §5.3).
@@ -158,7 +158,7 @@ impl Message {
             Message::HeartbeatResponse { .. } => "HeartbeatResponse",
             Message::InstallSnapshot { .. } => "InstallSnapshot",
             Message::Propose { .. } => "Propose",
-            Message::ProposeRefused { .. } => "ProposeRefused",
+            Message::ProposeRejected { .. } => "ProposeRefused",
             Message::ReadIndex { .. } => "ReadIndex",
             Message::ReadIndexResponse { .. } => "ReadIndexResponse",
             Message::TimeoutNow => "TimeoutNow",

@@ -142,7 +142,7 @@ impl Node {
             told,
         };
         node.draw_timeout();
-        if node.config.hasty_start {
+        if node.config.initial_election_tick_advance {
             node.hasten_first_election();
         }
         Ok(node)
@@ -261,7 +261,7 @@ impl Node {
             Ordering::Less => match &message {
                 Message::PreVote { .. } | Message::PreVoteResponse { .. } => {}
                 // This node campaigned alone during a partition, so its term is newer. It ignores the leader,
-                // and the other nodes refuse its pre-votes. With this answer, the leader learns that it needs a
+                // and the other nodes reject its pre-votes. With this answer, the leader learns that it needs a
                 // newer term to get this node back.
                 Message::Append { .. }
                 | Message::Heartbeat { .. }
@@ -306,7 +306,7 @@ impl Node {
                 }
             }
             Message::Propose { proposals } => self.on_forwarded_proposals(from, proposals),
-            Message::ProposeRefused { id, reason } => self.refuse(None, id, reason),
+            Message::ProposeRejected { id, reason } => self.reject(None, id, reason),
             Message::ReadIndex { forward } => self.on_forwarded_read(from, forward),
             Message::ReadIndexResponse { forward, index } => self.on_read_answer(forward, index),
             Message::TimeoutNow => self.on_timeout_now(from),

@@ -17,11 +17,11 @@
 //! - *Snapshot*: the peer needs entries that the log does not have any more. The leader sends only heartbeats
 //!   until the driver reports the end of the transfer.
 //!
-//! Answers have to open the window for the following reason. If the network reorders messages, the peer refuses
-//! each append that arrives before its predecessor. These refusals may arrive after the leader has found out
-//! that the logs agree again. If each refusal made the leader send the whole window again, a larger window
-//! would cause more refusals, and these would cause more appends. So only an answer with new information opens
-//! the window, and a refusal closes it. The amount of data that the leader sends is then limited by the amount
+//! Answers have to open the window for the following reason. If the network reorders messages, the peer rejects
+//! each append that arrives before its predecessor. These rejections may arrive after the leader has found out
+//! that the logs agree again. If each rejection made the leader send the whole window again, a larger window
+//! would cause more rejections, and these would cause more appends. So only an answer with new information opens
+//! the window, and a rejection closes it. The amount of data that the leader sends is then limited by the amount
 //! that arrives for the first time.
 //!
 //! Invariants: `matched < next`. `matched` never decreases within a term. The window contains ascending indexes

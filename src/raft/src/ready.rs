@@ -40,10 +40,10 @@ pub struct Ready {
     /// Reads that have failed. The client may try again.
     pub failed_reads: Vec<FailedRead>,
     /// Proposals that are *certainly* not in the log.
-    pub refused: Vec<RefusedProposal>,
+    pub rejected: Vec<RejectedProposal>,
     /// Peers that need a snapshot.
     pub snapshots_to_send: Vec<SnapshotRequest>,
-    /// Well-formed messages that a correct peer would not send. The node has refused them. Log them at ERROR.
+    /// Well-formed messages that a correct peer would not send. The node has rejected them. Log them at ERROR.
     pub violations: Vec<Violation>,
 }
 
@@ -103,18 +103,18 @@ pub enum ReadFailure {
     Timeout,
 }
 
-/// A refused proposal.
+/// A rejected proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RefusedProposal {
+pub struct RejectedProposal {
     /// The proposal.
     pub id: ProposalId,
     /// The reason.
-    pub reason: Refusal,
+    pub reason: Rejection,
 }
 
-/// Why a proposal was refused. In all of these cases, the proposal is certainly in no log.
+/// Why a proposal was rejected. In all of these cases, the proposal is certainly in no log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum Rejection {
     /// No leader is known.
     #[error("there is no leader")]
     NoLeader,
@@ -213,7 +213,7 @@ impl Ready {
             && self.committed.is_empty()
             && self.reads.is_empty()
             && self.failed_reads.is_empty()
-            && self.refused.is_empty()
+            && self.rejected.is_empty()
             && self.snapshots_to_send.is_empty()
             && self.violations.is_empty()
     }

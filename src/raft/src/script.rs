@@ -16,7 +16,7 @@
 //! | `read 1 7`, `transfer 1 2`, `trim 1 5` | starts read 7 at n1; transfers leadership to n2; trims the log up to 5 |
 //! | `hold 1`, `release 1` | n1's disk stops writing; writes everything again |
 //! | `write 1`, `persist 1 2` | n1's disk writes its oldest hand-over; reports only ticket 2 |
-//! | `refuse 1`, `lag 1`, `apply 1` | n1's machine refuses changes; stops applying; applies everything now |
+//! | `reject 1`, `lag 1`, `apply 1` | n1's machine rejects changes; stops applying; applies everything now |
 //! | `crash 1`, `restart 1` | n1 loses all data that is not durable; starts from the durable data |
 //! | `forget 1 5` | while n1 is down, its disk loses the durable entries from 5 on |
 //! | `lost 1 2`, `unreachable 1 2` | n1's connection to n2 broke; a message from n1 to n2 could not be delivered |
@@ -46,7 +46,7 @@ struct Host {
     queue: VecDeque<Ready>,
     holds: bool,
     lags: bool,
-    refuses: bool,
+    rejects: bool,
     delivered: VecDeque<Entry>,
     installing: Option<SnapshotMeta>,
 }
@@ -91,7 +91,7 @@ impl Stage {
         let get = |name: &str| self.config.get(name).copied();
         config.election_ticks = get("election").map_or(10, |n| u32::try_from(n).unwrap());
         config.pre_vote = get("prevote") != Some(0);
-        config.hasty_start = get("hasty") == Some(1);
+        config.initial_election_tick_advance = get("hasty") == Some(1);
         config.append_bytes_max = get("append").unwrap_or(config.append_bytes_max);
         config.inflight_max = get("inflight").map_or(256, |n| usize::try_from(n).unwrap());
         config.uncommitted_bytes_max = get("uncommitted").unwrap_or(config.uncommitted_bytes_max);
@@ -110,7 +110,7 @@ impl Stage {
             queue: VecDeque::new(),
             holds: false,
             lags: false,
-            refuses: false,
+            rejects: false,
             delivered: VecDeque::new(),
             installing: None,
         };
@@ -168,8 +168,8 @@ impl Stage {
         for read in &ready.failed_reads {
             self.say(format!("{id} gives up read #{}: {}", read.id.0, read.reason));
         }
-        for refused in &ready.refused {
-            self.say(format!("{id} refused: {}", refused.reason));
+        for rejected in &ready.rejected {
+            self.say(format!("{id} refused: {}", rejected.reason));
         }
         for request in &ready.snapshots_to_send {
             let SnapshotRequest { to, at_least, .. } = request;
@@ -228,7 +228,7 @@ impl Stage {
             let host = self.host(id);
             host.applied = entry.position();
             if let Payload::ConfChange(change) = &entry.payload {
-                let next = if host.refuses { None } else { host.conf.changed(change).ok() };
+                let next = if host.rejects { None } else { host.conf.changed(change).ok() };
                 let accepted = next.is_some();
                 host.conf = next.unwrap_or_else(|| host.conf.clone());
                 let conf = show_conf(&host.conf);
@@ -388,7 +388,7 @@ impl Stage {
                 let ready = queue.iter().find(|ready| is(ready)).expect("a held ticket").clone();
                 self.step(id(node), Input::Persisted(ready.ticket.expect("it has one")));
             }
-            ("refuse", [node]) => self.host(id(node)).refuses = true,
+            ("refuse", [node]) => self.host(id(node)).rejects = true,
             ("lag", [node]) => self.host(id(node)).lags = true,
             ("apply", [node]) => {
                 self.host(id(node)).lags = false;
@@ -536,7 +536,7 @@ fn show_message(message: &Message) -> String {
         Message::HeartbeatResponse { round } => format!("{name} round {round}"),
         Message::InstallSnapshot { meta } => format!("{name} {}", meta.position),
         Message::Propose { proposals } => format!("{name} {} command(s)", proposals.len()),
-        Message::ProposeRefused { reason, .. } => format!("{name}: {reason}"),
+        Message::ProposeRejected { reason, .. } => format!("{name}: {reason}"),
         // These numbers are random, so they are not shown.
         Message::ReadIndex { .. } => name.to_owned(),
         Message::ReadIndexResponse { index, .. } => match index {
@@ -605,12 +605,12 @@ fn two_nodes_fed_alike_answer_alike() {
 }
 
 #[test]
-fn a_log_that_lost_committed_entries_is_refused() {
+fn a_log_that_lost_committed_entries_is_rejected() {
     let mut restored = Restored::founder([NodeId(1)], 0);
     restored.hard_state = HardState { term: Term(2), vote: None, commit: Index(5) };
-    let refused = Node::new(Config::new(NodeId(1)), restored).map(|node| node.commit());
+    let rejected = Node::new(Config::new(NodeId(1)), restored).map(|node| node.commit());
     let last = LogPosition::new(Index(1), Term(1));
-    assert_eq!(refused, Err(RestoreError::CommitBeyondLog { commit: Index(5), last }));
+    assert_eq!(rejected, Err(RestoreError::CommitBeyondLog { commit: Index(5), last }));
 }
 
 #[test]

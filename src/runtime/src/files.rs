@@ -8,7 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{Disk, DiskFile, FileId, Lock, OpenHow};
+use super::{Disk, DiskFile, FileId, Lock, OpenMode};
 
 /// The kernel's file system.
 #[derive(Clone, Copy, Debug)]
@@ -19,14 +19,14 @@ impl Disk for Files {
         Arc::new(*self)
     }
 
-    fn open(&self, path: &Path, how: OpenHow) -> io::Result<Box<dyn DiskFile>> {
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<Box<dyn DiskFile>> {
         let mut options = std::fs::OpenOptions::new();
         options.read(true).mode(0o600);
         match how {
-            OpenHow::Read => &mut options,
-            OpenHow::Write => options.write(true),
-            OpenHow::Create => options.write(true).create(true).truncate(true),
-            OpenHow::CreateNew => options.write(true).create_new(true),
+            OpenMode::Read => &mut options,
+            OpenMode::Write => options.write(true),
+            OpenMode::Create => options.write(true).create(true).truncate(true),
+            OpenMode::CreateNew => options.write(true).create_new(true),
         };
         Ok(Box::new(options.open(path)?))
     }
@@ -161,20 +161,20 @@ mod tests {
         let sub = dir.path().join("a/b");
         Files.create_dir_all(&sub).expect("mkdir");
         assert_eq!(Files.create_dir(&sub).expect_err("there").kind(), io::ErrorKind::AlreadyExists);
-        let file = Files.open(&sub.join("f"), OpenHow::CreateNew).expect("create");
+        let file = Files.open(&sub.join("f"), OpenMode::CreateNew).expect("create");
         file.write_at(b"world", 3).expect("write");
         file.sync_data().expect("sync");
         Files.sync_dir(&sub).expect("sync");
         let mut bytes = [9; 10];
         assert_eq!(file.read_at(&mut bytes, 1).expect("read"), 7);
         assert_eq!(&bytes[..7], b"\0\0world");
-        let again = Files.open(&sub.join("f"), OpenHow::CreateNew).err().expect("exists");
+        let again = Files.open(&sub.join("f"), OpenMode::CreateNew).err().expect("exists");
         assert_eq!(again.kind(), io::ErrorKind::AlreadyExists);
         assert_eq!(
-            Files.open(&sub.join("f"), OpenHow::Create).expect("cut").len().expect("len"),
+            Files.open(&sub.join("f"), OpenMode::Create).expect("cut").len().expect("len"),
             0
         );
-        let read_only = Files.open(&sub.join("f"), OpenHow::Read).expect("open");
+        let read_only = Files.open(&sub.join("f"), OpenMode::Read).expect("open");
         read_only.write_at(b"x", 0).expect_err("read only");
         Files.rename(&sub.join("f"), &sub.join("e")).expect("rename");
         assert_eq!(Files.list(&sub).expect("list"), ["e"]);

@@ -9,7 +9,7 @@
 //! The price is a call through a pointer for each use, and an allocation for each task, timer and connection.
 //!
 //! Vocabulary:
-//! - A *lane* is the thread on which a task runs ([`Lane`]).
+//! - A *lane* is the thread on which a task runs ([`Executor`]).
 //! - A *worker* runs synchronous jobs in order ([`Worker`]). These jobs access the disk.
 //! - A *crash point* is a named moment between two effects. A simulation can stop the member there.
 //!
@@ -24,7 +24,7 @@
 //! - The disk is synchronous. Only worker jobs and the start of a member use it, never a task that serves
 //!   requests.
 //! - Nagle's algorithm is off for all streams.
-//! - Every lookup in [`Names`] asks anew. Nothing is cached, because the answers decide which peers may connect.
+//! - Every lookup in [`Resolver`] asks anew. Nothing is cached, because the answers decide which peers may connect.
 //!
 //! Left out: UDP, asynchronous files, process control, and signals, which only a `main` function needs.
 //! Channels, `Notify` and `select!` (always with `biased;`) come from tokio directly, because they need no
@@ -62,7 +62,7 @@ pub use limits::address_bytes_max;
 pub use log_limit::LogLimit;
 
 /// Lookups of host names. The default implementations know no names, so a simulation needs no DNS.
-pub trait Names: Send + Sync {
+pub trait Resolver: Send + Sync {
     /// Returns the addresses of a host. The default implementation only accepts literal addresses.
     fn resolve<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
         let literal = host.parse().map(|address| vec![address]).map_err(|_| no_names());
@@ -111,16 +111,16 @@ impl Runtime {
     /// Starts a task. It runs until it returns, is aborted, or the runtime ends.
     pub fn spawn(
         &self,
-        lane: Lane,
+        executor: Executor,
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> TaskHandle {
-        self.0.spawn_boxed(lane, name, Box::pin(task))
+        self.0.spawn_boxed(executor, name, Box::pin(task))
     }
 
     /// Returns the lookups of host names.
     #[must_use]
-    pub fn names(&self) -> &dyn Names {
+    pub fn names(&self) -> &dyn Resolver {
         &*self.0
     }
 }
@@ -140,7 +140,7 @@ impl fmt::Debug for Runtime {
 }
 
 /// The machine underneath a [`Runtime`].
-pub trait System: Names + 'static {
+pub trait System: Resolver + 'static {
     /// Reads the monotonic clock.
     fn now(&self) -> Instant;
 
@@ -156,20 +156,20 @@ pub trait System: Names + 'static {
     /// Starts a task for [`Runtime::spawn`].
     fn spawn_boxed(
         &self,
-        lane: Lane,
+        executor: Executor,
         name: &'static str,
         task: BoxFuture<'static, ()>,
     ) -> TaskHandle;
 
-    /// Returns the runtime for connections between members. Its [`Lane::Serve`] is a different thread than the
+    /// Returns the runtime for connections between members. Its [`Executor::Serve`] is a different thread than the
     /// ones for clients, so that clients cannot delay a heartbeat.
     fn for_peers(&self) -> Runtime;
 
-    /// Returns a runtime for each thread that serves clients. The [`Lane::Serve`] of each one is that thread. The first
+    /// Returns a runtime for each thread that serves clients. The [`Executor::Serve`] of each one is that thread. The first
     /// one is the thread of the runtime with which the process started.
     fn for_clients(&self) -> Vec<Runtime>;
 
-    /// Returns how long the thread of [`Lane::Serve`] has worked since its start. A simulation returns zero.
+    /// Returns how long the thread of [`Executor::Serve`] has worked since its start. A simulation returns zero.
     fn busy(&self) -> Duration {
         Duration::ZERO
     }
@@ -203,8 +203,8 @@ pub trait System: Names + 'static {
     /// Returns the file system.
     fn disk(&self) -> Arc<dyn Disk>;
 
-    /// Returns the number of processors that this process may use.
-    fn processors(&self) -> usize {
+    /// Returns the number of CPUs that this process may use.
+    fn cpus(&self) -> usize {
         4
     }
 
@@ -232,7 +232,7 @@ pub trait System: Names + 'static {
 /// The kernel's data about this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Process {
-    /// The processor time that the process has used.
+    /// The CPU time that the process has used.
     pub cpu: Duration,
     /// The start of the process, as time since the Unix epoch.
     pub started: Duration,
@@ -259,15 +259,15 @@ pub struct Process {
 pub struct Program {
     /// The command line.
     pub arguments: Vec<String>,
-    /// The threads: their ids, their names, and the processor time that they have used.
+    /// The threads: their ids, their names, and the CPU time that they have used.
     pub threads: Vec<(u64, String, Duration)>,
 }
 
-/// The thread of a task. Client I/O runs on [`Lane::Serve`], and Raft and the machine run on [`Lane::Engine`]. I/O with
+/// The thread of a task. Client I/O runs on [`Executor::Serve`], and Raft and the machine run on [`Executor::Engine`]. I/O with
 /// other members has a thread of its own, see [`System::for_peers`]. Further threads can serve clients, see
 /// [`System::for_clients`]. So many requests on one lane do not delay another one, except by the kernel's scheduling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lane {
+pub enum Executor {
     /// Sockets, TLS, HTTP, request handling.
     Serve,
     /// The driver loop: Raft, applying entries, and distributing events to watchers.
@@ -440,7 +440,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {
     /// event of the socket. Nobody may have read or written before.
     ///
     /// # Errors
-    /// If the kernel refuses it. Then the connection is lost.
+    /// If the kernel rejects it. Then the connection is lost.
     fn move_here(self: Box<Self>) -> io::Result<Box<dyn Stream>>;
 }
 
@@ -456,7 +456,7 @@ pub trait Listener: Send + 'static {
 
 /// How to open a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OpenHow {
+pub enum OpenMode {
     /// Opens an existing file for reading.
     Read,
     /// Opens an existing file for reading and writing.
@@ -473,7 +473,7 @@ pub trait Disk: Send + Sync + 'static {
     fn share(&self) -> Arc<dyn Disk>;
 
     /// Opens a file. The name of a new file is durable only after [`Disk::sync_dir`].
-    fn open(&self, path: &Path, how: OpenHow) -> io::Result<Box<dyn DiskFile>>;
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<Box<dyn DiskFile>>;
 
     /// Returns the names in a directory in sorted order.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;

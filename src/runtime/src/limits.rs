@@ -1,7 +1,7 @@
 //! Fits the number of threads to the limits of the process.
 //!
-//! The threads grow with the processors, but an operator's limits on open files and on addresses do not. Settings that work on a
-//! small machine must also work on a large one. So the process leaves the processors unused that it cannot afford.
+//! The threads grow with the CPUs, but an operator's limits on open files and on addresses do not. Settings that work on a
+//! small machine must also work on a large one. So the process leaves the CPUs unused that it cannot afford.
 
 use std::io;
 
@@ -11,8 +11,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// A serving thread keeps four descriptors for its event queue. It opens a fifth one to read a certificate.
 const THREAD_DESCRIPTORS: usize = 5;
 
-/// A processor brings up to two threads, and the C library reserves 66 MiB of addresses for each of them.
-const PROCESSOR_ADDRESS_BYTES: usize = 132 << 20;
+/// A CPU brings up to two threads, and the C library reserves 66 MiB of addresses for each of them.
+const CPU_ADDRESS_BYTES: usize = 132 << 20;
 
 /// By default, the threads take at most one of this many parts of a limit.
 const PARTS: usize = 8;
@@ -33,10 +33,10 @@ impl Limits {
         Self { descriptors: current(Resource::Nofile), address_bytes: address_bytes_max() }
     }
 
-    /// Returns how many of the available processors the process can afford.
-    pub(super) fn processors(self, available: usize) -> usize {
+    /// Returns how many of the available CPUs the process can afford.
+    pub(super) fn cpus(self, available: usize) -> usize {
         let by_descriptors = self.descriptors / PARTS / THREAD_DESCRIPTORS;
-        let by_addresses = self.address_bytes / PARTS / PROCESSOR_ADDRESS_BYTES;
+        let by_addresses = self.address_bytes / PARTS / CPU_ADDRESS_BYTES;
         available.min(by_descriptors).min(by_addresses).clamp(1, SERVING_THREADS_MAX)
     }
 
@@ -66,7 +66,7 @@ fn current(resource: Resource) -> usize {
     getrlimit(resource).current.and_then(|most| most.try_into().ok()).unwrap_or(usize::MAX)
 }
 
-/// Explains why the kernel may have refused a thread.
+/// Explains why the kernel may have rejected a thread.
 pub(super) fn no_thread(name: &str, error: &io::Error) -> io::Error {
     io::Error::other(format!(
         "the kernel refuses the thread {name:?}: {error}; lower the server's --serving-threads, or raise the limit on \
@@ -81,19 +81,19 @@ mod tests {
     const NONE: Limits = Limits { descriptors: usize::MAX, address_bytes: usize::MAX };
 
     #[test]
-    fn a_large_machine_uses_the_processors_that_its_limits_afford() {
-        assert_eq!(NONE.processors(64), 64);
-        assert_eq!(NONE.processors(768), 256);
-        assert_eq!(Limits { descriptors: 1024, ..NONE }.processors(64), 25);
-        assert_eq!(Limits { address_bytes: 3 << 30, ..NONE }.processors(64), 2);
-        assert_eq!(Limits { address_bytes: 1 << 29, ..NONE }.processors(64), 1);
+    fn a_large_machine_uses_the_cpus_that_its_limits_afford() {
+        assert_eq!(NONE.cpus(64), 64);
+        assert_eq!(NONE.cpus(768), 256);
+        assert_eq!(Limits { descriptors: 1024, ..NONE }.cpus(64), 25);
+        assert_eq!(Limits { address_bytes: 3 << 30, ..NONE }.cpus(64), 2);
+        assert_eq!(Limits { address_bytes: 1 << 29, ..NONE }.cpus(64), 1);
     }
 
     #[test]
-    fn the_default_number_of_threads_is_never_refused() {
+    fn the_default_number_of_threads_is_never_rejected() {
         for descriptors in 0..20_000 {
             let limits = Limits { descriptors, ..NONE };
-            let left = limits.descriptors_left(limits.processors(768)).expect("it fits");
+            let left = limits.descriptors_left(limits.cpus(768)).expect("it fits");
             assert!(left >= descriptors * 7 / 8, "{left} of {descriptors} are left");
         }
     }

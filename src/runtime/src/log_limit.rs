@@ -1,6 +1,6 @@
 //! Limits the log lines about problems that last.
 //!
-//! A member notices many problems again and again: a peer that does not answer, a peer that it refuses, or a client without
+//! A member notices many problems again and again: a peer that does not answer, a peer that it rejects, or a client without
 //! TLS. [`LogLimit`] lets the first line about each problem through, and then one line per interval. A client may cause many
 //! different problems. So the number of lines per interval has a limit too, and each line tells how many were left out before
 //! it.

@@ -1,7 +1,7 @@
 //! The production runtime, based on tokio's clock, tasks and sockets.
 //!
-//! Each thread that runs tasks has a current-thread tokio runtime. [`Lane::Serve`] is the thread that called
-//! [`Tokio::start`]. [`Lane::Engine`] has its own thread. The serving lane of [`Tokio::for_peers`] has another one,
+//! Each thread that runs tasks has a current-thread tokio runtime. [`Executor::Serve`] is the thread that called
+//! [`Tokio::start`]. [`Executor::Engine`] has its own thread. The serving lane of [`Tokio::for_peers`] has another one,
 //! so that no client delays Raft's messages. [`Settings::serving_threads`] adds further threads for clients.
 //!
 //! A worker is an operating system thread that reads a queue. There is no work-stealing thread pool. So data
@@ -12,7 +12,7 @@
 //! - A panic in the engine or in a worker job ends the process. It may have left the replicated state or the
 //!   log half changed, and only a restart can find out what is on disk. A panic in a task that serves requests
 //!   only ends this task.
-//! - If the kernel refuses the thread of a worker, the process reports it and exits with 1. A panic would only end the task that
+//! - If the kernel rejects the thread of a worker, the process reports it and exits with 1. A panic would only end the task that
 //!   needs the worker, and the member would serve without it.
 //! - [`Tokio::start`] returns when both lanes have ended and the queues of the workers are empty. If a job
 //!   hangs, it returns after [`WORKERS_WAIT`].
@@ -49,8 +49,8 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use super::files::Files;
 use super::limits::{Limits, no_thread};
 use super::{
-    Address, BoxFuture, Disk, Instant, Job, Lane, Listener, Names, Process, Runtime, Service,
-    Stream, System, TaskHandle, Worker, dns, yielding,
+    Address, BoxFuture, Disk, Executor, Instant, Job, Listener, Process, Resolver, Runtime,
+    Service, Stream, System, TaskHandle, Worker, dns, yielding,
 };
 
 /// How long [`Tokio::start`] waits for the workers at its end.
@@ -119,7 +119,7 @@ impl Default for ProcessLog {
 #[derive(Clone)]
 pub struct Tokio {
     shared: Arc<Shared>,
-    /// The thread of [`Lane::Serve`]: the one for clients or the one for peers.
+    /// The thread of [`Executor::Serve`]: the one for clients or the one for peers.
     serve: Handle,
     /// The address from which connections start, if it is not the kernel's choice.
     source: Option<IpAddr>,
@@ -136,7 +136,7 @@ struct Shared {
     peers: Handle,
     engine: Handle,
     random: Mutex<StdRng>,
-    processors: usize,
+    cpus: usize,
     descriptors_max: usize,
     /// Each worker thread has a clone. The receiver notices when the last one is dropped.
     worker_alive: Mutex<Option<mpsc::Sender<()>>>,
@@ -146,7 +146,7 @@ impl Tokio {
     /// Runs `main` on the serving lane, which is the calling thread. Returns its result.
     ///
     /// # Errors
-    /// If the kernel refuses an event queue, a thread or random numbers, or if the serving threads need too many descriptors.
+    /// If the kernel rejects an event queue, a thread or random numbers, or if the serving threads need too many descriptors.
     pub fn start<M, F>(settings: Settings, main: M) -> io::Result<F::Output>
     where
         M: FnOnce(Runtime) -> F,
@@ -174,11 +174,11 @@ impl Tokio {
         let serve = serving()?;
         let (worker_alive, workers_gone) = mpsc::channel();
         let any = || Builder::new_current_thread().enable_all().build();
-        let engine = LaneThread::start("engine", any()?)?;
-        let peers = LaneThread::start("peers", any()?)?;
+        let engine = ExecutorThread::start("engine", any()?)?;
+        let peers = ExecutorThread::start("peers", any()?)?;
         let others = (1..settings.serving_threads)
-            .map(|number| LaneThread::start(&format!("serve-{number}"), serving()?))
-            .collect::<io::Result<Vec<LaneThread>>>()?;
+            .map(|number| ExecutorThread::start(&format!("serve-{number}"), serving()?))
+            .collect::<io::Result<Vec<ExecutorThread>>>()?;
         let mut clients = vec![serve.handle().clone()];
         clients.extend(others.iter().map(|other| other.handle.clone()));
         let runtime = Self {
@@ -191,7 +191,7 @@ impl Tokio {
                 peers: peers.handle.clone(),
                 engine: engine.handle.clone(),
                 random: Mutex::new(seeded_by_the_kernel()?),
-                processors: processors(),
+                cpus: cpus(),
                 descriptors_max,
                 worker_alive: Mutex::new(Some(worker_alive)),
             }),
@@ -212,27 +212,27 @@ impl Tokio {
         Ok(())
     }
 
-    fn handle(&self, lane: Lane) -> &Handle {
-        match lane {
-            Lane::Serve => &self.serve,
-            Lane::Engine => &self.shared.engine,
+    fn handle(&self, executor: Executor) -> &Handle {
+        match executor {
+            Executor::Serve => &self.serve,
+            Executor::Engine => &self.shared.engine,
         }
     }
 }
 
-/// Returns the number of processors that this process may use. It respects the affinity of the process, the quota of its
+/// Returns the number of CPUs that this process may use. It respects the affinity of the process, the quota of its
 /// control group, and its limits on open files and addresses. It first raises the soft limit on open files.
 #[must_use]
-pub fn processors() -> usize {
+pub fn cpus() -> usize {
     let available = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    Limits::raised().processors(available)
+    Limits::raised().cpus(available)
 }
 
 /// Completes with the name of the first SIGTERM or SIGINT. Call it from a task on the serving lane. After
 /// the call, these signals do not end the process any more.
 ///
 /// # Errors
-/// If the kernel refuses the signal handlers.
+/// If the kernel rejects the signal handlers.
 pub fn stop_signal() -> io::Result<BoxFuture<'static, &'static str>> {
     use ::tokio::signal::unix::{SignalKind, signal};
     let mut term = signal(SignalKind::terminate())?;
@@ -257,13 +257,13 @@ fn serving() -> io::Result<::tokio::runtime::Runtime> {
 }
 
 /// The thread of a lane. Dropping it ends the thread and all of its tasks.
-struct LaneThread {
+struct ExecutorThread {
     handle: Handle,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-impl LaneThread {
+impl ExecutorThread {
     fn start(name: &str, runtime: ::tokio::runtime::Runtime) -> io::Result<Self> {
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel();
@@ -276,7 +276,7 @@ impl LaneThread {
     }
 }
 
-impl Drop for LaneThread {
+impl Drop for ExecutorThread {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
@@ -299,7 +299,7 @@ impl Drop for AbortOnPanic {
 }
 
 /// NB: These lookups block no lane. The system's resolver runs on a thread of its own, and `dns` uses asynchronous sockets.
-impl Names for Tokio {
+impl Resolver for Tokio {
     fn resolve<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
         Box::pin(async move {
             if let Ok(literal) = host.parse() {
@@ -337,25 +337,25 @@ impl System for Tokio {
 
     fn spawn_boxed(
         &self,
-        lane: Lane,
+        executor: Executor,
         _name: &'static str,
         mut task: BoxFuture<'static, ()>,
     ) -> TaskHandle {
-        let abort = match lane {
-            Lane::Serve => {
+        let abort = match executor {
+            Executor::Serve => {
                 let yielding = std::future::poll_fn(move |cx| {
                     yielding::offer_if_due();
                     task.as_mut().poll(cx)
                 });
-                self.handle(lane).spawn(yielding).abort_handle()
+                self.handle(executor).spawn(yielding).abort_handle()
             }
-            Lane::Engine => {
+            Executor::Engine => {
                 let log = self.shared.settings.log;
                 let fatal = async move {
                     let _guard = AbortOnPanic(log);
                     task.await;
                 };
-                self.handle(lane).spawn(fatal).abort_handle()
+                self.handle(executor).spawn(fatal).abort_handle()
             }
         };
         TaskHandle::new(move || abort.abort())
@@ -415,8 +415,8 @@ impl System for Tokio {
         Arc::new(Files)
     }
 
-    fn processors(&self) -> usize {
-        self.shared.processors
+    fn cpus(&self) -> usize {
+        self.shared.cpus
     }
 
     fn descriptors_max(&self) -> usize {
@@ -442,7 +442,7 @@ impl Tokio {
                 let listener = bind(address, self.shared.settings.reuse_port)?;
                 // The events of the socket must arrive on the thread that will accept connections. This may be
                 // a different thread.
-                let _lane = self.serve.enter();
+                let _executor = self.serve.enter();
                 Ok(Listening::Tcp(TcpListener::from_std(listener.into())?, host.clone()))
             }
             Address::Unix(path) => {
@@ -451,7 +451,7 @@ impl Tokio {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                     _ => {}
                 }
-                let _lane = self.serve.enter();
+                let _executor = self.serve.enter();
                 Ok(Listening::Unix(UnixListener::bind(path)?, path.clone()))
             }
         }
@@ -738,7 +738,7 @@ mod tests {
     async fn echoes_once(runtime: Runtime, at: Address) -> String {
         let mut listener = runtime.listen(&at).await.expect("listen");
         let bound = listener.local_addr();
-        runtime.spawn(Lane::Serve, "echo", async move {
+        runtime.spawn(Executor::Serve, "echo", async move {
             let mut stream = listener.accept().await.expect("accept");
             let mut bytes = [0; 5];
             stream.read_exact(&mut bytes).await.expect("read");
@@ -832,10 +832,10 @@ mod tests {
     }
 
     #[test]
-    fn the_engine_lane_has_its_own_thread() {
+    fn the_engine_executor_has_its_own_thread() {
         run(|rt| async move {
             let (tell, told) = oneshot::channel();
-            rt.spawn(Lane::Engine, "who", async move {
+            rt.spawn(Executor::Engine, "who", async move {
                 let name = std::thread::current().name().map(str::to_owned);
                 tell.send(name).expect("receiver waits");
             });
@@ -866,13 +866,13 @@ mod tests {
     fn an_aborted_task_stops_and_a_dropped_handle_does_not_stop_one() {
         run(|rt| async move {
             let (kept, mut keeps) = ::tokio::sync::mpsc::channel::<()>(1);
-            let forever = rt.spawn(Lane::Engine, "forever", async move {
+            let forever = rt.spawn(Executor::Engine, "forever", async move {
                 let _kept = kept;
                 std::future::pending::<()>().await;
             });
             let (tell, told) = oneshot::channel();
             let clock = rt.clone();
-            drop(rt.spawn(Lane::Serve, "detached", async move {
+            drop(rt.spawn(Executor::Serve, "detached", async move {
                 clock.sleep(Duration::from_millis(1)).await;
                 tell.send(()).expect("receiver waits");
             }));

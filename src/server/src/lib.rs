@@ -29,7 +29,7 @@
 //! | `history` | reads of old events for watchers | events to the watch hub |
 //! | `log`, `store` | the two disks' writes, in order | reports to the driver |
 //!
-//! A connection stays on one serving thread, and each of these threads has `Internals` of its own. They share the following:
+//! A connection stays on one serving thread, and each of these threads has `LocalMember` of its own. They share the following:
 //!
 //! | shared | why two threads cannot harm it |
 //! |---|---|
@@ -77,6 +77,6 @@ mod transport;
 // The binary, the simulator and the fuzzers use these. Everything else is private, so the compiler reports dead code.
 pub use api::convert;
 pub use common::{ServeError, StopReason};
-pub use frontend::Internals;
+pub use frontend::LocalMember;
 pub use http::gateway::plain::Translator;
 pub use start::{Server, StartError, start};

@@ -11,7 +11,7 @@
 //! The load of a step needs no pods that live for an hour. It has the rates of the steady state, and each write concerns
 //! another object. If all objects would be too large, only a part of the nodes has a status and pods. These change more often.
 //!
-//! In production, the apiservers have processors of their own. So the kernel prefers the client to the servers, if it
+//! In production, the apiservers have CPUs of their own. So the kernel prefers the client to the servers, if it
 //! permits that.
 
 mod contents;
@@ -80,7 +80,7 @@ struct Step {
     rest: Duration,
     errors: usize,
     writes: usize,
-    /// The number of processors that the servers, the client and other programs used.
+    /// The number of CPUs that the servers, the client and other programs used.
     servers: f64,
     client: f64,
     others: f64,
@@ -313,7 +313,7 @@ impl Cluster {
         })
     }
 
-    /// Returns the processor time of the servers, of this client, and of all programs.
+    /// Returns the CPU time of the servers, of this client, and of all programs.
     fn used(&self) -> [Duration; 3] {
         [self.subject.cpu(), cpu_time("self"), cpu_time_of_all()]
     }

@@ -53,7 +53,7 @@ enum Next {
     Watch(i64),
     /// It has seen the last event.
     End,
-    /// The server refused something.
+    /// The server rejected something.
     Fail,
 }
 

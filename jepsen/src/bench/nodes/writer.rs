@@ -28,7 +28,7 @@ const OVERLOAD_SECONDS: f64 = 2.0;
 /// The number of requests in flight while the objects are created.
 const CREATIONS: usize = 200;
 
-/// A server that refuses more creations than this does not work.
+/// A server that rejects more creations than this does not work.
 const ERRORS_MAX: usize = 10_000;
 
 /// A load: when it begins, how long it takes, and the number of nodes of one writer.
@@ -48,7 +48,7 @@ pub struct Seen {
     pub late: Vec<u32>,
     /// The revision of each successful write, and when it was due after the begin.
     pub writes: Vec<(i64, u32)>,
-    /// The writes that the server refused.
+    /// The writes that the server rejected.
     pub errors: Vec<Write>,
 }
 

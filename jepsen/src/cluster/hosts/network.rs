@@ -113,7 +113,7 @@ impl Network {
     }
 
     fn deliver(&self, to: usize, packet: &[u8]) {
-        // If the kernel refuses the packet, TCP sends it again.
+        // If the kernel rejects the packet, TCP sends it again.
         let _ = (&self.devices[to]).write(packet);
     }
 }

@@ -201,7 +201,7 @@ impl<'a> Nemesis<'a> {
         for place in places {
             self.hosts().disks[place].heal()?;
             if self.full.contains(&place) && Store::of(self.server) == Store::T4 {
-                // After a failed write, t4 refuses all requests instead of ending. It gets the same restart as the others.
+                // After a failed write, t4 rejects all requests instead of ending. It gets the same restart as the others.
                 self.members.kill(place);
             }
             self.hosts().clocks[place].set_offset(0)?;

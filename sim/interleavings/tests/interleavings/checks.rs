@@ -8,7 +8,7 @@ use std::task::Poll;
 
 use mainstay_runtime::{Instant, Job, Worker};
 use mainstay_store::command::{Event, KeyRange, KeyValue};
-use mainstay_store::watch::{Delivery, Hub, HubOptions, Past, WatchSpec, catch_up};
+use mainstay_store::watch::{CatchUpBatch, Delivery, Hub, HubOptions, WatchSpec, catch_up};
 use mainstay_types::{ConnectionId, NodeId, Revision};
 use shuttle::future::block_on;
 use shuttle::sync::mpsc;
@@ -18,8 +18,8 @@ use tokio::sync::{Notify, mpsc as channels};
 use crate::latest;
 use crate::net::stream_executor::Streams;
 use crate::server::request_ids::RequestIds;
-use crate::server::stream_waker::{StreamWaker, wake_in_turns};
-use crate::server::worker_pool::Crew;
+use crate::server::stream_waker::{StreamWaker, wake_round_robin};
+use crate::server::worker_pool::WorkerPool;
 
 /// All checks with their names.
 pub const ALL: [(&str, fn()); 5] = [
@@ -43,15 +43,15 @@ fn worker() -> Worker {
 }
 
 fn every_job_runs_once() {
-    let crew = Arc::new(Crew::new(vec![worker(), worker()]));
+    let pool = Arc::new(WorkerPool::new(vec![worker(), worker()]));
     let done = Arc::new(AtomicUsize::new(0));
     let clients = (0..3).map(|of| {
-        let (crew, done) = (crew.clone(), done.clone());
+        let (pool, done) = (pool.clone(), done.clone());
         thread::spawn(move || {
             for number in 0..2 {
                 let done = done.clone();
                 let job = move || (done.fetch_add(1, Ordering::SeqCst), number).1;
-                let answer = block_on(crew.run(ConnectionId(of), job));
+                let answer = block_on(pool.run(ConnectionId(of), job));
                 assert_eq!(answer.ok(), Some(number), "the answer to another request");
             }
         })
@@ -156,7 +156,7 @@ fn a_watcher_misses_no_event() {
                 while catch_up(&hub, |from| {
                     let end = i64::try_from(last.load(Ordering::SeqCst)).expect("it is small");
                     let events = (from.0..=end).map(|at| (Revision(at), vec![put(at)]));
-                    Ok(Past::new(events.collect(), Revision(end + 1)))
+                    Ok(CatchUpBatch::new(events.collect(), Revision(end + 1)))
                 }) {
                     thread::yield_now();
                 }
@@ -183,7 +183,7 @@ fn watch(hub: &RealMutex<Hub>, start: i64) {
         hub.lock().expect("nobody panicked")
     };
     let (due, streams_due) = channels::unbounded_channel();
-    let waking = thread::spawn(move || block_on(wake_in_turns(streams_due)));
+    let waking = thread::spawn(move || block_on(wake_round_robin(streams_due)));
     let woken = Arc::new(Notify::new());
     let stream = hub().open_stream(Arc::new(StreamWaker::new(woken.clone(), due)));
     let spec = WatchSpec {

@@ -1,5 +1,5 @@
 //! No compaction is in the future: the compact revision and the scrubbed revision are not above the current one.
-//! The compact revision is also the newest one that was scrubbed or is still to be scrubbed (`mvcc::scrub`). etcd
+//! The compact revision is also the newest one that was scrubbed or is still to be scrubbed (`mvcc::physical_compaction`). etcd
 //! refuses to compact beyond the current revision.
 
 use mainstay_types::Revision;
@@ -11,7 +11,7 @@ use crate::invariants::Violation;
 pub fn check(picture: &Picture) -> Option<Violation> {
     let facts = &picture.tables.facts;
     let revision = facts.revision.unwrap_or(Revision(1));
-    let newest = facts.pending.iter().max().copied().max(facts.scrubbed);
+    let newest = facts.pending.iter().max().copied().max(facts.finished_compaction);
     let held = facts.compact.is_none_or(|compact| compact <= revision) && newest == facts.compact;
     (!held).then(|| Violation::new("compact-in-history", format!("{}: {facts:?}", picture.name)))
 }

@@ -15,6 +15,7 @@ mod commit;
 mod compact;
 mod contiguous;
 mod counts;
+mod finished_compaction;
 mod gap;
 mod index;
 mod lease_keys;
@@ -27,7 +28,6 @@ pub mod picture;
 mod position;
 mod replicas;
 mod revisions;
-mod scrubbed;
 mod seals;
 mod term;
 mod versions;
@@ -65,7 +65,7 @@ const OF_TABLES: &[Check] = &[
     versions::check,
     index::check,
     counts::check,
-    scrubbed::check,
+    finished_compaction::check,
     lease_keys::check,
     leases::check,
     members::check,

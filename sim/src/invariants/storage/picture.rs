@@ -8,12 +8,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstay_raft::ConfState;
 use mainstay_store::cluster::Membership;
-use mainstay_store::datadir::{self, Places};
+use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::lease::{self, Leases};
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_store::mvcc::{StoredFacts, StoredKey, StoredRow, stored_count};
 use mainstay_store::storage::{Storage, StorageOptions, Table, generations};
-use mainstay_store::wal::{Log, LogOptions, Recovered};
+use mainstay_store::wal::{Log, Recovered, WalOptions};
 use mainstay_types::{ClusterId, LeaseId, LogPosition};
 
 use crate::disk::HostDisk;
@@ -116,7 +116,7 @@ impl Tables {
     }
 
     fn take(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), String> {
-        let said = |error: mainstay_store::mvcc::Damage| error.to_string();
+        let said = |error: mainstay_store::mvcc::Corruption| error.to_string();
         match table {
             Table::Rows => self.rows.push(StoredRow::read(key, value).map_err(said)?),
             Table::Keys => self.keys.push(StoredKey::read(key, value).map_err(said)?),
@@ -152,20 +152,20 @@ impl Opened {
         host.fail_writes(0);
         host.crash_in(u64::MAX);
         let disk = host.boot();
-        let places = Places::new(&host.root().join("data"), None);
-        if !datadir::exists(&disk, &places) {
+        let paths = DataDirPaths::new(&host.root().join("data"), None);
+        if !datadir::exists(&disk, &paths) {
             return Ok(None);
         }
         let said = |error: &dyn std::fmt::Display| error.to_string();
-        let files = files(&places.member);
-        let store_id = std::fs::read_to_string(places.member.join("store-id"));
+        let files = files(&paths.member);
+        let store_id = std::fs::read_to_string(paths.member.join("store-id"));
         let store_id = store_id.map_err(|error| said(&error))?;
         let store_id = u64::from_str_radix(store_id.get(..16).unwrap_or_default(), 16);
         let store_id = store_id.map_err(|error| said(&error))?;
-        let log = Log::open(&disk, &places.log, LogOptions::default());
+        let log = Log::open(&disk, &paths.log, WalOptions::default());
         let (log, recovered) = log.map_err(|error| said(&error))?;
         drop(log);
-        let dir = generations::current(&disk, &places.stores).map_err(|error| said(&error))?;
+        let dir = generations::current(&disk, &paths.stores).map_err(|error| said(&error))?;
         let storage = Storage::open(&dir, StorageOptions::default());
         let storage = storage.map_err(|error| said(&error))?;
         let tables = Tables::read(&storage);
@@ -175,7 +175,7 @@ impl Opened {
         let picture = Picture {
             name: name.to_owned(),
             files,
-            files_opened: self::files(&places.member),
+            files_opened: self::files(&paths.member),
             store_id,
             log: recovered,
             applied,

@@ -9,10 +9,10 @@ use mainstay_raft::{Entry, Payload};
 use mainstay_store::cluster::{Change, Member};
 use mainstay_store::codec::messages;
 use mainstay_store::command::{Command, DeleteRange, KeyRange, Op, Put, RequestId};
-use mainstay_store::datadir::{self, NewMember, Places};
+use mainstay_store::datadir::{self, DataDirPaths, NewMember};
 use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
 use mainstay_store::storage::{Storage, StorageOptions, WriteTxn, generations};
-use mainstay_store::wal::{HardState, Log, LogBatch, LogOptions, LogRecord};
+use mainstay_store::wal::{HardState, Log, WalBatch, WalOptions, WalRecord};
 use mainstay_types::{LeaseId, NodeId, Term};
 
 use super::picture::{Opened, Picture};
@@ -20,7 +20,7 @@ use super::{broken, check};
 use crate::disk::HostDisk;
 use crate::trace::Trace;
 
-const LOG: LogOptions = LogOptions { segment_bytes: 16_384, unsynced: false };
+const LOG: WalOptions = WalOptions { segment_bytes: 16_384, unsynced: false };
 
 /// The state of the member: how much its store has, and how much is known to be committed.
 struct Story {
@@ -75,14 +75,14 @@ impl Story {
 
     /// Runs the member's story on a disk, and stops.
     fn happen(&self, host: &Arc<HostDisk>) {
-        let (disk, places) = (host.boot(), places(host));
-        let lock = datadir::take(&disk, &places).expect("nobody has it");
-        datadir::create(&disk, &places, &self.new_member, LOG, || 0x5eed, |_| ()).expect("founded");
-        let (mut log, _) = Log::open(&disk, &places.log, LOG).expect("opened");
-        let records: Vec<LogRecord> = self.entries.iter().map(record).collect();
+        let (disk, paths) = (host.boot(), paths(host));
+        let lock = datadir::take(&disk, &paths).expect("nobody has it");
+        datadir::create(&disk, &paths, &self.new_member, LOG, || 0x5eed, |_| ()).expect("founded");
+        let (mut log, _) = Log::open(&disk, &paths.log, LOG).expect("opened");
+        let records: Vec<WalRecord> = self.entries.iter().map(record).collect();
         let commit = self.entries[self.committed - 1].index;
         let hard_state = Some(HardState { term: Term(2), vote: None, commit });
-        let batch = LogBatch { hard_state, truncate_from: None, entries: &records };
+        let batch = WalBatch { hard_state, truncate_from: None, entries: &records };
         log.append(batch).expect("a sound log takes entries");
         log.sync().expect("synced");
         log.close().expect("closed");
@@ -97,19 +97,19 @@ impl Story {
     }
 }
 
-fn places(host: &Arc<HostDisk>) -> Places {
-    Places::new(&host.root().join("data"), None)
+fn paths(host: &Arc<HostDisk>) -> DataDirPaths {
+    DataDirPaths::new(&host.root().join("data"), None)
 }
 
-fn record(entry: &Entry) -> LogRecord {
+fn record(entry: &Entry) -> WalRecord {
     let (kind, data) = messages::encode_payload(&entry.payload);
     let kind = u8::try_from(kind).expect("there are three kinds of entries");
-    LogRecord { index: entry.index, term: entry.term, kind, data }
+    WalRecord { index: entry.index, term: entry.term, kind, data }
 }
 
 /// Opens the active store.
 fn stored(host: &Arc<HostDisk>) -> Storage {
-    let dir = generations::current(&host.boot(), &places(host).stores).expect("there is one");
+    let dir = generations::current(&host.boot(), &paths(host).stores).expect("there is one");
     Storage::open(&dir, StorageOptions::default()).expect("opened")
 }
 
@@ -163,8 +163,8 @@ pub(super) fn fires_on(change: impl FnOnce(&mut WriteTxn<'_>)) -> Vec<String> {
 /// fail.
 pub(super) fn flipped(part: &str, bytes: &[u8]) -> Vec<String> {
     member(|host| {
-        let places = places(host);
-        let files = if part == "log" { &places.log } else { &places.stores };
+        let paths = paths(host);
+        let files = if part == "log" { &paths.log } else { &paths.stores };
         for path in walk(files) {
             let held = std::fs::read(&path).expect("it reads");
             let at = held.windows(bytes.len()).rposition(|window| window == bytes);
@@ -208,7 +208,7 @@ fn a_sound_disk_holds_and_one_without_a_member_is_passed_over() {
 fn a_disk_that_does_not_read_is_seen() {
     assert_eq!(flipped("log", b"value-3"), ["disk-read"]);
     let nothing_in_force = member(|host| {
-        std::fs::remove_file(places(host).stores.join("CURRENT")).expect("removed");
+        std::fs::remove_file(paths(host).stores.join("CURRENT")).expect("removed");
         names(host)
     });
     assert_eq!(nothing_in_force, ["disk-read"]);

@@ -40,12 +40,12 @@ impl SimBucket {
         &self,
         effect: impl FnOnce(&mut Content) -> T + Send + 'static,
     ) -> io::Result<T> {
-        let (delay, [is_refused, times_out, loses_response]) = {
+        let (delay, [is_rejected, times_out, loses_response]) = {
             let Content { rng, faults, .. } = &mut *lock(&self.0);
             let most = Duration::from_millis(if rng.chance(*faults) { 5000 } else { 30 });
             (rng.duration(Duration::ZERO, most), [(); 3].map(|()| rng.chance(*faults)))
         };
-        if is_refused {
+        if is_rejected {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         let content = self.0.clone();

@@ -1,9 +1,9 @@
-//! Compares an archive with what the cluster held. Then it damages objects: a reader may refuse a moment, but never change one.
+//! Compares an archive with what the cluster held. Then it damages objects: a reader may reject a moment, but never change one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mainstay_archive::{Archive, Error, Inventory, Moment, State, millis};
+use mainstay_archive::{Archive, Error, Inventory, RestorePoint, State, millis};
 use mainstay_proto::leasepb::Lease;
 use mainstay_store::etcdfile::{Image, hash_kv, rows};
 use prost::Message;
@@ -34,7 +34,7 @@ impl Run {
         if let Some(keep) = self.options.keep.filter(|_| !self.compacts) {
             must(windows[0].times_ms.0 <= now_ms - millis(keep), "a moment was deleted too early")?;
         }
-        let latest = archive.state(Moment::Latest, &scratch()).await.map_err(broken)?;
+        let latest = archive.state(RestorePoint::Latest, &scratch()).await.map_err(broken)?;
         must(
             self.notes.keys().last() == Some(&latest.revision),
             format!("the archive ends at {}", latest.revision),
@@ -82,7 +82,7 @@ impl Run {
                 .windows
                 .iter()
                 .any(|it| (it.revisions.0..=it.revisions.1).contains(&revision));
-            match archive.state(Moment::Revision(revision), &scratch()).await {
+            match archive.state(RestorePoint::Revision(revision), &scratch()).await {
                 Ok(state) => {
                     must(
                         state.revision == revision,
@@ -100,8 +100,8 @@ impl Run {
 
     /// The state has no later write, and all writes that are more than a second older. Returns whether the archive knows the time.
     async fn restore_time(&self, archive: &Archive, time_ms: u64) -> Result<bool, Violation> {
-        let revision = match archive.state(Moment::Time(time_ms), &scratch()).await {
-            Err(Error::Moment(_)) => return Ok(false),
+        let revision = match archive.state(RestorePoint::Time(time_ms), &scratch()).await {
+            Err(Error::RestorePoint(_)) => return Ok(false),
             state => state.map_err(broken)?.revision,
         };
         let is_early =

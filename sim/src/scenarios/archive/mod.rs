@@ -219,7 +219,7 @@ impl Run {
         }
         let ended = within(Duration::from_secs(10), self.start_archiver(scene, 0)).await;
         must(
-            matches!(ended, Some(Ok(Err(Error::Refused(_))))),
+            matches!(ended, Some(Ok(Err(Error::Rejected(_))))),
             "an archiver continues the archive with another history",
         )
     }

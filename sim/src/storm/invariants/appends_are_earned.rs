@@ -1,5 +1,5 @@
-//! The messages that a leader hears account for the appends that it sends. Otherwise each late refusal could make
-//! the leader send a whole window of appends again, and the follower may refuse each of them in turn. The network
+//! The messages that a leader hears account for the appends that it sends. Otherwise each late rejection could make
+//! the leader send a whole window of appends again, and the follower may reject each of them in turn. The network
 //! then carries little else. A cluster may still make progress, so no other check sees it (storm seed 200199946:
 //! 600 messages for each entry).
 
@@ -14,7 +14,7 @@ use super::{Broken, Truth, Verdict};
 const AT_FIRST: u64 = 32;
 
 /// How many appends each message from a peer may cause. The leader sends the entry itself, and sends it again
-/// after the peer has refused a later append that arrived first. The network also copies questions and answers.
+/// after the peer has rejected a later append that arrived first. The network also copies questions and answers.
 /// The rest is reserve.
 const EACH: u64 = 8;
 

@@ -23,7 +23,7 @@ pub(super) struct Question {
 
 /// Checks a node whose role or term has changed in a step. `before` is its role before the step.
 ///
-/// Some voter of every majority held the committed entry, and that voter refuses everybody who lacks it.
+/// Some voter of every majority held the committed entry, and that voter rejects everybody who lacks it.
 /// Two campaigns are not judged: one that an old leader asked for, because it needs no pre-votes, and one of
 /// a node that has lost the end of its log in a crash, because a late yes may be about the log before it.
 pub(in crate::storm) fn campaigns_can_win(truth: &mut Truth, node: &Node, was: Role) -> Verdict {

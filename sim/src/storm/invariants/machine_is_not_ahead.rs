@@ -1,5 +1,5 @@
 //! A machine has applied nothing that its own node does not know to be committed (Raft, figure 2,
-//! «lastApplied»; §5.3).
+//! "lastApplied"; §5.3).
 
 use mainstay_raft::Node;
 

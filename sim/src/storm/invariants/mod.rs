@@ -1,7 +1,7 @@
 //! The properties that must hold after every step, one in each file, with their sources. [`Truth`] holds the notes
 //! of an observer who sees all nodes. No node sees these notes.
 //!
-//! Figures and sections: *Raft* is Ongaro & Ousterhout, «In Search of an Understandable Consensus Algorithm»
+//! Figures and sections: *Raft* is Ongaro & Ousterhout, "In Search of an Understandable Consensus Algorithm"
 //! (extended version, 2014). *Thesis* is Ongaro's thesis of the same year.
 //!
 //! `sim/src/invariants/catalogue.rs` lists each property under the name that a verdict gives it.

@@ -1,5 +1,5 @@
-//! A node sends a promise only when its disk holds what the promise is about (Raft, §5.1, «before responding to
-//! RPCs»). For a vote, that is the vote and its term. For an acceptance, it is the term and every entry up to the
+//! A node sends a promise only when its disk holds what the promise is about (Raft, §5.1, "before responding to
+//! RPCs"). For a vote, that is the vote and its term. For an acceptance, it is the term and every entry up to the
 //! one named. `promises_survive` checks the same after a power loss, but only chance brings that about.
 //!
 //! An acceptance may leave late, when its sender is already in another term. Then it no longer binds the sender,

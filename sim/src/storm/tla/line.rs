@@ -59,7 +59,7 @@ pub(super) enum Kind {
     VoteResponse { granted: bool },
     /// `count` entries after `prev`. The commit index is not beyond the last of them.
     Append { prev: LogPosition, count: u64, commit: Index },
-    /// The answer to an append: the last index up to which the logs match, or `None` if the append was refused.
+    /// The answer to an append: the last index up to which the logs match, or `None` if the append was rejected.
     AppendResponse { matched: Option<Index> },
     /// A leader's heartbeat.
     Heartbeat { commit: Index },

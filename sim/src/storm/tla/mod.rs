@@ -16,7 +16,7 @@
 //! | commits, as leader | `Commit` |
 //! | one [`Ready`](mainstay_raft::Ready) | `Send…` for each message, then `Ready`, with which all of it is durable and on its way |
 //! | steps a message | `Receive…`, with the state *before* it; term, truncation, append, commit and answer are its doing |
-//! | says that its term is newer | a refusal of what it answers: `MsgAppResp` or `MsgVoteResp` |
+//! | says that its term is newer | a rejection of what it answers: `MsgAppResp` or `MsgVoteResp` |
 //! | takes an append that begins below what is committed here | `Receive…` of the part above, which the leader is said to have sent as well: the spec, like etcd, would take nothing of the whole |
 //!
 //! The founding position `i1@t1` is the spec's first entry, the one with the founders' configuration.
@@ -26,7 +26,7 @@
 //! The spec has no pre-votes, no queue of writes to a disk and no torn writes. It never forgets a commit index,
 //! because its `Ready` is atomic. Its answer to a snapshot has a kind that its own trace reader does not match.
 //! Its membership changes differ as well: where a change comes too early, the spec appends an empty entry, and the
-//! core refuses it.
+//! core rejects it.
 //!
 //! So a recorded storm ([`Plan::for_spec`](super::Plan::for_spec)) has none of these, and no message arrives
 //! twice. A power loss takes only what the core had not handed over. Disks are still slow, so promises leave late
@@ -35,7 +35,7 @@
 //! The spec has no counterpart for these deliveries, so the network loses them:
 //!
 //! - A message that the spec does not know, if it would tell of a newer term or of a commit. An example is the
-//!   answer to a pre-vote that goes with a refused vote.
+//!   answer to a pre-vote that goes with a rejected vote.
 //! - A request for a vote in a term whose leader the receiver knows, if the receiver has not voted in that term.
 //!   The spec would grant it.
 //! - An append that ends below the receiver's commit index, which the spec answers with that index.
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn recorded_storms_have_elections_commits_restarts_and_refusals() {
+    fn recorded_storms_have_elections_commits_restarts_and_rejections() {
         let (mut restarts, mut counts) = (0, [0; 5]);
         let names =
             ["BecomeLeader", "\"Commit\"", "ReceiveAppendEntriesRequest", "BecomeFollower", "true"];

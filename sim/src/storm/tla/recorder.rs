@@ -1,7 +1,7 @@
 //! Watches the nodes of a storm from outside, and translates their actions to the spec's.
 //!
 //! The recorder sees each input before and after its step, and each [`Ready`]. It also keeps the spec's bag of
-//! messages, because the spec receives only what is in that bag. It refuses a delivery that has no counterpart in
+//! messages, because the spec receives only what is in that bag. It rejects a delivery that has no counterpart in
 //! the bag, and the network loses that message ([`Recorder::admits`]).
 
 use std::collections::{BTreeMap, VecDeque};
@@ -182,7 +182,7 @@ impl Recorder {
         }
         for envelope in ready.messages_now.iter().chain(&ready.messages_after_persist) {
             let wire = match envelope.message {
-                Message::NewerTerm => answering.and_then(|kind| refusal(envelope, kind)),
+                Message::NewerTerm => answering.and_then(|kind| rejection(envelope, kind)),
                 _ => self.wire(envelope),
             };
             if let Some(wire) = wire {
@@ -269,11 +269,11 @@ impl Recorder {
             }
             Message::Heartbeat { commit, .. } => Kind::Heartbeat { commit: *commit },
             Message::HeartbeatResponse { .. } => Kind::HeartbeatResponse,
-            // Both refusals mean the same. The bag shows which of them the spec has sent.
+            // Both rejections mean the same. The bag shows which of them the spec has sent.
             Message::NewerTerm => {
-                let refusals =
+                let rejections =
                     [Kind::AppendResponse { matched: None }, Kind::VoteResponse { granted: false }];
-                let wires = refusals.map(|kind| Wire {
+                let wires = rejections.map(|kind| Wire {
                     from: envelope.from,
                     to: envelope.to,
                     term: envelope.term,
@@ -329,7 +329,7 @@ fn is_news(node: &Node, commit: LogPosition) -> bool {
 }
 
 /// Returns the spec's answer to a message of an older term.
-fn refusal(envelope: &Envelope, answered: Kind) -> Option<Wire> {
+fn rejection(envelope: &Envelope, answered: Kind) -> Option<Wire> {
     let kind = match answered {
         Kind::Vote { .. } => Kind::VoteResponse { granted: false },
         Kind::Append { .. } | Kind::Heartbeat { .. } => Kind::AppendResponse { matched: None },

@@ -75,7 +75,7 @@ impl Visitor {
             if !names.contains(&member) || self.rng.below(5) == 0 {
                 member = self.rng.pick(&names).clone();
             }
-            // An old token is kept for a while even if it is refused.
+            // An old token is kept for a while even if it is rejected.
             if session.is_none() || self.rng.below(25) == 0 {
                 session = self.sign_in(&member).await.or(session);
             }

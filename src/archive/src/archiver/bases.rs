@@ -14,7 +14,7 @@ use mainstay_store::etcdfile::{self, Image};
 use tonic::Code;
 use tracing::info;
 
-use super::{Archiver, CALL_LIMIT, End, RETRY_PAUSE, Term, apart};
+use super::{Archiver, CALL_LIMIT, End, RETRY_PAUSE, WriterEpoch, apart};
 use crate::format::{self, BASES, Base, FOREIGN, PARTS, label_of, seal, segment_name};
 use crate::{Archive, Error, Spool, millis};
 
@@ -36,7 +36,7 @@ const PIECE_LIMIT: Duration = Duration::from_secs(120);
 /// Parts without a base are deleted at this age. Before, a deposed archiver might still complete them.
 const ORPHAN_AGE: Duration = Duration::from_secs(3600);
 
-impl Term<'_> {
+impl WriterEpoch<'_> {
     pub(super) async fn keep_bases(&self) -> Result<Infallible, End> {
         let (runtime, mut pause) = (&self.archiver.runtime, RETRY_PAUSE);
         while !self.collected().has_written {

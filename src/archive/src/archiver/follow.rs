@@ -19,7 +19,7 @@ use mainstay_runtime::timeout;
 use prost::Message;
 use tonic::Code;
 
-use super::{Archiver, CALL_LIMIT, End, Term, set};
+use super::{Archiver, CALL_LIMIT, End, WriterEpoch, set};
 use crate::Error;
 use crate::format::{Identity, LeaseNote, Revision, fingerprint};
 use crate::reader::Head;
@@ -72,7 +72,7 @@ fn check_cluster(identity: Identity, found: u64) -> Result<(), Error> {
 }
 
 fn other_history(evidence: &str) -> Error {
-    Error::Refused(format!(
+    Error::Rejected(format!(
         "{evidence}. A new or restored cluster needs an archive of its own: choose another URL"
     ))
 }
@@ -182,7 +182,7 @@ impl Archiver {
     }
 }
 
-impl Term<'_> {
+impl WriterEpoch<'_> {
     pub(super) async fn read_events(&self) -> Result<Infallible, End> {
         let Archiver { client, runtime, .. } = self.archiver;
         let first = self.collected().revision;
@@ -215,7 +215,7 @@ impl Term<'_> {
             }
             check_cluster(self.identity, response.header.unwrap_or_default().cluster_id)?;
             match self.take(&response.events, first) {
-                Err(End::Failed(Error::Refused(_)))
+                Err(End::Failed(Error::Rejected(_)))
                     if compact_revision(client, ZERO, 0).await? >= first =>
                 {
                     return Err(End::Overtaken);
@@ -285,7 +285,7 @@ impl Term<'_> {
 /// If the cluster does not respond.
 pub async fn compact_revision(client: &Client, key: Bytes, known: i64) -> Result<i64, Error> {
     let revision = known.max(1);
-    // Only a refused watch tells the number. A watch that is not refused would make the server read its whole history.
+    // Only a rejected watch tells the number. A watch that is not rejected would make the server read its whole history.
     let request =
         RangeRequest { key: key.clone(), revision, count_only: true, ..Default::default() };
     match client.range(request, Some(CALL_LIMIT)).await {

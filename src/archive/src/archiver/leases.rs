@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use mainstay_proto::etcdserverpb::{LeaseLeasesRequest, LeaseTimeToLiveRequest};
 
-use super::{Archiver, CALL_LIMIT, Term};
+use super::{Archiver, CALL_LIMIT, WriterEpoch};
 use crate::Error;
 use crate::format::LeaseNote;
 
@@ -25,7 +25,7 @@ struct Leases {
     wanted: Vec<i64>,
 }
 
-impl Term<'_> {
+impl WriterEpoch<'_> {
     pub(super) async fn note_leases(&self) -> Infallible {
         let runtime = &self.archiver.runtime;
         let (mut leases, mut list_at) = (Leases::default(), runtime.now());

@@ -93,7 +93,7 @@ pub struct Archiver {
 }
 
 /// What the loops of one term share.
-struct Term<'a> {
+struct WriterEpoch<'a> {
     archiver: &'a Archiver,
     identity: Identity,
     collected: Mutex<Collected>,
@@ -146,7 +146,7 @@ impl Archiver {
     /// Archives until `stop` completes. Failures of the cluster and the bucket are logged and tried again.
     ///
     /// # Errors
-    /// [`Error::Refused`] if the archive has another history than the cluster, or if the bucket has no conditional writes.
+    /// [`Error::Rejected`] if the archive has another history than the cluster, or if the bucket has no conditional writes.
     pub async fn run(
         &self,
         mut stop: Pin<&mut (dyn Future<Output = ()> + Send)>,
@@ -166,7 +166,7 @@ impl Archiver {
             is_deposed = matches!(end, End::Deposed) || (is_deposed && reached.is_none());
             match end {
                 End::Stopped => return Ok(()),
-                End::Failed(error @ Error::Refused(_)) => return Err(error),
+                End::Failed(error @ Error::Rejected(_)) => return Err(error),
                 End::Failed(error) => self.failed("follow the cluster", &error).await,
                 End::Overtaken => overtaken_at = reached,
                 End::Deposed => {
@@ -181,7 +181,7 @@ impl Archiver {
         &self,
         is_deposed: bool,
         overtaken_at: Option<i64>,
-    ) -> Result<Term<'_>, Error> {
+    ) -> Result<WriterEpoch<'_>, Error> {
         if is_deposed {
             self.stand_by().await?;
         }
@@ -208,7 +208,11 @@ impl Archiver {
             }
             head.begin_run(&probe);
         }
-        Ok(Term { archiver: self, identity, collected: Mutex::new(Collected::new(head, probe)) })
+        Ok(WriterEpoch {
+            archiver: self,
+            identity,
+            collected: Mutex::new(Collected::new(head, probe)),
+        })
     }
 
     /// Returns the identity of the archive, and makes one for a new archive. It also tests the bucket's conditional writes.
@@ -219,7 +223,7 @@ impl Archiver {
         let is_created = create().await.map_err(Error::Bucket)?;
         if is_created && create().await.map_err(Error::Bucket)? {
             let text = "the bucket ignores conditional writes (If-None-Match), so two archivers could overwrite each other";
-            return Err(Error::Refused(text.to_owned()));
+            return Err(Error::Rejected(text.to_owned()));
         }
         if !is_created && archive.identity.is_none() {
             return Err(Error::object(IDENTITY, "has just appeared, or is not readable"));
@@ -301,7 +305,7 @@ impl Head {
     }
 }
 
-impl Term<'_> {
+impl WriterEpoch<'_> {
     async fn run(&self, mut stop: Pin<&mut (dyn Future<Output = ()> + Send)>) -> End {
         let mut writing = pin!(self.write_segments());
         let end = tokio::select! {

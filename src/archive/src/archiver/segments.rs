@@ -6,7 +6,7 @@ use prost::Message;
 use tracing::{info, warn};
 
 use super::follow::Collected;
-use super::{Archiver, IDLE_INTERVAL, Term, apart, set};
+use super::{Archiver, IDLE_INTERVAL, WriterEpoch, apart, set};
 use crate::format::{
     Identity, Period, Position, Segment, fingerprint, hash_in, seal, segment_name,
 };
@@ -22,7 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// The most repeated periods in a position. Beyond that, the oldest two become one.
 const PERIODS_MAX: usize = 16;
 
-impl Term<'_> {
+impl WriterEpoch<'_> {
     /// Ends when another archiver has written the next segment, or when a closed term has nothing left.
     pub(super) async fn write_segments(&self) {
         let Archiver { runtime, options, metrics, .. } = self.archiver;

@@ -4,7 +4,7 @@ use futures_util::StreamExt;
 use mainstay_proto::mvccpb::KeyValue;
 
 use super::state::{base_rows, rows_of};
-use super::{Archive, Moment};
+use super::{Archive, RestorePoint};
 use crate::{Error, Scratch};
 
 /// One put or delete, without its value.
@@ -49,7 +49,7 @@ impl Archive {
     /// If the bucket or a temporary file fails.
     pub async fn history(
         &self,
-        from: Moment,
+        from: RestorePoint,
         is_wanted: impl Fn(&[u8]) -> bool,
         scratch: &Scratch,
     ) -> Result<(Vec<Change>, Vec<String>), Error> {
@@ -81,7 +81,7 @@ impl Archive {
             (reached, broken_at) = (reached.max(base.revision), base.after.sequence + 1);
             let mut segments = self.segments(base, last);
             while let Some(read) = segments.next().await {
-                if let Err(error @ (Error::Moment(_) | Error::Object { .. })) = &read {
+                if let Err(error @ (Error::RestorePoint(_) | Error::Object { .. })) = &read {
                     left_out
                         .push(format!("changes after revision {reached} may be missing: {error}"));
                     break;

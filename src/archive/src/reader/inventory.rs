@@ -118,7 +118,7 @@ impl Archive {
         while let Some(read) = segments.next().await {
             match self.tolerate(read) {
                 Ok(Some(segment)) => end = segment.end,
-                Ok(None) | Err(Error::Moment(_)) => break,
+                Ok(None) | Err(Error::RestorePoint(_)) => break,
                 Err(error) => return Err(error),
             }
         }

@@ -18,7 +18,7 @@ use mainstay_store::etcdfile::Image;
 pub use self::backup::Written;
 pub use self::history::Change;
 pub use self::inventory::{Inventory, Window};
-pub use self::state::{Moment, State};
+pub use self::state::{RestorePoint, State};
 use crate::format::{
     self, BASES, Base, DAMAGED, FOREIGN, IDENTITY, Identity, LOG, MISSING, Position, Segment,
     segment_name, sequence_of, unseal,
@@ -182,7 +182,7 @@ impl Archive {
         let checked = fetched.buffered(FETCHES).map(move |read| {
             let (segment, hash) = read?;
             if segment.end.run != before.run {
-                return Err(Error::Moment(format!(
+                return Err(Error::RestorePoint(format!(
                     "the archive has a gap after revision {}",
                     before.revision
                 )));

@@ -21,7 +21,7 @@ const LOOK_AHEAD: usize = 100;
 
 /// A point in the history of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
+pub enum RestorePoint {
     /// The end of the history.
     Latest,
     /// A revision.
@@ -30,7 +30,7 @@ pub enum Moment {
     Time(u64),
 }
 
-impl Moment {
+impl RestorePoint {
     /// Tells whether a revision that was seen at this time is part of the moment.
     pub(super) fn includes(self, revision: i64, seen_ms: u64) -> bool {
         match self {
@@ -41,7 +41,7 @@ impl Moment {
     }
 }
 
-impl fmt::Display for Moment {
+impl fmt::Display for RestorePoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Latest => f.write_str("the latest state"),
@@ -75,14 +75,14 @@ impl Archive {
     ///
     /// # Errors
     /// If the archive does not have exactly this moment. [`Archive::inventory`] then tells which ones it has.
-    pub async fn state(&self, moment: Moment, scratch: &Scratch) -> Result<State, Error> {
+    pub async fn state(&self, moment: RestorePoint, scratch: &Scratch) -> Result<State, Error> {
         let Position { sequence: last, repeated, .. } = self.head().await?.position;
-        if let Moment::Time(time) = moment
+        if let RestorePoint::Time(time) = moment
             && let Some(period) =
                 repeated.iter().find(|it| (it.first_ms..=it.last_ms).contains(&time))
         {
             let (from, to) = (date(period.last_ms), date(period.first_ms));
-            return Err(Error::Moment(format!(
+            return Err(Error::RestorePoint(format!(
                 "an archiver's clock went back from {from} to {to}. Choose a revision instead"
             )));
         }
@@ -101,45 +101,46 @@ impl Archive {
                 changes: (scratch()?, Vec::new()),
             };
             let replayed = self.tolerate(self.replay(base, last, moment, state).await)?;
-            return replayed
-                .ok_or_else(|| Error::Moment("a segment that it needs is not usable".to_owned()));
+            return replayed.ok_or_else(|| {
+                Error::RestorePoint("a segment that it needs is not usable".to_owned())
+            });
         }
-        Err(Error::Moment("the archive has no usable base from before that".to_owned()))
+        Err(Error::RestorePoint("the archive has no usable base from before that".to_owned()))
     }
 
     async fn replay(
         &self,
         base: &Base,
         last: u64,
-        moment: Moment,
+        moment: RestorePoint,
         mut state: State,
     ) -> Result<State, Error> {
         let mut segments = self.segments(base, last);
         // The cluster had no later revision than the state's before this time.
         let mut complete_ms = base.after.complete_ms;
         let has_passed = |revision, complete_ms| match moment {
-            Moment::Latest => false,
-            Moment::Revision(wanted) => revision == wanted,
-            Moment::Time(wanted) => complete_ms >= wanted,
+            RestorePoint::Latest => false,
+            RestorePoint::Revision(wanted) => revision == wanted,
+            RestorePoint::Time(wanted) => complete_ms >= wanted,
         };
         let mut obstacle = None;
         while obstacle.is_none() && !has_passed(state.revision, complete_ms) {
             match segments.next().await {
                 Some(Ok(segment)) => (complete_ms, obstacle) = state.add(segment, moment)?,
-                Some(Err(error @ Error::Moment(_))) => obstacle = Some(error),
+                Some(Err(error @ Error::RestorePoint(_))) => obstacle = Some(error),
                 Some(Err(error)) => return Err(error),
                 None => break,
             }
         }
         state.find_ttls(segments).await?;
         state.time_ms = match moment {
-            Moment::Latest if obstacle.is_none() => state
+            RestorePoint::Latest if obstacle.is_none() => state
                 .leases
                 .iter()
                 .map(|note| note.seen_ms)
                 .fold(state.time_ms.max(complete_ms), u64::max),
-            Moment::Revision(wanted) if state.revision == wanted => state.time_ms,
-            Moment::Time(wanted)
+            RestorePoint::Revision(wanted) if state.revision == wanted => state.time_ms,
+            RestorePoint::Time(wanted)
                 if wanted <= complete_ms.max(base.time_ms).saturating_add(TOLERANCE_MS) =>
             {
                 wanted
@@ -150,7 +151,7 @@ impl Archive {
                     state.revision,
                     date(complete_ms)
                 );
-                return Err(obstacle.unwrap_or(Error::Moment(end)));
+                return Err(obstacle.unwrap_or(Error::RestorePoint(end)));
             }
         };
         Ok(state)
@@ -160,7 +161,11 @@ impl Archive {
 impl State {
     /// Adds the revisions of a segment that are part of the moment. Returns until when the state was the newest one. If the segment
     /// has later revisions, it also returns the error for the case that this time is too early.
-    fn add(&mut self, mut segment: Segment, moment: Moment) -> Result<(u64, Option<Error>), Error> {
+    fn add(
+        &mut self,
+        mut segment: Segment,
+        moment: RestorePoint,
+    ) -> Result<(u64, Option<Error>), Error> {
         self.leases.append(&mut segment.leases);
         segment.revisions.retain(|revision| revision.number > self.revision);
         let wanted = segment
@@ -188,7 +193,7 @@ impl State {
             date(next.seen_ms),
             self.revision
         );
-        Ok((next.not_before_ms, Some(Error::Moment(unknown))))
+        Ok((next.not_before_ms, Some(Error::RestorePoint(unknown))))
     }
 
     /// The archiver asks for a lease after its first key. So this reads on until the TTLs of all named leases are known.

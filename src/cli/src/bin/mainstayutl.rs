@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use mainstay_cli::utl;
 use mainstay_runtime::tokio::{Settings, Tokio};
 
-/// A restore allocates several times for each row. This allocator saves a fifth of its processor time.
+/// A restore allocates several times for each row. This allocator saves a fifth of its CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_archive::{Archive, Error, Moment, Scratch, Spool, State, Window, date, millis};
+use mainstay_archive::{Archive, Error, RestorePoint, Scratch, Spool, State, Window, date, millis};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 
@@ -21,14 +21,14 @@ const ARRIVAL_LIMIT: Duration = Duration::from_secs(12);
 pub(super) const MOMENT: &str = "a revision, a time such as 2026-01-31T03:00:00Z, or '10m ago'";
 
 /// Reads a moment. A time needs its zone, because a guess could restore the wrong hour.
-pub(super) fn moment(text: &str, now: Duration) -> Outcome<Moment> {
+pub(super) fn moment(text: &str, now: Duration) -> Outcome<RestorePoint> {
     let time =
         || chrono::DateTime::parse_from_rfc3339(text).ok()?.timestamp_millis().try_into().ok();
     let age = || {
         Some(millis(now.checked_sub(humantime::parse_duration(text.strip_suffix("ago")?).ok()?)?))
     };
-    let revision = text.parse().ok().filter(|revision| *revision > 0).map(Moment::Revision);
-    let moment = revision.or_else(|| time().or_else(age).map(Moment::Time));
+    let revision = text.parse().ok().filter(|revision| *revision > 0).map(RestorePoint::Revision);
+    let moment = revision.or_else(|| time().or_else(age).map(RestorePoint::Time));
     moment.ok_or_else(|| {
         Failure::bad_args(format!(
             "{text:?} is not {MOMENT}. A time ends with Z or with an offset such as +01:00"
@@ -41,7 +41,7 @@ pub(super) fn given_moment(
     shell: &Shell,
     given: &clap::ArgMatches,
     flag: &str,
-) -> Outcome<Option<Moment>> {
+) -> Outcome<Option<RestorePoint>> {
     given.get_one::<String>(flag).map(|text| moment(text, shell.runtime.wall())).transpose()
 }
 
@@ -77,15 +77,19 @@ pub(super) async fn present(shell: &Shell, client: &Client, key: Bytes) -> Outco
 }
 
 /// Waits a little for a moment that is still on its way into the archive. Returns whether it has arrived.
-pub(super) async fn wait_for(shell: &Shell, archive: &Archive, moment: Moment) -> Outcome<bool> {
+pub(super) async fn wait_for(
+    shell: &Shell,
+    archive: &Archive,
+    moment: RestorePoint,
+) -> Outcome<bool> {
     let (runtime, until) = (&shell.runtime, shell.runtime.now() + ARRIVAL_LIMIT);
     loop {
         let ((revision, complete_ms), now_ms) =
             (archive.end().await.map_err(failed)?, millis(runtime.wall()));
         match moment {
-            Moment::Time(time) if time > now_ms => return Ok(false),
-            Moment::Time(time) if time > complete_ms => {}
-            Moment::Revision(wanted) if wanted > revision => {}
+            RestorePoint::Time(time) if time > now_ms => return Ok(false),
+            RestorePoint::Time(time) if time > complete_ms => {}
+            RestorePoint::Revision(wanted) if wanted > revision => {}
             _ => return Ok(true),
         }
         if runtime.now() > until || complete_ms + millis(ARRIVAL_LIMIT) < now_ms {
@@ -96,14 +100,18 @@ pub(super) async fn wait_for(shell: &Shell, archive: &Archive, moment: Moment) -
 }
 
 /// Fetches a moment. If that fails, the error names the unusable objects and the moments that are left.
-pub(super) async fn state(shell: &Shell, archive: &Archive, moment: Moment) -> Outcome<State> {
+pub(super) async fn state(
+    shell: &Shell,
+    archive: &Archive,
+    moment: RestorePoint,
+) -> Outcome<State> {
     wait_for(shell, archive, moment).await?;
     let reason = match archive.state(moment, &scratch()).await {
         Ok(state) => {
             warn_of_problems(archive);
             return Ok(state);
         }
-        Err(Error::Moment(reason)) => reason,
+        Err(Error::RestorePoint(reason)) => reason,
         Err(error) => return Err(failed(error)),
     };
     let left = match archive.inventory(false).await.map(|inventory| inventory.windows) {
@@ -137,10 +145,10 @@ mod tests {
     #[test]
     fn a_moment_is_a_revision_a_time_with_its_zone_or_an_age() {
         let read = |text| moment(text, Duration::from_secs(7200)).ok();
-        assert_eq!(read("17"), Some(Moment::Revision(17)));
-        assert_eq!(read("1970-01-01T00:00:01.5Z"), Some(Moment::Time(1500)));
-        assert_eq!(read("1970-01-01 01:00:02+01:00"), Some(Moment::Time(2000)));
-        assert_eq!(read("1h 59m ago"), Some(Moment::Time(60_000)));
+        assert_eq!(read("17"), Some(RestorePoint::Revision(17)));
+        assert_eq!(read("1970-01-01T00:00:01.5Z"), Some(RestorePoint::Time(1500)));
+        assert_eq!(read("1970-01-01 01:00:02+01:00"), Some(RestorePoint::Time(2000)));
+        assert_eq!(read("1h 59m ago"), Some(RestorePoint::Time(60_000)));
         for bad in ["", "0", "-1", "1970-01-01T00:00:01", "10m", "3h ago", "yesterday"] {
             assert_eq!(read(bad), None, "{bad}");
         }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use clap::{ArgMatches, Command};
 use clap_complete::{Shell, generate};
 
-use super::cli::{Given, arguments, command};
+use super::cli::{Args, arguments, command};
 use super::failure::{Failure, Outcome, exit};
 use super::text::quote;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches};
 use mainstay_client::servers;
-use mainstay_runtime::{Names, Service};
+use mainstay_runtime::{Resolver, Service};
 
 use super::cli::{duration, integer, list, read_bool, read_duration, read_integer, switch, text};
 use super::failure::{Failure, Outcome, exit};
@@ -216,7 +216,7 @@ impl Globals {
 
     /// Replaces the endpoints by those in the SRV records of a DNS domain, if there is one. If it lists none that may be
     /// used, the endpoints stay.
-    pub(crate) async fn discover(&mut self, dns: &dyn Names) -> Outcome {
+    pub(crate) async fn discover(&mut self, dns: &dyn Resolver) -> Outcome {
         if self.discovery_srv.is_empty() {
             return Ok(());
         }

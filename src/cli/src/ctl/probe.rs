@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::{Arg, ArgMatches};
 use futures_util::future::join_all;
 use mainstay_client::{Client, Error};
-use mainstay_metrics::stats::{Figures, Scrape, units};
+use mainstay_metrics::stats::{Scrape, Stats, units};
 use mainstay_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
 use mainstay_runtime::Instant;
 use tonic::Code;
@@ -25,7 +25,7 @@ pub(super) fn metrics_flag() -> Arg {
 
 /// The state of a cluster at one moment.
 #[derive(Clone, Default)]
-pub(super) struct Survey {
+pub(super) struct Probe {
     /// The members, ordered by name. If nobody has listed them, each given endpoint stands for one.
     pub members: Vec<Seen>,
     /// Whether a member has listed the members.
@@ -89,17 +89,17 @@ impl Seen {
     }
 
     /// Returns the member's figures since the oldest of these surveys that has met the same process.
-    pub fn figures<'s>(&self, earlier: impl IntoIterator<Item = &'s Survey>) -> Figures {
-        let Some(now) = &self.metrics else { return Figures::default() };
+    pub fn figures<'s>(&self, earlier: impl IntoIterator<Item = &'s Probe>) -> Stats {
+        let Some(now) = &self.metrics else { return Stats::default() };
         let started = |seen: &Seen| seen.metric("process_start_time_seconds");
         let earlier = earlier
             .into_iter()
-            .filter_map(|survey| survey.members.iter().find(|seen| seen.member == self.member));
+            .filter_map(|probe| probe.members.iter().find(|seen| seen.member == self.member));
         let before = earlier
             .filter(|seen| started(seen) == started(self))
             .find_map(|seen| seen.metrics.as_ref());
         let before = before.unwrap_or(now);
-        Figures::between(&before.scrape, &now.scrape, now.at - before.at)
+        Stats::between(&before.scrape, &now.scrape, now.at - before.at)
     }
 
     /// Returns the server and its version, as far as the member tells them.
@@ -113,7 +113,7 @@ impl Seen {
     }
 }
 
-impl Survey {
+impl Probe {
     pub fn member(&self, id: u64) -> Option<&Seen> {
         self.members.iter().find(|seen| seen.member.id == id)
     }
@@ -161,7 +161,7 @@ impl Survey {
 }
 
 /// Makes surveys of one cluster. It keeps its connections, and remembers the members while nobody responds.
-pub(super) struct Surveyor<'s> {
+pub(super) struct Prober<'s> {
     shell: &'s Shell,
     /// The time limit of each question.
     limit: Duration,
@@ -187,7 +187,7 @@ impl Responses {
     }
 }
 
-impl<'s> Surveyor<'s> {
+impl<'s> Prober<'s> {
     /// Prepares the connections. `given` has [`metrics_flag`].
     pub fn new(shell: &'s Shell, given: &ArgMatches, limit: Duration) -> Outcome<Self> {
         let client = |url: &String| shell.client_of(vec![url.clone()]);
@@ -208,7 +208,7 @@ impl<'s> Surveyor<'s> {
         self.clients.iter().find(|(url, _)| url == endpoint).map(|(_, client)| client)
     }
 
-    pub async fn survey(&mut self) -> Survey {
+    pub async fn probe(&mut self) -> Probe {
         let for_metrics =
             join_all(self.metrics_clients.iter().map(|client| read(client, self.limit)));
         let (mut all, readings) = tokio::join!(biased; self.ask(0), for_metrics);
@@ -242,7 +242,7 @@ impl<'s> Surveyor<'s> {
         members.sort_by_key(Seen::name);
         let given = all.iter().take(self.shell.globals.endpoints.len());
         let strangers = given.filter(is_stranger).map(|it| it.endpoint.clone()).collect();
-        Survey { members, is_listed: !self.members.is_empty(), strangers }
+        Probe { members, is_listed: !self.members.is_empty(), strangers }
     }
 
     /// Asks the clients from this position on.

@@ -8,14 +8,14 @@ use mainstay_config::{
     self as config, Config, LogFormat, LogLevel, LogLine, Url, spaced, texts, timestamp,
 };
 use mainstay_runtime::{Disk, Runtime};
-use mainstay_store::datadir::{self, BootError, NewMember, Places};
+use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember};
 use mainstay_store::etcdfile::Image;
 use mainstay_store::machine::backup::{RestoreError, RestoreOptions, Restored, restore};
 use mainstay_store::machine::bootstrap_entries;
-use mainstay_store::wal::{LogOptions, is_without_data};
+use mainstay_store::wal::{WalOptions, is_without_data};
 use serde_json::Value;
 
-use super::cli::{Given, integer, switch, text};
+use super::cli::{Args, integer, switch, text};
 use super::failure::{Failure, Outcome, failed};
 use super::text::quote;
 
@@ -72,8 +72,8 @@ impl Restore {
         let (config, member) = new_member(given, overrides)?;
         let wal_dir =
             Some(given.string("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-        let places = Places::new(&config.data_dir, wal_dir.as_deref());
-        check_room(&*runtime.disk(), &places, &config.data_dir, wal_dir.as_deref())?;
+        let paths = DataDirPaths::new(&config.data_dir, wal_dir.as_deref());
+        check_room(&*runtime.disk(), &paths, &config.data_dir, wal_dir.as_deref())?;
         Ok(Self { config, member, wal_dir, bump_revision })
     }
 
@@ -86,11 +86,11 @@ impl Restore {
     pub fn run(self, runtime: &Runtime, image: &Image, skips_hash: bool) -> Outcome {
         let Self { config, member, wal_dir, bump_revision } = self;
         let (disk, data_dir) = (runtime.disk(), config.data_dir.clone());
-        let places = Places::new(&data_dir, wal_dir.as_deref());
+        let paths = DataDirPaths::new(&data_dir, wal_dir.as_deref());
         let facts = |more: Value| {
             let mut facts = serde_json::json!({
                 "path": image.path(),
-                "wal-dir": places.log.display().to_string(),
+                "wal-dir": paths.log.display().to_string(),
                 "data-dir": data_dir.display().to_string(),
             });
             if let (Some(facts), Value::Object(more)) = (facts.as_object_mut(), more) {
@@ -100,11 +100,11 @@ impl Restore {
         };
         log(runtime, LogLevel::Info, "restoring snapshot", &facts(Value::Null));
         check_hash(image, skips_hash)?;
-        let lock = datadir::take(&*disk, &places).map_err(failed)?;
+        let lock = datadir::take(&*disk, &paths).map_err(failed)?;
         // Another restore may have ended a moment ago.
-        check_room(&*disk, &places, &data_dir, wal_dir.as_deref())?;
+        check_room(&*disk, &paths, &data_dir, wal_dir.as_deref())?;
         let options = RestoreOptions { bump_revision };
-        let restored = make(runtime, &places, &member, image, options);
+        let restored = make(runtime, &paths, &member, image, options);
         drop(lock);
         let (revision, alarms) = restored.map_err(failed)?;
         if bump_revision > 0 {
@@ -189,7 +189,7 @@ fn check_hash(image: &Image, skip: bool) -> Outcome {
 /// Checks that nothing is written over. Both directories may exist, because they can be the roots of volumes.
 fn check_room(
     disk: &dyn Disk,
-    places: &Places,
+    paths: &DataDirPaths,
     data_dir: &Path,
     wal_dir: Option<&Path>,
 ) -> Outcome {
@@ -202,7 +202,7 @@ fn check_room(
         name == "member" || wal_dir.is_some_and(|wal| wal.starts_with(data_dir.join(name)))
     };
     if !datadir::is_unused(disk, data_dir, expected)
-        || !datadir::is_restorable(disk, places).map_err(failed)?
+        || !datadir::is_restorable(disk, paths).map_err(failed)?
     {
         let text = format!("data-dir {} not empty or could not be read", shown(data_dir));
         return Err(failed(text));
@@ -213,7 +213,7 @@ fn check_room(
 /// Makes the data directory. Returns the revision of the store, and how many alarms are on.
 fn make(
     runtime: &Runtime,
-    places: &Places,
+    paths: &DataDirPaths,
     member: &NewMember,
     image: &Image,
     options: RestoreOptions,
@@ -226,8 +226,8 @@ fn make(
     };
     let random = || runtime.random_u64();
     let crash_point = |name| runtime.crash_point(name);
-    let log = LogOptions::default();
-    datadir::restore(&*runtime.disk(), places, member, log, random, crash_point, fill)?;
+    let log = WalOptions::default();
+    datadir::restore(&*runtime.disk(), paths, member, log, random, crash_point, fill)?;
     Ok(told)
 }
 

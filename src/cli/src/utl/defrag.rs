@@ -9,7 +9,7 @@ use mainstay_runtime::{Disk, Runtime};
 use mainstay_store::storage::Storage;
 
 use super::{failed, log, member_store};
-use crate::ctl::cli::{Given, switch, text};
+use crate::ctl::cli::{Args, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{quote, size};
 

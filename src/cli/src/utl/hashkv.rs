@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_runtime::Disk;
-use mainstay_store::command::Refusal;
+use mainstay_store::command::Rejection;
 use mainstay_store::etcdfile::{FileHash, hash_kv};
 use mainstay_store::mvcc::{HashKv, Store};
 use serde_json::Value;
 
 use super::{failed, member_store, open, shown};
-use crate::ctl::cli::{Given, integer};
+use crate::ctl::cli::{Args, integer};
 use crate::ctl::failure::Outcome;
 use crate::ctl::printer::{Lines, Object, Show, Style};
 use crate::ctl::text::table;
@@ -48,10 +48,10 @@ pub(super) fn run(disk: &dyn Disk, given: &ArgMatches) -> Outcome<Vec<u8>> {
 fn hash_of_directory(disk: &dyn Disk, dir: &Path, revision: i64) -> Outcome<HashKv> {
     let (storage, shown) = (member_store(disk, dir)?, dir.display());
     let store = Store::open(storage).map_err(failed)?;
-    store.hash_kv(revision).map_err(|refusal| {
-        failed(match refusal {
-            Refusal::Compacted(_) => "mvcc: required revision has been compacted".to_owned(),
-            Refusal::FutureRevision => "mvcc: required revision is a future revision".to_owned(),
+    store.hash_kv(revision).map_err(|rejection| {
+        failed(match rejection {
+            Rejection::Compacted(_) => "mvcc: required revision has been compacted".to_owned(),
+            Rejection::FutureRevision => "mvcc: required revision is a future revision".to_owned(),
             other => format!("{shown}: {other:?}"),
         })
     })

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use clap::{ArgMatches, Command};
 use mainstay_config::LogLevel;
 use mainstay_runtime::Runtime;
-use mainstay_store::datadir::{self, Places};
-use mainstay_store::wal::LogOptions;
+use mainstay_store::datadir::{self, DataDirPaths};
+use mainstay_store::wal::WalOptions;
 
 use super::failed;
-use crate::ctl::cli::{Given, text};
+use crate::ctl::cli::{Args, text};
 use crate::ctl::failure::{Failure, Outcome};
 
 pub(super) fn definition() -> Command {
@@ -25,14 +25,14 @@ pub(super) fn run(runtime: &Runtime, given: &ArgMatches) -> Outcome<Vec<u8>> {
         return Err(Failure::bad_args("import requires --data-dir"));
     }
     let wal_dir = Some(given.string("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-    let places = Places::new(Path::new(data_dir), wal_dir.as_deref());
+    let paths = DataDirPaths::new(Path::new(data_dir), wal_dir.as_deref());
     let random = || runtime.random_u64();
     let crash_point = |name| runtime.crash_point(name);
     let log = |message: &str, fields: &serde_json::Value| {
         super::log(runtime, LogLevel::Info, message, fields);
     };
     let disk = runtime.disk();
-    datadir::import::import(&*disk, &places, LogOptions::default(), random, crash_point, &log)
+    datadir::import::import(&*disk, &paths, WalOptions::default(), random, crash_point, &log)
         .map_err(failed)?;
     let done =
         "the data directory belongs to Mainstay now: start `mainstay` with the flags of etcd\n";

@@ -15,7 +15,7 @@
 //!
 //! Like etcdutl, it reports its steps on standard error, and scripts wait for these lines. Results go to standard output.
 //!
-//! The tool takes the same lock on a data directory as the server. So it refuses the directory of a running
+//! The tool takes the same lock on a data directory as the server. So it rejects the directory of a running
 //! member. NB: If a member was killed, some acknowledged writes may only be in its log, because the store is behind the
 //! log. `hashkv` includes them after the member has started again. A member that was stopped has stored everything.
 
@@ -34,7 +34,7 @@ use mainstay_config::ETCD_VERSION;
 use mainstay_runtime::{Disk, Runtime};
 use mainstay_store::storage::{Storage, StorageOptions, generations};
 
-use crate::ctl::cli::{self, Given, duration, text};
+use crate::ctl::cli::{self, Args, duration, text};
 use crate::ctl::completion;
 use crate::ctl::failure::{Failure, Outcome, exit, failed};
 use crate::ctl::printer::{Format, Show, Style, render};
@@ -158,7 +158,7 @@ fn member_store(disk: &dyn Disk, dir: &Path) -> Outcome<Storage> {
 /// Opens a backup or a database of etcd.
 fn open(disk: &dyn Disk, path: &std::path::Path) -> Outcome<mainstay_store::etcdfile::Image> {
     let shown = path.display();
-    let file = disk.open(path, mainstay_runtime::OpenHow::Read).map_err(|error| {
+    let file = disk.open(path, mainstay_runtime::OpenMode::Read).map_err(|error| {
         if error.kind() == std::io::ErrorKind::NotFound {
             failed(format!("stat {shown}: no such file or directory"))
         } else {

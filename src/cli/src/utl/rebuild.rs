@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_runtime::Disk;
-use mainstay_store::datadir::Places;
+use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::rebuild::request;
 
 use super::failed;
@@ -29,7 +29,7 @@ pub(super) fn run(disk: &dyn Disk, given: &ArgMatches) -> Outcome<Vec<u8>> {
     let [data_dir] = paths.as_slice() else {
         return Err(Failure::bad_args("rebuild command needs 1 argument: a data directory"));
     };
-    request(disk, &Places::new(data_dir, None)).map_err(failed)?;
+    request(disk, &DataDirPaths::new(data_dir, None)).map_err(failed)?;
     let text = format!(
         "The member in {} copies the state of another member at its next start. Restart it now.\n",
         data_dir.display()

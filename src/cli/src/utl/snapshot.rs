@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_config::LogLevel;
-use mainstay_runtime::{Disk, OpenHow, Runtime};
+use mainstay_runtime::{Disk, OpenMode, Runtime};
 use mainstay_store::datadir::salvage::Source;
 use mainstay_store::etcdfile::{FileStatus, Image, status};
 use serde_json::Value;
 
 use super::{failed, log, open, shown};
-use crate::ctl::cli::{Given, integer, switch, text};
+use crate::ctl::cli::{Args, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::printer::{Lines, Object, Show, Style};
 use crate::ctl::restore::{Restore, with_flags};
@@ -130,7 +130,7 @@ fn salvage(runtime: &Runtime, restore: Restore, source: &Source, path: &Path) ->
     let backup = scratch.path().join("backup");
     let salvaged =
         source.save(&*disk, scratch.path(), &backup).map_err(|error| unsalvaged(path, error))?;
-    let file = disk.open(&backup, OpenHow::Read).map_err(failed)?;
+    let file = disk.open(&backup, OpenMode::Read).map_err(failed)?;
     restore.run(runtime, &Image::open(file, path.display().to_string()).map_err(failed)?, false)?;
     let fields = serde_json::json!({
         "store-index": salvaged.store.0,

@@ -8,7 +8,7 @@
 //! - An output writes its lines in the order of the calls to [`Output::push`].
 //! - The queue has a limit. If it is full, further lines are lost until half of it is free. A line with their number
 //!   takes their place.
-//! - If the output refuses a line, for example because the disk is full, this line is lost too. The number comes before the
+//! - If the output rejects a line, for example because the disk is full, this line is lost too. The number comes before the
 //!   next line that the output accepts.
 //!
 //! NB: These threads do not belong to the runtime, because the log begins before the runtime and ends after it.
@@ -76,7 +76,7 @@ impl Output {
     /// Starts the thread. `write` writes one line, and `report` makes the line with the number of lost lines.
     ///
     /// # Errors
-    /// If the kernel refuses the thread.
+    /// If the kernel rejects the thread.
     pub(super) fn start(
         write: impl FnMut(&Line) -> io::Result<()> + Send + 'static,
         report: impl Fn(u64) -> Line + Send + 'static,
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_line_is_lost_and_reported_before_the_next_one() {
+    fn a_rejected_line_is_lost_and_reported_before_the_next_one() {
         let (output, written, results) = slow();
         let take = |succeeds| {
             let text = written.recv().expect("the thread writes");

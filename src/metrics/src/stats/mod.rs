@@ -19,7 +19,7 @@ pub const WINDOW: Duration = Duration::from_secs(10);
 
 /// The work of one member between two scrapes, and its state at the second one. Rates are per second.
 #[derive(Clone, Debug, Default)]
-pub struct Figures {
+pub struct Stats {
     /// The rate of applied puts. Every member applies all of them.
     pub puts: Option<f64>,
     /// The rate of applied deletes.
@@ -46,11 +46,11 @@ pub struct Figures {
     pub leases: Option<f64>,
     /// The resident memory in bytes.
     pub memory_bytes: Option<f64>,
-    /// The number of processors that the member keeps busy.
-    pub processors: Option<f64>,
+    /// The number of CPUs that the member keeps busy.
+    pub cpus: Option<f64>,
 }
 
-impl Figures {
+impl Stats {
     /// Compares two scrapes of one member. There are no rates and latencies if the member has restarted between them.
     pub fn between(before: &Scrape, now: &Scrape, elapsed: Duration) -> Self {
         let change = now.since(before).filter(|_| !elapsed.is_zero()).unwrap_or_default();
@@ -79,7 +79,7 @@ impl Figures {
             watchers: now.value("etcd_debugging_mvcc_watcher_total"),
             leases: now.value("mainstay_leases"),
             memory_bytes: now.value("process_resident_memory_bytes"),
-            processors: rate("process_cpu_seconds_total"),
+            cpus: rate("process_cpu_seconds_total"),
         }
     }
 }
@@ -131,7 +131,7 @@ mod tests {
                 "process_start_time_seconds {start}\netcd_mvcc_put_total {puts}"
             ))
         };
-        let puts = |now| Figures::between(&scrape(100, 10), &now, Duration::from_secs(2)).puts;
+        let puts = |now| Stats::between(&scrape(100, 10), &now, Duration::from_secs(2)).puts;
         assert_eq!(puts(scrape(100, 50)), Some(20.0));
         assert_eq!(puts(scrape(200, 50)), None);
     }

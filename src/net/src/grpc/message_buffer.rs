@@ -5,7 +5,7 @@
 //! this body, a request only costs the memory for the data that has arrived.
 //!
 //! A message of at most [`PASSED_BYTES`] is passed on in pieces. So is a message over the limit, because tonic
-//! refuses it after reading its length.
+//! rejects it after reading its length.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_beyond_the_limit_passes_so_that_it_is_refused() {
+    fn a_message_beyond_the_limit_passes_so_that_it_is_rejected() {
         assert_eq!(passed(&message(MAX + 1)[..100], 50), [50, 100]);
     }
 }

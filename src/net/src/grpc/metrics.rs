@@ -4,7 +4,7 @@
 //! its response is dropped before that, it counts as `Canceled`, because the client has disconnected or
 //! cancelled the call.
 //!
-//! A unary call that takes long is logged with etcd's message, but without its keys and values. A refused call is logged
+//! A unary call that takes long is logged with etcd's message, but without its keys and values. A rejected call is logged
 //! with its reason.
 //!
 //! The counts are the same as those of the usual interceptors of grpc-go. Calls of unknown methods are not
@@ -34,8 +34,8 @@ pub(crate) type Clock = Box<dyn Fn() -> Instant + Send>;
 pub(crate) struct Warning {
     /// A unary call that takes longer is logged.
     pub(crate) after: Duration,
-    /// Limits the lines about refused calls. Without it, there are none.
-    pub(crate) refusals: Option<Arc<LogLimit>>,
+    /// Limits the lines about rejected calls. Without it, there are none.
+    pub(crate) rejections: Option<Arc<LogLimit>>,
     pub(crate) caller: Option<Arc<ConnectionInfo>>,
 }
 
@@ -45,12 +45,12 @@ impl Warning {
     }
 }
 
-/// The longest reason of a refusal in the log, in characters. A reason may repeat a part of the request.
+/// The longest reason of a rejection in the log, in characters. A reason may repeat a part of the request.
 const REASON_CHARS_MAX: usize = 200;
 
 /// Tells whether a code means that the member did not do what a client needed. Clients expect the other codes in their daily
 /// work, for example after a compaction or at the end of a lease.
-fn is_refusal(code: Code, method: &Method) -> bool {
+fn is_rejection(code: Code, method: &Method) -> bool {
     match code {
         Code::Ok | Code::Cancelled | Code::NotFound | Code::AlreadyExists | Code::OutOfRange => {
             false
@@ -125,14 +125,14 @@ impl Call {
         let code = headers
             .get("grpc-status")
             .map_or(Code::Unknown, |code| Code::from_bytes(code.as_bytes()));
-        if !self.ended && is_refusal(code, self.method()) {
-            self.log_refusal(headers);
+        if !self.ended && is_rejection(code, self.method()) {
+            self.log_rejection(headers);
         }
         self.end(code);
     }
 
-    fn log_refusal(&self, headers: &HeaderMap) {
-        let Some(warning @ Warning { refusals: Some(limit), .. }) = &self.warning else { return };
+    fn log_rejection(&self, headers: &HeaderMap) {
+        let Some(warning @ Warning { rejections: Some(limit), .. }) = &self.warning else { return };
         let Some(status) = Status::from_header_map(headers) else { return };
         let error: String = status.message().chars().take(REASON_CHARS_MAX).collect();
         let Method { service, name, .. } = self.method();
@@ -445,7 +445,7 @@ mod tests {
                 ConnectionInfo { address: "1.2.3.4:5".to_owned(), ..ConnectionInfo::default() };
             let warning = Warning {
                 after: Duration::from_millis(300),
-                refusals: None,
+                rejections: None,
                 caller: Some(Arc::new(caller)),
             };
             tracing::subscriber::with_default(subscriber, || {

@@ -59,7 +59,7 @@ pub struct Grpc<S> {
     message_bytes_max: usize,
     slow_call: Option<Duration>,
     /// Each call clones this pointer, so each serving thread has its own.
-    refusals: Option<Arc<LogLimit>>,
+    rejections: Option<Arc<LogLimit>>,
     tracer: Option<Arc<Tracer>>,
     inner: S,
 }
@@ -74,7 +74,7 @@ impl<S> Grpc<S> {
             calls: None,
             message_bytes_max: 0,
             slow_call: None,
-            refusals: None,
+            rejections: None,
             tracer: None,
             inner,
         }
@@ -92,10 +92,10 @@ impl<S> Grpc<S> {
         Self { calls: Some(calls), ..self }
     }
 
-    /// Logs counted unary calls that take longer than `slow_call`, and counted calls that are refused.
+    /// Logs counted unary calls that take longer than `slow_call`, and counted calls that are rejected.
     #[must_use]
-    pub fn warning_after(self, slow_call: Duration, refusals: LogLimit) -> Self {
-        Self { slow_call: Some(slow_call), refusals: Some(Arc::new(refusals)), ..self }
+    pub fn warning_after(self, slow_call: Duration, rejections: LogLimit) -> Self {
+        Self { slow_call: Some(slow_call), rejections: Some(Arc::new(rejections)), ..self }
     }
 
     /// Makes spans for counted calls.
@@ -127,17 +127,17 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        if let Some(refusal) = refusal(&request) {
-            return ResponseFuture(State::Refused(Some(refusal)));
+        if let Some(rejection) = rejection(&request) {
+            return ResponseFuture(State::Rejected(Some(rejection)));
         }
         if let Err(status) = answer_alike(request.headers_mut()) {
-            return ResponseFuture(State::Refused(Some(only(*status))));
+            return ResponseFuture(State::Rejected(Some(only(*status))));
         }
         let timeout = match request.headers().get("grpc-timeout").map(parse_timeout) {
             Some(None) => {
                 let text = request.headers()["grpc-timeout"].to_str().unwrap_or_default();
                 let status = Status::internal(format!("malformed grpc-timeout: {text:?}"));
-                return ResponseFuture(State::Refused(Some(only(status))));
+                return ResponseFuture(State::Rejected(Some(only(status))));
             }
             Some(Some(timeout)) => {
                 let deadline = self.runtime.now() + timeout;
@@ -149,7 +149,7 @@ where
         let calls = self.calls.as_ref();
         let warning = self.slow_call.map(|after| Warning {
             after,
-            refusals: self.refusals.clone(),
+            rejections: self.rejections.clone(),
             caller: request.extensions().get::<Arc<ConnectionInfo>>().cloned(),
         });
         let mut call = calls
@@ -195,7 +195,7 @@ fn answer_alike(headers: &mut HeaderMap) -> Result<(), Box<Status>> {
 }
 
 /// Returns an error response if the request is not a gRPC request.
-fn refusal<B>(request: &Request<B>) -> Option<Response<Body>> {
+fn rejection<B>(request: &Request<B>) -> Option<Response<Body>> {
     let header = request.headers().get(CONTENT_TYPE);
     if !header.is_some_and(is_grpc) {
         let text = header.map(HeaderValue::as_bytes).unwrap_or_default();
@@ -292,7 +292,7 @@ impl Unknown {
 pub struct ResponseFuture<F>(State<F>);
 
 enum State<F> {
-    Refused(Option<Response<Body>>),
+    Rejected(Option<Response<Body>>),
     Running { answer: Pin<Box<F>>, deadline: Option<Sleep>, unknown: Unknown, call: Option<Call> },
 }
 
@@ -304,7 +304,7 @@ where
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.get_mut().0 {
-            State::Refused(response) => {
+            State::Rejected(response) => {
                 let response = response.take().expect("a future is not polled after its end");
                 Poll::Ready(Ok(response.map(ResponseBody::plain)))
             }

@@ -71,10 +71,10 @@ impl<T: prost::Message + 'static> Messages<T> {
 
     /// Returns the extension for the response. `write` appends one encoded message.
     #[must_use]
-    pub fn uncopied(&self, write: fn(T, &mut Parts)) -> Uncopied {
+    pub fn uncopied(&self, write: fn(T, &mut Parts)) -> ZeroCopy {
         let parts = Parts::default();
-        let body = Uncopying { messages: Self(self.0.clone()), write, parts, end: End::None };
-        Uncopied(Arc::new(Mutex::new(Some(Body::new(body)))))
+        let body = ZeroCopyBody { messages: Self(self.0.clone()), write, parts, end: End::None };
+        ZeroCopy(Arc::new(Mutex::new(Some(Body::new(body)))))
     }
 }
 
@@ -88,11 +88,11 @@ impl<T> Stream for Messages<T> {
 
 /// The extension of a response with a body that copies less.
 #[derive(Clone)]
-pub struct Uncopied(Arc<Mutex<Option<Body>>>);
+pub struct ZeroCopy(Arc<Mutex<Option<Body>>>);
 
 /// Replaces the body of a response if the service provides a better one.
 pub(crate) fn uncopied(mut response: Response<Body>) -> Response<Body> {
-    let Some(better) = response.extensions_mut().remove::<Uncopied>() else { return response };
+    let Some(better) = response.extensions_mut().remove::<ZeroCopy>() else { return response };
     let is_compressed = response.headers().contains_key("grpc-encoding");
     match lock(&better.0).take().filter(|_| !is_compressed) {
         Some(body) => response.map(|_| body),
@@ -109,14 +109,14 @@ enum End {
 }
 
 /// The body.
-struct Uncopying<T> {
+struct ZeroCopyBody<T> {
     messages: Messages<T>,
     write: fn(T, &mut Parts),
     parts: Parts,
     end: End,
 }
 
-impl<T: prost::Message + 'static> http_body::Body for Uncopying<T> {
+impl<T: prost::Message + 'static> http_body::Body for ZeroCopyBody<T> {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -9,7 +9,7 @@
 //! it reduces the authority of each block to host and port, and builds new frames.
 //!
 //! Invariants:
-//! - Bytes that need no change pass unchanged. So do malformed bytes, because the library refuses them.
+//! - Bytes that need no change pass unchanged. So do malformed bytes, because the library rejects them.
 //! - Only an incomplete block is held back, and at most [`HELD_MAX`] bytes of it. The library could not use an
 //!   incomplete block anyway.
 //! - The header tables of both sides stay consistent (see [`super::hpack`]).

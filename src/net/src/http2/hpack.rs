@@ -220,7 +220,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_string_is_refused_for_its_filling_and_for_foreign_bytes() {
+    fn a_string_is_rejected_for_its_filling_and_for_foreign_bytes() {
         assert_eq!(unhuffman(&hex("1f")).as_deref(), Some(&b"a"[..]));
         assert_eq!(unhuffman(&hex("18")), None, "filled with zeros");
         assert_eq!(unhuffman(&hex("1fff")), None, "a whole byte of filling");

@@ -6,20 +6,20 @@ use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use hyper::rt::{Executor, Sleep, Timer};
-use mainstay_runtime::{Lane, Runtime};
+use hyper::rt::{Sleep, Timer};
+use mainstay_runtime::{Executor, Runtime};
 
 /// Runs hyper's futures as tasks on the serving lane.
 #[derive(Clone)]
 pub(crate) struct Tasks(pub(crate) Runtime);
 
-impl<F> Executor<F> for Tasks
+impl<F> hyper::rt::Executor<F> for Tasks
 where
     F: Future + Send + 'static,
     F::Output: Send,
 {
     fn execute(&self, future: F) {
-        self.0.spawn(Lane::Serve, "http", async move {
+        self.0.spawn(Executor::Serve, "http", async move {
             future.await;
         });
     }

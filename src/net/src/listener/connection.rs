@@ -204,7 +204,7 @@ async fn secured(
         (false, _) if said_nothing => return None,
         (false, _) => (io::Error::other(NO_TLS), Some(stream)),
     };
-    shared.stats.refused.fetch_add(1, Ordering::Relaxed);
+    shared.stats.rejected.fetch_add(1, Ordering::Relaxed);
     log_rejected(shared, &caller.address, &error);
     if let Some(stream) = stream {
         linger(&shared.runtime, stream).await;

@@ -31,7 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, Response};
 use hyper::body::Incoming;
-use mainstay_runtime::{Address, Lane, Listener, LogLimit, Runtime, Stream, latest, timeout};
+use mainstay_runtime::{Address, Executor, Listener, LogLimit, Runtime, Stream, latest, timeout};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tower_service::Service;
 
@@ -54,7 +54,7 @@ const ABORT_WAIT: Duration = Duration::from_secs(2);
 pub struct Stats {
     open: AtomicUsize,
     accepted: AtomicU64,
-    pub(crate) refused: AtomicU64,
+    pub(crate) rejected: AtomicU64,
 }
 
 impl Stats {
@@ -70,11 +70,11 @@ impl Stats {
         self.accepted.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of connections that failed in the TLS handshake or were refused because of their
+    /// Returns the number of connections that failed in the TLS handshake or were rejected because of their
     /// certificate.
     #[cfg(test)]
-    pub fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
+    pub fn rejected(&self) -> u64 {
+        self.rejected.load(Ordering::Relaxed)
     }
 }
 
@@ -185,7 +185,7 @@ where
         Site { shared: Arc::new(shared), service }
     });
     let accepting = accept(threads.clone(), sites.collect(), listener, phases, alive);
-    runtime.spawn(Lane::Serve, "accept", accepting);
+    runtime.spawn(Executor::Serve, "accept", accepting);
     Serving {
         runtime: runtime.clone(),
         address,
@@ -270,7 +270,7 @@ async fn accept<S, B>(
         let moves = place.number != 0;
         let open = Arc::new(Open::new(stats, &alive, permit, place));
         let runtime = shared.runtime.clone();
-        runtime.spawn(Lane::Serve, "connection", async move {
+        runtime.spawn(Executor::Serve, "connection", async move {
             let Some(stream) = moved(stream, moves) else { return };
             let mut aborts = phases.clone();
             tokio::select! {

@@ -1,7 +1,7 @@
 //! Chooses the thread for each connection.
 //!
 //! A connection belongs to one thread until its end. So its requests need no lock, and its data stays in the cache of one
-//! processor. The price is that connections cannot move: two busy ones may share a thread while another thread has nothing
+//! CPU. The price is that connections cannot move: two busy ones may share a thread while another thread has nothing
 //! to do. So a new connection goes to the thread with the least work.
 //!
 //! Invariant: every accepted connection has a thread, and counts there until its end.

@@ -12,13 +12,13 @@
 //! webpki reads only the name, the key and the name constraints of a root, and it ignores the key usage of all signers. So
 //! [`check_signers`] checks the other rules for each path that webpki finds.
 //!
-//! [`verify`] is a second way to find a path, for leaves that webpki refuses but Go accepts. A leaf is accepted if it is byte
+//! [`verify`] is a second way to find a path, for leaves that webpki rejects but Go accepts. A leaf is accepted if it is byte
 //! for byte one of the roots, or if a root has signed it, directly or through the received intermediate certificates. Its
 //! X.509 version does not matter, and neither does a CA flag. This search does not know how to check constraints on names and
 //! policies, so it uses no certificate that has them.
 //!
 //! Left out: Go also evaluates constraints on policies that are not critical. RFC 5280 demands that they are critical, and
-//! webpki refuses critical ones in intermediate certificates.
+//! webpki rejects critical ones in intermediate certificates.
 
 use std::cell::Cell;
 use std::time::Duration;

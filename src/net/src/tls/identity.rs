@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 
-use mainstay_runtime::Names;
+use mainstay_runtime::Resolver;
 use rustls::server::ParsedCertificate;
 use rustls_pki_types::{CertificateDer, ServerName};
 use x509_parser::certificate::X509Certificate;
@@ -14,7 +14,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 use x509_parser::revocation_list::CertificateRevocationList;
 
-use super::{TlsError, load, refused};
+use super::{TlsError, load, rejected};
 
 /// The names in a verified client certificate. It is cheap to clone, because every request has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ pub struct Allowed {
 }
 
 impl Allowed {
-    /// Refuses options that contradict each other.
+    /// Rejects options that contradict each other.
     pub(super) fn check_options(&self) -> Result<(), TlsError> {
         let Self { cns, hostnames, .. } = self;
         if cns.is_empty() || hostnames.is_empty() {
@@ -103,7 +103,7 @@ impl Allowed {
         verified: bool,
     ) -> io::Result<Option<PeerIdentity>> {
         let Some(leaf) = shown.first() else { return Ok(None) };
-        let identity = PeerIdentity::read(leaf).map_err(refused)?;
+        let identity = PeerIdentity::read(leaf).map_err(rejected)?;
         if let Some(path) = &self.crl_file {
             check_revocation(path, shown)?;
         }
@@ -113,7 +113,7 @@ impl Allowed {
         if is_named {
             Ok(Some(identity))
         } else {
-            Err(refused("client certificate authentication failed"))
+            Err(rejected("client certificate authentication failed"))
         }
     }
 }
@@ -125,30 +125,30 @@ fn covers_host(der: &CertificateDer<'_>, host: &str) -> bool {
         .is_ok_and(|leaf| rustls::client::verify_server_name(&leaf, &name).is_ok())
 }
 
-/// Refuses certificates whose serial number is on the revocation list. As in etcd, the signature, the issuer
+/// Rejects certificates whose serial number is on the revocation list. As in etcd, the signature, the issuer
 /// and the dates of the list are not checked, because the file comes from the operator.
 fn check_revocation(path: &Path, shown: &[CertificateDer<'_>]) -> io::Result<()> {
     let der = load::read(path)?;
-    let malformed = || refused("x509: malformed crl");
+    let malformed = || rejected("x509: malformed crl");
     let (_, list) = CertificateRevocationList::from_der(&der).map_err(|_| malformed())?;
     for certificate in shown {
         let (_, certificate) = X509Certificate::from_der(certificate)
-            .map_err(|_| refused("x509: malformed certificate"))?;
+            .map_err(|_| rejected("x509: malformed certificate"))?;
         let serial = &certificate.tbs_certificate.serial;
         if list.iter_revoked_certificates().any(|revoked| revoked.serial() == serial) {
-            return Err(refused(format!("transport: certificate serial {serial:x} revoked")));
+            return Err(rejected(format!("transport: certificate serial {serial:x} revoked")));
         }
     }
     Ok(())
 }
 
-/// Refuses a certificate with addresses or names if none of them belongs to the peer's address.
+/// Rejects a certificate with addresses or names if none of them belongs to the peer's address.
 ///
 /// As in etcd, a name belongs to the address if DNS knows the address by that name, or if the name has that address. A
 /// wildcard matches any name that ends like it, so `*.example.com` also covers `a.b.example.com`. Both lookups run at the
 /// same time. So a DNS server that does not answer one of them does not delay a peer that the other one confirms.
 pub(super) async fn check_address(
-    dns: &dyn Names,
+    dns: &dyn Resolver,
     identity: &PeerIdentity,
     remote: IpAddr,
 ) -> io::Result<()> {
@@ -160,7 +160,7 @@ pub(super) async fn check_address(
     if names.is_empty() {
         let valid: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
         let valid = valid.join(", ");
-        return Err(refused(format!("x509: certificate is valid for {valid}, not {remote}")));
+        return Err(rejected(format!("x509: certificate is valid for {valid}, not {remote}")));
     }
     let mut by_name = pin!(has_address(dns, names, remote));
     let mut by_address = pin!(has_name(dns, names, remote));
@@ -179,12 +179,12 @@ pub(super) async fn check_address(
         let why = why.map_or_else(String::new, |why| format!(" ({why})"));
         let names: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();
         let names = names.join(" ");
-        refused(format!("tls: \"{remote}\" does not match any of DNSNames [{names}]{why}"))
+        rejected(format!("tls: \"{remote}\" does not match any of DNSNames [{names}]{why}"))
     })
 }
 
 /// Tells whether one of the names has this address. A wildcard has none.
-async fn has_address(dns: &dyn Names, names: &[String], address: IpAddr) -> bool {
+async fn has_address(dns: &dyn Resolver, names: &[String], address: IpAddr) -> bool {
     for name in names.iter().filter(|name| !name.starts_with("*.")) {
         // A name without an address does not match.
         let found = dns.resolve(name).await.unwrap_or_default();
@@ -197,7 +197,7 @@ async fn has_address(dns: &dyn Names, names: &[String], address: IpAddr) -> bool
 
 /// Checks that the address has one of the names. The error contains the reason if the lookup failed.
 async fn has_name(
-    dns: &dyn Names,
+    dns: &dyn Resolver,
     names: &[String],
     address: IpAddr,
 ) -> Result<(), Option<io::Error>> {
@@ -233,7 +233,7 @@ mod tests {
         silent: &'static str,
     }
 
-    impl Names for Dns {
+    impl Resolver for Dns {
         fn resolve<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
             Box::pin(async move {
                 if host == self.silent {
@@ -287,14 +287,14 @@ mod tests {
         assert_eq!(check(&dns, &names, "10.0.0.1"), Some(Ok(())));
         assert_eq!(check(&dns, &names, "::ffff:10.0.0.1"), Some(Ok(())));
         assert_eq!(check(&dns, &names, "10.0.0.4"), Some(Ok(())));
-        let refusal = |address: &str, why: &str| {
+        let rejection = |address: &str, why: &str| {
             let names = "\"*.etcd.ns.svc.cluster.local\"";
             Some(Err(format!("tls: \"{address}\" does not match any of DNSNames [{names}]{why}")))
         };
-        assert_eq!(check(&dns, &names, "10.0.0.2"), refusal("10.0.0.2", ""));
-        assert_eq!(check(&dns, &names, "10.0.0.3"), refusal("10.0.0.3", ""));
+        assert_eq!(check(&dns, &names, "10.0.0.2"), rejection("10.0.0.2", ""));
+        assert_eq!(check(&dns, &names, "10.0.0.3"), rejection("10.0.0.3", ""));
         let why = " (lookup 10.0.0.5: no such host)";
-        assert_eq!(check(&dns, &names, "10.0.0.5"), refusal("10.0.0.5", why));
+        assert_eq!(check(&dns, &names, "10.0.0.5"), rejection("10.0.0.5", why));
     }
 
     #[test]

@@ -7,9 +7,9 @@
 //!   If they are invalid at this moment, the handshake fails, and the old ones are not used. The CA file is
 //!   read only at the start. The revocation list is read for each connection.
 //! - ALPN only offers `h2`. If a client only offers `http/1.1`, it is served as if it did not use ALPN.
-//! - Certificates that webpki refuses but Go accepts are accepted ([`verify`]).
+//! - Certificates that webpki rejects but Go accepts are accepted ([`verify`]).
 //! - Revocation and names are checked after the handshake, with the same code for both sides ([`Allowed`]). A server also
-//!   checks addresses ([`ServerTls::check_peer`]). So for a refused peer, the handshake succeeds, and then the connection is
+//!   checks addresses ([`ServerTls::check_peer`]). So for a rejected peer, the handshake succeeds, and then the connection is
 //!   closed.
 //! - A client that resumes a session is checked as if it had shown its certificate again. Clients here resume no sessions.
 //!
@@ -297,7 +297,7 @@ impl ServerTls {
         if let (Some(roots), Some((leaf, between))) = (&self.roots, shown.split_first()) {
             let verifier = verify::clients(roots.clone(), &self.provider);
             let verified = verifier.verify_client_cert(leaf, between, self.platform.unix_time());
-            verified.map_err(|error| refused(error.to_string()))?;
+            verified.map_err(|error| rejected(error.to_string()))?;
         }
         self.options.allowed.check(shown, true)
     }
@@ -306,7 +306,7 @@ impl ServerTls {
 /// The fatal alert `internal_error` as the only record of a connection.
 const ALERT_INTERNAL_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 80];
 
-fn refused(words: impl Into<String>) -> io::Error {
+fn rejected(words: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, words.into())
 }
 
@@ -396,7 +396,7 @@ impl ClientTls {
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "not a server name"))?;
         let connector = TlsConnector::from(self.config()?);
         let stream = connector.connect(name, stream).await.map_err(|error| {
-            refusal(&error)
+            rejection(&error)
                 .map_or(error, |text| io::Error::new(io::ErrorKind::PermissionDenied, text))
         })?;
         // Nothing was sent yet, so a server that is not allowed learns nothing.
@@ -428,9 +428,9 @@ impl ClientTls {
     }
 }
 
-/// Explains an error if it means that the server has refused the client's certificate. The alert with the reason arrives during the
+/// Explains an error if it means that the server has rejected the client's certificate. The alert with the reason arrives during the
 /// handshake with TLS 1.2, and later with TLS 1.3.
-pub(super) fn refusal(error: &io::Error) -> Option<String> {
+pub(super) fn rejection(error: &io::Error) -> Option<String> {
     let Some(rustls::Error::AlertReceived(alert)) = error.get_ref()?.downcast_ref() else {
         return None;
     };

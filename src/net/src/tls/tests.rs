@@ -277,7 +277,7 @@ fn every_signer_obeys_the_rules_of_go_and_so_does_the_root() {
         let leaves = [signed(leaf, root, host), signed(leaf, root, odd)];
         let deep = [signed(leaf, middle, host), signed(leaf, middle, odd)];
         for i in 0..2 {
-            // The second way knows no constraints on names, so it refuses all of them.
+            // The second way knows no constraints on names, so it rejects all of them.
             let expected =
                 if i == 1 && *what == "for these names" { (false, false) } else { *expected };
             let directly = accepted(&leaves[i], &[], &[&root_so]);
@@ -452,7 +452,7 @@ fn keys_on_p521_work_on_both_sides_and_in_both_versions() {
 }
 
 #[test]
-fn a_changed_signature_on_p521_is_refused() {
+fn a_changed_signature_on_p521_is_rejected() {
     let (leaf, ca) = (der(&fixture("p521.pem")), der(&fixture("p521-ca.pem")));
     let (algorithms, now) = (platform().cryptography.signature_verification_algorithms, platform());
     let verdict = |leaf: &CertificateDer<'_>| {

@@ -1,7 +1,7 @@
 //! Verifies certificates with webpki and Go's rules.
 //!
 //! If webpki finds a path to a root, and if [`chain`] accepts its signers, the certificate is accepted. webpki looks for
-//! another path as long as [`chain`] refuses. So an expired root does no harm beside a valid one.
+//! another path as long as [`chain`] rejects. So an expired root does no harm beside a valid one.
 //!
 //! If there is no such path, [`chain`] looks for one itself, because three kinds of certificates work with etcd but not with
 //! webpki:

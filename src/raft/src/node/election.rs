@@ -17,7 +17,7 @@
 //! A node answers every request for its vote, even if it is not a voter in its own configuration. It may not
 //! have applied its promotion yet, and the candidate may need this vote.
 //!
-//! Vote requests and refusals contain a position that is committed. Otherwise, two nodes could block each other
+//! Vote requests and rejections contain a position that is committed. Otherwise, two nodes could block each other
 //! for ever, if one has applied a membership change and the other only has it in its log. The first one cannot
 //! win, because its log is shorter. The second one does not campaign, because it believes that it is a learner,
 //! or it asks for the vote of a member that is gone.
@@ -61,7 +61,7 @@ impl Node {
         // NB: This comes before the quorum check, because the quorum check resets `active`, and the new leader
         // must be an active peer.
         let patience = self.config.election_ticks;
-        // Try only in every second election timeout. Proposals are refused during a transfer, and perhaps no
+        // Try only in every second election timeout. Proposals are rejected during a transfer, and perhaps no
         // other node can take over.
         if stalled / patience % 2 == 1 {
             self.hand_leadership_over();
@@ -130,7 +130,7 @@ impl Node {
 
     /// Tells whether the node has heard its leader recently, so that it refuses to elect another one.
     fn is_shielding(&self) -> bool {
-        // A leader also refuses, because its quorum check shows that a majority still follows it.
+        // A leader also rejects, because its quorum check shows that a majority still follows it.
         self.role == Role::Leader
             || (self.leader.is_some() && self.silent < self.config.election_ticks)
     }
@@ -325,9 +325,9 @@ impl Node {
             }
             self.say(from, Message::VoteResponse { granted: false });
             if !self.config.pre_vote {
-                // NB: A refusal must include a committed position, as the answer to a pre-vote does. The
+                // NB: A rejection must include a committed position, as the answer to a pre-vote does. The
                 // candidate may be in an old configuration, because it does not know that a change is
-                // committed. If it needs this vote, it would ask for ever (script `refused_vote_tells_commit`).
+                // committed. If it needs this vote, it would ask for ever (script `rejected_vote_tells_commit`).
                 self.answer_pre_vote(from, self.term, false);
             }
             return;

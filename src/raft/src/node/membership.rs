@@ -4,12 +4,12 @@
 //! and the leader must have committed an entry of its term. The second condition is necessary, because the log
 //! of a new leader may end in a change that may or may not be committed (Ongaro, raft-dev, July 2015).
 //!
-//! A change takes effect when the driver reports that it was applied. The machine may refuse a change. The
-//! change then has no effect on any node, because the machines of all nodes refuse it.
+//! A change takes effect when the driver reports that it was applied. The machine may reject a change. The
+//! change then has no effect on any node, because the machines of all nodes reject it.
 //!
 //! A leader that removes itself continues to lead until another node has taken over. It does not vote and
 //! accepts no proposals. If it stopped at once, the other members might not know that the change is committed.
-//! For example, the remaining member of two would need the vote of the removed member, which refuses it because
+//! For example, the remaining member of two would need the vote of the removed member, which rejects it because
 //! its own log is longer (script `removed_leader`).
 
 use mainstay_types::Index;
@@ -18,19 +18,19 @@ use super::Node;
 use crate::entry::Payload;
 use crate::membership::{ConfChange, ConfChangeKind, ConfState};
 use crate::progress::Progress;
-use crate::ready::{Refusal, Role};
+use crate::ready::{Rejection, Role};
 
 impl Node {
-    pub(super) fn admit_change(&self, change: &ConfChange) -> Result<(), Refusal> {
+    pub(super) fn admit_change(&self, change: &ConfChange) -> Result<(), Rejection> {
         if !self.has_committed_in_term() {
-            return Err(Refusal::LeaderNotReady);
+            return Err(Rejection::LeaderNotReady);
         }
         if self.conf_pending > self.applied {
-            return Err(Refusal::ConfChangePending);
+            return Err(Rejection::ConfChangePending);
         }
         match self.conf.changed(change) {
             Ok(_) => Ok(()),
-            Err(_) => Err(Refusal::ConfChangeInvalid),
+            Err(_) => Err(Rejection::ConfChangeInvalid),
         }
     }
 

@@ -17,14 +17,14 @@ use crate::log::Log;
 use crate::message::{AppendResponse, Envelope, Message};
 use crate::progress::{PeerState, Progress};
 use crate::quorum;
-use crate::ready::{Refusal, RefusedProposal, Role, SnapshotRequest, Violation};
+use crate::ready::{RejectedProposal, Rejection, Role, SnapshotRequest, Violation};
 
 impl Node {
     pub(super) fn on_propose(&mut self, proposal: Proposal) {
         match (self.role, self.leader) {
             (Role::Leader, _) => self.propose_as_leader(None, proposal),
             (_, Some(leader)) => self.forward_proposal(leader, proposal),
-            (_, None) => self.refuse(None, proposal.id, Refusal::NoLeader),
+            (_, None) => self.reject(None, proposal.id, Rejection::NoLeader),
         }
     }
 
@@ -47,7 +47,7 @@ impl Node {
             } else {
                 // Proposals are forwarded only once. Two nodes with outdated information could otherwise
                 // forward them to each other for ever.
-                self.refuse(Some(from), proposal.id, Refusal::NotLeader);
+                self.reject(Some(from), proposal.id, Rejection::NotLeader);
             }
         }
     }
@@ -55,19 +55,19 @@ impl Node {
     fn propose_as_leader(&mut self, origin: Option<NodeId>, proposal: Proposal) {
         match self.admit(&proposal.payload) {
             Ok(()) => self.append_own(proposal.payload),
-            Err(reason) => self.refuse(origin, proposal.id, reason),
+            Err(reason) => self.reject(origin, proposal.id, reason),
         }
     }
 
-    fn admit(&self, payload: &Payload) -> Result<(), Refusal> {
+    fn admit(&self, payload: &Payload) -> Result<(), Rejection> {
         if self.transfer.is_some() {
-            return Err(Refusal::TransferInProgress);
+            return Err(Rejection::TransferInProgress);
         }
         // A single proposal may exceed the limit if nothing else is uncommitted.
         let bytes = payload.bytes();
         let full = self.uncommitted_bytes.saturating_add(bytes) > self.config.uncommitted_bytes_max;
         if bytes > 0 && self.uncommitted_bytes > 0 && full {
-            return Err(Refusal::Overloaded);
+            return Err(Rejection::Overloaded);
         }
         match payload {
             Payload::ConfChange(change) => self.admit_change(change),
@@ -75,10 +75,10 @@ impl Node {
         }
     }
 
-    pub(super) fn refuse(&mut self, origin: Option<NodeId>, id: ProposalId, reason: Refusal) {
+    pub(super) fn reject(&mut self, origin: Option<NodeId>, id: ProposalId, reason: Rejection) {
         match origin {
-            Some(peer) => self.say(peer, Message::ProposeRefused { id, reason }),
-            None => self.out.refused.push(RefusedProposal { id, reason }),
+            Some(peer) => self.say(peer, Message::ProposeRejected { id, reason }),
+            None => self.out.rejected.push(RejectedProposal { id, reason }),
         }
     }
 

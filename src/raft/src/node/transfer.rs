@@ -1,4 +1,4 @@
-//! The transfer of leadership (Ongaro 2014, §3.10). The leader refuses new proposals, waits until the target
+//! The transfer of leadership (Ongaro 2014, §3.10). The leader rejects new proposals, waits until the target
 //! has its whole log, and asks the target to campaign at once. The other nodes vote even if they have heard the
 //! leader recently, because the request says that the leader wants the election. If the target does not take
 //! over within an election timeout, the leader continues to lead.
@@ -64,7 +64,7 @@ impl Node {
         let best =
             voters.max_by_key(|(id, peer)| (peer.active, peer.matched(), std::cmp::Reverse(**id)));
         match best.map(|(id, _)| *id) {
-            Some(heir) => self.on_transfer_request(heir),
+            Some(transferee) => self.on_transfer_request(transferee),
             None => self.resign(),
         }
     }
@@ -79,14 +79,14 @@ impl Node {
     /// Transfers leadership to the most suitable voter, because this node should not lead.
     pub(super) fn hand_leadership_over(&mut self) {
         if self.transfer.is_none()
-            && let Some(heir) = self.best_heir()
+            && let Some(transferee) = self.best_transferee()
         {
-            self.on_transfer_request(heir);
+            self.on_transfer_request(transferee);
         }
     }
 
     /// Returns the active voter with the longest log.
-    fn best_heir(&self) -> Option<NodeId> {
+    fn best_transferee(&self) -> Option<NodeId> {
         let able = self.peers.iter().filter(|(id, peer)| {
             let caught_up = peer.matched() >= self.commit;
             self.conf.voters.contains(id) && peer.active && caught_up

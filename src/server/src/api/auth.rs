@@ -10,12 +10,12 @@ use base64::prelude::BASE64_STANDARD;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::auth_server::Auth;
 use mainstay_store::auth::Identity;
-use mainstay_store::command::{AuthOp, KeyRange, Op, Outcome, Permission, Refusal, Secret};
+use mainstay_store::command::{AuthOp, KeyRange, Op, Outcome, Permission, Rejection, Secret};
 use mainstay_store::machine::backup::NAME_BYTES_MAX;
 use tonic::{Request, Response, Status};
 
-use super::status::{name_too_long, refused, user_has_no_password};
-use super::{Api, Kind, fail};
+use super::status::{name_too_long, rejected, user_has_no_password};
+use super::{Api, ServedBy, fail};
 use crate::frontend::Caller;
 
 type GrpcResult<T> = Result<Response<T>, Status>;
@@ -50,7 +50,7 @@ macro_rules! changes {
         #[tonic::async_trait]
         impl Auth for Api {
             $(async fn $method(&self, request: Request<pb::$request>) -> GrpcResult<pb::$response> {
-                let caller = self.admit(&request, Kind::Voter).await?;
+                let caller = self.admit(&request, ServedBy::Voter).await?;
                 let op: fn(pb::$request) -> AuthOp = $op;
                 let header = self.change(&caller, op(request.into_inner())).await?;
                 Ok(Response::new(pb::$response { header }))
@@ -144,7 +144,7 @@ impl Api {
         &self,
         request: Request<pb::AuthenticateRequest>,
     ) -> GrpcResult<pb::AuthenticateResponse> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let pb::AuthenticateRequest { name, password } = request.into_inner();
         let token = self.handle.sign_in(&caller, name, secret(password)).await.map_err(fail)?;
         // Tokens are made of ASCII characters.
@@ -156,7 +156,7 @@ impl Api {
         &self,
         request: Request<pb::AuthStatusRequest>,
     ) -> GrpcResult<pb::AuthStatusResponse> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let auth = self.handle.auth(&caller, |_, _| Ok(())).await.map_err(fail)?;
         Ok(Response::new(pb::AuthStatusResponse {
             header: self.header_now(),
@@ -169,7 +169,7 @@ impl Api {
         &self,
         request: Request<pb::AuthUserAddRequest>,
     ) -> GrpcResult<pb::AuthUserAddResponse> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
         let no_password = request.options.is_some_and(|options| options.no_password);
         let password = if no_password {
@@ -187,13 +187,13 @@ impl Api {
         &self,
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> GrpcResult<pb::AuthUserChangePasswordResponse> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
         // NB: As in etcd, a client may send a hash instead of a password. If it sends neither, nobody can sign in
         // as this user.
         let password = if request.password.is_empty() {
             let hashed = BASE64_STANDARD.decode(request.hashed_password);
-            Secret(hashed.map_err(|_| refused(&Refusal::NoPasswordUser))?.into())
+            Secret(hashed.map_err(|_| rejected(&Rejection::NoPasswordUser))?.into())
         } else {
             let password = secret(request.password);
             self.handle.hash_password(&caller, password).await.map_err(fail)?
@@ -212,12 +212,12 @@ impl Api {
         &self,
         request: Request<pb::AuthUserGetRequest>,
     ) -> GrpcResult<pb::AuthUserGetResponse> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let name = request.into_inner().name;
         let check =
             |auth: &mainstay_store::auth::Auth, who: &Identity| auth.permits_user_get(who, &name);
         let auth = self.handle.auth(&caller, check).await.map_err(fail)?;
-        let user = auth.user(&name).ok_or_else(|| refused(&Refusal::UserNotFound))?;
+        let user = auth.user(&name).ok_or_else(|| rejected(&Rejection::UserNotFound))?;
         let roles = user.roles.iter().cloned().collect();
         Ok(Response::new(pb::AuthUserGetResponse { header: self.header_now(), roles }))
     }
@@ -226,7 +226,7 @@ impl Api {
         &self,
         request: Request<pb::AuthUserListRequest>,
     ) -> GrpcResult<pb::AuthUserListResponse> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let auth = self.handle.auth(&caller, |auth, who| auth.permits_admin(who)).await;
         let users = auth.map_err(fail)?.users().cloned().collect();
         Ok(Response::new(pb::AuthUserListResponse { header: self.header_now(), users }))
@@ -236,12 +236,12 @@ impl Api {
         &self,
         request: Request<pb::AuthRoleGetRequest>,
     ) -> GrpcResult<pb::AuthRoleGetResponse> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let name = request.into_inner().role;
         let check =
             |auth: &mainstay_store::auth::Auth, who: &Identity| auth.permits_role_get(who, &name);
         let auth = self.handle.auth(&caller, check).await.map_err(fail)?;
-        let permissions = auth.role(&name).ok_or_else(|| refused(&Refusal::RoleNotFound))?;
+        let permissions = auth.role(&name).ok_or_else(|| rejected(&Rejection::RoleNotFound))?;
         let perm = permissions.iter().map(Permission::to_wire).collect();
         Ok(Response::new(pb::AuthRoleGetResponse { header: self.header_now(), perm }))
     }
@@ -250,7 +250,7 @@ impl Api {
         &self,
         request: Request<pb::AuthRoleListRequest>,
     ) -> GrpcResult<pb::AuthRoleListResponse> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let auth = self.handle.auth(&caller, |auth, who| auth.permits_admin(who)).await;
         let roles = auth.map_err(fail)?.roles().cloned().collect();
         Ok(Response::new(pb::AuthRoleListResponse { header: self.header_now(), roles }))

@@ -2,14 +2,14 @@
 //! that file.
 
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_runtime::Lane;
+use mainstay_runtime::Executor;
 use mainstay_store::auth::Auth;
 use mainstay_store::machine::backup::Piece;
 use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::fail;
-use super::send_timeout::{Patience, too_slow};
+use super::send_timeout::{SendTimeout, too_slow};
 use super::watch::Receiver;
 use crate::frontend::{BackupStream, Handle, StreamGuard};
 
@@ -28,9 +28,9 @@ pub(super) fn stream(
     guard: StreamGuard,
 ) -> Receiver<Message> {
     let (messages, stream) = mpsc::channel(MESSAGES_MAX);
-    let patience = Patience::new(handle.runtime());
-    let mut sending = Sending { messages, version: backup.version(), patience, guard };
-    handle.runtime().spawn(Lane::Serve, "backup", async move {
+    let send_timeout = SendTimeout::new(handle.runtime());
+    let mut sending = Sending { messages, version: backup.version(), send_timeout, guard };
+    handle.runtime().spawn(Executor::Serve, "backup", async move {
         if let Err(Some(status)) = sending.run(backup).await {
             // The client may be gone.
             let _ = sending.messages.send(Err(status)).await;
@@ -42,7 +42,7 @@ pub(super) fn stream(
 struct Sending {
     messages: mpsc::Sender<Message>,
     version: String,
-    patience: Patience,
+    send_timeout: SendTimeout,
     guard: StreamGuard,
 }
 
@@ -96,7 +96,7 @@ impl Sending {
         };
         tokio::select! {
             biased;
-            sent = self.patience.send(&self.messages, blob.len(), Ok(response)) => sent,
+            sent = self.send_timeout.send(&self.messages, blob.len(), Ok(response)) => sent,
             () = backup.must_end() => Err(Some(too_slow())),
         }
     }

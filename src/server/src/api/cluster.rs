@@ -7,7 +7,7 @@ use mainstay_types::{NodeId, Revision};
 use tonic::{Request, Response, Status};
 
 use super::status::bad_member_urls;
-use super::{Api, Kind, fail};
+use super::{Api, ServedBy, fail};
 
 fn convert(member: Member) -> pb::Member {
     pb::Member {
@@ -44,7 +44,7 @@ impl Cluster for Api {
         &self,
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
         check_urls(&request.peer_urls)?;
         let mut urls = request.peer_urls;
@@ -62,7 +62,7 @@ impl Cluster for Api {
         &self,
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let id = NodeId(request.into_inner().id);
         let members = self.admin(&caller)?.member_remove(id).await.map_err(fail)?;
         Ok(Response::new(pb::MemberRemoveResponse {
@@ -75,7 +75,7 @@ impl Cluster for Api {
         &self,
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
         // NB: etcd writes an unparsable URL to the log here. After that, its members panic at every start.
         if !request.peer_urls.is_empty() {
@@ -94,7 +94,7 @@ impl Cluster for Api {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         if request.into_inner().linearizable {
             self.handle.read_barrier(&caller).await.map_err(fail)?;
         }
@@ -108,7 +108,7 @@ impl Cluster for Api {
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let id = NodeId(request.into_inner().id);
         let members = self.admin(&caller)?.member_promote(id).await.map_err(fail)?;
         Ok(Response::new(pb::MemberPromoteResponse {

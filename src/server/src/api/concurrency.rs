@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_runtime::{Lane, latest};
+use mainstay_runtime::{Executor, latest};
 use mainstay_store::command::{
     Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, KeyValue, Op, OpOutcome,
     Operand, Outcome, Put, Range, RangeEnd, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
@@ -35,7 +35,7 @@ use tonic::{Code, Status};
 
 use super::{Api, fail, status};
 use crate::common::{NodeStatus, ServeError};
-use crate::frontend::{Caller, NotWatched, WatchStream};
+use crate::frontend::{Caller, WatchError, WatchStream};
 
 /// The TTL of the lease for a request that names none. The client cannot renew it.
 const LEASE_SECONDS: i64 = 60;
@@ -167,8 +167,8 @@ impl Changes {
             };
             match watchers.register(spec).0 {
                 Ok(_) => {}
-                Err(NotWatched::Denied(error)) => return Err(fail(error)),
-                Err(NotWatched::Unusable(error)) => unreachable!("{error}"),
+                Err(WatchError::Denied(error)) => return Err(fail(error)),
+                Err(WatchError::Unusable(error)) => unreachable!("{error}"),
             }
         }
         Ok(Self { watchers, due, member: api.handle.watch_status() })
@@ -179,8 +179,8 @@ impl Changes {
     pub(super) async fn next(&mut self) -> Result<Option<Vec<(Revision, Event)>>, Status> {
         loop {
             let (taken, ended) = self.watchers.take(TAKE_BYTES);
-            if let Some((_, refusal)) = ended.first() {
-                return Err(status::refused(refusal));
+            if let Some((_, rejection)) = ended.first() {
+                return Err(status::rejected(rejection));
             }
             let mut changes = Vec::new();
             for delivery in taken.deliveries {
@@ -236,7 +236,7 @@ impl Api {
         let (tell, told) = oneshot::channel();
         let api = self.clone();
         let task = async move { api.stand_in(caller, queue, lease, value, gone, tell).await };
-        self.handle.runtime().spawn(Lane::Serve, "queue", task);
+        self.handle.runtime().spawn(Executor::Serve, "queue", task);
         let owned = told.await.unwrap_or_else(|_| Err(fail(ServeError::Stopped)));
         let (place, revision, confirm) = owned?;
         // The task waits for this.
@@ -321,7 +321,7 @@ impl Api {
         if lease == 0 {
             return Ok(self.grant(caller, 0, LEASE_SECONDS).await?.0);
         }
-        // An error does not matter here. If the lease does not exist, the following put is refused.
+        // An error does not matter here. If the lease does not exist, the following put is rejected.
         let _ = self.handle.lease_renew(caller, LeaseId(lease)).await;
         Ok(LeaseId(lease))
     }

@@ -1,7 +1,7 @@
 //! Checks requests, and converts outcomes into responses. `command` converts the requests that have passed, because the log has
 //! the same messages.
 //!
-//! This module refuses malformed requests with etcd's codes and in etcd's order. So the other modules never see a
+//! This module rejects malformed requests with etcd's codes and in etcd's order. So the other modules never see a
 //! malformed request.
 
 use std::collections::BTreeSet;
@@ -9,18 +9,18 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use mainstay_proto::{TXN_DEPTH_MAX, etcdserverpb as pb, mvccpb};
 use mainstay_store::command::{
-    DeleteRange, KeyValue, OpOutcome, Put, Range, RangeOutcome, Refusal, Txn, TxnOutcome,
+    DeleteRange, KeyValue, OpOutcome, Put, Range, RangeOutcome, Rejection, Txn, TxnOutcome,
 };
 use tonic::Status;
 
-use super::status::refused;
+use super::status::rejected;
 
 type Checked<T> = Result<T, Box<Status>>;
 
 const CHECKED: &str = "the request was checked before";
 
-fn refuse<T>(refusal: &Refusal) -> Checked<T> {
-    Err(Box::new(refused(refusal)))
+fn reject<T>(rejection: &Rejection) -> Checked<T> {
+    Err(Box::new(rejected(rejection)))
 }
 
 /// Converts a range request.
@@ -31,9 +31,9 @@ pub fn range(request: pb::RangeRequest) -> Checked<Range> {
 
 fn check_range(request: &pb::RangeRequest) -> Checked<()> {
     if request.key.is_empty() {
-        return refuse(&Refusal::KeyNotProvided);
+        return reject(&Rejection::KeyNotProvided);
     }
-    Range::sort_from_wire(request).map(drop).or_else(|_| refuse(&Refusal::InvalidSort))
+    Range::sort_from_wire(request).map(drop).or_else(|_| reject(&Rejection::InvalidSort))
 }
 
 /// Converts a put request.
@@ -44,13 +44,13 @@ pub fn put(request: pb::PutRequest) -> Checked<Put> {
 
 fn check_put(request: &pb::PutRequest) -> Checked<()> {
     if request.key.is_empty() {
-        return refuse(&Refusal::KeyNotProvided);
+        return reject(&Rejection::KeyNotProvided);
     }
     if request.ignore_value && !request.value.is_empty() {
-        return refuse(&Refusal::ValueProvided);
+        return reject(&Rejection::ValueProvided);
     }
     if request.ignore_lease && request.lease != 0 {
-        return refuse(&Refusal::LeaseProvided);
+        return reject(&Rejection::LeaseProvided);
     }
     Ok(())
 }
@@ -62,7 +62,7 @@ pub fn delete_range(request: pb::DeleteRangeRequest) -> Checked<DeleteRange> {
 }
 
 fn check_delete(request: &pb::DeleteRangeRequest) -> Checked<()> {
-    if request.key.is_empty() { refuse(&Refusal::KeyNotProvided) } else { Ok(()) }
+    if request.key.is_empty() { reject(&Rejection::KeyNotProvided) } else { Ok(()) }
 }
 
 /// Converts a transaction. It may have at most `ops_max` operations.
@@ -81,14 +81,14 @@ pub fn txn(request: pb::TxnRequest, ops_max: usize) -> Checked<Txn> {
 /// limits are the same, and so are the errors.
 fn check_txn(request: &pb::TxnRequest, ops_max: usize, depth: usize) -> Checked<()> {
     if depth == 0 {
-        return refuse(&Refusal::TooManyOps);
+        return reject(&Rejection::TooManyOps);
     }
     let ops = request.compare.len().max(request.success.len()).max(request.failure.len());
     if ops > ops_max {
-        return refuse(&Refusal::TooManyOps);
+        return reject(&Rejection::TooManyOps);
     }
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
-        return refuse(&Refusal::KeyNotProvided);
+        return reject(&Rejection::KeyNotProvided);
     }
     for op in request.success.iter().chain(&request.failure) {
         use pb::request_op::Request;
@@ -97,7 +97,7 @@ fn check_txn(request: &pb::TxnRequest, ops_max: usize, depth: usize) -> Checked<
             Some(Request::RequestPut(put)) => check_put(put)?,
             Some(Request::RequestDeleteRange(delete)) => check_delete(delete)?,
             Some(Request::RequestTxn(t)) => check_txn(t, ops_max - ops, depth - 1)?,
-            None => return refuse(&Refusal::KeyNotFound),
+            None => return reject(&Rejection::KeyNotFound),
         }
     }
     Ok(())
@@ -124,14 +124,14 @@ impl Writes {
 
     fn put(&mut self, key: &Bytes) -> Checked<()> {
         if self.puts.contains(key) || self.deletes_key(key) {
-            return refuse(&Refusal::DuplicateKey);
+            return reject(&Rejection::DuplicateKey);
         }
         self.puts.insert(key.clone());
         Ok(())
     }
 }
 
-/// Refuses a branch that puts a key twice, or that puts and deletes the same key. The two branches of a nested
+/// Rejects a branch that puts a key twice, or that puts and deletes the same key. The two branches of a nested
 /// transaction may write the same keys, because only one of them runs. But they must not write keys that the
 /// operations beside the nested transaction write.
 fn branch_writes(ops: &[pb::RequestOp]) -> Checked<Writes> {

@@ -10,15 +10,15 @@ use std::pin::Pin;
 
 use mainstay_proto::v3electionpb as pb;
 use mainstay_proto::v3electionpb::election_server::Election;
-use mainstay_runtime::Lane;
-use mainstay_store::command::{Event, KeyRange, KeyValue, Refusal, TxnOp};
+use mainstay_runtime::Executor;
+use mainstay_store::command::{Event, KeyRange, KeyValue, Rejection, TxnOp};
 use mainstay_types::Revision;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 use super::concurrency::{Changes, Queue, delete, if_created_at, put, relayed};
-use super::{Api, Kind, convert, fail, status, wants_leader};
+use super::{Api, ServedBy, convert, fail, status, wants_leader};
 use crate::common::ServeError;
 use crate::frontend::Caller;
 
@@ -31,7 +31,7 @@ const RESPONSES_MAX: usize = 16;
 fn leader_key(leader: Option<pb::LeaderKey>) -> Result<pb::LeaderKey, Status> {
     let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
     if leader.key.is_empty() {
-        return Err(relayed(status::refused(&Refusal::KeyNotProvided)));
+        return Err(relayed(status::rejected(&Rejection::KeyNotProvided)));
     }
     Ok(leader)
 }
@@ -42,7 +42,7 @@ impl Election for Api {
         &self,
         request: Request<pb::CampaignRequest>,
     ) -> Result<Response<pb::CampaignResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let pb::CampaignRequest { name, lease, value } = request.into_inner();
         let queue = Queue::new(&name);
         let owned = self.queue_up(caller, queue, lease, Some(value), NOT_LEADER).await;
@@ -58,7 +58,7 @@ impl Election for Api {
         &self,
         request: Request<pb::ProclaimRequest>,
     ) -> Result<Response<pb::ProclaimResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let pb::ProclaimRequest { leader, value } = request.into_inner();
         let pb::LeaderKey { key, rev, lease, .. } = leader_key(leader)?;
         // A key that does not exist has the create revision 0. So the comparison would hold, and the put would make a leader.
@@ -78,7 +78,7 @@ impl Election for Api {
         &self,
         request: Request<pb::LeaderRequest>,
     ) -> Result<Response<pb::LeaderResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let queue = Queue::new(&request.into_inner().name);
         let (revision, leader) = self.leader_of(&caller, &queue).await.map_err(relayed)?;
         let leader = leader.ok_or_else(|| Status::unknown("election: no leader"))?;
@@ -91,7 +91,7 @@ impl Election for Api {
         &self,
         request: Request<pb::LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let wants_leader = wants_leader(&request);
         let queue = Queue::new(&request.into_inner().name);
         let (responses, stream) = mpsc::channel(RESPONSES_MAX);
@@ -108,7 +108,7 @@ impl Election for Api {
             };
             let _ = responses.send(Err(ended)).await;
         };
-        self.handle.runtime().spawn(Lane::Serve, "observe", task);
+        self.handle.runtime().spawn(Executor::Serve, "observe", task);
         Ok(Response::new(Box::pin(super::watch::Receiver(stream))))
     }
 
@@ -116,7 +116,7 @@ impl Election for Api {
         &self,
         request: Request<pb::ResignRequest>,
     ) -> Result<Response<pb::ResignResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let pb::LeaderKey { key, rev, .. } = leader_key(request.into_inner().leader)?;
         let resign = if_created_at(&key, rev, vec![TxnOp::DeleteRange(delete(&key))]);
         let resigned = self.write(&caller, resign).await.map_err(relayed)?;

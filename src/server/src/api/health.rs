@@ -9,12 +9,12 @@ use mainstay_proto::health::health_server::Health;
 use mainstay_proto::health::{
     HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
 };
-use mainstay_runtime::Lane;
+use mainstay_runtime::Executor;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
-use super::{Api, Kind};
+use super::{Api, ServedBy};
 
 fn is_known(service: &str) -> bool {
     service.is_empty() || service == PROGRAM
@@ -26,7 +26,7 @@ impl Health for Api {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        self.admit(&request, Kind::Voter).await?;
+        self.admit(&request, ServedBy::Voter).await?;
         if is_known(&request.into_inner().service) {
             Ok(Response::new(HealthCheckResponse { status: ServingStatus::Serving as i32 }))
         } else {
@@ -38,7 +38,7 @@ impl Health for Api {
         &self,
         request: Request<HealthListRequest>,
     ) -> Result<Response<HealthListResponse>, Status> {
-        self.admit(&request, Kind::Voter).await?;
+        self.admit(&request, ServedBy::Voter).await?;
         let serving = HealthCheckResponse { status: ServingStatus::Serving as i32 };
         Ok(Response::new(HealthListResponse { statuses: [(String::new(), serving)].into() }))
     }
@@ -49,12 +49,12 @@ impl Health for Api {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        self.admit(&request, Kind::Voter).await?;
+        self.admit(&request, ServedBy::Voter).await?;
         let known = is_known(&request.into_inner().service);
         let status = if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
         let (updates, stream) = mpsc::channel(1);
         let mut member = self.handle.watch_status();
-        self.handle.runtime().spawn(Lane::Serve, "health watch", async move {
+        self.handle.runtime().spawn(Executor::Serve, "health watch", async move {
             if updates.send(Ok(HealthCheckResponse { status: status as i32 })).await.is_err() {
                 return;
             }

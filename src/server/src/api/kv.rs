@@ -7,9 +7,9 @@ use std::pin::Pin;
 
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_server::Kv;
-use mainstay_runtime::{Instant, Lane};
+use mainstay_runtime::{Executor, Instant};
 use mainstay_store::command::{
-    LaterOf, LongRange, Op, Outcome, RangeOutcome, Slice, SortOrder, SortTarget,
+    LaterOf, LongRange, Op, Outcome, RangeChunk, RangeOutcome, SortOrder, SortTarget,
 };
 use mainstay_store::mvcc::Read;
 use prost::Message as _;
@@ -17,8 +17,8 @@ use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
-use super::send_timeout::Patience;
-use super::{Api, Kind, convert, fail};
+use super::send_timeout::SendTimeout;
+use super::{Api, ServedBy, convert, fail};
 use crate::frontend::Caller;
 
 /// The kinds of reads in log lines.
@@ -45,7 +45,7 @@ impl Kv for Api {
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<pb::RangeResponse>, Status> {
         let serializable = request.get_ref().serializable;
-        let kind = if serializable { Kind::Anyone } else { Kind::Voter };
+        let kind = if serializable { ServedBy::Anyone } else { ServedBy::Voter };
         let began = self.handle.runtime().now();
         let caller = self.admit(&request, kind).await?;
         let range = convert::range(request.into_inner()).map_err(|status| *status)?;
@@ -77,7 +77,7 @@ impl Kv for Api {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
         let serializable = request.serializable;
         let range = convert::range(request).map_err(|status| *status)?;
@@ -95,7 +95,7 @@ impl Kv for Api {
         let guard = self.handle.stream_guard(&caller).map_err(fail)?;
         let (chunks, stream) = mpsc::channel(2);
         let api = self.clone();
-        self.handle.runtime().spawn(Lane::Serve, "range stream", async move {
+        self.handle.runtime().spawn(Executor::Serve, "range stream", async move {
             let permit =
                 || guard.check(|auth, who| auth.permits_read(who, &range.range)).map_err(fail);
             if let Err(status) = api.stream_range(&caller, read, &chunks, &permit).await {
@@ -109,7 +109,7 @@ impl Kv for Api {
         &self,
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let put = convert::put(request.into_inner()).map_err(|status| *status)?;
         match self.handle.propose(&caller, Op::Put(put)).await.map_err(fail)? {
             Outcome::Put { revision, prev } => Ok(Response::new(pb::PutResponse {
@@ -124,7 +124,7 @@ impl Kv for Api {
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let delete = convert::delete_range(request.into_inner()).map_err(|status| *status)?;
         match self.handle.propose(&caller, Op::DeleteRange(delete)).await.map_err(fail)? {
             Outcome::DeleteRange { revision, deleted, prevs } => {
@@ -141,7 +141,7 @@ impl Kv for Api {
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
         let linearizable = !is_serializable(&request);
         let txn =
@@ -170,11 +170,11 @@ impl Kv for Api {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let pb::CompactionRequest { revision, physical } = request.into_inner();
         let compacted = self.handle.propose(&caller, Op::Compact { revision, physical }).await;
         if physical {
-            self.handle.wait_for_scrub(&caller).await.map_err(fail)?;
+            self.handle.wait_for_compaction(&caller).await.map_err(fail)?;
         }
         match compacted.map_err(fail)? {
             Outcome::Compact { revision } => {
@@ -267,29 +267,29 @@ impl Api {
         permit: Permit<'_>,
     ) -> Result<(), Status> {
         let bytes_max = self.handle.limits().request_bytes_max;
-        let mut patience = Patience::new(self.handle.runtime());
+        let mut send_timeout = SendTimeout::new(self.handle.runtime());
         let range = match read {
             Read::Done(outcome) => {
                 let header = self.header(outcome.revision);
                 let all = cut(convert::range_response(outcome, header), bytes_max);
-                return send_chunks(all, chunks, &mut patience, permit).await;
+                return send_chunks(all, chunks, &mut send_timeout, permit).await;
             }
             Read::Long(read) => read,
         };
         let header = self.header(range.revision());
         let mut range = self.slices(caller, range);
         loop {
-            match range.next(|range| range.slice()).await? {
-                Slice::Keys(kvs) if kvs.is_empty() => {}
-                Slice::Keys(kvs) => {
+            match range.next(|range| range.next_chunk()).await? {
+                RangeChunk::Keys(kvs) if kvs.is_empty() => {}
+                RangeChunk::Keys(kvs) => {
                     let outcome = RangeOutcome { kvs, ..RangeOutcome::default() };
                     let part = cut(convert::range_response(outcome, None), bytes_max);
-                    send_chunks(part, chunks, &mut patience, permit).await?;
+                    send_chunks(part, chunks, &mut send_timeout, permit).await?;
                 }
-                Slice::End { count, more } => {
+                RangeChunk::End { count, more } => {
                     let outcome = RangeOutcome { count, more, ..RangeOutcome::default() };
                     let last = convert::range_response(outcome, header);
-                    return send_chunks(vec![last], chunks, &mut patience, permit).await;
+                    return send_chunks(vec![last], chunks, &mut send_timeout, permit).await;
                 }
             }
             if chunks.is_closed() {
@@ -303,12 +303,12 @@ impl Api {
 async fn send_chunks(
     part: Vec<pb::RangeResponse>,
     to: &Chunks,
-    patience: &mut Patience,
+    send_timeout: &mut SendTimeout,
     permit: Permit<'_>,
 ) -> Result<(), Status> {
     for response in part {
         permit()?;
-        match patience.send(to, response.encoded_len(), Ok(chunk(response))).await {
+        match send_timeout.send(to, response.encoded_len(), Ok(chunk(response))).await {
             Ok(()) => {}
             Err(Some(status)) => return Err(status),
             Err(None) => break, // The client has gone.

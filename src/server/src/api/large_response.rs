@@ -8,19 +8,19 @@
 use bytes::{Bytes, BytesMut};
 use mainstay_net::grpc::encoded::Encoded;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_runtime::Lane;
+use mainstay_runtime::Executor;
 use mainstay_store::command::{
-    KeyValue, LaterOf, LongRange, OpOutcome, Refusal, Slice, TxnOutcome,
+    KeyValue, LaterOf, LongRange, OpOutcome, RangeChunk, Rejection, TxnOutcome,
 };
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, message};
 use tokio::sync::mpsc;
 use tonic::{Response, Status};
 
-use super::send_timeout::Patience;
-use super::status::refused;
+use super::send_timeout::SendTimeout;
+use super::status::rejected;
 use super::{Api, convert, fail};
-use crate::frontend::{Caller, Sliced, UnfinishedResponse};
+use crate::frontend::{Caller, Chunked, UnfinishedResponse};
 
 /// Responses with at least this many bytes of keys and values are encoded on another thread.
 const LARGE_BYTES: usize = 256 << 10;
@@ -105,23 +105,23 @@ impl Draft {
 }
 
 /// A long range that another thread reads in slices.
-pub(super) struct Slices(Sliced<Box<dyn LongRange>>);
+pub(super) struct Slices(Chunked<Box<dyn LongRange>>);
 
 impl Slices {
     /// Reads the next slice with `read`, which may also encode it.
     pub(super) async fn next<T: Send + 'static>(
         &mut self,
-        read: impl FnOnce(&mut dyn LongRange) -> Result<T, Refusal> + Send + 'static,
+        read: impl FnOnce(&mut dyn LongRange) -> Result<T, Rejection> + Send + 'static,
     ) -> Result<T, Status> {
         let slice = self.0.next(move |range| read(&mut **range)).await.map_err(fail)?;
-        slice.map_err(|refusal| refused(&refusal))
+        slice.map_err(|rejection| rejected(&rejection))
     }
 }
 
 impl Api {
     /// Starts to read a long range.
     pub(super) fn slices(&self, caller: &Caller, range: Box<dyn LongRange>) -> Slices {
-        Slices(self.handle.sliced(caller, range))
+        Slices(self.handle.chunked(caller, range))
     }
 
     /// Reads the keys of a response in slices. Other long reads get their turn between two slices.
@@ -154,12 +154,12 @@ impl Api {
             let begins_rest = !fits && !has_rest;
             let slice = move |range: &mut dyn LongRange| {
                 let rest = begins_rest.then(|| range.fork());
-                Ok(match range.slice()? {
-                    Slice::Keys(kvs) => (rest, keys(of, kvs), false),
-                    Slice::End { count, more } if of == LaterOf::Range => {
+                Ok(match range.next_chunk()? {
+                    RangeChunk::Keys(kvs) => (rest, keys(of, kvs), false),
+                    RangeChunk::End { count, more } if of == LaterOf::Range => {
                         (rest, end(count, more), true)
                     }
-                    Slice::End { .. } => (rest, Bytes::new(), true),
+                    RangeChunk::End { .. } => (rest, Bytes::new(), true),
                 })
             };
             let (rest, bytes, is_end) = range.next(slice).await?;
@@ -198,7 +198,7 @@ impl Api {
         }
         let (pieces, stream) = mpsc::channel(1);
         let (api, caller) = (self.clone(), caller.clone());
-        self.handle.runtime().spawn(Lane::Serve, "long answer", async move {
+        self.handle.runtime().spawn(Executor::Serve, "long answer", async move {
             if let Err(Some(status)) = api.stream(&caller, parts, &pieces).await {
                 // The client may be gone.
                 let _ = pieces.send(Err(status)).await;
@@ -215,22 +215,22 @@ impl Api {
         parts: Vec<Part>,
         pieces: &mpsc::Sender<Result<Bytes, Status>>,
     ) -> Result<(), Option<Status>> {
-        let mut patience = Patience::new(self.handle.runtime());
+        let mut send_timeout = SendTimeout::new(self.handle.runtime());
         for part in parts {
             let (of, mut range) = match part {
                 Part::Bytes(bytes) => {
-                    patience.send(pieces, bytes.len(), Ok(bytes)).await?;
+                    send_timeout.send(pieces, bytes.len(), Ok(bytes)).await?;
                     continue;
                 }
                 Part::Keys(of, range) => (of, self.slices(caller, range)),
             };
-            let slice = move |range: &mut dyn LongRange| match range.slice()? {
-                Slice::Keys(kvs) => Ok(Some(keys(of, kvs))),
+            let slice = move |range: &mut dyn LongRange| match range.next_chunk()? {
+                RangeChunk::Keys(kvs) => Ok(Some(keys(of, kvs))),
                 // The last part of the range is already encoded.
-                Slice::End { .. } => Ok(None),
+                RangeChunk::End { .. } => Ok(None),
             };
             while let Some(bytes) = range.next(slice).await.map_err(Some)? {
-                patience.send(pieces, bytes.len(), Ok(bytes)).await?;
+                send_timeout.send(pieces, bytes.len(), Ok(bytes)).await?;
             }
         }
         Ok(())
@@ -248,7 +248,7 @@ impl Api {
         }
         if !outcome.has_later() {
             let make = move || convert::txn_response(outcome, header);
-            return self.made_apart(caller, LARGE_BYTES, make).await;
+            return self.build_offloaded(caller, LARGE_BYTES, make).await;
         }
         let mut memory = self.handle.unfinished_response();
         let draft = self.draft_txn(caller, outcome, header, &mut memory).await?;
@@ -306,7 +306,7 @@ impl Api {
             return Ok(outcome);
         }
         let settled = self.handle.job(caller, move || outcome.settled()).await.map_err(fail)?;
-        settled.map_err(|refusal| refused(&refusal))
+        settled.map_err(|rejection| rejected(&rejection))
     }
 
     /// Returns the response for the outcome of a deletion.
@@ -323,11 +323,11 @@ impl Api {
             deleted: i64::try_from(deleted).unwrap_or(i64::MAX),
             prev_kvs: prevs.into_iter().map(convert::key_value).collect(),
         };
-        self.made_apart(caller, weight, make).await
+        self.build_offloaded(caller, weight, make).await
     }
 
     /// Makes a response. If it is large, another thread makes and encodes it.
-    pub(super) async fn made_apart<M: Message + Default + 'static>(
+    pub(super) async fn build_offloaded<M: Message + Default + 'static>(
         &self,
         caller: &Caller,
         weight: usize,
@@ -336,10 +336,10 @@ impl Api {
         if weight < LARGE_BYTES {
             return Ok(Response::new(make()));
         }
-        Box::pin(self.encoded_apart(caller, make)).await
+        Box::pin(self.encode_offloaded(caller, make)).await
     }
 
-    async fn encoded_apart<M: Message + Default + 'static>(
+    async fn encode_offloaded<M: Message + Default + 'static>(
         &self,
         caller: &Caller,
         make: impl FnOnce() -> M + Send + 'static,

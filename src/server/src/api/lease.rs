@@ -8,14 +8,14 @@ use mainstay_net::ConnectionInfo;
 use mainstay_net::grpc::sized;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::lease_server::Lease;
-use mainstay_runtime::Lane;
-use mainstay_store::command::{KeyValue, Op, Outcome, Refusal};
+use mainstay_runtime::Executor;
+use mainstay_store::command::{KeyValue, Op, Outcome, Rejection};
 use mainstay_types::{LeaseId, Revision};
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Api, Kind, fail};
+use super::{Api, ServedBy, fail};
 use crate::common::{NodeStatus, ServeError};
 use crate::frontend::Caller;
 
@@ -28,7 +28,7 @@ impl Lease for Api {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
         let (id, ttl, revision) = self.grant(&caller, request.id, request.ttl).await?;
         let header = self.header(revision);
@@ -39,7 +39,7 @@ impl Lease for Api {
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let id = LeaseId(request.into_inner().id);
         match self.handle.lease_revoke(&caller, id).await.map_err(fail)? {
             Outcome::LeaseRevoke { revision } => {
@@ -56,7 +56,7 @@ impl Lease for Api {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let connection = request.extensions().get::<Arc<ConnectionInfo>>();
         let overlap = connection.map(|it| it.overlap.clone()).unwrap_or_default();
         let mut member = self.handle.watch_status();
@@ -64,7 +64,7 @@ impl Lease for Api {
         let requests = request.into_inner().take_until(ending);
         let (responses, stream) = mpsc::channel(16);
         let api = self.clone();
-        self.handle.runtime().spawn(Lane::Serve, "lease keep-alive", async move {
+        self.handle.runtime().spawn(Executor::Serve, "lease keep-alive", async move {
             // Overlapping renewals share their read barriers. One at a time, each would take a round trip between the members,
             // and a client could keep only some thousand leases alive.
             let mut renewals = overlap.run(requests.map(|request| api.renew(&caller, request)));
@@ -85,7 +85,7 @@ impl Lease for Api {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
         let id = LeaseId(request.id);
         let found = self.handle.lease(&caller, id).await.map_err(fail)?;
@@ -108,21 +108,21 @@ impl Lease for Api {
             }
         }
         let weight = response.keys.len() * KeyValue::OVERHEAD_BYTES;
-        self.made_apart(&caller, weight, move || response).await
+        self.build_offloaded(&caller, weight, move || response).await
     }
 
     async fn lease_leases(
         &self,
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let leases = self.handle.leases(&caller).await.map_err(fail)?;
         let (header, weight) = (self.header_now(), leases.len() * LEASE_BYTES);
         let make = move || pb::LeaseLeasesResponse {
             header,
             leases: leases.into_iter().map(|id| pb::LeaseStatus { id: id.0 }).collect(),
         };
-        self.made_apart(&caller, weight, make).await
+        self.build_offloaded(&caller, weight, make).await
     }
 }
 
@@ -163,7 +163,7 @@ impl Api {
                 Ok(Outcome::LeaseGrant { id, ttl, revision }) => return Ok((id, ttl, revision)),
                 Ok(other) => return Err(Status::internal(format!("mainstay: {other:?}"))),
                 // Another lease already has the id that this member drew, so draw another one.
-                Err(ServeError::Refused(Refusal::LeaseExists, _)) if id == 0 => {}
+                Err(ServeError::Rejected(Rejection::LeaseExists, _)) if id == 0 => {}
                 Err(error) => return Err(fail(error)),
             }
         }

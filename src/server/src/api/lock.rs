@@ -2,11 +2,11 @@
 
 use mainstay_proto::v3lockpb::lock_server::Lock;
 use mainstay_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use mainstay_store::command::{Op, Outcome, Refusal};
+use mainstay_store::command::{Op, Outcome, Rejection};
 use tonic::{Request, Response, Status};
 
 use super::concurrency::{Queue, delete, relayed};
-use super::{Api, Kind, fail, status};
+use super::{Api, ServedBy, fail, status};
 
 /// The error for a client whose key was deleted while it waited, because its lease has ended or somebody deleted the
 /// key.
@@ -15,7 +15,7 @@ const EXPIRED: &str = "mutex: session is expired";
 #[tonic::async_trait]
 impl Lock for Api {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let LockRequest { name, lease } = request.into_inner();
         let owned = self.queue_up(caller, Queue::new(&name), lease, None, EXPIRED).await;
         let (place, revision) = owned.map_err(relayed)?;
@@ -26,10 +26,10 @@ impl Lock for Api {
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let UnlockRequest { key } = request.into_inner();
         if key.is_empty() {
-            return Err(relayed(status::refused(&Refusal::KeyNotProvided)));
+            return Err(relayed(status::rejected(&Rejection::KeyNotProvided)));
         }
         let deleted = self.handle.propose(&caller, Op::DeleteRange(delete(&key))).await;
         match deleted.map_err(|error| relayed(fail(error)))? {

@@ -9,7 +9,7 @@ use mainstay_types::NodeId;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
-use super::{Api, Kind, fail};
+use super::{Api, ServedBy, fail};
 use crate::common::ServeError;
 
 /// The version of etcd that this server reports to clients.
@@ -29,7 +29,7 @@ impl Maintenance for Api {
         &self,
         request: Request<pb::AlarmRequest>,
     ) -> Result<Response<pb::AlarmResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
         let action = match request.action {
             0 => AlarmAction::Get,
@@ -59,7 +59,7 @@ impl Maintenance for Api {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        let caller = self.admit(&request, Kind::Anyone).await?;
+        let caller = self.admit(&request, ServedBy::Anyone).await?;
         let state = self.handle.status(&caller).map_err(fail)?;
         let status = &state.node;
         let mut errors = Vec::new();
@@ -95,7 +95,7 @@ impl Maintenance for Api {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         self.admin(&caller)?.defragment().await.map_err(fail)?;
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
@@ -104,7 +104,7 @@ impl Maintenance for Api {
         &self,
         request: Request<pb::HashRequest>,
     ) -> Result<Response<pb::HashResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let hash = self.admin(&caller)?.hash().await.map_err(fail)?;
         Ok(Response::new(pb::HashResponse { header: self.header_now(), hash }))
     }
@@ -113,7 +113,7 @@ impl Maintenance for Api {
         &self,
         request: Request<pb::HashKvRequest>,
     ) -> Result<Response<pb::HashKvResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let revision = request.into_inner().revision;
         let hash = self.admin(&caller)?.hash_kv(revision).await.map_err(fail)?;
         Ok(Response::new(pb::HashKvResponse {
@@ -130,7 +130,7 @@ impl Maintenance for Api {
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        let caller = self.admit(&request, Kind::Anyone).await?;
+        let caller = self.admit(&request, ServedBy::Anyone).await?;
         let guard = self.handle.stream_guard(&caller).map_err(fail)?;
         let backup = self.handle.backup(&caller).await.map_err(fail)?;
         Ok(Response::new(Box::pin(super::backup::stream(&self.handle, backup, guard))))
@@ -140,7 +140,7 @@ impl Maintenance for Api {
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let to = NodeId(request.into_inner().target_id);
         self.admin(&caller)?.transfer_leader(to).await.map_err(fail)?;
         Ok(Response::new(pb::MoveLeaderResponse { header: None }))
@@ -151,12 +151,12 @@ impl Maintenance for Api {
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
         use pb::downgrade_request::DowngradeAction;
-        let caller = self.admit(&request, Kind::Voter).await?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
         let version = match DowngradeAction::try_from(request.action) {
             Ok(DowngradeAction::Cancel) => match self.admin(&caller)?.cancel_downgrade().await {
                 // As in etcd, only the log shows that there was nothing to cancel.
-                Err(error @ ServeError::Undowngradable(_)) => {
+                Err(error @ ServeError::DowngradeError(_)) => {
                     let error = fail(error);
                     tracing::warn!(error = error.message(), "failed to cancel downgrade");
                     self.handle.status(&caller).map_err(fail)?.members.version()

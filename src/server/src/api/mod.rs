@@ -40,7 +40,7 @@ use mainstay_store::command::Secret;
 use mainstay_types::{ConnectionId, Revision};
 use tonic::{Request, Status};
 
-use crate::common::{Proof, ServeError};
+use crate::common::{Credentials, ServeError};
 use crate::frontend::{Admin, Admission, Caller, Handle};
 
 /// Every method of the client port, for the metrics.
@@ -103,12 +103,12 @@ pub const METHODS: &[(&str, &str, Streams)] = &[
 pub struct Api {
     handle: Handle,
     /// Whether the common name in a client's certificate is the name of its user.
-    certificates_sign_in: bool,
+    certificates_authenticate: bool,
 }
 
 /// The members that may serve a method. This is checked before everything else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum ServedBy {
     /// Only voters serve the method.
     Voter,
     /// Learners serve the method, too.
@@ -116,10 +116,10 @@ enum Kind {
 }
 
 impl Api {
-    /// Makes the part that all services share. If `certificates_sign_in` is true, the common name in a client's
+    /// Makes the part that all services share. If `certificates_authenticate` is true, the common name in a client's
     /// certificate is the name of its user.
-    pub fn new(handle: Handle, certificates_sign_in: bool) -> Self {
-        Self { handle, certificates_sign_in }
+    pub fn new(handle: Handle, certificates_authenticate: bool) -> Self {
+        Self { handle, certificates_authenticate }
     }
 
     fn header(&self, revision: Revision) -> Option<ResponseHeader> {
@@ -140,11 +140,11 @@ impl Api {
     fn admit<'a, T>(
         &'a self,
         request: &Request<T>,
-        kind: Kind,
+        kind: ServedBy,
     ) -> impl Future<Output = Result<Caller, Status>> + use<'a, T> {
         let version = request.metadata().get("client-api-version");
         let admission = Admission {
-            voters_only: kind == Kind::Voter,
+            voters_only: kind == ServedBy::Voter,
             garbled_version: version.is_some_and(|v| std::str::from_utf8(v.as_bytes()).is_err()),
             wants_leader: wants_leader(request),
             proof: self.proof(request),
@@ -162,21 +162,21 @@ impl Api {
     }
 
     /// Returns the client's proof of its identity: its token, or otherwise the name in its certificate.
-    fn proof<T>(&self, request: &Request<T>) -> Proof {
+    fn proof<T>(&self, request: &Request<T>) -> Credentials {
         let metadata = request.metadata();
         if let Some(token) = metadata.get("token").or_else(|| metadata.get("authorization")) {
             let token = token.as_bytes();
             let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
-            return Proof::Token(Secret(Bytes::copy_from_slice(token)));
+            return Credentials::Token(Secret(Bytes::copy_from_slice(token)));
         }
         // A gateway sends its own certificate for all its clients, so the certificate does not identify the
         // caller.
-        if !self.certificates_sign_in || metadata.contains_key("grpcgateway-accept") {
-            return Proof::Nothing;
+        if !self.certificates_authenticate || metadata.contains_key("grpcgateway-accept") {
+            return Credentials::Nothing;
         }
         match request.extensions().get::<PeerIdentity>() {
-            Some(identity) => Proof::Certificate(identity.common_name().to_owned()),
-            None => Proof::Nothing,
+            Some(identity) => Credentials::Certificate(identity.common_name().to_owned()),
+            None => Credentials::Nothing,
         }
     }
 }

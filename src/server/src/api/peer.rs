@@ -2,7 +2,7 @@
 //!
 //! - Raft messages go to the inbox of the transport.
 //! - Snapshots go to [`crate::driver::Incoming`].
-//! - Calls that only a leader can answer use the same [`crate::frontend::Internals`] as this member's own clients.
+//! - Calls that only a leader can answer use the same [`crate::frontend::LocalMember`] as this member's own clients.
 
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -27,7 +27,7 @@ use super::watch::Receiver;
 use super::{state_copy, status};
 use crate::common::ServeError;
 use crate::driver::{Event, Incoming, IncomingError};
-use crate::frontend::{HashOf, Internals, PeerHash};
+use crate::frontend::{HashOf, LocalMember, PeerHash};
 use crate::transport::Inbox;
 use crate::transport::grpc::{Back, Transport, serve_exchange};
 
@@ -36,7 +36,7 @@ const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);
 
 /// The service.
 pub struct PeerApi {
-    internals: Internals,
+    local: LocalMember,
     transport: Transport,
     inbox: Arc<dyn Inbox>,
     events: mpsc::UnboundedSender<Event>,
@@ -46,13 +46,13 @@ pub struct PeerApi {
 impl PeerApi {
     /// Makes the service.
     pub(crate) fn new(
-        internals: Internals,
+        local: LocalMember,
         transport: Transport,
         inbox: Arc<dyn Inbox>,
         events: mpsc::UnboundedSender<Event>,
         stores: PathBuf,
     ) -> Self {
-        Self { internals, transport, inbox, events, stores }
+        Self { local, transport, inbox, events, stores }
     }
 
     /// Receives a snapshot until it is staged. Sets `transfer` as soon as the sender is known.
@@ -64,8 +64,8 @@ impl PeerApi {
         let mut incoming = Incoming::begin(
             self.transport.runtime(),
             self.stores.clone(),
-            self.internals.disk_space(),
-            self.internals.cluster_id(),
+            self.local.disk_space(),
+            self.local.cluster_id(),
             self.events.clone(),
         )
         .await
@@ -78,7 +78,7 @@ impl PeerApi {
             })?;
             message = message.or(envelope);
             if let (None, Some(message)) = (&transfer, &message) {
-                let peer = self.internals.metrics().known_peer(message.from);
+                let peer = self.local.metrics().known_peer(message.from);
                 *transfer = peer.map(|peer| Transfer::begin(&peer.snapshots_received));
             }
             if let Err(error) = incoming.take(chunk).await {
@@ -91,7 +91,7 @@ impl PeerApi {
                     warn!(free, "the disk has no space for a snapshot from the leader");
                     drop(incoming);
                     // The leader tries again as soon as it has the answer.
-                    self.internals.runtime().sleep(NO_SPACE_PAUSE).await;
+                    self.local.runtime().sleep(NO_SPACE_PAUSE).await;
                 }
                 return Err(Status::failed_precondition(error.to_string()));
             }
@@ -112,7 +112,7 @@ impl PeerApi {
     }
 
     fn same_cluster(&self, cluster_id: u64) -> Result<(), Status> {
-        if cluster_id != 0 && cluster_id != self.internals.cluster_id().0 {
+        if cluster_id != 0 && cluster_id != self.local.cluster_id().0 {
             return Err(Status::failed_precondition("etcdserver: cluster ID mismatch"));
         }
         Ok(())
@@ -138,19 +138,19 @@ impl Peer for PeerApi {
         &self,
         request: Request<Streaming<wire::SnapshotChunk>>,
     ) -> Result<Response<wire::SnapshotResult>, Status> {
-        let (clock, mut transfer) = (self.internals.runtime(), None);
+        let (clock, mut transfer) = (self.local.runtime(), None);
         let began = clock.now();
         let taken = self.take_snapshot(request.into_inner(), &mut transfer).await;
         match (&taken, transfer) {
             (Ok(()), Some(transfer)) => transfer.succeed(clock.now() - began),
-            (Err(_), None) => self.internals.metrics().snapshots_of_nobody.inc(),
+            (Err(_), None) => self.local.metrics().snapshots_of_nobody.inc(),
             // Dropping the transfer counts its failure.
             _ => {}
         }
         taken?;
         Ok(Response::new(wire::SnapshotResult {
             outcome: wire::snapshot_result::Outcome::Installed as i32,
-            applied_index: self.internals.status().applied.index.0,
+            applied_index: self.local.status().applied.index.0,
             reason: String::new(),
         }))
     }
@@ -160,7 +160,7 @@ impl Peer for PeerApi {
         request: Request<wire::DescribeRequest>,
     ) -> Result<Response<wire::DescribeResponse>, Status> {
         self.same_cluster(request.into_inner().cluster_id)?;
-        let (reader, state) = (self.internals.reader(), self.internals.status());
+        let (reader, state) = (self.local.reader(), self.local.status());
         let membership = reader.members();
         let members = membership.members().map(|member| wire::PeerMember {
             id: member.id.0,
@@ -171,8 +171,8 @@ impl Peer for PeerApi {
             store_id: membership.store_of(member.id).unwrap_or(0),
         });
         Ok(Response::new(wire::DescribeResponse {
-            cluster_id: self.internals.cluster_id().0,
-            member_id: self.internals.id().0,
+            cluster_id: self.local.cluster_id().0,
+            member_id: self.local.id().0,
             leader_id: state.leader.map_or(0, |leader| leader.0),
             applied_index: state.applied.index.0,
             version: ETCD_VERSION.to_owned(),
@@ -193,7 +193,7 @@ impl Peer for PeerApi {
         } else {
             HashOf::Revision(revision)
         };
-        let answer = self.internals.hash_for_peer(of).await.map_err(|error| fail(&error))?;
+        let answer = self.local.hash_for_peer(of).await.map_err(|error| fail(&error))?;
         Ok(Response::new(match answer {
             Some(PeerHash::Hash { hash, compact_revision }) => {
                 wire::KeyspaceHashResponse { hash, compact_revision, exact: true, behind: false }
@@ -213,18 +213,18 @@ impl Peer for PeerApi {
     ) -> Result<Response<Self::CopyStateStream>, Status> {
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
-        let (own, to) = (self.internals.id(), NodeId(request.member_id));
-        if !self.internals.reader().members().members().any(|member| member.id == to) {
+        let (own, to) = (self.local.id(), NodeId(request.member_id));
+        if !self.local.reader().members().members().any(|member| member.id == to) {
             return Err(fail(&ServeError::UnsafeChange(UnsafeChange::Unknown)));
         }
-        if request.from_leader && self.internals.status().leader != Some(own) {
+        if request.from_leader && self.local.status().leader != Some(own) {
             return Err(fail(&ServeError::NotLeader));
         }
-        let copy = self.internals.copy_state().await.map_err(|error| fail(&error))?;
+        let copy = self.local.copy_state().await.map_err(|error| fail(&error))?;
         if copy.header().position.index < Index(request.least_index) {
             return Err(Status::failed_precondition("this member is behind the one that asks"));
         }
-        Ok(Response::new(Box::pin(Receiver(state_copy::stream(&self.internals, copy, to)))))
+        Ok(Response::new(Box::pin(Receiver(state_copy::stream(&self.local, copy, to)))))
     }
 
     async fn forward_lease_keep_alive(
@@ -233,7 +233,7 @@ impl Peer for PeerApi {
     ) -> Result<Response<wire::ForwardLeaseKeepAliveResponse>, Status> {
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
-        let ttl = self.internals.lease_renew_here(LeaseId(request.id)).await;
+        let ttl = self.local.lease_renew_here(LeaseId(request.id)).await;
         let ttl = ttl.map_err(|error| fail(&error))?;
         Ok(Response::new(wire::ForwardLeaseKeepAliveResponse { ttl }))
     }
@@ -245,16 +245,13 @@ impl Peer for PeerApi {
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
         let id = LeaseId(request.id);
-        let millis = self.internals.lease_remaining_here(id).await.map_err(|error| fail(&error))?;
-        let found = millis.and_then(|ms| self.internals.reader().lease(id).map(|l| (ms, l)));
+        let millis = self.local.lease_remaining_here(id).await.map_err(|error| fail(&error))?;
+        let found = millis.and_then(|ms| self.local.reader().lease(id).map(|l| (ms, l)));
         let (ttl, granted_ttl) = found.map_or((-1, 0), |(millis, lease)| {
             (i64::try_from(millis / 1000).unwrap_or(i64::MAX), lease.granted_seconds)
         });
-        let keys = if request.keys && ttl >= 0 {
-            self.internals.reader().lease_keys(id)
-        } else {
-            Vec::new()
-        };
+        let keys =
+            if request.keys && ttl >= 0 { self.local.reader().lease_keys(id) } else { Vec::new() };
         Ok(Response::new(wire::ForwardLeaseTimeToLiveResponse { ttl, granted_ttl, keys }))
     }
 
@@ -267,9 +264,9 @@ impl Peer for PeerApi {
         // An earlier release names no user, so its request succeeds only while authentication is off.
         let by =
             Principal { user: request.user, credential: request.credential.unwrap_or_default() };
-        self.internals.promote_here(NodeId(request.id), &by).await.map_err(|error| fail(&error))?;
+        self.local.promote_here(NodeId(request.id), &by).await.map_err(|error| fail(&error))?;
         Ok(Response::new(wire::ForwardMemberPromoteResponse {
-            applied_index: self.internals.status().applied.index.0,
+            applied_index: self.local.status().applied.index.0,
         }))
     }
 }

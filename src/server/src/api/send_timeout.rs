@@ -22,13 +22,13 @@ pub(super) fn too_slow() -> Status {
 }
 
 /// The patience with one client during one response.
-pub(super) struct Patience {
+pub(super) struct SendTimeout {
     runtime: Runtime,
     waited: Duration,
     taken: u64,
 }
 
-impl Patience {
+impl SendTimeout {
     pub(super) fn new(runtime: &Runtime) -> Self {
         Self { runtime: runtime.clone(), waited: Duration::ZERO, taken: 0 }
     }
@@ -77,13 +77,14 @@ mod tests {
 
     #[test]
     fn short_pauses_add_up_and_bytes_give_more_time() {
-        let patience = Tokio::start(Settings::default(), async |runtime| Patience::new(&runtime));
-        let mut patience = patience.expect("a runtime");
-        patience.waited = PAUSE_MAX - Duration::from_secs(1);
-        assert_eq!(patience.left(), Duration::from_secs(1));
-        patience.taken = 10 * BYTES_PER_SECOND_MIN;
-        assert_eq!(patience.left(), Duration::from_secs(11));
-        patience.waited += Duration::from_secs(60);
-        assert_eq!(patience.left(), Duration::ZERO);
+        let send_timeout =
+            Tokio::start(Settings::default(), async |runtime| SendTimeout::new(&runtime));
+        let mut send_timeout = send_timeout.expect("a runtime");
+        send_timeout.waited = PAUSE_MAX - Duration::from_secs(1);
+        assert_eq!(send_timeout.left(), Duration::from_secs(1));
+        send_timeout.taken = 10 * BYTES_PER_SECOND_MIN;
+        assert_eq!(send_timeout.left(), Duration::from_secs(11));
+        send_timeout.waited += Duration::from_secs(60);
+        assert_eq!(send_timeout.left(), Duration::ZERO);
     }
 }

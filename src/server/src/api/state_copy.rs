@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use mainstay_proto::internal as wire;
-use mainstay_runtime::Lane;
+use mainstay_runtime::Executor;
 use mainstay_store::codec::chunks::{copy_envelope, encode_chunk};
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_types::{ConnectionId, NodeId};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::frontend::{Internals, Sliced};
+use crate::frontend::{Chunked, LocalMember};
 
 /// The number of parts that may wait for the network.
 const PARTS_MAX: usize = 2;
@@ -22,17 +22,17 @@ const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// Starts to send a copy. It reads the next part only when the other member has taken an earlier one.
 pub(super) fn stream(
-    internals: &Internals,
+    local: &LocalMember,
     copy: Sender,
     to: NodeId,
 ) -> mpsc::Receiver<Result<wire::SnapshotChunk, Status>> {
     let (parts, stream) = mpsc::channel(PARTS_MAX);
-    let envelope = copy_envelope(copy.header(), internals.id(), to);
+    let envelope = copy_envelope(copy.header(), local.id(), to);
     let index = copy.header().position.index.0;
     tracing::info!(to = format!("{:x}", to.0), index, "sending a copy of the state");
-    let reader = internals.clone();
-    internals.runtime().spawn(Lane::Serve, "copy state", async move {
-        let mut copy = Sliced::new(&reader, ConnectionId(0), copy);
+    let reader = local.clone();
+    local.runtime().spawn(Executor::Serve, "copy state", async move {
+        let mut copy = Chunked::new(&reader, ConnectionId(0), copy);
         // An error means that the member stops.
         while let Ok(Some(part)) = copy.next(Sender::next_chunk).await {
             let part = Ok(encode_chunk(part, &envelope));

@@ -6,8 +6,8 @@
 //! to the error type of the client library. We send `Unknown` as well. Comments in the table mark these errors.
 
 use mainstay_store::auth::jwt::JwtError;
-use mainstay_store::cluster::{Undowngradable, UnsafeChange};
-use mainstay_store::command::Refusal;
+use mainstay_store::cluster::{DowngradeError, UnsafeChange};
+use mainstay_store::command::Rejection;
 use mainstay_store::machine::backup::NAME_BYTES_MAX;
 use tonic::{Code, Status};
 
@@ -16,7 +16,7 @@ use crate::common::ServeError;
 /// Makes the status of a failed request.
 pub fn status(error: &ServeError) -> Status {
     let (code, text) = match error {
-        ServeError::Refused(refusal, _) => return refused(refusal),
+        ServeError::Rejected(rejection, _) => return rejected(rejection),
         ServeError::NoSpaceForCopy(..) => {
             return Status::resource_exhausted(format!("mainstay: {error}"));
         }
@@ -69,7 +69,7 @@ pub fn status(error: &ServeError) -> Status {
             (Code::Unknown, "auth: token signing attempted with verify-only key")
         }
         // Either tokens are switched off, or signing failed with a key that worked at the start.
-        ServeError::Unsigned(_) => return refused(&Refusal::AuthFailed),
+        ServeError::Unsigned(_) => return rejected(&Rejection::AuthFailed),
         ServeError::NotPrimaryLessor => (Code::Unknown, "not a primary lessor"),
         ServeError::UnsafeChange(UnsafeChange::NotEnoughStarted) => {
             (Code::Unknown, "etcdserver: re-configuration failed due to not enough started members")
@@ -80,19 +80,19 @@ pub fn status(error: &ServeError) -> Status {
         ServeError::UnsafeChange(UnsafeChange::Unknown) => {
             (Code::NotFound, "etcdserver: member not found")
         }
-        ServeError::Undowngradable(Undowngradable::Format) => {
+        ServeError::DowngradeError(DowngradeError::Format) => {
             (Code::InvalidArgument, "etcdserver: wrong downgrade target version format")
         }
-        ServeError::Undowngradable(Undowngradable::Target) => {
+        ServeError::DowngradeError(DowngradeError::Target) => {
             (Code::InvalidArgument, "etcdserver: invalid downgrade target version")
         }
-        ServeError::Undowngradable(Undowngradable::Running) => {
+        ServeError::DowngradeError(DowngradeError::Running) => {
             (Code::FailedPrecondition, "etcdserver: cluster has a downgrade job in progress")
         }
-        ServeError::Undowngradable(Undowngradable::NoVersion) => {
+        ServeError::DowngradeError(DowngradeError::NoVersion) => {
             (Code::FailedPrecondition, "etcdserver: cluster version not found during downgrade")
         }
-        ServeError::Undowngradable(Undowngradable::NotRunning) => {
+        ServeError::DowngradeError(DowngradeError::NotRunning) => {
             (Code::FailedPrecondition, "etcdserver: no inflight downgrade job")
         }
         ServeError::UnsafeChange(UnsafeChange::LearnerNotReady) => {
@@ -105,76 +105,82 @@ pub fn status(error: &ServeError) -> Status {
 const LEARNER_NOT_READY: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
 
-/// Makes the status of a refusal by the state machine.
-pub fn refused(refusal: &Refusal) -> Status {
+/// Makes the status of a rejection by the state machine.
+pub fn rejected(rejection: &Rejection) -> Status {
     use Code::{
         DataLoss, FailedPrecondition, InvalidArgument, NotFound, OutOfRange, PermissionDenied,
         ResourceExhausted, Unavailable, Unknown,
     };
-    let (code, text) = match refusal {
-        Refusal::Compacted(_) => (OutOfRange, COMPACTED),
-        Refusal::FutureRevision => {
+    let (code, text) = match rejection {
+        Rejection::Compacted(_) => (OutOfRange, COMPACTED),
+        Rejection::FutureRevision => {
             (OutOfRange, "etcdserver: mvcc: required revision is a future revision")
         }
-        Refusal::KeyNotFound => (InvalidArgument, "etcdserver: key not found"),
-        Refusal::KeyNotProvided => (InvalidArgument, "etcdserver: key is not provided"),
-        Refusal::ValueProvided => (InvalidArgument, "etcdserver: value is provided"),
-        Refusal::LeaseProvided => (InvalidArgument, "etcdserver: lease is provided"),
-        Refusal::LeaseNotFound => (NotFound, "etcdserver: requested lease not found"),
-        Refusal::LeaseExists => (FailedPrecondition, "etcdserver: lease already exists"),
-        Refusal::LeaseTtlTooLarge => (OutOfRange, "etcdserver: too large lease TTL"),
-        Refusal::DuplicateKey => {
+        Rejection::KeyNotFound => (InvalidArgument, "etcdserver: key not found"),
+        Rejection::KeyNotProvided => (InvalidArgument, "etcdserver: key is not provided"),
+        Rejection::ValueProvided => (InvalidArgument, "etcdserver: value is provided"),
+        Rejection::LeaseProvided => (InvalidArgument, "etcdserver: lease is provided"),
+        Rejection::LeaseNotFound => (NotFound, "etcdserver: requested lease not found"),
+        Rejection::LeaseExists => (FailedPrecondition, "etcdserver: lease already exists"),
+        Rejection::LeaseTtlTooLarge => (OutOfRange, "etcdserver: too large lease TTL"),
+        Rejection::DuplicateKey => {
             (InvalidArgument, "etcdserver: duplicate key given in txn request")
         }
-        Refusal::TooManyOps => (InvalidArgument, "etcdserver: too many operations in txn request"),
-        Refusal::InvalidSort => (InvalidArgument, "etcdserver: invalid sort option"),
-        Refusal::NoSpace => (ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
-        Refusal::Corrupt => (DataLoss, "etcdserver: corrupt cluster"),
-        Refusal::Damaged => (DataLoss, "etcdserver: corrupt cluster"),
-        Refusal::PermissionDenied => (PermissionDenied, "etcdserver: permission denied"),
-        Refusal::UserEmpty => (InvalidArgument, "etcdserver: user name is empty"),
-        Refusal::AuthOldRevision => (InvalidArgument, "etcdserver: revision of auth store is old"),
-        Refusal::AuthNotEnabled => {
+        Rejection::TooManyOps => {
+            (InvalidArgument, "etcdserver: too many operations in txn request")
+        }
+        Rejection::InvalidSort => (InvalidArgument, "etcdserver: invalid sort option"),
+        Rejection::NoSpace => (ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
+        Rejection::Corrupt => (DataLoss, "etcdserver: corrupt cluster"),
+        Rejection::Damaged => (DataLoss, "etcdserver: corrupt cluster"),
+        Rejection::PermissionDenied => (PermissionDenied, "etcdserver: permission denied"),
+        Rejection::UserEmpty => (InvalidArgument, "etcdserver: user name is empty"),
+        Rejection::AuthOldRevision => {
+            (InvalidArgument, "etcdserver: revision of auth store is old")
+        }
+        Rejection::AuthNotEnabled => {
             (FailedPrecondition, "etcdserver: authentication is not enabled")
         }
-        Refusal::AuthFailed => {
+        Rejection::AuthFailed => {
             (InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
         }
         // NB: etcd declares no code for this error. So its server sends `Unknown`, and the text has no prefix.
-        Refusal::NoPasswordUser => {
+        Rejection::NoPasswordUser => {
             (Unknown, "auth: authentication failed, password was given for no password user")
         }
-        Refusal::InvalidAuthManagement => (InvalidArgument, "etcdserver: invalid auth management"),
-        Refusal::RootUserMissing => (FailedPrecondition, "etcdserver: root user does not exist"),
-        Refusal::RootRoleMissing => {
+        Rejection::InvalidAuthManagement => {
+            (InvalidArgument, "etcdserver: invalid auth management")
+        }
+        Rejection::RootUserMissing => (FailedPrecondition, "etcdserver: root user does not exist"),
+        Rejection::RootRoleMissing => {
             (FailedPrecondition, "etcdserver: root user does not have root role")
         }
-        Refusal::UserExists => (FailedPrecondition, "etcdserver: user name already exists"),
-        Refusal::UserNotFound => (FailedPrecondition, "etcdserver: user name not found"),
-        Refusal::RoleEmpty => (InvalidArgument, "etcdserver: role name is empty"),
-        Refusal::RoleExists => (FailedPrecondition, "etcdserver: role name already exists"),
-        Refusal::RoleNotFound => (FailedPrecondition, "etcdserver: role name not found"),
-        Refusal::RoleNotGranted => {
+        Rejection::UserExists => (FailedPrecondition, "etcdserver: user name already exists"),
+        Rejection::UserNotFound => (FailedPrecondition, "etcdserver: user name not found"),
+        Rejection::RoleEmpty => (InvalidArgument, "etcdserver: role name is empty"),
+        Rejection::RoleExists => (FailedPrecondition, "etcdserver: role name already exists"),
+        Rejection::RoleNotFound => (FailedPrecondition, "etcdserver: role name not found"),
+        Rejection::RoleNotGranted => {
             (FailedPrecondition, "etcdserver: role is not granted to the user")
         }
-        Refusal::PermissionNotGiven => (InvalidArgument, "etcdserver: permission not given"),
-        Refusal::PermissionNotGranted => {
+        Rejection::PermissionNotGiven => (InvalidArgument, "etcdserver: permission not given"),
+        Rejection::PermissionNotGranted => {
             (FailedPrecondition, "etcdserver: permission is not granted to the role")
         }
-        Refusal::MemberNotFound => (NotFound, "etcdserver: member not found"),
-        Refusal::MemberIdExists => (FailedPrecondition, "etcdserver: member ID already exist"),
-        Refusal::PeerUrlsExist => (FailedPrecondition, "etcdserver: Peer URLs already exists"),
-        Refusal::NotLearner => {
+        Rejection::MemberNotFound => (NotFound, "etcdserver: member not found"),
+        Rejection::MemberIdExists => (FailedPrecondition, "etcdserver: member ID already exist"),
+        Rejection::PeerUrlsExist => (FailedPrecondition, "etcdserver: Peer URLs already exists"),
+        Rejection::NotLearner => {
             (FailedPrecondition, "etcdserver: can only promote a learner member")
         }
-        Refusal::LearnerNotReady => (FailedPrecondition, LEARNER_NOT_READY),
-        Refusal::TooManyLearners => {
+        Rejection::LearnerNotReady => (FailedPrecondition, LEARNER_NOT_READY),
+        Rejection::TooManyLearners => {
             (FailedPrecondition, "etcdserver: too many learner members in cluster")
         }
-        Refusal::NotEnoughStarted => {
+        Rejection::NotEnoughStarted => {
             (Unknown, "etcdserver: re-configuration failed due to not enough started members")
         }
-        Refusal::UnhealthyCluster => (Unavailable, "etcdserver: unhealthy cluster"),
+        Rejection::UnhealthyCluster => (Unavailable, "etcdserver: unhealthy cluster"),
     };
     Status::new(code, text)
 }
@@ -186,20 +192,20 @@ pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compac
 /// this member.
 pub fn read_back(status: &Status) -> Option<ServeError> {
     let zero = mainstay_types::Revision(0);
-    let refusals = [
-        Refusal::MemberNotFound,
-        Refusal::NotLearner,
-        Refusal::LearnerNotReady,
-        Refusal::NotEnoughStarted,
-        Refusal::UserEmpty,
-        Refusal::UserNotFound,
-        Refusal::AuthOldRevision,
-        Refusal::PermissionDenied,
+    let rejections = [
+        Rejection::MemberNotFound,
+        Rejection::NotLearner,
+        Rejection::LearnerNotReady,
+        Rejection::NotEnoughStarted,
+        Rejection::UserEmpty,
+        Rejection::UserNotFound,
+        Rejection::AuthOldRevision,
+        Rejection::PermissionDenied,
     ];
-    refusals
+    rejections
         .into_iter()
-        .find(|refusal| refused(refusal).message() == status.message())
-        .map(|refusal| ServeError::Refused(refusal, zero))
+        .find(|rejection| rejected(rejection).message() == status.message())
+        .map(|rejection| ServeError::Rejected(rejection, zero))
 }
 
 /// Makes the status of a request with a malformed list of URLs.

@@ -26,7 +26,7 @@ use mainstay_proto::etcdserverpb::watch_create_request::FilterType;
 use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 use mainstay_proto::watch_server::Watch;
 use mainstay_proto::{EVENTS_FIELD, EncodedWatchResponse, WatchHead, etcdserverpb as pb, mvccpb};
-use mainstay_runtime::{Instant, Lane};
+use mainstay_runtime::{Executor, Instant};
 use mainstay_store::command::{KeyRange, KeyValue};
 use mainstay_store::watch::{Delivery, Encoded, RegisterError, WatchSpec};
 use mainstay_types::Revision;
@@ -36,9 +36,9 @@ use tokio::sync::{Notify, mpsc};
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Api, Kind, convert, fail, status, wants_leader};
+use super::{Api, ServedBy, convert, fail, status, wants_leader};
 use crate::common::ServeError;
-use crate::frontend::{GiveWay, NotWatched, WatchStream};
+use crate::frontend::{WatchError, WatchStream, YieldNow};
 
 /// The number of responses that may wait for a slow client.
 const RESPONSES_MAX: usize = 16;
@@ -73,8 +73,8 @@ impl Watch for Api {
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let caller = self.admit(&request, Kind::Voter).await?;
-        self.handle.trust().map_err(fail)?;
+        let caller = self.admit(&request, ServedBy::Voter).await?;
+        self.handle.check_not_corrupt().map_err(fail)?;
         let wants_leader = wants_leader(&request);
         let (responses, stream) = mpsc::channel(RESPONSES_MAX);
         let due = Arc::new(Notify::new());
@@ -85,7 +85,7 @@ impl Watch for Api {
         let session = Box::pin(session.run(request.into_inner(), wants_leader));
         match starter.flatten() {
             Some(connection) => connection.start(session),
-            None => drop(self.handle.runtime().spawn(Lane::Serve, "watch", session)),
+            None => drop(self.handle.runtime().spawn(Executor::Serve, "watch", session)),
         }
         let messages = Messages::new(stream);
         let uncopied = messages.uncopied(write_in_parts);
@@ -121,14 +121,14 @@ impl Api {
 
     /// Waits until this member has had no leader for so long that a stream that requires a leader ends.
     pub(super) async fn leaderless(&self) {
-        let patience = self.handle.limits().election_timeout * LEADERLESS_TIMEOUTS;
+        let send_timeout = self.handle.limits().election_timeout * LEADERLESS_TIMEOUTS;
         let clock = self.handle.runtime();
         let mut member = self.handle.watch_status();
         let mut since: Option<Instant> = None;
         loop {
             let (now, leaderless) = (clock.now(), member.borrow_and_update().leader.is_none());
             since = leaderless.then(|| since.unwrap_or(now));
-            let left = since.map(|since| (since + patience).saturating_since(now));
+            let left = since.map(|since| (since + send_timeout).saturating_since(now));
             tokio::select! {
                 biased;
                 () = clock.sleep(left.unwrap_or_default()), if left.is_some() => return,
@@ -161,7 +161,7 @@ impl Session {
         let mut reading = true;
         let mut member = self.api.handle.watch_status();
         let mut leaderless_since: Option<Instant> = None;
-        let patience = self.api.handle.limits().election_timeout * LEADERLESS_TIMEOUTS;
+        let send_timeout = self.api.handle.limits().election_timeout * LEADERLESS_TIMEOUTS;
         loop {
             let now = clock.now();
             let mut wake = next_progress;
@@ -170,12 +170,12 @@ impl Session {
                 let leaderless = member.borrow().leader.is_none();
                 leaderless_since = leaderless.then(|| leaderless_since.unwrap_or(now));
                 if let Some(since) = leaderless_since {
-                    if now - since >= patience {
+                    if now - since >= send_timeout {
                         let lost = Err(fail(ServeError::NoLeader));
                         let _ = self.responses.send(lost).await;
                         return;
                     }
-                    wake = wake.min(since + patience);
+                    wake = wake.min(since + send_timeout);
                 }
             }
             let done = tokio::select! {
@@ -224,7 +224,11 @@ impl Session {
 
     /// Returns an error if the client has to continue at another member.
     fn may_continue(&self) -> Result<(), ServeError> {
-        if self.api.handle.is_ending() { Err(ServeError::Stopped) } else { self.api.handle.trust() }
+        if self.api.handle.is_ending() {
+            Err(ServeError::Stopped)
+        } else {
+            self.api.handle.check_not_corrupt()
+        }
     }
 
     /// Ends the stream if there is an error.
@@ -291,14 +295,14 @@ impl Session {
                 created: true,
                 canceled: true,
                 cancel_reason: match error {
-                    NotWatched::Denied(error) => status::as_text(&fail(error)),
-                    NotWatched::Unusable(RegisterError::EmptyRange) => {
+                    WatchError::Denied(error) => status::as_text(&fail(error)),
+                    WatchError::Unusable(RegisterError::EmptyRange) => {
                         "mvcc: watcher range is empty".to_owned()
                     }
-                    NotWatched::Unusable(RegisterError::NegativeStart) => {
+                    WatchError::Unusable(RegisterError::NegativeStart) => {
                         status::COMPACTED.to_owned()
                     }
-                    NotWatched::Unusable(RegisterError::DuplicateId) => {
+                    WatchError::Unusable(RegisterError::DuplicateId) => {
                         "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
                     }
                 },
@@ -321,10 +325,10 @@ impl Session {
             let (taken, ended) = self.watchers.take(most);
             // A busy stream may never come to look at the member's status.
             self.end_on(self.may_continue()).await?;
-            for (watch_id, refusal) in ended {
+            for (watch_id, rejection) in ended {
                 self.send(WatchHead {
                     canceled: true,
-                    cancel_reason: status::as_text(&status::refused(&refusal)),
+                    cancel_reason: status::as_text(&status::rejected(&rejection)),
                     ..self.head(watch_id, self.api.handle.revision())
                 })
                 .await?;
@@ -392,7 +396,7 @@ impl Session {
             let extended = prev_kv.then(|| event.extended(extend)).flatten();
             encoded.push(extended.unwrap_or_else(|| event.wire().clone()));
             if at % EVENTS_PER_TURN == 0 {
-                GiveWay::default().await;
+                YieldNow::default().await;
             }
         }
         let response = EncodedWatchResponse { head, events: encoded, ..Default::default() };

@@ -96,8 +96,8 @@ pub(crate) fn count(metrics: &Metrics, applied: &Applied) {
     for (_, changes) in &applied.events {
         let events = match changes {
             Changes::Listed(events) => events,
-            Changes::Erased(erased) => {
-                deleted += erased.keys;
+            Changes::LazyDeleted(lazily_deleted) => {
+                deleted += lazily_deleted.keys;
                 continue;
             }
         };

@@ -2,10 +2,10 @@
 //!
 //! Invariants:
 //! - A password leaves this module only as a bcrypt hash, and it is never logged.
-//! - Hashing takes a tenth of a second of processor time, so it runs on workers. Other requests do not wait for
+//! - Hashing takes a tenth of a second of CPU time, so it runs on workers. Other requests do not wait for
 //!   it, and connections take turns. The workers have the normal priority, because clients wait for them. There are only a
-//!   few, so they leave processor time to the other threads.
-//! - If an entry makes a token invalid, this module refuses the token with every table of users that has the entry.
+//!   few, so they leave CPU time to the other threads.
+//! - If an entry makes a token invalid, this module rejects the token with every table of users that has the entry.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use std::time::Duration;
 use mainstay_runtime::{Instant, Runtime};
 use mainstay_store::auth::jwt::{Jwt, JwtError};
 use mainstay_store::auth::{Auth, Change, Identity, Known, TOKEN_LETTERS, Tokens, token_index};
-use mainstay_store::command::{Refusal, Secret};
+use mainstay_store::command::{Rejection, Secret};
 use mainstay_types::{ConnectionId, Index, Revision};
 
 use super::error::ServeError;
-use super::worker_pool::Crew;
+use super::worker_pool::WorkerPool;
 
 /// The maximum length of a password. bcrypt ignores all further bytes.
 const PASSWORD_BYTES_MAX: usize = 72;
@@ -30,7 +30,7 @@ const TOKEN_LENGTH: usize = 16;
 
 /// A request's proof of its sender's identity.
 #[derive(Clone, Debug, Default)]
-pub enum Proof {
+pub enum Credentials {
     /// No proof.
     #[default]
     Nothing,
@@ -63,7 +63,7 @@ impl TokenKind {
 pub(crate) struct Authentication {
     tokens: TokenKind,
     bcrypt_cost: u32,
-    workers: Crew,
+    workers: WorkerPool,
 }
 
 impl std::fmt::Debug for Authentication {
@@ -74,10 +74,10 @@ impl std::fmt::Debug for Authentication {
 
 impl Authentication {
     pub(crate) fn new(runtime: &Runtime, tokens: TokenKind, bcrypt_cost: u32) -> Self {
-        // With more workers than processors, hashing would not be faster, but the other threads would get less time.
-        let count = runtime.processors().min(WORKERS_MAX);
+        // With more workers than CPUs, hashing would not be faster, but the other threads would get less time.
+        let count = runtime.cpus().min(WORKERS_MAX);
         let workers = (0..count).map(|_| runtime.computer("passwords", false)).collect();
-        Self { tokens, bcrypt_cost, workers: Crew::new(workers) }
+        Self { tokens, bcrypt_cost, workers: WorkerPool::new(workers) }
     }
 
     /// Adds the tokens that entries have made.
@@ -91,21 +91,21 @@ impl Authentication {
     }
 
     /// Returns the index that this member must have applied before it can know a token.
-    pub(crate) fn made_at(&self, proof: &Proof) -> Option<Index> {
+    pub(crate) fn made_at(&self, proof: &Credentials) -> Option<Index> {
         match (&self.tokens, proof) {
-            (TokenKind::Simple(_), Proof::Token(token)) => token_index(&token.0),
+            (TokenKind::Simple(_), Credentials::Token(token)) => token_index(&token.0),
             _ => None,
         }
     }
 
     /// Tells whether a signed token was issued for a newer table of users than that at `revision`.
-    pub(crate) fn is_ahead(&self, proof: &Proof, revision: impl FnOnce() -> u64) -> bool {
+    pub(crate) fn is_ahead(&self, proof: &Credentials, revision: impl FnOnce() -> u64) -> bool {
         self.binding(proof).is_some_and(|(_, issued)| issued > revision())
     }
 
-    fn binding(&self, proof: &Proof) -> Option<(u32, u64)> {
+    fn binding(&self, proof: &Credentials) -> Option<(u32, u64)> {
         match (&self.tokens, proof) {
-            (TokenKind::Signed(_), Proof::Token(token)) => Jwt::binding(&token.0),
+            (TokenKind::Signed(_), Credentials::Token(token)) => Jwt::binding(&token.0),
             _ => None,
         }
     }
@@ -114,7 +114,7 @@ impl Authentication {
     /// a signed token, it has the revision at which the token was made.
     pub(crate) fn identify(
         &self,
-        proof: &Proof,
+        proof: &Credentials,
         auth: &Auth,
         runtime: &Runtime,
     ) -> Result<Identity, ServeError> {
@@ -123,23 +123,23 @@ impl Authentication {
         }
         let now = |user: String| Identity { user, revision: auth.revision() };
         let known = match (proof, &self.tokens) {
-            (Proof::Nothing, _) => return Ok(Identity::default()),
-            (Proof::Certificate(name), _) => return Ok(now(name.clone())),
-            (Proof::Known(known), _) => return Ok(auth.renewed(known)),
-            (Proof::Token(token), TokenKind::Simple(tokens)) => {
+            (Credentials::Nothing, _) => return Ok(Identity::default()),
+            (Credentials::Certificate(name), _) => return Ok(now(name.clone())),
+            (Credentials::Known(known), _) => return Ok(auth.renewed(known)),
+            (Credentials::Token(token), TokenKind::Simple(tokens)) => {
                 lock(tokens).user(&token.0, auth, runtime.now().0).map(now)
             }
-            (Proof::Token(token), TokenKind::Signed(jwt)) => {
+            (Credentials::Token(token), TokenKind::Signed(jwt)) => {
                 std::str::from_utf8(&token.0).ok().and_then(|text| jwt.verify(text, runtime.wall()))
             }
-            (Proof::Token(_), TokenKind::Disabled) => None,
+            (Credentials::Token(_), TokenKind::Disabled) => None,
         };
         let who = known.ok_or(ServeError::InvalidToken)?;
         // A restore lowers the auth revision, so the revision alone does not show that the password has changed.
         let binding = self.binding(proof);
         let has_changed = binding.is_some_and(|(bound, _)| bound != auth.credential(&who.user));
         if has_changed || auth.has_revoked(&who) {
-            return Err(ServeError::Refused(Refusal::AuthOldRevision, Revision(0)));
+            return Err(ServeError::Rejected(Rejection::AuthOldRevision, Revision(0)));
         }
         Ok(who)
     }

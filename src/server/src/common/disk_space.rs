@@ -1,4 +1,4 @@
-//! Free disk space, the store's quota, and the NOSPACE alarm. The member refuses a write before it can fail for
+//! Free disk space, the store's quota, and the NOSPACE alarm. The member rejects a write before it can fail for
 //! lack of space.
 //!
 //! If a write to the log or the store fails, the process ends, because only a restart can find out what is on
@@ -11,7 +11,7 @@
 //! # When the alarm is raised
 //!
 //! A disk is *short* when its free space falls below a reserve, until it has somewhat more than that again. The
-//! reserve follows the size of the disk ([`Shares`]), because a fixed reserve would refuse every write on a small
+//! reserve follows the size of the disk ([`Shares`]), because a fixed reserve would reject every write on a small
 //! disk.
 //!
 //! Deletes and compactions free pages inside the store's file, and the disk stays as full as before. But a store with many free
@@ -26,14 +26,14 @@
 //! after that, the cluster may need that one, and then it raises the alarm.
 //!
 //! A disk is *out* of space when almost nothing is free ([`OUT_BYTES`]), usually because another program filled
-//! it. Then even writing the alarm's own log entry might fail. A member that the cluster needs then refuses every
+//! it. Then even writing the alarm's own log entry might fail. A member that the cluster needs then rejects every
 //! request that causes a write, immediately and without the alarm. It still serves reads. Applied changes stay in
 //! memory until there is space (`store_writer.rs`).
 //!
 //! # When the alarm is cleared
 //!
 //! etcd's alarm stays until an operator runs `alarm disarm`. Here, a member clears the alarm that it raised for
-//! its disk or its quota, so that no cluster refuses writes without need. Two conditions must hold:
+//! its disk or its quota, so that no cluster rejects writes without need. Two conditions must hold:
 //! - The disk is not short, or the cluster does not need this member.
 //! - The store is below its quota by a tenth or 64 MiB, whichever is less.
 //!
@@ -55,7 +55,7 @@ use mainstay_raft::Payload;
 use mainstay_runtime::Disk;
 use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
 use mainstay_store::command::{AlarmAction, Command, Op};
-use mainstay_store::datadir::Places;
+use mainstay_store::datadir::DataDirPaths;
 use mainstay_types::NodeId;
 use tokio::sync::Notify;
 
@@ -76,9 +76,9 @@ pub struct Shares {
 
 impl Shares {
     /// Divides the smaller one of the disks that contain the log and the store.
-    pub fn of(disk: &dyn Disk, places: &Places) -> Self {
+    pub fn of(disk: &dyn Disk, paths: &DataDirPaths) -> Self {
         let size = |dir| disk.size_bytes(dir).unwrap_or(u64::MAX);
-        Self::by_size(size(&places.log).min(size(&places.stores)))
+        Self::by_size(size(&paths.log).min(size(&paths.stores)))
     }
 
     fn by_size(size: u64) -> Self {
@@ -121,8 +121,8 @@ pub struct DiskSpace {
     /// The bytes that may be written before the next check has to come early.
     left: AtomicI64,
     short: AtomicBool,
-    /// This member refuses writes, because the disk is short and the cluster needs this member.
-    refuses: AtomicBool,
+    /// This member rejects writes, because the disk is short and the cluster needs this member.
+    rejects: AtomicBool,
     look: Notify,
 }
 
@@ -136,20 +136,20 @@ impl DiskSpace {
             left: AtomicI64::new(i64::MAX),
             // A restart does not end the shortage. The disk must first have enough free space again.
             short: AtomicBool::new(alarm_is_on),
-            refuses: AtomicBool::new(false),
+            rejects: AtomicBool::new(false),
             look: Notify::new(),
         }
     }
 
-    /// Tells whether this member refuses writes for lack of space.
-    pub(crate) fn refuses(&self) -> bool {
-        self.refuses.load(Ordering::Relaxed)
+    /// Tells whether this member rejects writes for lack of space.
+    pub(crate) fn rejects(&self) -> bool {
+        self.rejects.load(Ordering::Relaxed)
     }
 
     /// Tells whether this member must not write any entry, not even one that frees space. The write could fail and
     /// stop this member, and then it could not serve reads either.
     pub(crate) fn is_out(&self) -> bool {
-        self.refuses() && self.free.load(Ordering::Relaxed) < OUT_BYTES
+        self.rejects() && self.free.load(Ordering::Relaxed) < OUT_BYTES
     }
 
     /// Tells whether the disk is short.
@@ -180,9 +180,9 @@ impl DiskSpace {
         self.shares.with_reusable(self.reusable.load(Ordering::Relaxed))
     }
 
-    /// Starts or stops refusing writes.
-    pub(crate) fn set_refuses(&self, refuses: bool) {
-        self.refuses.store(refuses, Ordering::Relaxed);
+    /// Starts or stops rejecting writes.
+    pub(crate) fn set_rejects(&self, rejects: bool) {
+        self.rejects.store(rejects, Ordering::Relaxed);
     }
 
     /// Completes when so much was written that the next check must come early.

@@ -2,8 +2,8 @@
 //! depend on gRPC.
 
 use mainstay_store::auth::jwt::JwtError;
-use mainstay_store::cluster::{Undowngradable, UnsafeChange};
-use mainstay_store::command::Refusal;
+use mainstay_store::cluster::{DowngradeError, UnsafeChange};
+use mainstay_store::command::Rejection;
 use mainstay_types::Revision;
 
 /// The reason for not serving a request.
@@ -12,9 +12,9 @@ use mainstay_types::Revision;
 /// Every other variant means that the write was not applied and never will be.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServeError {
-    /// The state machine refused the request at this revision.
+    /// The state machine rejected the request at this revision.
     #[error("{0}")]
-    Refused(Refusal, Revision),
+    Rejected(Rejection, Revision),
     /// No leader is known.
     #[error("no leader")]
     NoLeader,
@@ -89,5 +89,5 @@ pub enum ServeError {
     UnsafeChange(UnsafeChange),
     /// The downgrade must not start.
     #[error("{0}")]
-    Undowngradable(Undowngradable),
+    DowngradeError(DowngradeError),
 }

@@ -13,20 +13,20 @@ use std::collections::{BTreeMap, VecDeque};
 use mainstay_types::ConnectionId;
 
 /// The queue. See the module's text.
-pub(crate) struct Turns<T> {
+pub(crate) struct FairQueue<T> {
     lines: BTreeMap<ConnectionId, VecDeque<T>>,
     /// The connections with items. The first one is next.
     order: VecDeque<ConnectionId>,
     len: usize,
 }
 
-impl<T> Default for Turns<T> {
+impl<T> Default for FairQueue<T> {
     fn default() -> Self {
         Self { lines: BTreeMap::new(), order: VecDeque::new(), len: 0 }
     }
 }
 
-impl<T> Turns<T> {
+impl<T> FairQueue<T> {
     /// Adds an item to the line of a connection.
     pub(crate) fn push(&mut self, of: ConnectionId, item: T) {
         let line = self.lines.entry(of).or_default();
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn a_connection_with_one_item_does_not_wait_for_all_items_of_another_one() {
-        let mut turns = Turns::default();
+        let mut turns = FairQueue::default();
         (0..1000).for_each(|item| turns.push(ConnectionId(1), item));
         turns.push(ConnectionId(2), 5000);
         turns.push(ConnectionId(3), 6000);

@@ -11,7 +11,7 @@ pub(crate) mod store_cleanup;
 pub(crate) mod timeout_cause;
 pub(crate) mod worker_pool;
 
-pub use authentication::Proof;
+pub use authentication::Credentials;
 pub(crate) use authentication::{Authentication, TokenKind};
 pub use disk_space::{DiskSpace, Shares};
 pub use error::ServeError;

@@ -26,13 +26,13 @@ impl RequestIds {
         RequestId { member: self.member, boot: self.boot, sequence }
     }
 
-    /// Returns the id that Raft uses when it refuses this member's proposal.
+    /// Returns the id that Raft uses when it rejects this member's proposal.
     pub(crate) fn proposal(id: RequestId) -> ProposalId {
         ProposalId { boot: id.boot, sequence: id.sequence }
     }
 
-    /// Returns the request id of a refused proposal, or `None` if an earlier start of this member proposed it.
-    pub(crate) fn refused(&self, id: ProposalId) -> Option<RequestId> {
+    /// Returns the request id of a rejected proposal, or `None` if an earlier start of this member proposed it.
+    pub(crate) fn rejected(&self, id: ProposalId) -> Option<RequestId> {
         let ProposalId { boot, sequence } = id;
         (boot == self.boot).then_some(RequestId { member: self.member, boot, sequence })
     }
@@ -58,10 +58,10 @@ mod tests {
                 let known: Vec<bool> = makers.iter().map(|other| other.made(id)).collect();
                 assert_eq!(known.iter().filter(|made| **made).count(), 1, "{id}");
                 assert!(known[i], "{id}");
-                assert_eq!(maker.refused(RequestIds::proposal(id)), Some(id));
+                assert_eq!(maker.rejected(RequestIds::proposal(id)), Some(id));
             }
         }
         let late = RequestIds::proposal(makers[0].next());
-        assert_eq!(makers[2].refused(late), None, "a refusal of an earlier start is no refusal");
+        assert_eq!(makers[2].rejected(late), None, "a refusal of an earlier start is no refusal");
     }
 }

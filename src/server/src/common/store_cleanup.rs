@@ -11,7 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mainstay_runtime::{Disk, Lane, OpenHow, Runtime, Worker, buggify};
+use mainstay_runtime::{Disk, Executor, OpenMode, Runtime, Worker, buggify};
 use mainstay_store::storage::Closing;
 use tracing::warn;
 
@@ -32,7 +32,7 @@ pub(crate) fn remove_when_closed(
     dir: PathBuf,
 ) {
     let (clock, disk, worker) = (runtime.clone(), runtime.disk(), worker.clone());
-    drop(runtime.spawn(Lane::Serve, "remove old store", async move {
+    drop(runtime.spawn(Executor::Serve, "remove old store", async move {
         while closing.as_ref().is_some_and(|closing| !closing.is_closed()) {
             clock.sleep(CLOSED_POLL).await;
         }
@@ -54,7 +54,7 @@ pub(crate) fn remove_when_closed(
 fn remove_a_part(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
     let step = buggify!("remove_little", 16 << 10, STEP_BYTES);
     for name in disk.list(dir)? {
-        let file = disk.open(&dir.join(name), OpenHow::Write)?;
+        let file = disk.open(&dir.join(name), OpenMode::Write)?;
         let len = file.len()?;
         if len > step {
             file.set_len(len - step)?;
@@ -76,7 +76,7 @@ mod tests {
         let (disk, all) = (Files, tempfile::tempdir().expect("a directory"));
         let dir = &all.path().join("old");
         disk.create_dir_all(dir).expect("made");
-        let file = disk.open(&dir.join("data.mdb"), OpenHow::Create).expect("made");
+        let file = disk.open(&dir.join("data.mdb"), OpenMode::Create).expect("made");
         file.set_len(2 * STEP_BYTES + 1).expect("extended");
         for left in [STEP_BYTES + 1, 1] {
             assert!(remove_a_part(&disk, dir).expect("shortened"));

@@ -13,7 +13,7 @@ use super::error::ServeError;
 
 /// The state of this member when writes are late.
 #[derive(Debug)]
-pub(crate) struct Lateness {
+pub(crate) struct TimeoutCause {
     pub(crate) own: NodeId,
     pub(crate) leader: Option<NodeId>,
     /// When this member last learned of a new leader.
@@ -24,7 +24,7 @@ pub(crate) struct Lateness {
     pub(crate) connected: BTreeMap<NodeId, Instant>,
 }
 
-impl Lateness {
+impl TimeoutCause {
     /// Returns the error for a write that came in at `since` and was taken by Raft.
     pub(crate) fn reason(&self, since: Instant) -> ServeError {
         let lost_leader = self.leader_since.is_some_and(|elected| {
@@ -56,10 +56,10 @@ mod tests {
     }
 
     /// Member 1 of three. It is connected to the members 2 and 3 since these times.
-    fn seen(leader: u64, leader_since: u64, connected: [Option<u64>; 2]) -> Lateness {
+    fn seen(leader: u64, leader_since: u64, connected: [Option<u64>; 2]) -> TimeoutCause {
         let connected = [2, 3].into_iter().zip(connected);
         let since = |(id, since): (u64, Option<u64>)| Some((NodeId(id), at(since?)));
-        Lateness {
+        TimeoutCause {
             own: NodeId(1),
             leader: (leader > 0).then_some(NodeId(leader)),
             leader_since: Some(at(leader_since)),

@@ -12,24 +12,24 @@ use mainstay_types::ConnectionId;
 use tokio::sync::oneshot;
 
 use super::error::ServeError;
-use super::fair_queue::Turns;
+use super::fair_queue::FairQueue;
 
 /// The workers. See the module's text.
-pub(crate) struct Crew {
-    members: Vec<Arc<Member>>,
-    waiting: Arc<Mutex<Turns<Job>>>,
+pub(crate) struct WorkerPool {
+    members: Vec<Arc<PoolWorker>>,
+    waiting: Arc<Mutex<FairQueue<Job>>>,
 }
 
 /// A worker that takes jobs from the queue.
-struct Member {
+struct PoolWorker {
     worker: Worker,
     /// How often the worker was told to take a job, and has not done so yet.
     told: AtomicUsize,
 }
 
-impl Member {
+impl PoolWorker {
     /// Tells the worker to take the job of the connection whose turn it is.
-    fn tell(self: &Arc<Self>, waiting: Arc<Mutex<Turns<Job>>>) {
+    fn tell(self: &Arc<Self>, waiting: Arc<Mutex<FairQueue<Job>>>) {
         self.told.fetch_add(1, Ordering::Relaxed);
         let member = self.clone();
         self.worker.run(move || {
@@ -46,13 +46,13 @@ impl Member {
     }
 }
 
-fn lock(waiting: &Mutex<Turns<Job>>) -> MutexGuard<'_, Turns<Job>> {
+fn lock(waiting: &Mutex<FairQueue<Job>>) -> MutexGuard<'_, FairQueue<Job>> {
     waiting.lock().expect("nobody panics with this lock held")
 }
 
-impl Crew {
+impl WorkerPool {
     pub(crate) fn new(workers: Vec<Worker>) -> Self {
-        let member = |worker| Arc::new(Member { worker, told: AtomicUsize::new(0) });
+        let member = |worker| Arc::new(PoolWorker { worker, told: AtomicUsize::new(0) });
         Self { members: workers.into_iter().map(member).collect(), waiting: Arc::default() }
     }
 
@@ -109,15 +109,15 @@ mod tests {
     #[test]
     fn no_work_waits_for_one_worker_while_another_one_is_free() {
         let ((busy, first), (free, second)) = (queue(), queue());
-        let crew = Arc::new(Crew::new(vec![first, second]));
+        let pool = Arc::new(WorkerPool::new(vec![first, second]));
         let done = Arc::new(AtomicUsize::new(0));
         let mut context = Context::from_waker(Waker::noop());
         let mut works: Vec<_> = (0..6)
             .map(|of| {
-                let (crew, done) = (crew.clone(), done.clone());
+                let (pool, done) = (pool.clone(), done.clone());
                 Box::pin(async move {
                     let work = move || done.fetch_add(1, Ordering::Relaxed);
-                    crew.run(ConnectionId(of), work).await
+                    pool.run(ConnectionId(of), work).await
                 })
             })
             .collect();
@@ -134,11 +134,11 @@ mod tests {
     #[test]
     fn a_client_with_one_request_does_not_wait_for_all_requests_of_another_one() {
         let (queue, worker) = queue();
-        let crew = Crew::new(vec![worker]);
+        let pool = WorkerPool::new(vec![worker]);
         let done = Arc::new(Mutex::new(Vec::new()));
         let work = |of: u64, number: u32| {
             let done = done.clone();
-            crew.run(ConnectionId(of), move || done.lock().unwrap().push((of, number)))
+            pool.run(ConnectionId(of), move || done.lock().unwrap().push((of, number)))
         };
         let mut many: Vec<_> = (0..5).map(|number| Box::pin(work(1, number))).collect();
         let mut one = pin!(work(2, 0));

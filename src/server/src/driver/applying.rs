@@ -1,8 +1,8 @@
 //! Applies committed entries, publishes their events, and lets the store's file follow, without delaying the driver's loop.
 //!
 //! Most entries take microseconds, and the driver's thread applies them itself. An entry that may take long (see
-//! [`Machine::apply_short`]) goes to the `apply` worker, together with the machine. On a machine with many processors, so do
-//! pages of [`PAGE_ENTRIES_MIN`] entries, because writes would otherwise use one processor only. Meanwhile, the driver still
+//! [`Machine::apply_inline`]) goes to the `apply` worker, together with the machine. On a machine with many CPUs, so do
+//! pages of [`PAGE_ENTRIES_MIN`] entries, because writes would otherwise use one CPU only. Meanwhile, the driver still
 //! handles proposals, heartbeats, appends, elections and deadlines. Everything else that needs the machine waits in a queue until
 //! the worker returns it.
 //!
@@ -10,7 +10,7 @@
 //!   committed ─┐                    few short entries: applied here
 //!   install ───┼─→ tasks ─→ driver ───────────────────────────────────→ finish: core, leases, waiters
 //!   snapshot ──┘               │    long entry or page                    ▲
-//!                              └─────────────────────→ «apply» worker ────┘ with the machine
+//!                              └─────────────────────→ "apply" worker ────┘ with the machine
 //! ```
 //!
 //! Invariants:
@@ -57,7 +57,7 @@ pub(super) enum Task {
 }
 
 /// Entries that the worker has applied, and the machine that the worker returns with them.
-pub(crate) struct AppliedApart {
+pub(crate) struct ApplyFinished {
     machine: Machine,
     done: Vec<Entry>,
     /// The entries after them, which the worker has not applied.
@@ -66,7 +66,7 @@ pub(crate) struct AppliedApart {
     took: Duration,
 }
 
-/// The worker gets a page with at least this many entries, if it has a processor for itself. With fewer entries, it would take
+/// The worker gets a page with at least this many entries, if it has a CPU for itself. With fewer entries, it would take
 /// longer to wake the worker than to apply them.
 const PAGE_ENTRIES_MIN: usize = 32;
 
@@ -97,7 +97,9 @@ fn publish(hub: &Mutex<Hub>, applied: &mut Applied) {
         for (revision, changes) in std::mem::take(&mut applied.events) {
             match changes {
                 Changes::Listed(events) => hub.publish(revision, &events),
-                Changes::Erased(erased) => hub.publish_many(revision, &erased.range),
+                Changes::LazyDeleted(lazily_deleted) => {
+                    hub.publish_many(revision, &lazily_deleted.range)
+                }
             }
         }
     }
@@ -172,12 +174,12 @@ impl Applier {
 
     /// Applies entries up to the first one that may take long, and publishes their events. Returns the number of entries,
     /// their results, and the time that they took. It applies nothing if the worker should get all of them.
-    pub(super) fn apply_short(&mut self, entries: &[Entry]) -> (usize, Applied, Duration) {
+    pub(super) fn apply_inline(&mut self, entries: &[Entry]) -> (usize, Applied, Duration) {
         if entries.len() >= self.page_entries_min {
             return (0, Applied::default(), Duration::ZERO);
         }
         let began = self.runtime.now();
-        let (mut applied, done) = self.machine().apply_short(entries);
+        let (mut applied, done) = self.machine().apply_inline(entries);
         if done == 0 {
             return (0, applied, Duration::ZERO);
         }
@@ -190,7 +192,7 @@ impl Applier {
 
     /// Lends the machine to the worker for the first of these entries, which may take long, or for the short ones at their
     /// beginning. The others wait until the machine is back.
-    pub(super) fn apply_apart(&mut self, mut entries: VecDeque<Entry>) {
+    pub(super) fn offload(&mut self, mut entries: VecDeque<Entry>) {
         if entries.is_empty() {
             return;
         }
@@ -202,7 +204,7 @@ impl Applier {
         self.worker.run(move || {
             let began = clock.now();
             let page = entries.make_contiguous();
-            let (mut applied, mut done) = machine.apply_short(page);
+            let (mut applied, mut done) = machine.apply_inline(page);
             if done == 0 {
                 match machine.try_apply(&page[0]) {
                     Ok(long) => (applied, done) = (long, 1),
@@ -216,9 +218,9 @@ impl Applier {
                 let took = clock.now() - began;
                 apply_metrics::time(&metrics, &applied, took);
                 let left = entries.split_off(done);
-                let back = AppliedApart { machine, done: entries.into(), left, applied, took };
+                let back = ApplyFinished { machine, done: entries.into(), left, applied, took };
                 // An error means that the driver has ended, so nobody needs the machine.
-                let _ = events.send(Event::AppliedApart(Box::new(back)));
+                let _ = events.send(Event::ApplyFinished(Box::new(back)));
             };
             match later {
                 Some(worker) => worker.run(finish),
@@ -228,8 +230,8 @@ impl Applier {
     }
 
     /// Takes the machine back from the worker, with its entries and their results.
-    pub(super) fn take_back(&mut self, back: AppliedApart) -> (Vec<Entry>, Applied, Duration) {
-        let AppliedApart { machine, done, left, applied, took } = back;
+    pub(super) fn take_back(&mut self, back: ApplyFinished) -> (Vec<Entry>, Applied, Duration) {
+        let ApplyFinished { machine, done, left, applied, took } = back;
         assert!(self.is_lent(), "the worker returns a second machine");
         self.machine = Some(machine);
         if !left.is_empty() {

@@ -20,7 +20,7 @@ use mainstay_raft::{
     ConfChange, Envelope, Input, Node, Proposal, ReadId, Ready, Role, SnapshotMeta, Ticket,
 };
 use mainstay_runtime::buggify;
-use mainstay_store::command::Refusal;
+use mainstay_store::command::Rejection;
 use mainstay_store::wal::Mark;
 use mainstay_types::{Index, NodeId};
 use tracing::{info, warn};
@@ -110,7 +110,7 @@ impl Consensus {
         }
     }
 
-    /// Proposes commands or a membership change. The node refuses a proposal later if it cannot become an entry.
+    /// Proposes commands or a membership change. The node rejects a proposal later if it cannot become an entry.
     pub(super) fn propose(&mut self, proposals: impl IntoIterator<Item = Proposal>) {
         for proposal in proposals {
             self.node.step(Input::Propose(proposal));
@@ -193,11 +193,11 @@ impl Consensus {
             messages.pop();
         }
         if buggify!("message_comes_twice") {
-            // A transport must not repeat proposals or refusals. A repeated proposal would be in the log twice. A
-            // repeated refusal can have the same effect, because each refusal allows another attempt.
-            use mainstay_raft::Message::{Propose, ProposeRefused};
+            // A transport must not repeat proposals or rejections. A repeated proposal would be in the log twice. A
+            // repeated rejection can have the same effect, because each rejection allows another attempt.
+            use mainstay_raft::Message::{Propose, ProposeRejected};
             let again =
-                |one: &&Envelope| !matches!(one.message, Propose { .. } | ProposeRefused { .. });
+                |one: &&Envelope| !matches!(one.message, Propose { .. } | ProposeRejected { .. });
             messages.extend(messages.first().filter(again).cloned());
         }
         if buggify!("messages_come_in_reverse") {
@@ -210,7 +210,7 @@ impl Consensus {
     }
 
     /// Notes that the machine has applied the entries up to `last`, with these membership changes among them.
-    pub(super) fn applied(&mut self, conf: &[(Index, Result<ConfChange, Refusal>)], last: Index) {
+    pub(super) fn applied(&mut self, conf: &[(Index, Result<ConfChange, Rejection>)], last: Index) {
         let before = self.node.applied();
         assert!(before < last, "{last} is applied after {before}");
         for (index, result) in conf {

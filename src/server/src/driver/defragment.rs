@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_metrics::Metrics;
-use mainstay_runtime::{Lane, Runtime, Worker, buggify};
+use mainstay_runtime::{Executor, Runtime, Worker, buggify};
 use mainstay_store::machine::Reader;
 use mainstay_store::storage::{
     Copied, Storage, StorageError, StorageOptions, closing, generations,
@@ -114,7 +114,7 @@ impl Defragmentation {
         self.current = Some(replies);
         self.metrics.defragmentations.set(1);
         let run = Run { parts: self.parts.clone(), storage: reader.store().storage().clone() };
-        drop(self.parts.runtime.spawn(Lane::Serve, "defragment", async move {
+        drop(self.parts.runtime.spawn(Executor::Serve, "defragment", async move {
             let began = run.parts.runtime.now();
             let result = run.run().await;
             let took = run.parts.runtime.now() - began;

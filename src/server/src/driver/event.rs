@@ -69,13 +69,13 @@ pub(crate) enum Event {
     /// A file of this member was deleted, moved or replaced. The text names it.
     FilesGone(String),
     /// The worker has applied a long entry and returns the machine.
-    AppliedApart(Box<super::applying::AppliedApart>),
+    ApplyFinished(Box<super::applying::ApplyFinished>),
     /// The store's worker has written a batch.
     Flushed(Result<LogPosition, StorageError>),
     /// The disk is full, so the store's worker has not written the batch, or has not compacted.
     DiskFull(Option<FlushJob>),
     /// The store's worker has finished a step of physical compaction.
-    Scrubbed(Result<super::store_writer::Scrubbed, String>),
+    CompactionStepDone(Result<super::store_writer::CompactionStepDone, String>),
     /// The transfer of a snapshot to a peer has succeeded or failed.
     SnapshotSent { to: NodeId, ok: bool, at: Index },
     /// A complete snapshot has arrived from the leader.

@@ -324,9 +324,9 @@ impl LeaderLeases {
     }
 
     /// Tells the clock that Raft did not accept a proposal.
-    pub(crate) fn refused(&mut self, id: RequestId, now: Instant) {
+    pub(crate) fn rejected(&mut self, id: RequestId, now: Instant) {
         if let Some(proposal) = self.in_flight.remove(&id) {
-            self.clock.refused(&proposal, now.0);
+            self.clock.rejected(&proposal, now.0);
         }
     }
 

@@ -5,12 +5,12 @@
 //!
 //! Invariant: every waiter gets exactly one answer. The possible answers are:
 //! - the members after the change
-//! - the machine's refusal
-//! - the information that the change will never be applied, because Raft refused it or lost it with a leader (see
+//! - the machine's rejection
+//! - the information that the change will never be applied, because Raft rejected it or lost it with a leader (see
 //!   [`proposals`](super::proposals))
 //! - a timeout, after which the change may still be applied
 //!
-//! This module never repeats a proposal. The caller decides that (`Internals::change_members`), because it knows
+//! This module never repeats a proposal. The caller decides that (`LocalMember::change_members`), because it knows
 //! whether the change is still wanted and still safe.
 //!
 //! A leader that removed itself may be the only member that knows that the removal is committed. After a success
@@ -18,7 +18,7 @@
 //! for ever. So the success message is held back until another member leads, or for a limited time
 //! ([`MembershipChanges::release`]).
 
-use mainstay_raft::{Payload, Proposal, Refusal as RaftRefusal};
+use mainstay_raft::{Payload, Proposal, Rejection as RaftRejection};
 use mainstay_runtime::Instant;
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::Change;
@@ -63,13 +63,13 @@ impl MembershipChanges {
         Proposal { id: RequestIds::proposal(id), payload }
     }
 
-    /// Handles a refused proposal. Returns whether it was a membership change from here.
-    pub(crate) fn refused(&mut self, id: RequestId, reason: RaftRefusal) -> bool {
+    /// Handles a rejected proposal. Returns whether it was a membership change from here.
+    pub(crate) fn rejected(&mut self, id: RequestId, reason: RaftRejection) -> bool {
         let Some(at) = self.waiting.iter().position(|waiter| waiter.id == id) else {
             return false;
         };
         let answer = match reason {
-            RaftRefusal::ConfChangeInvalid => Err(ServeError::Deadline),
+            RaftRejection::ConfChangeInvalid => Err(ServeError::Deadline),
             _ => Ok(None),
         };
         let _ = self.waiting.remove(at).reply.send(answer);
@@ -99,7 +99,7 @@ impl MembershipChanges {
     ) {
         let Some(at) = self.waiting.iter().position(|waiter| waiter.id == id) else { return };
         let answer = match outcome {
-            Outcome::Refused(refusal, at) => Err(ServeError::Refused(refusal.clone(), *at)),
+            Outcome::Rejected(rejection, at) => Err(ServeError::Rejected(rejection.clone(), *at)),
             _ => Ok(Some(reader.members().members().cloned().collect())),
         };
         let reply = self.waiting.remove(at).reply;

@@ -11,7 +11,7 @@
 //! The driver has the loop, the timers and the order of effects. Each part has its own state:
 //! - [`Consensus`] steps the node, writes the log, and keeps promises until they are durable.
 //! - [`Applier`] applies entries, publishes their events, and writes the store's file.
-//! - [`Callers`] are those who wait for an answer.
+//! - [`PendingRequests`] are those who wait for an answer.
 //!
 //! The loop never waits for a disk, a peer or a long computation. Their results arrive as events.
 //!
@@ -69,7 +69,7 @@ use mainstay_store::wal::Log;
 use mainstay_store::watch::Hub;
 use mainstay_types::{ConnectionId, Index, NodeId};
 pub(crate) use membership_logging::log_changes;
-pub(crate) use peer_inbox::Mailbox;
+pub(crate) use peer_inbox::PeerInbox;
 pub(crate) use pending_requests::CHANGE_TIMEOUT;
 pub(crate) use settings::{Settings, peer_addresses};
 pub(crate) use snapshots::{Incoming, IncomingError};
@@ -82,7 +82,7 @@ use self::defragment::Defragmentation;
 use self::file_check::FileCheck;
 use self::imported::{Imported, Step};
 use self::member_state::MemberState;
-use self::pending_requests::Callers;
+use self::pending_requests::PendingRequests;
 use self::requests::Proposed;
 use self::snapshots::{Arrived, Opened, Snapshots, Staged};
 use self::store_writer::StoreWriter;
@@ -92,7 +92,7 @@ use crate::common::disk_space::has_space;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 use crate::common::status::NodeStatus;
-use crate::common::timeout_cause::Lateness;
+use crate::common::timeout_cause::TimeoutCause;
 use crate::common::{REPLACE, StopReason};
 use crate::transport::Transport;
 
@@ -115,12 +115,12 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Driver {
     runtime: Runtime,
     settings: Settings,
-    mailbox: mpsc::UnboundedReceiver<Event>,
+    inbox: mpsc::UnboundedReceiver<Event>,
     /// The requests of clients. The driver handles its mailbox first.
     requests: mpsc::UnboundedReceiver<Event>,
     consensus: Consensus,
     applier: Applier,
-    callers: Callers,
+    pending_requests: PendingRequests,
     snapshots: Snapshots,
     defragmentation: Defragmentation,
     file_check: FileCheck,
@@ -142,14 +142,14 @@ impl Driver {
         restored: raft::Restored,
         (log, stores): (Log, std::path::PathBuf),
         hub: Arc<Mutex<Hub>>,
-        (events, mailbox): (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>),
+        (events, inbox): (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>),
         requests: mpsc::UnboundedReceiver<Event>,
         status: latest::Sender<NodeStatus>,
     ) -> Result<Self, raft::RestoreError> {
         let config = raft::Config {
             election_ticks: settings.election_ticks,
             pre_vote: settings.pre_vote,
-            hasty_start: settings.hasty_start,
+            initial_election_tick_advance: settings.initial_election_tick_advance,
             committed_entries_max: ENTRIES_PER_PAGE_MAX,
             ..raft::Config::new(settings.id)
         };
@@ -171,13 +171,13 @@ impl Driver {
                 Arc::new(move || clock.now())
             },
         );
-        let callers = Callers::new(runtime, &settings);
+        let pending_requests = PendingRequests::new(runtime, &settings);
         let reading = runtime.worker("read snapshot");
         Ok(Self {
             runtime: runtime.clone(),
-            mailbox,
+            inbox,
             requests,
-            callers,
+            pending_requests,
             file_check: FileCheck::new(runtime, &stores, events.clone()),
             defragmentation: Defragmentation::new(
                 runtime,
@@ -199,7 +199,7 @@ impl Driver {
 
     /// Returns the generator of request ids.
     pub(crate) fn ids(&self) -> Arc<RequestIds> {
-        self.callers.ids()
+        self.pending_requests.ids()
     }
 
     /// Runs until this member is stopped, fails, or is removed from the cluster. Returns the reason.
@@ -212,11 +212,11 @@ impl Driver {
             }
             let now = self.runtime.now();
             let wake = self.wake_at();
-            if wake > now && is_done && self.callers.requests().is_empty() {
+            if wake > now && is_done && self.pending_requests.requests().is_empty() {
                 let sleep = self.runtime.sleep(wake - now);
                 tokio::select! {
                     biased;
-                    event = self.mailbox.recv() => match event {
+                    event = self.inbox.recv() => match event {
                         Some(event) => self.on(event),
                         None => break StopReason::Stopped,
                     },
@@ -225,10 +225,10 @@ impl Driver {
                 }
             }
             // The clock must see all renewals that have arrived before it ends leases.
-            let leases_due = self.callers.leases().wake_at().is_some_and(|at| at <= now);
-            let queued = if leases_due { self.mailbox.len() } else { 0 };
+            let leases_due = self.pending_requests.leases().wake_at().is_some_and(|at| at <= now);
+            let queued = if leases_due { self.inbox.len() } else { 0 };
             for _ in 0..buggify!("driver_one_event_a_turn", 1, EVENTS_PER_TURN_MAX).max(queued) {
-                let Ok(event) = self.mailbox.try_recv() else { break };
+                let Ok(event) = self.inbox.try_recv() else { break };
                 self.on(event);
             }
             self.serve_clients();
@@ -248,8 +248,8 @@ impl Driver {
         let runtime = self.runtime.clone();
         let store = async {
             while self.applier.is_lent() {
-                match self.mailbox.recv().await {
-                    Some(Event::AppliedApart(back)) => drop(self.applier.take_back(*back)),
+                match self.inbox.recv().await {
+                    Some(Event::ApplyFinished(back)) => drop(self.applier.take_back(*back)),
                     Some(Event::Unreadable(_)) | None => return,
                     // Everybody who waits for an answer already has one.
                     Some(_) => {}
@@ -278,21 +278,21 @@ impl Driver {
         // The callers learn from their closed channels that the member has stopped.
         self.requests.close();
         while self.requests.try_recv().is_ok() {}
-        self.callers.stop();
+        self.pending_requests.stop();
         self.transfers.stop();
         self.member.stopped(reason);
     }
 
     fn wake_at(&self) -> Instant {
-        let (store, callers) = (self.applier.wake_at(), self.callers.wake_at());
-        let others = [store, callers, self.member.ends_at(), self.release_at()];
+        let (store, pending_requests) = (self.applier.wake_at(), self.pending_requests.wake_at());
+        let others = [store, pending_requests, self.member.ends_at(), self.release_at()];
         others.into_iter().flatten().fold(self.next_tick, Instant::min)
     }
 
     /// Returns the latest time for the answers that are held back because this member was removed. `None` if there
     /// are none.
     fn release_at(&self) -> Option<Instant> {
-        self.member.release_at().filter(|_| self.callers.holds_answers())
+        self.member.release_at().filter(|_| self.pending_requests.holds_answers())
     }
 
     /// Does everything that is due by time, and carries out the node's requests. Returns whether all of them were
@@ -303,17 +303,17 @@ impl Driver {
             self.tick(now);
         }
         if !buggify!("driver_asks_for_reads_later")
-            && let Some(id) = self.callers.ask_for_read(now)
+            && let Some(id) = self.pending_requests.ask_for_read(now)
         {
             self.consensus.ask_for_read(id);
         }
         self.pump();
         let leads = self.consensus.node().role() == Role::Leader;
         if self.release_at().is_some_and(|at| now >= at || !leads) {
-            self.callers.release_answers();
+            self.pending_requests.release_answers();
         }
         if !buggify!("driver_polls_leases_later") {
-            for op in self.callers.leases().poll(now) {
+            for op in self.pending_requests.leases().poll(now) {
                 self.propose_own(op);
             }
         }
@@ -321,8 +321,8 @@ impl Driver {
         if self.write_store(now) {
             is_done = self.pump();
         }
-        self.callers.count();
-        is_done &= !self.callers.leases().needs_quorum();
+        self.pending_requests.count();
+        is_done &= !self.pending_requests.leases().needs_quorum();
         if cfg!(debug_assertions) && is_done && self.member.failure().is_none() {
             self.check();
         }
@@ -346,7 +346,7 @@ impl Driver {
         let late = buggify!("driver_ticks_late", 2, 1);
         self.next_tick = now + interval * late;
         self.consensus.tick();
-        self.callers.expire(now, || Lateness {
+        self.pending_requests.expire(now, || TimeoutCause {
             own: self.settings.id,
             leader: self.consensus.node().leader(),
             leader_since: self.member.leader_since(),
@@ -372,7 +372,7 @@ impl Driver {
         let (node, applied) = (self.consensus.node(), self.applier.applied().index);
         self.consensus.check();
         self.applier.check();
-        self.callers.check(node);
+        self.pending_requests.check(node);
         self.snapshots.check();
         self.defragmentation.check();
         self.transfers.check(node);
@@ -383,7 +383,7 @@ impl Driver {
             self.member.check(self.applier.reader());
         }
         assert!(
-            !self.callers.holds_answers() || self.member.ends_at().is_some(),
+            !self.pending_requests.holds_answers() || self.member.ends_at().is_some(),
             "answers are held back, and nobody releases them"
         );
         let known = node.applied();
@@ -399,10 +399,10 @@ impl Driver {
             let Ok(request) = self.requests.try_recv() else { break };
             self.on(request);
         }
-        while let Some((of, proposed)) = self.callers.requests().next() {
+        while let Some((of, proposed)) = self.pending_requests.requests().next() {
             self.propose_for(of, proposed, self.runtime.now());
         }
-        self.callers.requests().end_turn();
+        self.pending_requests.requests().end_turn();
     }
 
     fn propose_for(&mut self, of: ConnectionId, proposed: Proposed, now: Instant) {
@@ -411,18 +411,18 @@ impl Driver {
             return;
         }
         let term = self.consensus.node().term();
-        self.consensus.propose(self.callers.propose(of, proposed, now, term));
+        self.consensus.propose(self.pending_requests.propose(of, proposed, now, term));
     }
 
     /// Proposes an operation that no client waits for.
     fn propose_own(&mut self, op: Op) {
-        self.consensus.propose([self.callers.propose_own(op)]);
+        self.consensus.propose([self.pending_requests.propose_own(op)]);
     }
 
     /// Repeats the proposals that were lost.
     fn propose_again(&mut self) {
         let term = self.consensus.node().term();
-        self.consensus.propose(self.callers.propose_again(term));
+        self.consensus.propose(self.pending_requests.propose_again(term));
     }
 
     fn on(&mut self, event: Event) {
@@ -430,23 +430,23 @@ impl Driver {
         match event {
             Event::Propose { of, id, data, urgent, reply } => {
                 let proposed = Proposed { id, data, urgent, reply };
-                if let Some(proposed) = self.callers.requests().line_up(of, proposed) {
+                if let Some(proposed) = self.pending_requests.requests().line_up(of, proposed) {
                     self.propose_for(of, proposed, now);
                 }
             }
             Event::Read { reply } => {
-                self.callers.reads().add(reply, now + self.settings.request_timeout);
+                self.pending_requests.reads().add(reply, now + self.settings.request_timeout);
             }
             Event::Renew { id, arrived, reply } => {
-                self.callers.leases().renew(id, arrived, now, reply)
+                self.pending_requests.leases().renew(id, arrived, now, reply)
             }
-            Event::Remaining { id, reply } => self.callers.leases().remaining(id, now, reply),
+            Event::Remaining { id, reply } => self.pending_requests.leases().remaining(id, now, reply),
             Event::Deadlines { after, reply } => {
-                let _ = reply.send(Ok(self.callers.leases().deadlines(after)));
+                let _ = reply.send(Ok(self.pending_requests.leases().deadlines(after)));
             }
             Event::Member { change, by, reply } => {
                 let term = self.consensus.node().term();
-                self.consensus.propose(self.callers.propose_change(&change, &by, reply, now, term));
+                self.consensus.propose(self.pending_requests.propose_change(&change, &by, reply, now, term));
             }
             Event::Defragment { reply } => {
                 self.defragmentation.request(reply, self.applier.reader());
@@ -473,7 +473,7 @@ impl Driver {
             }
             Event::Log(LogReport::Failed(error)) => self.fail(&error.to_string()),
             Event::FilesGone(reason) => self.fail(&reason),
-            Event::AppliedApart(back) => {
+            Event::ApplyFinished(back) => {
                 let (entries, applied, took) = self.applier.take_back(*back);
                 self.finish(&entries, applied, took);
                 self.write_store(now);
@@ -481,13 +481,13 @@ impl Driver {
             }
             Event::Flushed(Ok(position)) => self.applier.flushed(position),
             Event::DiskFull(batch) => self.applier.store_writer().disk_full(batch, now),
-            Event::Scrubbed(Ok(done)) => {
-                if self.applier.store_writer().scrubbed(&done, now) {
+            Event::CompactionStepDone(Ok(done)) => {
+                if self.applier.store_writer().finished_compaction(&done, now) {
                     self.settings.metrics.compactions.last.set_seconds(self.runtime.wall());
                 }
             }
             Event::Flushed(Err(error)) => self.fail(&error.to_string()),
-            Event::Scrubbed(Err(error)) => self.fail(&error),
+            Event::CompactionStepDone(Err(error)) => self.fail(&error),
             Event::SnapshotSent { to, ok, at } => {
                 self.snapshots.sent(to, ok, at, &mut self.consensus);
             }
@@ -504,11 +504,11 @@ impl Driver {
 
     /// Begins to stop. A leader first transfers leadership.
     fn start_stop(&mut self, done: oneshot::Sender<()>, now: Instant) {
-        if let Some(heir) = self.transfers.start_stop(done, now, &self.consensus) {
-            for op in self.callers.leases().hand_over(now) {
+        if let Some(transferee) = self.transfers.start_stop(done, now, &self.consensus) {
+            for op in self.pending_requests.leases().hand_over(now) {
                 self.propose_own(op);
             }
-            self.consensus.transfer_to(heir);
+            self.consensus.transfer_to(transferee);
         }
     }
 
@@ -547,7 +547,7 @@ impl Driver {
     /// Publishes the member's status, and then sends the collected answers.
     fn send_answers(&mut self) {
         self.publish_status();
-        self.callers.send_answers();
+        self.pending_requests.send_answers();
     }
 
     fn publish_status(&self) {
@@ -565,7 +565,7 @@ impl Driver {
             self.on_soft_state(soft, now);
         }
         let (reader, applied) = (self.applier.reader(), self.applier.applied().index);
-        self.callers.leases().look_ahead(reader, self.consensus.node(), applied, now);
+        self.pending_requests.leases().look_ahead(reader, self.consensus.node(), applied, now);
         self.consensus.send_and_write(&mut ready);
         if let Some(meta) = ready.install.take() {
             match self.snapshots.take_staged(&meta) {
@@ -576,9 +576,9 @@ impl Driver {
         if delivers {
             self.committed(std::mem::take(&mut ready.committed));
         }
-        self.callers.reads_answered(&ready, self.applier.applied().index, now);
-        for refused in ready.refused {
-            self.callers.refused(refused, now);
+        self.pending_requests.reads_answered(&ready, self.applier.applied().index, now);
+        for rejected in ready.rejected {
+            self.pending_requests.rejected(rejected, now);
         }
         for request in ready.snapshots_to_send {
             self.with_machine(Task::Send(request));
@@ -595,11 +595,11 @@ impl Driver {
 
     fn on_soft_state(&mut self, soft: raft::SoftState, now: Instant) {
         if self.member.leader_changed(soft, now) {
-            self.callers.reads().leader_found(now);
+            self.pending_requests.reads().leader_found(now);
         }
         if soft.role != Role::Leader {
             self.publish_status();
-            self.callers.leases().follow();
+            self.pending_requests.leases().follow();
             self.transfers.lost_leadership_to(soft.leader, now, &self.settings);
         }
     }
@@ -632,12 +632,12 @@ impl Driver {
 
     fn apply(&mut self, mut entries: VecDeque<Entry>) {
         debug_assert!(!self.member.barrier_is_open(), "reads do not wait for committed entries");
-        let (done, applied, took) = self.applier.apply_short(entries.make_contiguous());
+        let (done, applied, took) = self.applier.apply_inline(entries.make_contiguous());
         if done > 0 {
             self.finish(&entries.as_slices().0[..done], applied, took);
         }
         drop(entries.drain(..done));
-        self.applier.apply_apart(entries);
+        self.applier.offload(entries);
     }
 
     /// Handles the results of applied entries, whose events are already published.
@@ -649,14 +649,14 @@ impl Driver {
         assert!(last <= applied.position.index, "{last} is finished, and not applied");
         self.consensus.applied(&applied.conf, last);
         self.settings.authentication.on(&applied.auth, now);
-        if applied.auth.contains(&auth::Change::Rights) {
+        if applied.auth.contains(&auth::Change::Permissions) {
             // Each stream checks the permissions of its watchers again.
             self.applier.wake_streams();
         }
         let node = self.consensus.node();
-        self.callers.applied(entries, &mut applied, self.applier.reader(), node, now);
+        self.pending_requests.applied(entries, &mut applied, self.applier.reader(), node, now);
         if new_term {
-            self.callers.term_began(applied.position.term);
+            self.pending_requests.term_began(applied.position.term);
             self.propose_again();
         }
         self.answer_wanted(&applied.states_wanted, last);
@@ -667,7 +667,7 @@ impl Driver {
             self.alarms_changed();
         }
         self.applier.note_changes(now);
-        self.callers.open_reads(last);
+        self.pending_requests.open_reads(last);
     }
 
     fn members_changed(&mut self) {
@@ -720,7 +720,7 @@ impl Driver {
                 return;
             }
         };
-        self.callers.snapshot_installed();
+        self.pending_requests.snapshot_installed();
         self.snapshots.remove(old);
         self.applier.restore_watchers();
         let origin = self.applier.machine().imported_from();

@@ -12,22 +12,22 @@ use tracing::warn;
 use super::event::Event;
 use crate::transport::{Hello, Inbox, REMOVED};
 
-/// The text with which a member of another cluster is refused.
+/// The text with which a member of another cluster is rejected.
 const OTHER_CLUSTER: &str = "cluster ID mismatch";
 
-/// How often the log says that this member refuses a peer. The peer may try again many times per second.
-const REFUSAL_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the log says that this member rejects a peer. The peer may try again many times per second.
+const REJECTION_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The driver's inbox. It also decides which peers may connect to this member.
-pub(crate) struct Mailbox {
+pub(crate) struct PeerInbox {
     id: NodeId,
     cluster_id: ClusterId,
     events: mpsc::UnboundedSender<Event>,
     reader: Reader,
-    refusals: LogLimit,
+    rejections: LogLimit,
 }
 
-impl Mailbox {
+impl PeerInbox {
     /// Makes the inbox of a driver that reads `events`.
     pub(crate) fn new(
         runtime: &Runtime,
@@ -36,12 +36,12 @@ impl Mailbox {
         events: mpsc::UnboundedSender<Event>,
         reader: Reader,
     ) -> Self {
-        let refusals = LogLimit::new(runtime, REFUSAL_INTERVAL);
-        Self { id, cluster_id, events, reader, refusals }
+        let rejections = LogLimit::new(runtime, REJECTION_INTERVAL);
+        Self { id, cluster_id, events, reader, rejections }
     }
 
     /// Returns the reason why a peer may not send messages to this member, if there is one.
-    fn refusal(&self, hello: &Hello) -> Option<&'static str> {
+    fn rejection(&self, hello: &Hello) -> Option<&'static str> {
         if hello.cluster_id != self.cluster_id {
             return Some(OTHER_CLUSTER);
         }
@@ -59,11 +59,11 @@ impl Mailbox {
     }
 }
 
-impl Inbox for Mailbox {
+impl Inbox for PeerInbox {
     fn admit(&self, hello: &Hello) -> Result<(), &'static str> {
-        let Some(error) = self.refusal(hello) else { return Ok(()) };
+        let Some(error) = self.rejection(hello) else { return Ok(()) };
         let remote_peer_id = format!("{:x}", hello.member_id.0);
-        self.refusals.log(&remote_peer_id, error, |since, left_out| match error {
+        self.rejections.log(&remote_peer_id, error, |since, left_out| match error {
             OTHER_CLUSTER => warn!(
                 remote_peer_id,
                 local_cluster_id = format!("{:x}", self.cluster_id.0),

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use mainstay_metrics::Metrics;
 use mainstay_raft::{
-    Entry, Node, Payload, Proposal, ReadFailure, ReadId, Ready, Refusal, RefusedProposal, Role,
+    Entry, Node, Payload, Proposal, ReadFailure, ReadId, Ready, RejectedProposal, Rejection, Role,
 };
 use mainstay_runtime::{Instant, Runtime, buggify};
 use mainstay_store::auth::Principal;
@@ -35,7 +35,7 @@ use super::replies::Replies;
 use super::requests::{Proposed, Requests};
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
-use crate::common::timeout_cause::Lateness;
+use crate::common::timeout_cause::TimeoutCause;
 
 /// How long a call waits for a membership change. Callers usually give up earlier.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -47,7 +47,7 @@ const READ_RETRY: Duration = Duration::from_millis(500);
 const NEXT_LEADER_RETRY: Duration = Duration::from_millis(10);
 
 /// All callers of one member. See the module's text.
-pub(super) struct Callers {
+pub(super) struct PendingRequests {
     ids: Arc<RequestIds>,
     requests: Requests,
     proposals: Proposals,
@@ -59,7 +59,7 @@ pub(super) struct Callers {
     metrics: Arc<Metrics>,
 }
 
-impl Callers {
+impl PendingRequests {
     pub(super) fn new(runtime: &Runtime, settings: &Settings) -> Self {
         Self {
             ids: Arc::new(RequestIds::new(settings.id, settings.boot)),
@@ -147,20 +147,20 @@ impl Callers {
     }
 
     /// Handles a proposal that the node did not accept.
-    pub(super) fn refused(&mut self, refused: RefusedProposal, now: Instant) {
-        let Some(id) = self.ids.refused(refused.id) else { return };
-        if self.membership_changes.refused(id, refused.reason) {
+    pub(super) fn rejected(&mut self, rejected: RejectedProposal, now: Instant) {
+        let Some(id) = self.ids.rejected(rejected.id) else { return };
+        if self.membership_changes.rejected(id, rejected.reason) {
             return;
         }
-        let for_good = match refused.reason {
-            Refusal::Overloaded => Some(ServeError::TooManyRequests),
+        let for_good = match rejected.reason {
+            Rejection::Overloaded => Some(ServeError::TooManyRequests),
             _ => None,
         };
-        self.leases.refused(id, now);
+        self.leases.rejected(id, now);
         if for_good.is_some() {
             self.metrics.proposals_failed.inc();
         }
-        self.proposals.refused(id, for_good);
+        self.proposals.rejected(id, for_good);
     }
 
     /// Returns the request for a read index that all new read barriers and renewals share, if there are any.
@@ -256,11 +256,11 @@ impl Callers {
     }
 
     /// Answers the callers whose time is over. `seen` returns what this member knows about the probable reason.
-    pub(super) fn expire(&mut self, now: Instant, seen: impl Fn() -> Lateness) {
-        let mut lateness = None;
+    pub(super) fn expire(&mut self, now: Instant, seen: impl Fn() -> TimeoutCause) {
+        let mut timeout_cause = None;
         let late = self.proposals.expire(now, |deadline| {
             let since = Instant(deadline.0.saturating_sub(self.request_timeout));
-            lateness.get_or_insert_with(&seen).reason(since)
+            timeout_cause.get_or_insert_with(&seen).reason(since)
         });
         self.metrics.proposals_failed.add_len(late);
         self.metrics.reads_late.add_len(self.reads.expire(now));

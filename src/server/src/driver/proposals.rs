@@ -7,7 +7,7 @@
 //! Invariants:
 //! - Every waiter gets exactly one answer: the outcome, an error at its deadline, or an error when the member
 //!   stops.
-//! - A proposal is repeated only if it will *certainly* never be applied: Raft has refused it, or its term has ended without
+//! - A proposal is repeated only if it will *certainly* never be applied: Raft has rejected it, or its term has ended without
 //!   it.
 //! - A proposal is repeated only while its caller waits. A caller that got an error or gave up may have sent
 //!   another request since.
@@ -109,7 +109,7 @@ impl Proposals {
         if let Some(waiter) = self.remove(id.sequence) {
             debug_assert!(waiter.fate != Fate::Lost, "{id} counted as lost, and it was applied");
             let answer = match outcome {
-                Outcome::Refused(refusal, at) => Err(ServeError::Refused(refusal, at)),
+                Outcome::Rejected(rejection, at) => Err(ServeError::Rejected(rejection, at)),
                 outcome => Ok(outcome),
             };
             replies.outcome(waiter.reply, answer);
@@ -118,7 +118,7 @@ impl Proposals {
 
     /// Handles a proposal that Raft did not accept. With an error, the waiter gets that error. Otherwise, the
     /// proposal will be repeated.
-    pub(crate) fn refused(&mut self, id: RequestId, for_good: Option<ServeError>) {
+    pub(crate) fn rejected(&mut self, id: RequestId, for_good: Option<ServeError>) {
         match for_good {
             Some(error) => {
                 if let Some(waiter) = self.remove(id.sequence) {
@@ -126,7 +126,7 @@ impl Proposals {
                 }
             }
             None => {
-                // Several refusals of one proposal cause only one repetition.
+                // Several rejections of one proposal cause only one repetition.
                 let waiter = self.waiting.get_mut(&id.sequence);
                 if let Some(waiter) = waiter.filter(|waiter| waiter.fate != Fate::Lost) {
                     waiter.fate = Fate::Lost;
@@ -272,7 +272,7 @@ mod tests {
         p.term_began(Term(3));
         assert!(again(&mut p, 3).is_empty(), "its term still lasts");
         p.term_began(Term(4));
-        p.refused(id(2), None);
+        p.rejected(id(2), None);
         assert_eq!(again(&mut p, 5), [2], "a late refusal changes nothing");
         p.term_began(Term(5));
         assert!(again(&mut p, 5).is_empty());
@@ -283,8 +283,8 @@ mod tests {
     #[test]
     fn what_a_snapshot_may_contain_is_never_proposed_again() {
         let mut p = Proposals::default();
-        let (_waits, _refused) = (add(&mut p, 1), add(&mut p, 2));
-        p.refused(id(2), None);
+        let (_waits, _rejected) = (add(&mut p, 1), add(&mut p, 2));
+        p.rejected(id(2), None);
         p.snapshot_installed();
         p.term_began(Term(4));
         assert_eq!(again(&mut p, 4), [2]);
@@ -307,35 +307,35 @@ mod tests {
     fn nothing_is_proposed_again_for_a_caller_that_has_gone() {
         let mut p = Proposals::default();
         let (gone, _waits) = (add(&mut p, 1), add(&mut p, 2));
-        p.refused(id(1), None);
-        p.refused(id(2), None);
+        p.rejected(id(1), None);
+        p.rejected(id(2), None);
         drop(gone);
         assert_eq!(again(&mut p, 3), [2]);
         assert_eq!(p.len(), 1, "the other one is forgotten");
     }
 
     #[test]
-    fn a_taken_proposal_times_out_in_doubt_and_a_refused_one_does_not() {
+    fn a_taken_proposal_times_out_in_doubt_and_a_rejected_one_does_not() {
         let mut p = Proposals::default();
-        let (mut taken, mut refused) = (add(&mut p, 1), add(&mut p, 2));
-        p.refused(id(2), None);
+        let (mut taken, mut rejected) = (add(&mut p, 1), add(&mut p, 2));
+        p.rejected(id(2), None);
         let late = |deadline| {
             assert_eq!(deadline, at(7));
             ServeError::Timeout
         };
         assert_eq!(p.expire(at(6), late), 0);
-        assert!(taken.try_recv().is_err() && refused.try_recv().is_err(), "their time is not up");
+        assert!(taken.try_recv().is_err() && rejected.try_recv().is_err(), "their time is not up");
         assert_eq!(p.expire(at(7), late), 2);
         assert_eq!(taken.try_recv(), Ok(Err(ServeError::Timeout)));
-        assert_eq!(refused.try_recv(), Ok(Err(ServeError::Deadline)));
+        assert_eq!(rejected.try_recv(), Ok(Err(ServeError::Deadline)));
         assert!(again(&mut p, 3).is_empty(), "nobody waits for it any more");
     }
 
     #[test]
-    fn a_refused_proposal_is_put_again_once_and_answered_once() {
+    fn a_rejected_proposal_is_put_again_once_and_answered_once() {
         let mut p = Proposals::default();
         let mut answer = add(&mut p, 1);
-        p.refused(id(1), None);
+        p.rejected(id(1), None);
         assert_eq!(again(&mut p, 3), [1]);
         assert!(again(&mut p, 3).is_empty());
         let mut replies = Replies::on_the_spot();

@@ -112,17 +112,17 @@ impl Reads {
         let mut unanswered = 0;
         for waiters in self.asked.values_mut() {
             let late = waiters.extract_if(.., |waiter| waiter.deadline <= now);
-            unanswered += usize::from(refuse(late, &ServeError::Timeout));
+            unanswered += usize::from(reject(late, &ServeError::Timeout));
         }
         // Raft has answered these ones, but this member has not applied the entries before the answer.
         for waiters in self.confirmed.values_mut() {
             let late = waiters.extract_if(.., |waiter| waiter.deadline <= now);
-            refuse(late, &ServeError::TimeoutNotApplied);
+            reject(late, &ServeError::TimeoutNotApplied);
         }
         self.asked.retain(|_, waiters| !waiters.is_empty());
         self.confirmed.retain(|_, waiters| !waiters.is_empty());
         let late = self.again.extract_if(.., |(_, waiter)| waiter.deadline <= now);
-        unanswered += usize::from(refuse(late.map(|(_, waiter)| waiter), &ServeError::Timeout));
+        unanswered += usize::from(reject(late.map(|(_, waiter)| waiter), &ServeError::Timeout));
         unanswered
     }
 
@@ -147,7 +147,7 @@ impl Reads {
 }
 
 /// Answers waiters with an error. Returns whether there were any.
-fn refuse(waiters: impl Iterator<Item = Waiter>, error: &ServeError) -> bool {
+fn reject(waiters: impl Iterator<Item = Waiter>, error: &ServeError) -> bool {
     waiters.fold(false, |_, waiter| {
         // An error means that the caller has given up.
         waiter.reply.send(Err(error.clone()));

@@ -6,7 +6,7 @@
 //! connection is polled, so each connection writes only once.
 //!
 //! A measurement with 1,000 concurrent puts showed the effect: system calls per put fell from 2.3 to 0.3, and
-//! processor time per put fell by a third.
+//! CPU time per put fell by a third.
 //!
 //! Only frequent answers are collected: outcomes of commands, opened read barriers, and renewals. The driver sends all other
 //! answers immediately.
@@ -16,7 +16,7 @@
 //! - No answer waits longer than until the end of the turn ([`Replies::end_turn`]).
 //! - A caller gets its answer on its own thread.
 
-use mainstay_runtime::{Lane, Runtime};
+use mainstay_runtime::{Executor, Runtime};
 use mainstay_store::command::Outcome;
 use tokio::sync::{mpsc, oneshot};
 
@@ -70,7 +70,7 @@ impl Replies {
     pub(crate) fn new(runtime: &Runtime) -> Self {
         let start = |thread: &Runtime| {
             let (post, mut turns) = mpsc::unbounded_channel();
-            thread.spawn(Lane::Serve, "replies", async move {
+            thread.spawn(Executor::Serve, "replies", async move {
                 while let Some(turn) = turns.recv().await {
                     give(turn);
                 }

@@ -23,7 +23,7 @@ use mainstay_types::ConnectionId;
 use super::Settings;
 use super::proposals::Reply;
 use crate::common::error::ServeError;
-use crate::common::fair_queue::Turns;
+use crate::common::fair_queue::FairQueue;
 
 /// The maximum number of clients' proposals in one turn of the driver. They take a few milliseconds.
 const PROPOSALS_PER_TURN: usize = 512;
@@ -39,7 +39,7 @@ pub(super) struct Proposed {
 
 /// The proposals of clients that the node has not got yet.
 pub(super) struct Requests {
-    waiting: Turns<Proposed>,
+    waiting: FairQueue<Proposed>,
     /// The number of clients' proposals that the node got in this turn.
     passed: usize,
     proposals_max: usize,
@@ -49,7 +49,7 @@ pub(super) struct Requests {
 impl Requests {
     pub(super) fn new(settings: &Settings) -> Self {
         let Settings { proposals_max, priority_requests, .. } = *settings;
-        Self { waiting: Turns::default(), passed: 0, proposals_max, priority_requests }
+        Self { waiting: FairQueue::default(), passed: 0, proposals_max, priority_requests }
     }
 
     /// Returns the number of waiting proposals.
@@ -63,7 +63,7 @@ impl Requests {
     }
 
     /// Returns a proposal that the node gets at once, because nobody else waits. Otherwise, the proposal waits in the line
-    /// of its connection, or is refused.
+    /// of its connection, or is rejected.
     pub(super) fn line_up(&mut self, of: ConnectionId, proposed: Proposed) -> Option<Proposed> {
         if of == ConnectionId(0) {
             return Some(proposed);
@@ -102,7 +102,7 @@ impl Requests {
 
     /// Forgets all proposals, because the member stops. The callers learn it from their closed channels.
     pub(super) fn stop(&mut self) {
-        self.waiting = Turns::default();
+        self.waiting = FairQueue::default();
     }
 
     /// Asserts the invariants.
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urgent_proposals_may_wait_when_others_are_refused() {
+    fn urgent_proposals_may_wait_when_others_are_rejected() {
         assert_eq!(proposals_max(10, false, true), 10);
         assert_eq!(proposals_max(10, true, true), 20);
         assert_eq!(proposals_max(10, true, false), 10, "the feature gate is off");

@@ -24,22 +24,22 @@ pub(crate) struct Settings {
     pub(crate) catchup_entries: u64,
     /// The number of applied entries after which the log in memory is trimmed again.
     pub(crate) trim_every: u64,
-    /// The maximum number of waiting proposals. More are refused.
+    /// The maximum number of waiting proposals. More are rejected.
     pub(crate) proposals_max: usize,
-    /// Whether urgent proposals are accepted when others are refused.
+    /// Whether urgent proposals are accepted when others are rejected.
     pub(crate) priority_requests: bool,
     /// The number of ticks in an election timeout.
     pub(crate) election_ticks: u32,
     /// Whether this member runs a pre-vote before an election.
     pub(crate) pre_vote: bool,
     /// Whether the first wait for an election is shortened.
-    pub(crate) hasty_start: bool,
+    pub(crate) initial_election_tick_advance: bool,
     /// The longest time before an applied entry reaches the store's file. `None` means the default.
     pub(crate) flush_interval: Option<Duration>,
     /// How many rows one step of physical compaction reads.
-    pub(crate) scrub_rows: usize,
+    pub(crate) compaction_rows: usize,
     /// The pause between two of these steps.
-    pub(crate) scrub_pause: Duration,
+    pub(crate) compaction_pause: Duration,
     /// If applying entries takes longer than this, the driver logs a warning.
     pub(crate) slow_apply: Duration,
     /// The number of times that this member has started.

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use mainstay_metrics::Metrics;
 use mainstay_raft::{Envelope, Message, SnapshotMeta, SnapshotRequest};
-use mainstay_runtime::{Disk, Lane, Runtime, Worker, buggify, timeout};
+use mainstay_runtime::{Disk, Executor, Runtime, Worker, buggify, timeout};
 use mainstay_store::machine::snapshot::{Chunk, ReceiveError, Receiver, Sender};
 use mainstay_store::storage::{Storage, StorageOptions, generations};
 use mainstay_types::{ClusterId, Index, NodeId};
@@ -157,7 +157,7 @@ impl Snapshots {
             // An error means that the driver has ended, so nobody needs the report.
             let _ = events.send(Event::SnapshotSent { to, ok, at });
         };
-        drop(self.runtime.for_peers().spawn(Lane::Serve, "send snapshot", task));
+        drop(self.runtime.for_peers().spawn(Executor::Serve, "send snapshot", task));
     }
 
     /// Handles the end of a transfer.
@@ -261,7 +261,7 @@ impl Drop for Directory {
     }
 }
 
-/// The reason for refusing an arriving snapshot.
+/// The reason for rejecting an arriving snapshot.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum IncomingError {
     /// The pieces are not a valid snapshot of this cluster.

@@ -2,7 +2,7 @@
 //!
 //! A batch is closed after [`Settings::flush_interval`](super::Settings), or when the changes in memory reach
 //! [`FLUSH_BYTES`]. The `store` worker writes the batch in one transaction, together with the applied index. The
-//! same worker runs physical compaction (scrubbing) in steps of [`Settings::scrub_rows`](super::Settings), with a
+//! same worker runs physical compaction (scrubbing) in steps of [`Settings::compaction_rows`](super::Settings), with a
 //! pause between them.
 //!
 //! Invariants:
@@ -17,7 +17,7 @@ use std::time::Duration;
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Instant, Worker, buggify};
 use mainstay_store::machine::{Machine, Reader};
-use mainstay_store::mvcc::{Damage, ScrubProgress};
+use mainstay_store::mvcc::{CompactionProgress, Corruption};
 use mainstay_store::storage::{FlushJob, StorageError};
 use mainstay_types::Index;
 use tokio::sync::mpsc;
@@ -49,15 +49,15 @@ pub(crate) struct StoreWriter {
     /// The worker gets nothing to do before this time, because the disk was full.
     resume_at: Instant,
     flush_interval: Duration,
-    scrub_rows: usize,
-    scrub_pause: Duration,
+    compaction_rows: usize,
+    compaction_pause: Duration,
     metrics: Arc<Metrics>,
     clock: Arc<dyn Fn() -> Instant + Send + Sync>,
     /// When the oldest change that is not in a closed batch was applied.
     dirty_since: Option<Instant>,
     busy: bool,
     /// When the next scrub step may run, if there is something to scrub.
-    scrub_at: Option<Instant>,
+    compaction_at: Option<Instant>,
     /// When the first step of the current compaction began.
     compacting_since: Option<Instant>,
     trim: Option<Index>,
@@ -65,8 +65,8 @@ pub(crate) struct StoreWriter {
 
 /// A successful scrub step.
 #[derive(Debug)]
-pub(crate) struct Scrubbed {
-    progress: ScrubProgress,
+pub(crate) struct CompactionStepDone {
+    progress: CompactionProgress,
     took: Duration,
     /// The number of rows that it has removed.
     rows: u64,
@@ -75,9 +75,9 @@ pub(crate) struct Scrubbed {
 }
 
 /// Returns how far the scrub is. Damage in the store stops the member, like a failed write.
-fn scrub_outcome(
-    done: Result<Result<ScrubProgress, Damage>, StorageError>,
-) -> Result<ScrubProgress, String> {
+fn compaction_outcome(
+    done: Result<Result<CompactionProgress, Corruption>, StorageError>,
+) -> Result<CompactionProgress, String> {
     match done {
         Ok(Ok(progress)) => Ok(progress),
         Ok(Err(damage)) => Err(damage.to_string()),
@@ -107,13 +107,13 @@ impl StoreWriter {
             kept: None,
             resume_at: Instant::default(),
             flush_interval: settings.flush_interval.unwrap_or(FLUSH_INTERVAL),
-            scrub_rows: settings.scrub_rows,
-            scrub_pause: settings.scrub_pause,
+            compaction_rows: settings.compaction_rows,
+            compaction_pause: settings.compaction_pause,
             metrics: settings.metrics.clone(),
             clock,
             dirty_since: None,
             busy: false,
-            scrub_at: Some(Instant::default()),
+            compaction_at: Some(Instant::default()),
             compacting_since: None,
             trim: None,
         }
@@ -122,8 +122,8 @@ impl StoreWriter {
     /// Notes that entries were applied.
     pub(crate) fn applied(&mut self, reader: &Reader, now: Instant) {
         self.dirty_since.get_or_insert(now);
-        if self.scrub_at.is_none() && reader.store().scrub_pending() {
-            self.scrub_at = Some(now);
+        if self.compaction_at.is_none() && reader.store().compaction_pending() {
+            self.compaction_at = Some(now);
         }
     }
 
@@ -131,7 +131,7 @@ impl StoreWriter {
     pub(crate) fn replaced(&mut self) {
         self.kept = None;
         self.dirty_since = None;
-        self.scrub_at = Some(Instant::default());
+        self.compaction_at = Some(Instant::default());
     }
 
     /// Notes that a batch is in the file.
@@ -139,7 +139,7 @@ impl StoreWriter {
         self.end_job();
         self.trim = Some(Index(0)).filter(|_| !buggify!("store_forgets_to_trim"));
         // A compaction may have become durable with this batch. Its rows can be deleted only now.
-        self.scrub_at = Some(Instant::default());
+        self.compaction_at = Some(Instant::default());
     }
 
     fn end_job(&mut self) {
@@ -155,18 +155,18 @@ impl StoreWriter {
             self.kept = batch;
             self.dirty_since = Some(now);
         } else {
-            self.scrub_at = Some(now);
+            self.compaction_at = Some(now);
         }
     }
 
     /// Notes that a scrub step is done. Returns whether it was the last one of a compaction.
-    pub(crate) fn scrubbed(&mut self, done: &Scrubbed, now: Instant) -> bool {
+    pub(crate) fn finished_compaction(&mut self, done: &CompactionStepDone, now: Instant) -> bool {
         self.end_job();
-        let more = done.progress != ScrubProgress::Idle;
-        self.scrub_at = more.then_some(now + self.scrub_pause);
+        let more = done.progress != CompactionProgress::Idle;
+        self.compaction_at = more.then_some(now + self.compaction_pause);
         let compactions = &self.metrics.compactions;
         compactions.rows.add(done.rows);
-        if done.is_last || done.progress == ScrubProgress::More {
+        if done.is_last || done.progress == CompactionProgress::More {
             compactions.step.observe(done.took);
         }
         if done.is_last
@@ -183,7 +183,7 @@ impl StoreWriter {
             return None;
         }
         let flush = self.dirty_since.map(|since| since + self.flush_interval);
-        flush.into_iter().chain(self.scrub_at).min().map(|at| at.max(self.resume_at))
+        flush.into_iter().chain(self.compaction_at).min().map(|at| at.max(self.resume_at))
     }
 
     /// Starts a batch or a scrub step if one is due.
@@ -216,15 +216,15 @@ impl StoreWriter {
                     let _ = events.send(Event::Flushed(flushed));
                 });
             }
-        } else if is_free && self.scrub_at.is_some_and(|at| now >= at) {
+        } else if is_free && self.compaction_at.is_some_and(|at| now >= at) {
             if buggify!("scrub_waits") {
-                self.scrub_at = Some(now + self.flush_interval);
-            } else if machine.reader().store().scrub_pending() {
+                self.compaction_at = Some(now + self.flush_interval);
+            } else if machine.reader().store().compaction_pending() {
                 self.busy = true;
-                self.scrub_at = None;
+                self.compaction_at = None;
                 self.compacting_since.get_or_insert(now);
                 let (storage, store) = (storage.clone(), machine.reader().store().clone());
-                let rows = buggify!("scrub_takes_one_row", 1, self.scrub_rows);
+                let rows = buggify!("scrub_takes_one_row", 1, self.compaction_rows);
                 let (events, clock) = (self.events.clone(), self.clock.clone());
                 let (is_full, metrics) = (self.is_full.clone(), self.metrics.clone());
                 self.worker.run(move || {
@@ -232,19 +232,19 @@ impl StoreWriter {
                         let _ = events.send(Event::DiskFull(None));
                         return;
                     }
-                    let (began, before) = (clock(), store.scrubbed());
-                    let step = || storage.maintenance(|txn| store.scrub_step(txn, rows));
+                    let (began, before) = (clock(), store.finished_compaction());
+                    let step = || storage.maintenance(|txn| store.compaction_step(txn, rows));
                     let done = metrics.store_waits.during(|| clock().0, step);
-                    let done = scrub_outcome(done).map(|progress| Scrubbed {
+                    let done = compaction_outcome(done).map(|progress| CompactionStepDone {
                         progress,
                         took: clock() - began,
                         rows: store.take_removed(),
-                        is_last: store.scrubbed() != before,
+                        is_last: store.finished_compaction() != before,
                     });
-                    let _ = events.send(Event::Scrubbed(done));
+                    let _ = events.send(Event::CompactionStepDone(done));
                 });
             } else {
-                self.scrub_at = None;
+                self.compaction_at = None;
             }
         }
         Turn { flushed_below: trimmed }

@@ -91,7 +91,7 @@ impl Transfers {
     ) -> Option<NodeId> {
         let (node, connected) = (consensus.node(), consensus.transport().connected());
         let status = node.status();
-        let heir = status
+        let transferee = status
             .peers
             .iter()
             .filter(|(id, _)| status.conf_state.is_voter(**id))
@@ -100,11 +100,11 @@ impl Transfers {
             })
             .map(|(id, _)| *id);
         let mut to = None;
-        match (status.role, heir) {
+        match (status.role, transferee) {
             (Role::Leader, Some(_)) if buggify!("driver_stops_without_handing_over") => {}
-            (Role::Leader, Some(heir)) => {
-                log_start(node.id(), heir);
-                to = Some(heir);
+            (Role::Leader, Some(transferee)) => {
+                log_start(node.id(), transferee);
+                to = Some(transferee);
             }
             (Role::Leader, None) => info!(
                 local_member_id = hex(node.id()),

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - Hand-overs are written in the order in which they were queued.
 //! - A ticket is reported as durable only after a sync that covers it and everything before it.
-//! - After a failed write or sync, nothing more is written or reported as durable. The log refuses all writes, and
+//! - After a failed write or sync, nothing more is written or reported as durable. The log rejects all writes, and
 //!   the driver stops the member.
 
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,7 +16,7 @@ use mainstay_metrics::Metrics;
 use mainstay_raft::{Entry, HardState, Ticket};
 use mainstay_runtime::{Runtime, Worker, buggify};
 use mainstay_store::codec::records;
-use mainstay_store::wal::{Log, LogBatch, LogError, LogRecord, Mark};
+use mainstay_store::wal::{Log, Mark, WalBatch, WalError, WalRecord};
 use mainstay_types::Index;
 
 use crate::common::disk_space::DiskSpace;
@@ -38,7 +38,7 @@ pub(crate) enum LogReport {
     /// These tickets are durable. The flag tells whether the log has started again at a mark.
     Durable(Vec<Ticket>, bool),
     /// A write failed. The log cannot be used until a restart.
-    Failed(LogError),
+    Failed(WalError),
 }
 
 /// The log, the hand-overs that wait for it, and what the jobs need to write them.
@@ -151,7 +151,7 @@ impl LogWriter {
         if buggify!("log_prepares_no_segment") {
             return;
         }
-        if let Some(job) = lock(&shared.log).spare_job() {
+        if let Some(job) = lock(&shared.log).preallocate_job() {
             shared.spares.run(move || {
                 // If this fails, the log creates the segment itself when it needs one, and reports any error then.
                 match job.run() {
@@ -165,7 +165,7 @@ impl LogWriter {
 }
 
 /// Writes nothing more, and lets the driver stop the member.
-fn fail(shared: &QueuedLog, error: LogError) {
+fn fail(shared: &QueuedLog, error: WalError) {
     lock(&shared.queue).broken = true;
     (shared.report)(LogReport::Failed(error));
 }
@@ -206,16 +206,16 @@ fn write_batch(shared: &Arc<QueuedLog>, batch: &[HandOver]) {
 }
 
 /// Writes and syncs a batch. Returns its approximate size in bytes.
-fn write_all(shared: &QueuedLog, batch: &[HandOver]) -> Result<usize, LogError> {
+fn write_all(shared: &QueuedLog, batch: &[HandOver]) -> Result<usize, WalError> {
     let (mut log, mut bytes) = (lock(&shared.log), 0);
     let began = shared.runtime.now();
     for hand_over in batch {
         if let Some(mark) = &hand_over.mark {
             log.mark(mark.clone())?;
         }
-        let records: Vec<LogRecord> = hand_over.entries.iter().map(records::record).collect();
+        let records: Vec<WalRecord> = hand_over.entries.iter().map(records::record).collect();
         bytes += records.iter().map(|record| record.data.len()).sum::<usize>();
-        log.append(LogBatch {
+        log.append(WalBatch {
             hard_state: hand_over.hard_state.map(records::stored),
             truncate_from: hand_over.truncate_from,
             entries: &records,

@@ -7,21 +7,21 @@
 //! it applies the entry. A local operation is checked behind a read barrier (`Handle::permit_local_admin`).
 
 use mainstay_store::auth::{Auth, Principal};
-use mainstay_store::cluster::{self, Change, Member, Membership, Undowngradable, Version};
-use mainstay_store::command::{Op, Refusal};
+use mainstay_store::cluster::{self, Change, DowngradeError, Member, Membership, Version};
+use mainstay_store::command::{Op, Rejection};
 use mainstay_store::machine::backup::FullHash;
 use mainstay_store::mvcc::HashKv;
 use mainstay_types::{ConnectionId, NodeId};
 
-use super::chunked::Sliced;
+use super::chunked::Chunked;
 use super::handle::{Caller, Handle};
-use super::local_member::Internals;
+use super::local_member::LocalMember;
 use crate::common::error::ServeError;
 
 /// The operations for one request of an administrator.
 pub struct Admin<'a> {
     handle: &'a Handle,
-    internals: &'a Internals,
+    local: &'a LocalMember,
     caller: &'a Caller,
     /// The user of the caller.
     by: Principal,
@@ -31,19 +31,19 @@ pub struct Admin<'a> {
 
 impl<'a> Admin<'a> {
     pub(super) fn new(handle: &'a Handle, caller: &'a Caller, by: Principal) -> Self {
-        Self { handle, internals: &handle.internals, caller, by, of: caller.connection }
+        Self { handle, local: &handle.local, caller, by, of: caller.connection }
     }
 
     /// Hashes all keys at a revision, as etcd does.
     ///
     /// # Errors
-    /// When the store refuses the revision.
+    /// When the store rejects the revision.
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKv, ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
-        let store = self.internals.reader().store();
-        let refused = |refusal| ServeError::Refused(refusal, store.revision());
-        let job = store.hash_job(revision).map_err(refused)?;
-        self.internals.hash(self.of, job).await?.map_err(refused)
+        let store = self.local.reader().store();
+        let rejected = |rejection| ServeError::Rejected(rejection, store.revision());
+        let job = store.hash_job(revision).map_err(rejected)?;
+        self.local.hash(self.of, job).await?.map_err(rejected)
     }
 
     /// Hashes everything in this member's store, as etcd does.
@@ -52,15 +52,15 @@ impl<'a> Admin<'a> {
     /// When the store is damaged.
     pub async fn hash(&self) -> Result<u32, ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
-        let internals = self.internals;
-        let reader = internals.reader().clone();
-        let damaged = |_| ServeError::Refused(Refusal::Damaged, internals.reader().revision());
-        let began = internals.runtime().now();
-        let hash = internals.slice(self.of, move || FullHash::begin(&reader)).await?;
-        let mut hash = Sliced::new(internals, self.of, hash.map_err(damaged)?);
+        let local = self.local;
+        let reader = local.reader().clone();
+        let damaged = |_| ServeError::Rejected(Rejection::Damaged, local.reader().revision());
+        let began = local.runtime().now();
+        let hash = local.slice(self.of, move || FullHash::begin(&reader)).await?;
+        let mut hash = Chunked::new(local, self.of, hash.map_err(damaged)?);
         loop {
             if let Some(hash) = hash.next(FullHash::step).await?.map_err(damaged)? {
-                internals.metrics().whole_hash.observe(internals.runtime().now() - began);
+                local.metrics().whole_hash.observe(local.runtime().now() - began);
                 return Ok(hash);
             }
         }
@@ -72,7 +72,7 @@ impl<'a> Admin<'a> {
     /// When the disk has no space for the copy, a disk error occurs, or the member stops.
     pub async fn defragment(&self) -> Result<(), ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
-        self.internals.defragment().await
+        self.local.defragment().await
     }
 
     /// Transfers leadership to another voter. This member must lead.
@@ -81,7 +81,7 @@ impl<'a> Admin<'a> {
     /// When this member does not lead, or when the other member does not take over in time.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
-        self.internals.transfer_leader(to).await
+        self.local.transfer_leader(to).await
     }
 
     /// Adds a member. Returns it, and all members afterwards.
@@ -93,15 +93,14 @@ impl<'a> Admin<'a> {
         peer_urls: Vec<String>,
         learner: bool,
     ) -> Result<(Member, Vec<Member>), ServeError> {
-        let internals = self.internals;
-        let id = cluster::added_member_id(&peer_urls, internals.runtime().wall().as_secs());
+        let local = self.local;
+        let id = cluster::added_member_id(&peer_urls, local.runtime().wall().as_secs());
         let mut member = Member::new(id, peer_urls);
         member.learner = learner;
-        let learners_max = Some(internals.limits().learners_max);
+        let learners_max = Some(local.limits().learners_max);
         let change = Change::Add { member: member.clone(), learners_max };
-        let check =
-            |members: &Membership| cluster::may_add(members, learner, &internals.reachable());
-        let members = internals.change_members(&change, &self.by, check).await?;
+        let check = |members: &Membership| cluster::may_add(members, learner, &local.reachable());
+        let members = local.change_members(&change, &self.by, check).await?;
         Ok((member, members))
     }
 
@@ -110,9 +109,9 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// As for [`Admin::member_add`].
     pub async fn member_remove(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
-        let internals = self.internals;
-        let check = |members: &Membership| cluster::may_remove(members, id, &internals.reachable());
-        internals.change_members(&Change::Remove(id), &self.by, check).await
+        let local = self.local;
+        let check = |members: &Membership| cluster::may_remove(members, id, &local.reachable());
+        local.change_members(&Change::Remove(id), &self.by, check).await
     }
 
     /// Changes the peer URLs of a member. Returns all members.
@@ -124,7 +123,7 @@ impl<'a> Admin<'a> {
         id: NodeId,
         peer_urls: Vec<String>,
     ) -> Result<Vec<Member>, ServeError> {
-        self.internals.change_members(&Change::Update { id, peer_urls }, &self.by, |_| Ok(())).await
+        self.local.change_members(&Change::Update { id, peer_urls }, &self.by, |_| Ok(())).await
     }
 
     /// Promotes a learner to a voter. Returns all members.
@@ -132,10 +131,10 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// As for [`Admin::member_add`], and when the learner is not in sync with the leader.
     pub async fn member_promote(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
-        self.internals.promote(id, &self.by).await?;
+        self.local.promote(id, &self.by).await?;
         // The answer lists the members that this member knows. The barrier makes sure that it knows the change.
-        self.internals.read_barrier().await?;
-        Ok(self.internals.reader().members().members().cloned().collect())
+        self.local.read_barrier().await?;
+        Ok(self.local.reader().members().members().cloned().collect())
     }
 
     /// Returns the version of the cluster after checking that it can be lowered to `target`. With `start`, also lowers
@@ -144,15 +143,15 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// When the target is wrong, a downgrade was already started, or no leader answers in time.
     pub async fn downgrade(&self, target: &str, start: bool) -> Result<Version, ServeError> {
-        let target = cluster::downgrade_target(target).map_err(ServeError::Undowngradable)?;
+        let target = cluster::downgrade_target(target).map_err(ServeError::DowngradeError)?;
         self.handle.auth(self.caller, Auth::permits_admin).await?;
-        let members = self.internals.reader().members();
-        members.may_downgrade(target).map_err(ServeError::Undowngradable)?;
+        let members = self.local.reader().members();
+        members.may_downgrade(target).map_err(ServeError::DowngradeError)?;
         if start {
             let target = Some(target.to_string());
             self.handle.propose(self.caller, Op::DowngradeSet { target }).await?;
         }
-        members.version().ok_or(ServeError::Undowngradable(Undowngradable::NoVersion))
+        members.version().ok_or(ServeError::DowngradeError(DowngradeError::NoVersion))
     }
 
     /// Cancels a downgrade, and returns the version that the cluster had until now.
@@ -161,9 +160,9 @@ impl<'a> Admin<'a> {
     /// When there is no downgrade, or no leader answers in time.
     pub async fn cancel_downgrade(&self) -> Result<Option<Version>, ServeError> {
         self.handle.auth(self.caller, Auth::permits_admin).await?;
-        let members = self.internals.reader().members();
+        let members = self.local.reader().members();
         if members.downgrade_target().is_none() {
-            return Err(ServeError::Undowngradable(Undowngradable::NotRunning));
+            return Err(ServeError::DowngradeError(DowngradeError::NotRunning));
         }
         self.handle.propose(self.caller, Op::DowngradeSet { target: None }).await?;
         Ok(members.version())

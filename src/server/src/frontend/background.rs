@@ -6,43 +6,43 @@
 //! ```text
 //!   request → serving thread ── first batch of a read ──→ done: answered at once
 //!                  │
-//!                  ├─ slice → «slices» → slice → … → answer   one slice of each read in turn
-//!                  └─ job   → «jobs»   → answer               one after the other
+//!                  ├─ slice → "slices" → slice → … → answer   one slice of each read in turn
+//!                  └─ job   → "jobs"   → answer               one after the other
 //! ```
 //!
 //! Invariants:
-//! - The connections of clients take turns ([`Crew`]), and long reads do one slice per turn. So neither a long read
+//! - The connections of clients take turns ([`WorkerPool`]), and long reads do one slice per turn. So neither a long read
 //!   nor a client with many requests holds up the others.
 //! - Work does not start if its caller has given up. If the caller of a long read gives up, the read ends after
 //!   its current slice.
 //! - The threads have the normal priority, because a client waits for them. With a lower one, they would hardly run while
-//!   other programs of the machine are busy. There are fewer of them than processors, so they leave time to the other threads.
+//!   other programs of the machine are busy. There are fewer of them than CPUs, so they leave time to the other threads.
 
 use mainstay_runtime::Runtime;
 use mainstay_types::ConnectionId;
 
-use super::local_member::Internals;
+use super::local_member::LocalMember;
 use crate::common::error::ServeError;
-use crate::common::worker_pool::Crew;
+use crate::common::worker_pool::WorkerPool;
 
 /// The threads for long work. See the module's text.
 pub(crate) struct Background {
-    slices: Crew,
-    jobs: Crew,
+    slices: WorkerPool,
+    jobs: WorkerPool,
 }
 
 impl Background {
     /// Starts the threads.
     pub(crate) fn new(runtime: &Runtime) -> Self {
-        let crew = |name, processors_each: usize| {
-            let count = (runtime.processors() / processors_each).max(1);
-            Crew::new((0..count).map(|_| runtime.computer(name, false)).collect())
+        let pool = |name, cpus_each: usize| {
+            let count = (runtime.cpus() / cpus_each).max(1);
+            WorkerPool::new((0..count).map(|_| runtime.computer(name, false)).collect())
         };
-        Self { slices: crew("slices", 2), jobs: crew("jobs", 4) }
+        Self { slices: pool("slices", 2), jobs: pool("jobs", 4) }
     }
 }
 
-impl Internals {
+impl LocalMember {
     /// Runs a few milliseconds of work for a connection. It may be one piece of a longer task.
     ///
     /// # Errors

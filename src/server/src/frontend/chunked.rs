@@ -2,21 +2,21 @@
 
 use mainstay_types::ConnectionId;
 
-use super::local_member::Internals;
+use super::local_member::LocalMember;
 use crate::common::error::ServeError;
 
 /// A task in progress. Other long work takes turns with it between two slices (`background.rs`).
-pub struct Sliced<T> {
-    internals: Internals,
+pub struct Chunked<T> {
+    local: LocalMember,
     /// The connection of the client.
     of: ConnectionId,
     /// `None` while the other thread has it, and for good if the work failed or its caller did not wait.
     task: Option<T>,
 }
 
-impl<T: Send + 'static> Sliced<T> {
-    pub(crate) fn new(internals: &Internals, of: ConnectionId, task: T) -> Self {
-        Self { internals: internals.clone(), of, task: Some(task) }
+impl<T: Send + 'static> Chunked<T> {
+    pub(crate) fn new(local: &LocalMember, of: ConnectionId, task: T) -> Self {
+        Self { local: local.clone(), of, task: Some(task) }
     }
 
     /// Does the next slice, which should take a few milliseconds.
@@ -32,7 +32,7 @@ impl<T: Send + 'static> Sliced<T> {
             let done = slice(&mut task);
             (task, done)
         };
-        let (task, done) = self.internals.slice(self.of, work).await?;
+        let (task, done) = self.local.slice(self.of, work).await?;
         self.task = Some(task);
         Ok(done)
     }

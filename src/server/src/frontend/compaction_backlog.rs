@@ -4,7 +4,7 @@
 //! (`api/patience.rs`), but the next one may begin before that. So without another limit, the deletion might never have its turn,
 //! and the store would only grow.
 //!
-//! A deletion that has waited for [`POSTPONED_MAX`] is *overdue*. Then a client that takes nothing for [`PAUSE_MAX`] loses its
+//! A deletion that has waited for [`BACKLOG_MAX`] is *overdue*. Then a client that takes nothing for [`PAUSE_MAX`] loses its
 //! backup, and new backups wait. A client that takes its backup without pauses keeps it. When nobody reads, the deletion has
 //! [`TURN_MAX`]. If that is not enough, for example because the disk is full, backups go on.
 //!
@@ -18,7 +18,7 @@ use mainstay_store::mvcc::Store;
 use mainstay_types::Revision;
 
 /// How long deletions wait for backups before they are overdue.
-const POSTPONED_MAX: Duration = Duration::from_secs(600);
+const BACKLOG_MAX: Duration = Duration::from_secs(600);
 
 /// How long a client may take nothing while a deletion is overdue. New backups look as often whether it is their turn.
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ const TURN_MAX: Duration = Duration::from_secs(30);
 
 /// The oldest compaction whose rows backups have kept.
 #[derive(Default)]
-pub(crate) struct Postponed(Mutex<Option<Waiting>>);
+pub(crate) struct CompactionBacklog(Mutex<Option<Waiting>>);
 
 #[derive(Clone, Copy)]
 struct Waiting {
@@ -38,11 +38,11 @@ struct Waiting {
     held_at: Instant,
 }
 
-impl Postponed {
+impl CompactionBacklog {
     /// Tells whether a deletion is overdue.
     pub(super) fn is_overdue(&self, store: &Store, now: Instant) -> bool {
-        let held = store.compact_revision().filter(|_| store.scrub_is_held());
-        self.update(held, store.scrubbed(), now)
+        let held = store.compact_revision().filter(|_| store.compaction_is_held());
+        self.update(held, store.finished_compaction(), now)
     }
 
     /// `held` is the newest compaction, if somebody keeps rows of a compaction. `done` is the last complete one.
@@ -53,7 +53,7 @@ impl Postponed {
             waiting.get_or_insert(Waiting { compaction, since: now, held_at: now }).held_at = now;
         }
         waiting.take_if(|it| now.saturating_since(it.held_at) >= TURN_MAX);
-        waiting.is_some_and(|it| now.saturating_since(it.since) >= POSTPONED_MAX)
+        waiting.is_some_and(|it| now.saturating_since(it.since) >= BACKLOG_MAX)
     }
 }
 
@@ -63,10 +63,10 @@ mod tests {
 
     #[test]
     fn a_deletion_is_overdue_until_it_has_had_its_turn() {
-        let postponed = Postponed::default();
+        let compaction_backlog = CompactionBacklog::default();
         let is_overdue = |held: Option<i64>, done: Option<i64>, seconds| {
             let now = Instant(Duration::from_secs(seconds));
-            postponed.update(held.map(Revision), done.map(Revision), now)
+            compaction_backlog.update(held.map(Revision), done.map(Revision), now)
         };
         assert!(!is_overdue(None, None, 0));
         assert!(!is_overdue(Some(5), None, 1000));

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Runtime, latest, timeout};
-use mainstay_store::auth::{Auth, Identity, LeaseKeys, Principal, Rights};
+use mainstay_store::auth::{Auth, Identity, LeaseKeys, Permissions, Principal};
 use mainstay_store::cluster::{Alarm, Member, Membership};
 use mainstay_store::command::{
-    AuthOp, KeyRange, Op, Outcome, Range, RangeOutcome, Refusal, Secret, Sender, Txn, TxnOutcome,
+    AuthOp, KeyRange, Op, Outcome, Range, RangeOutcome, Rejection, Secret, Sender, Txn, TxnOutcome,
 };
 use mainstay_store::machine::LeaseInfo;
 use mainstay_store::mvcc::Read;
@@ -20,23 +20,23 @@ use tokio::sync::Notify;
 
 use super::admin::Admin;
 use super::backup_stream::BackupStream;
-use super::chunked::Sliced;
-use super::local_member::{Internals, Limits};
+use super::chunked::Chunked;
+use super::local_member::{Limits, LocalMember};
 use super::response_memory::UnfinishedResponse;
 use super::watch_stream::WatchStream;
 use crate::common::apply_metrics::count_read_only;
-use crate::common::authentication::{Authentication, Proof};
+use crate::common::authentication::{Authentication, Credentials};
 use crate::common::error::ServeError;
 use crate::common::status::NodeStatus;
 
 /// A transaction that reads at most this many keys takes a few milliseconds.
-const SLICE_KEYS: u64 = 4096;
+const CHUNK_KEYS: u64 = 4096;
 
 /// The serving thread reads at most this many keys of leases for a request.
 const LEASE_KEYS_MAX: usize = 100;
 
 /// Checks that a user may do something with all keys of a lease.
-type LeaseCheck = fn(&Auth, &Identity, LeaseId, LeaseKeys<'_>) -> Result<(), Refusal>;
+type LeaseCheck = fn(&Auth, &Identity, LeaseId, LeaseKeys<'_>) -> Result<(), Rejection>;
 
 /// The sender of a request that passed [`Handle::admit`].
 ///
@@ -44,7 +44,7 @@ type LeaseCheck = fn(&Auth, &Identity, LeaseId, LeaseKeys<'_>) -> Result<(), Ref
 /// checked against the user's current permissions.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    proof: Proof,
+    proof: Credentials,
     /// Connections take turns where requests have to wait.
     pub(super) connection: ConnectionId,
 }
@@ -52,14 +52,14 @@ pub struct Caller {
 /// The properties of a request that are checked before its content.
 #[derive(Clone, Debug)]
 pub struct Admission {
-    /// Learners refuse the method.
+    /// Learners reject the method.
     pub voters_only: bool,
     /// The client version in the request's header is not readable text.
     pub garbled_version: bool,
     /// The client prefers an error to an answer from a member without a leader.
     pub wants_leader: bool,
     /// The client's proof of its identity.
-    pub proof: Proof,
+    pub proof: Credentials,
     /// The connection of the client.
     pub connection: ConnectionId,
 }
@@ -67,13 +67,13 @@ pub struct Admission {
 /// The interface for the services that clients call. See the module's text.
 #[derive(Clone)]
 pub struct Handle {
-    pub(super) internals: Internals,
+    pub(super) local: LocalMember,
 }
 
 impl Handle {
     /// Makes the handle for the services of this member.
-    pub(crate) fn new(internals: Internals) -> Self {
-        Self { internals }
+    pub(crate) fn new(local: LocalMember) -> Self {
+        Self { local }
     }
 
     /// Performs the checks that come before every request, in etcd's order.
@@ -81,7 +81,7 @@ impl Handle {
     /// # Errors
     /// The first check that fails.
     pub async fn admit(&self, request: Admission) -> Result<Caller, ServeError> {
-        let (stopped, is_learner, has_leader) = self.internals.admission();
+        let (stopped, is_learner, has_leader) = self.local.admission();
         if stopped {
             return Err(ServeError::Stopped);
         }
@@ -94,21 +94,21 @@ impl Handle {
         if request.wants_leader && !has_leader {
             return Err(ServeError::NoLeader);
         }
-        let authentication = &self.internals.shared.authentication;
-        let (proof, auth) = (&request.proof, || self.internals.reader().auth());
-        let is_new = authentication.made_at(proof).is_some_and(|at| at > self.internals.finished())
+        let authentication = &self.local.shared.authentication;
+        let (proof, auth) = (&request.proof, || self.local.reader().auth());
+        let is_new = authentication.made_at(proof).is_some_and(|at| at > self.local.finished())
             || authentication.is_ahead(proof, || auth().revision());
         if is_new && auth().is_enabled() {
             // Another member issued this token a moment ago, and the driver here has not caught up yet.
-            self.internals.read_barrier().await?;
+            self.local.read_barrier().await?;
         }
         Ok(Caller { proof: request.proof, connection: request.connection })
     }
 
     /// Identifies the caller with a table of users.
     pub(super) fn identify(&self, caller: &Caller, auth: &Auth) -> Result<Identity, ServeError> {
-        let authentication = &self.internals.shared.authentication;
-        authentication.identify(&caller.proof, auth, self.internals.runtime())
+        let authentication = &self.local.shared.authentication;
+        authentication.identify(&caller.proof, auth, self.local.runtime())
     }
 
     /// Returns a caller that remains the same user for the rest of a long call about a range. A token may expire while the
@@ -117,23 +117,23 @@ impl Handle {
     /// # Errors
     /// When the caller's token is not valid, or the caller may not read the range.
     pub fn lasting(&self, caller: &Caller, range: &KeyRange) -> Result<Caller, ServeError> {
-        let auth = self.internals.reader().auth();
+        let auth = self.local.reader().auth();
         let who = self.identify(caller, &auth)?;
-        let known = auth.recognise(&who, range).map_err(|refusal| self.refused(refusal))?;
-        let proof = known.map_or_else(|| caller.proof.clone(), Proof::Known);
+        let known = auth.recognise(&who, range).map_err(|rejection| self.rejected(rejection))?;
+        let proof = known.map_or_else(|| caller.proof.clone(), Credentials::Known);
         Ok(Caller { proof, connection: caller.connection })
     }
 
-    /// Refuses a caller without permission. Returns the users and roles that the decision is based on, for
+    /// Rejects a caller without permission. Returns the users and roles that the decision is based on, for
     /// [`Handle::still_permit`].
     fn permit(
         &self,
         caller: &Caller,
-        check: impl FnOnce(&Auth, &Identity) -> Result<(), Refusal>,
+        check: impl FnOnce(&Auth, &Identity) -> Result<(), Rejection>,
     ) -> Result<Arc<Auth>, ServeError> {
-        let auth = self.internals.reader().auth();
+        let auth = self.local.reader().auth();
         let who = self.identify(caller, &auth)?;
-        check(&auth, &who).map_err(|refusal| self.refused(refusal))?;
+        check(&auth, &who).map_err(|rejection| self.rejected(rejection))?;
         Ok(auth)
     }
 
@@ -144,9 +144,9 @@ impl Handle {
         &self,
         caller: &Caller,
         auth: &Auth,
-        check: impl FnOnce(&Auth, &Identity) -> Result<(), Refusal>,
+        check: impl FnOnce(&Auth, &Identity) -> Result<(), Rejection>,
     ) -> Result<(), ServeError> {
-        if self.internals.reader().auth().version() == auth.version() {
+        if self.local.reader().auth().version() == auth.version() {
             return Ok(());
         }
         self.permit(caller, check).map(drop)
@@ -156,8 +156,8 @@ impl Handle {
     ///
     /// # Errors
     /// When the alarm CORRUPT names this member.
-    pub fn trust(&self) -> Result<(), ServeError> {
-        if self.internals.status_is_corrupt() { Err(ServeError::CorruptMember) } else { Ok(()) }
+    pub fn check_not_corrupt(&self) -> Result<(), ServeError> {
+        if self.local.status_is_corrupt() { Err(ServeError::CorruptMember) } else { Ok(()) }
     }
 
     /// Returns the operations for administrators. This check uses the users that this member knows, which may be outdated. So
@@ -174,11 +174,11 @@ impl Handle {
     fn principal(
         &self,
         caller: &Caller,
-        check: impl FnOnce(&Auth, &Identity) -> Result<(), Refusal>,
+        check: impl FnOnce(&Auth, &Identity) -> Result<(), Rejection>,
     ) -> Result<Principal, ServeError> {
-        let auth = self.internals.reader().auth();
+        let auth = self.local.reader().auth();
         let who = self.identify(caller, &auth)?;
-        check(&auth, &who).map_err(|refusal| self.refused(refusal))?;
+        check(&auth, &who).map_err(|rejection| self.rejected(rejection))?;
         Ok(auth.principal(who.user))
     }
 
@@ -191,10 +191,10 @@ impl Handle {
         &self,
         caller: &Caller,
     ) -> Result<Arc<Auth>, ServeError> {
-        let internals = &self.internals;
+        let local = &self.local;
         if self.permit(caller, Auth::permits_admin)?.is_enabled() {
             self.read_barrier(caller).await?;
-        } else if internals.status().leader.is_some() {
+        } else if local.status().leader.is_some() {
             let limit = 2 * self.limits().election_timeout;
             let _ = timeout(self.runtime(), limit, self.read_barrier(caller)).await;
         }
@@ -210,58 +210,58 @@ impl Handle {
         Ok(StreamGuard { handle: self.clone(), caller: caller.clone(), user })
     }
 
-    /// Refuses a caller who has not signed in.
+    /// Rejects a caller who has not signed in.
     fn anybody(&self, caller: &Caller) -> Result<(), ServeError> {
         self.permit(caller, |auth, who| auth.permits_anybody(who)).map(drop)
     }
 
-    fn refused(&self, refusal: Refusal) -> ServeError {
-        ServeError::Refused(refusal, self.internals.reader().revision())
+    fn rejected(&self, rejection: Rejection) -> ServeError {
+        ServeError::Rejected(rejection, self.local.reader().revision())
     }
 
     /// Returns this member's id.
     pub fn id(&self) -> NodeId {
-        self.internals.id()
+        self.local.id()
     }
 
     /// Returns the cluster's id.
     pub fn cluster_id(&self) -> ClusterId {
-        self.internals.cluster_id()
+        self.local.cluster_id()
     }
 
     /// Returns the store's revision.
     pub fn revision(&self) -> Revision {
-        self.internals.reader().revision()
+        self.local.reader().revision()
     }
 
     /// Returns the term of the last applied entry. Response headers carry this term.
     pub fn applied_term(&self) -> Term {
-        self.internals.applied_term()
+        self.local.applied_term()
     }
 
     /// Returns the limits for requests.
     pub fn limits(&self) -> &Limits {
-        self.internals.limits()
+        self.local.limits()
     }
 
     /// Returns the counters of this member.
     pub fn metrics(&self) -> &Arc<Metrics> {
-        self.internals.metrics()
+        self.local.metrics()
     }
 
     /// Returns the runtime of this member.
     pub fn runtime(&self) -> &Runtime {
-        self.internals.runtime()
+        self.local.runtime()
     }
 
     /// Returns a receiver that is notified of another leader, another role, and the end of this member.
     pub fn watch_status(&self) -> latest::Receiver<NodeStatus> {
-        self.internals.watch_status()
+        self.local.watch_status()
     }
 
     /// See [`NodeStatus::is_ending`].
     pub fn is_ending(&self) -> bool {
-        self.internals.shared.status.borrow().is_ending()
+        self.local.shared.status.borrow().is_ending()
     }
 
     /// Returns the state of this member and the size of its store.
@@ -270,10 +270,10 @@ impl Handle {
     /// When authentication is on and the caller has not signed in.
     pub fn status(&self, caller: &Caller) -> Result<Status, ServeError> {
         self.anybody(caller)?;
-        let reader = self.internals.reader();
+        let reader = self.local.reader();
         let store = reader.store();
         // The caller may have read entries that the driver has not finished yet.
-        let mut node = self.internals.status();
+        let mut node = self.local.status();
         node.applied = node.applied.max(reader.applied());
         node.commit = node.commit.max(node.applied.index);
         Ok(Status {
@@ -289,7 +289,7 @@ impl Handle {
     /// when the read came in.
     ///
     /// # Errors
-    /// When the store refuses the range, or when the wait fails.
+    /// When the store rejects the range, or when the wait fails.
     pub async fn range(
         &self,
         caller: &Caller,
@@ -299,11 +299,11 @@ impl Handle {
         if linearizable {
             self.read_barrier(caller).await?;
         }
-        self.trust()?;
-        self.internals.metrics().ranges.inc();
+        self.check_not_corrupt()?;
+        self.local.metrics().ranges.inc();
         let check = |auth: &Auth, who: &Identity| auth.permits_read(who, &range.range);
         let auth = self.permit(caller, check)?;
-        let store = self.internals.reader().store();
+        let store = self.local.reader().store();
         let read = match store.try_read(range).transpose() {
             Some(read) => read,
             None => {
@@ -311,7 +311,7 @@ impl Handle {
                 self.job(caller, move || store.read(&range)).await?
             }
         };
-        let read = read.map_err(|refusal| ServeError::Refused(refusal, store.revision()))?;
+        let read = read.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
         // The result stays at its revision, so later changes of permissions do not matter.
         self.still_permit(caller, &auth, check)?;
         Ok(read)
@@ -321,15 +321,15 @@ impl Handle {
     /// request.
     ///
     /// # Errors
-    /// When the store refuses the range, or the caller may not read it.
+    /// When the store rejects the range, or the caller may not read it.
     pub async fn page(&self, caller: &Caller, range: &Range) -> Result<RangeOutcome, ServeError> {
-        self.trust()?;
+        self.check_not_corrupt()?;
         let check = |auth: &Auth, who: &Identity| auth.permits_read(who, &range.range);
         let auth = self.permit(caller, check)?;
-        let (store, wanted) = (self.internals.reader().store(), range.clone());
+        let (store, wanted) = (self.local.reader().store(), range.clone());
         let page = move || {
             let page = store.range(&wanted);
-            page.map_err(|refusal| ServeError::Refused(refusal, store.revision()))
+            page.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))
         };
         let page = self.slice(caller, page).await??;
         self.still_permit(caller, &auth, check)?;
@@ -345,17 +345,17 @@ impl Handle {
         caller: &Caller,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServeError> {
-        self.internals.slice(caller.connection, work).await
+        self.local.slice(caller.connection, work).await
     }
 
     /// Prepares a long task that a background thread does in slices.
-    pub fn sliced<T: Send + 'static>(&self, caller: &Caller, task: T) -> Sliced<T> {
-        Sliced::new(&self.internals, caller.connection, task)
+    pub fn chunked<T: Send + 'static>(&self, caller: &Caller, task: T) -> Chunked<T> {
+        Chunked::new(&self.local, caller.connection, task)
     }
 
     /// Returns the account for a response that the client has not taken yet.
     pub fn unfinished_response(&self) -> UnfinishedResponse {
-        self.internals.shared.response_memory.begin()
+        self.local.shared.response_memory.begin()
     }
 
     /// Runs long work on a background thread, if the work cannot be split.
@@ -367,7 +367,7 @@ impl Handle {
         caller: &Caller,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServeError> {
-        self.internals.job(caller.connection, work).await
+        self.local.job(caller.connection, work).await
     }
 
     /// Carries out a transaction. A transaction that only reads uses this member's store and does not go through
@@ -390,16 +390,16 @@ impl Handle {
         if linearizable {
             self.read_barrier(caller).await?;
         }
-        self.trust()?;
+        self.check_not_corrupt()?;
         // A transaction without writes does not affect leases, so the check needs no lease keys.
         let txn = Arc::new(txn);
         let check = |auth: &Auth, who: &Identity| auth.permits_txn(who, &txn, &|_, _| None);
         let auth = self.permit(caller, check)?;
-        let store = self.internals.reader().store();
+        let store = self.local.reader().store();
         let reading = || (store.clone(), txn.clone());
         let prompt = if txn.has_only_single_keys() {
             store.try_txn_read_only(&txn)
-        } else if store.about_txn(&txn) <= SLICE_KEYS {
+        } else if store.about_txn(&txn) <= CHUNK_KEYS {
             let (store, txn) = reading();
             self.slice(caller, move || store.try_txn_read_only(&txn)).await?
         } else {
@@ -412,40 +412,41 @@ impl Handle {
                 self.job(caller, move || store.txn_read_only(&txn)).await?
             }
         };
-        let outcome = outcome.map_err(|refusal| ServeError::Refused(refusal, store.revision()))?;
+        let outcome =
+            outcome.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
         self.still_permit(caller, &auth, check)?;
-        count_read_only(self.internals.metrics(), &outcome);
+        count_read_only(self.local.metrics(), &outcome);
         Ok(outcome)
     }
 
     /// Proposes a command and returns its outcome. The machine checks the caller's permissions.
     ///
-    /// Users or roles may change before the command is applied. Then the machine refuses it, because the identity in it
-    /// is outdated. A refused command has no effect. So if the caller's proof is still valid, the member proposes the
+    /// Users or roles may change before the command is applied. Then the machine rejects it, because the identity in it
+    /// is outdated. A rejected command has no effect. So if the caller's proof is still valid, the member proposes the
     /// command again with the new identity. A signed token keeps its identity, so its user has to sign in again.
     ///
     /// # Errors
-    /// As for [`Internals::propose`], and when the caller has no permission.
+    /// As for [`LocalMember::propose`], and when the caller has no permission.
     pub async fn propose(&self, caller: &Caller, op: Op) -> Result<Outcome, ServeError> {
         let identify = |auth: &Auth| -> Result<_, ServeError> {
             let who = self.identify(caller, auth)?;
             Ok((auth.credential(&who.user), who))
         };
-        let mut auth = self.internals.reader().auth();
+        let mut auth = self.local.reader().auth();
         let (mut credential, mut who) = identify(&auth)?;
         loop {
             // A member of an earlier release would take such a command without a user for that of a member.
-            auth.permits_anybody_to(&who, &op).map_err(|refusal| self.refused(refusal))?;
+            auth.permits_anybody_to(&who, &op).map_err(|rejection| self.rejected(rejection))?;
             let (of, sender) = (caller.connection, Sender::Client { credential });
-            let proposed = self.internals.propose_as(of, sender, who.clone(), op.clone());
+            let proposed = self.local.propose_as(of, sender, who.clone(), op.clone());
             let outdated = match proposed.await {
-                Err(ServeError::Refused(why, at)) if is_about_identity(&why) => (why, at),
+                Err(ServeError::Rejected(why, at)) if is_about_identity(&why) => (why, at),
                 result => return result,
             };
-            auth = self.internals.reader().auth();
+            auth = self.local.reader().auth();
             let now = identify(&auth)?;
             if now == (credential, who) {
-                return Err(ServeError::Refused(outdated.0, outdated.1));
+                return Err(ServeError::Rejected(outdated.0, outdated.1));
             }
             (credential, who) = now;
         }
@@ -461,20 +462,20 @@ impl Handle {
         user: String,
         password: Secret,
     ) -> Result<Secret, ServeError> {
-        let (reader, runtime) = (self.internals.reader(), self.internals.runtime());
-        let authentication = &self.internals.shared.authentication;
-        self.internals.read_barrier().await?;
+        let (reader, runtime) = (self.local.reader(), self.local.runtime());
+        let authentication = &self.local.shared.authentication;
+        self.local.read_barrier().await?;
         loop {
             let auth = reader.auth();
             let known = match auth.user(&user) {
-                _ if !auth.is_enabled() => Err(Refusal::AuthNotEnabled),
-                None => Err(Refusal::AuthFailed),
-                Some(known) if known.no_password => Err(Refusal::NoPasswordUser),
+                _ if !auth.is_enabled() => Err(Rejection::AuthNotEnabled),
+                None => Err(Rejection::AuthFailed),
+                Some(known) if known.no_password => Err(Rejection::NoPasswordUser),
                 Some(known) => Ok(known.password.clone()),
             };
-            let hashed = known.map_err(|refusal| self.refused(refusal))?;
+            let hashed = known.map_err(|rejection| self.rejected(rejection))?;
             if !authentication.matches(caller.connection, password.clone(), hashed).await? {
-                return Err(self.refused(Refusal::AuthFailed));
+                return Err(self.rejected(Rejection::AuthFailed));
             }
             let who = Identity { user: user.clone(), revision: auth.revision() };
             let (token, revision) = match authentication.signed(&who, &auth, runtime) {
@@ -482,7 +483,7 @@ impl Handle {
                 None => {
                     let letters = Authentication::letters(runtime);
                     let op = AuthOp::Authenticate { user: user.clone(), token: letters };
-                    match self.internals.propose(Op::Auth(op)).await? {
+                    match self.local.propose(Op::Auth(op)).await? {
                         Outcome::Authenticated { token, auth_revision, .. } => {
                             (token, auth_revision)
                         }
@@ -507,20 +508,20 @@ impl Handle {
         password: Secret,
     ) -> Result<Secret, ServeError> {
         self.anybody(caller)?;
-        let runtime = self.internals.runtime();
-        self.internals.shared.authentication.hash(caller.connection, password, runtime).await
+        let runtime = self.local.runtime();
+        self.local.shared.authentication.hash(caller.connection, password, runtime).await
     }
 
     /// Returns the users and roles, if `check` permits it.
     ///
     /// # Errors
-    /// When `check` refuses the caller, or no leader answers in time.
+    /// When `check` rejects the caller, or no leader answers in time.
     pub async fn auth(
         &self,
         caller: &Caller,
-        check: impl FnOnce(&Auth, &Identity) -> Result<(), Refusal>,
+        check: impl FnOnce(&Auth, &Identity) -> Result<(), Rejection>,
     ) -> Result<Arc<Auth>, ServeError> {
-        self.internals.read_barrier().await?;
+        self.local.read_barrier().await?;
         self.permit(caller, check)
     }
 
@@ -529,15 +530,15 @@ impl Handle {
     /// # Errors
     /// When no leader confirms it in time.
     pub async fn read_barrier(&self, _caller: &Caller) -> Result<(), ServeError> {
-        self.internals.read_barrier_for_client().await
+        self.local.read_barrier_for_client().await
     }
 
     /// Waits until this member's store has deleted the rows of all compactions so far.
     ///
     /// # Errors
     /// When the member stops.
-    pub async fn wait_for_scrub(&self, _caller: &Caller) -> Result<(), ServeError> {
-        self.internals.wait_for_scrub().await
+    pub async fn wait_for_compaction(&self, _caller: &Caller) -> Result<(), ServeError> {
+        self.local.wait_for_compaction().await
     }
 
     /// Starts a backup of the newest state that this member has.
@@ -545,9 +546,9 @@ impl Handle {
     /// # Errors
     /// When the store is damaged, when the member stops, or when the caller is not an administrator.
     pub async fn backup(&self, caller: &Caller) -> Result<BackupStream, ServeError> {
-        self.trust()?;
+        self.check_not_corrupt()?;
         let auth = self.permit_local_admin(caller).await?;
-        let backup = BackupStream::open(self.internals.clone(), caller.connection).await?;
+        let backup = BackupStream::open(self.local.clone(), caller.connection).await?;
         self.still_permit(caller, &auth, Auth::permits_admin)?;
         Ok(backup)
     }
@@ -566,7 +567,7 @@ impl Handle {
     pub async fn lease_revoke(&self, caller: &Caller, id: LeaseId) -> Result<Outcome, ServeError> {
         let leases = [id];
         let permit = || self.permit_leases(caller, &leases, Auth::permits_lease_end);
-        if let Err(ServeError::Refused(..)) = permit().await {
+        if let Err(ServeError::Rejected(..)) = permit().await {
             // This member may not know the permission yet.
             self.read_barrier(caller).await?;
             permit().await?;
@@ -580,10 +581,10 @@ impl Handle {
     /// When no leader answers in time, or the caller may not write the lease's keys.
     pub async fn lease_renew(&self, caller: &Caller, id: LeaseId) -> Result<i64, ServeError> {
         self.permit_leases(caller, &[id], Auth::permits_lease_end).await?;
-        self.internals.lease_renew(id).await
+        self.local.lease_renew(id).await
     }
 
-    /// Refuses a caller without permission for all keys of some leases. The result is that of [`Handle::permit`].
+    /// Rejects a caller without permission for all keys of some leases. The result is that of [`Handle::permit`].
     ///
     /// The check of a lease reads one key for each permission of the user. If these are many keys, another thread reads them
     /// in slices.
@@ -598,17 +599,17 @@ impl Handle {
         if auth.permits_admin(&who).is_ok() {
             return Ok(auth);
         }
-        let keys = 1 + auth.rights(&who.user).map_or(0, Rights::count);
+        let keys = 1 + auth.permissions_of(&who.user).map_or(0, Permissions::count);
         let is_short = leases.len().saturating_mul(keys) <= LEASE_KEYS_MAX;
         for leases in leases.chunks((10 * LEASE_KEYS_MAX / keys).max(1)) {
             let (auth, who, leases) = (auth.clone(), who.clone(), leases.to_vec());
-            let reader = self.internals.reader().clone();
+            let reader = self.local.reader().clone();
             let check = move || {
                 let key_from = |id, from: &[u8]| reader.lease_key_from(id, from);
                 leases.into_iter().try_for_each(|id| check(&auth, &who, id, &key_from))
             };
             let checked = if is_short { check() } else { self.slice(caller, check).await? };
-            checked.map_err(|refusal| self.refused(refusal))?;
+            checked.map_err(|rejection| self.rejected(rejection))?;
         }
         Ok(auth)
     }
@@ -623,12 +624,12 @@ impl Handle {
         id: LeaseId,
     ) -> Result<Option<(LeaseInfo, u64)>, ServeError> {
         self.anybody(caller)?;
-        let left = self.internals.lease_remaining(id).await?;
+        let left = self.local.lease_remaining(id).await?;
         // The remaining time came from the leader's clock. This member reads the lease itself, so its state must
         // be at least as new.
         self.read_barrier(caller).await?;
         self.anybody(caller)?;
-        Ok(left.and_then(|millis| Some((self.internals.reader().lease(id)?, millis))))
+        Ok(left.and_then(|millis| Some((self.local.reader().lease(id)?, millis))))
     }
 
     /// Returns the keys that are attached to a lease, in byte order. Returns `None` if the lease has ended meanwhile.
@@ -642,7 +643,7 @@ impl Handle {
     ) -> Result<Option<Vec<bytes::Bytes>>, ServeError> {
         let id = lease.id;
         let auth = self.permit_leases(caller, &[id], Auth::permits_lease_read).await?;
-        let reader = self.internals.reader().clone();
+        let reader = self.local.reader().clone();
         let is_short = reader.has_lease_keys_up_to(id, LEASE_KEYS_MAX);
         let (who, version) = (self.identify(caller, &auth)?, auth.version());
         let read = move || {
@@ -653,13 +654,13 @@ impl Handle {
             auth.permits_lease_read(&who, id, &key_from).map(|()| keys)
         };
         let found = if is_short { read() } else { self.job(caller, read).await? };
-        let found = found.map_err(|refusal| self.refused(refusal))?;
-        if self.internals.reader().auth().version() != version {
+        let found = found.map_err(|rejection| self.rejected(rejection))?;
+        if self.local.reader().auth().version() != version {
             // The read may have returned a key that was added after the change.
             self.permit_leases(caller, &[id], Auth::permits_lease_read).await?;
         }
         // A lease goes together with its keys, and another one with the same id has another mark.
-        Ok(self.internals.reader().lease(id).filter(|now| now.mark == lease.mark).map(|_| found))
+        Ok(self.local.reader().lease(id).filter(|now| now.mark == lease.mark).map(|_| found))
     }
 
     /// Returns the ids of all leases. The one that ends first comes first, as far as this member knows.
@@ -669,7 +670,7 @@ impl Handle {
     pub async fn leases(&self, caller: &Caller) -> Result<Vec<LeaseId>, ServeError> {
         self.read_barrier(caller).await?;
         self.anybody(caller)?;
-        let leases = self.internals.leases(caller.connection).await?;
+        let leases = self.local.leases(caller.connection).await?;
         self.permit_leases(caller, &leases, Auth::permits_lease_read).await?;
         Ok(leases)
     }
@@ -680,7 +681,7 @@ impl Handle {
     /// When authentication is on and the caller has not signed in.
     pub fn members(&self, caller: &Caller) -> Result<Vec<Member>, ServeError> {
         self.anybody(caller)?;
-        Ok(self.internals.reader().members().members().cloned().collect())
+        Ok(self.local.reader().members().members().cloned().collect())
     }
 }
 
@@ -701,9 +702,9 @@ impl StreamGuard {
     /// When the response must end.
     pub fn check(
         &self,
-        check: impl Fn(&Auth, &Identity) -> Result<(), Refusal>,
+        check: impl Fn(&Auth, &Identity) -> Result<(), Rejection>,
     ) -> Result<(), ServeError> {
-        let auth = self.handle.internals.reader().auth();
+        let auth = self.handle.local.reader().auth();
         if auth.verify(&self.user).and_then(|who| check(&auth, &who)).is_ok() {
             return Ok(());
         }
@@ -712,9 +713,9 @@ impl StreamGuard {
     }
 }
 
-/// Tells whether the machine refused an identity, and not the permissions of its user.
-fn is_about_identity(refusal: &Refusal) -> bool {
-    matches!(refusal, Refusal::AuthOldRevision | Refusal::UserEmpty)
+/// Tells whether the machine rejected an identity, and not the permissions of its user.
+fn is_about_identity(rejection: &Rejection) -> bool {
+    matches!(rejection, Rejection::AuthOldRevision | Rejection::UserEmpty)
 }
 
 /// The state of a member, as the Status method reports it.

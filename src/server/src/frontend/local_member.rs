@@ -1,7 +1,7 @@
 //! The interface for the parts of the member itself: the start, the disk space check, probes, metrics and calls
 //! from other members. The services for clients use a [`Handle`](super::Handle), which checks the caller.
 //!
-//! [`Internals`] answer immediately if the local state is enough. If a call needs Raft, they send an event to the driver and
+//! [`LocalMember`] answer immediately if the local state is enough. If a call needs Raft, they send an event to the driver and
 //! receive the outcome through a channel.
 //!
 //! Invariant: nothing is proposed for a caller that has given up. If Raft did not accept a request, the request is
@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_metrics::Metrics;
-use mainstay_runtime::{BoxFuture, Instant, Lane, Runtime, latest};
+use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime, latest};
 use mainstay_store::auth::{Identity, Principal};
 use mainstay_store::cluster::{self, Change, Member, Membership, Reachable, UnsafeChange};
-use mainstay_store::command::{self, Command, Op, Outcome, Refusal};
+use mainstay_store::command::{self, Command, Op, Outcome, Rejection};
 use mainstay_store::lease::{self, Lease, Leases};
 use mainstay_store::machine::Reader;
 use mainstay_store::machine::snapshot::Sender;
@@ -28,9 +28,9 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::info;
 
 use super::background::Background;
-use super::compaction_backlog::Postponed;
+use super::compaction_backlog::CompactionBacklog;
 use super::response_memory::ResponseMemory;
-use super::stream_waker::wake_in_turns;
+use super::stream_waker::wake_round_robin;
 use crate::common::DiskSpace;
 use crate::common::authentication::Authentication;
 use crate::common::error::ServeError;
@@ -41,10 +41,10 @@ use crate::driver::replies::Reply;
 use crate::driver::{CHANGE_TIMEOUT, Event};
 
 /// The time between two checks whether compacted rows are gone.
-const SCRUB_POLL: Duration = Duration::from_millis(10);
+const COMPACTION_POLL: Duration = Duration::from_millis(10);
 
 /// How long a physical compaction waits for others that read its rows. Short reads end in this time.
-const SCRUB_HELD_MAX: Duration = Duration::from_secs(1);
+const COMPACTION_HELD_MAX: Duration = Duration::from_secs(1);
 
 /// The pause before a membership change is proposed again if Raft did not accept it.
 const CHANGE_RETRY: Duration = Duration::from_millis(100);
@@ -112,7 +112,7 @@ pub struct Limits {
     pub txn_ops_max: usize,
     /// The maximum number of learners.
     pub learners_max: u32,
-    /// Whether membership changes that endanger the quorum are refused.
+    /// Whether membership changes that endanger the quorum are rejected.
     pub strict_reconfig: bool,
     /// The store's quota in bytes; `None` for no limit.
     pub quota_bytes: Option<u64>,
@@ -150,7 +150,7 @@ pub(crate) struct MemberParts {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) background: Background,
     pub(crate) response_memory: Arc<ResponseMemory>,
-    pub(crate) postponed: Postponed,
+    pub(crate) compaction_backlog: CompactionBacklog,
     pub(crate) authentication: Arc<Authentication>,
 }
 
@@ -178,7 +178,7 @@ impl Deref for OnThread {
 
 /// The interface for the parts of the member itself. See the module's text.
 #[derive(Clone)]
-pub struct Internals {
+pub struct LocalMember {
     pub(crate) shared: Arc<OnThread>,
 }
 
@@ -192,14 +192,14 @@ async fn answered<T>(
     answer.await.unwrap_or(Err(ServeError::Stopped))
 }
 
-impl Internals {
+impl LocalMember {
     /// Connects the parts of a member with each thread that serves clients. Returns the interface for each of them. The
     /// first one is also for everybody else.
     pub(crate) fn for_threads(shared: MemberParts, runtime: &Runtime) -> Vec<Self> {
         let member = Arc::new(shared);
         let connect = |(number, runtime): (usize, Runtime)| {
             let (streams_due, due) = mpsc::unbounded_channel();
-            drop(runtime.spawn(Lane::Serve, "watch streams", wake_in_turns(due)));
+            drop(runtime.spawn(Executor::Serve, "watch streams", wake_round_robin(due)));
             let shared = OnThread { member: member.clone(), runtime, number, streams_due };
             Self { shared: Arc::new(shared) }
         };
@@ -298,7 +298,7 @@ impl Internals {
         answered(&self.shared.events, event).await
     }
 
-    /// Like [`Internals::ask`], for a request of a client. The driver handles the member's own events first.
+    /// Like [`LocalMember::ask`], for a request of a client. The driver handles the member's own events first.
     async fn ask_for_client<T>(
         &self,
         event: impl FnOnce(oneshot::Sender<Result<T, ServeError>>) -> Event,
@@ -315,13 +315,13 @@ impl Internals {
     ///
     /// # Errors
     /// [`ServeError::TooLarge`] comes before anything is proposed. After [`ServeError::Timeout`] and
-    /// [`ServeError::Stopped`], the command may still be applied. A write is refused when the store has reached
+    /// [`ServeError::Stopped`], the command may still be applied. A write is rejected when the store has reached
     /// its quota or the disk is nearly full.
     pub async fn propose(&self, op: Op) -> Result<Outcome, ServeError> {
         self.propose_as(ConnectionId(0), command::Sender::Member, Identity::default(), op).await
     }
 
-    /// Like [`Internals::propose`], for any sender. The machine checks the permissions of a client.
+    /// Like [`LocalMember::propose`], for any sender. The machine checks the permissions of a client.
     pub(super) async fn propose_as(
         &self,
         of: ConnectionId,
@@ -362,8 +362,8 @@ impl Internals {
             self.ask_for_client(propose).await
         };
         let took = self.shared.runtime.now() - began;
-        // As in etcd, a request that has a result is successful, even if the result is a refusal.
-        let has_result = matches!(outcome, Ok(_) | Err(ServeError::Refused(..)));
+        // As in etcd, a request that has a result is successful, even if the result is a rejection.
+        let has_result = matches!(outcome, Ok(_) | Err(ServeError::Rejected(..)));
         self.shared.metrics.requests.observe(kind, has_result, took);
         outcome
     }
@@ -373,7 +373,7 @@ impl Internals {
         self.ask(|reply| Event::Read { reply: self.reply(reply) }).await
     }
 
-    /// Like [`Internals::read_barrier`], for a read of a client. In a cluster of one, it usually need not ask the driver.
+    /// Like [`LocalMember::read_barrier`], for a read of a client. In a cluster of one, it usually need not ask the driver.
     pub(super) async fn read_barrier_for_client(&self) -> Result<(), ServeError> {
         if self.shared.status.borrow().barrier_is_open {
             return Ok(());
@@ -386,22 +386,22 @@ impl Internals {
     ///
     /// # Errors
     /// When the member stops.
-    pub async fn wait_for_scrub(&self) -> Result<(), ServeError> {
+    pub async fn wait_for_compaction(&self) -> Result<(), ServeError> {
         let Some(target) = self.shared.reader.store().compact_revision() else { return Ok(()) };
         let mut held = Duration::ZERO;
-        while self.shared.reader.store().scrubbed() < Some(target) {
+        while self.shared.reader.store().finished_compaction() < Some(target) {
             if self.shared.status.borrow().stopped.is_some() {
                 return Err(ServeError::Stopped);
             }
-            if held >= SCRUB_HELD_MAX {
+            if held >= COMPACTION_HELD_MAX {
                 info!(
                     "compacted rows are deleted later, because a backup or another reader needs them"
                 );
                 break;
             }
-            self.shared.runtime.sleep(SCRUB_POLL).await;
-            let is_held = self.shared.reader.store().scrub_is_held();
-            held = if is_held { held + SCRUB_POLL } else { Duration::ZERO };
+            self.shared.runtime.sleep(COMPACTION_POLL).await;
+            let is_held = self.shared.reader.store().compaction_is_held();
+            held = if is_held { held + COMPACTION_POLL } else { Duration::ZERO };
         }
         Ok(())
     }
@@ -580,7 +580,7 @@ impl Internals {
         match &promoted {
             Ok(()) => metrics.promotions.inc(),
             Err(ServeError::NotLeader) => {}
-            Err(error) => metrics.promotions_refused.of(refusal_label(error)).inc(),
+            Err(error) => metrics.promotions_rejected.of(rejection_label(error)).inc(),
         }
         promoted
     }
@@ -591,7 +591,7 @@ impl Internals {
             // A learner that was added a moment ago may be in the membership but not yet among the leader's peers.
             // Such a learner is not in sync, but it is not an unknown member either (scenario
             // `promoted-too-soon`). The leader is not among its own peers. It has the whole log, and the change is
-            // refused because the leader is a voter.
+            // rejected because the leader is a voter.
             let member = members.members().find(|member| member.id == id);
             let absent = member.map(|member| if member.learner { Index(0) } else { commit });
             let strict = self.shared.limits.strict_reconfig;
@@ -631,16 +631,18 @@ fn lives(reader: &Reader) -> Vec<(LeaseId, Duration)> {
     }
 }
 
-/// Returns the text with which etcd's metrics name the reason for refusing a promotion.
-fn refusal_label(error: &ServeError) -> String {
+/// Returns the text with which etcd's metrics name the reason for rejecting a promotion.
+fn rejection_label(error: &ServeError) -> String {
     match error {
         ServeError::UnsafeChange(UnsafeChange::LearnerNotReady)
-        | ServeError::Refused(Refusal::LearnerNotReady, _) => {
+        | ServeError::Rejected(Rejection::LearnerNotReady, _) => {
             "etcdserver: can only promote a learner member which is in sync with leader".to_owned()
         }
         ServeError::UnsafeChange(UnsafeChange::Unknown)
-        | ServeError::Refused(Refusal::MemberNotFound, _) => "membership: ID not found".to_owned(),
-        ServeError::Refused(Refusal::NotLearner, _) => {
+        | ServeError::Rejected(Rejection::MemberNotFound, _) => {
+            "membership: ID not found".to_owned()
+        }
+        ServeError::Rejected(Rejection::NotLearner, _) => {
             "membership: can only promote a learner member".to_owned()
         }
         error => format!("etcdserver: {error}"),

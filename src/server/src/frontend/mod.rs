@@ -1,7 +1,7 @@
 //! The interfaces through which the rest of the server uses a member. They run on the threads that serve clients.
 //!
 //! The services for clients use a [`Handle`], which checks the caller. [`Admin`] has the operations for administrators. The
-//! member's own tasks use [`Internals`]. This module does not use protobuf or sockets.
+//! member's own tasks use [`LocalMember`]. This module does not use protobuf or sockets.
 
 mod admin;
 mod background;
@@ -18,11 +18,11 @@ mod watch_stream;
 pub use admin::Admin;
 pub(crate) use background::Background;
 pub use backup_stream::BackupStream;
-pub use chunked::Sliced;
-pub(crate) use compaction_backlog::Postponed;
+pub use chunked::Chunked;
+pub(crate) use compaction_backlog::CompactionBacklog;
 pub use handle::{Admission, Caller, Handle, StreamGuard};
 pub(crate) use local_member::MemberParts;
-pub use local_member::{HashOf, Internals, Limits, PeerCalls, PeerHash};
+pub use local_member::{HashOf, Limits, LocalMember, PeerCalls, PeerHash};
 pub use response_memory::UnfinishedResponse;
-pub(crate) use stream_waker::GiveWay;
-pub use watch_stream::{NotWatched, WatchStream};
+pub(crate) use stream_waker::YieldNow;
+pub use watch_stream::{WatchError, WatchStream};

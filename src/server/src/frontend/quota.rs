@@ -1,18 +1,18 @@
-//! Refuses writes that the store's quota or the disk has no space for. `common/disk_space.rs` has the rules.
+//! Rejects writes that the store's quota or the disk has no space for. `common/disk_space.rs` has the rules.
 
 use mainstay_store::auth::Identity;
 use mainstay_store::cluster::alarms::NOSPACE;
-use mainstay_store::command::{AlarmAction, Op, Refusal, Sender, Txn, TxnOp};
+use mainstay_store::command::{AlarmAction, Op, Rejection, Sender, Txn, TxnOp};
 use mainstay_types::ConnectionId;
 use tracing::warn;
 
-use super::Internals;
+use super::LocalMember;
 use crate::common::ServeError;
 
 /// Returns the size at which the store accepts no further data: its quota, or the end of its address space.
-pub(crate) fn quota(internals: &Internals) -> u64 {
-    let most = internals.reader().store().storage().bytes_max();
-    internals.limits().quota_bytes.map_or(most, |quota| quota.min(most))
+pub(crate) fn quota(local: &LocalMember) -> u64 {
+    let most = local.reader().store().storage().bytes_max();
+    local.limits().quota_bytes.map_or(most, |quota| quota.min(most))
 }
 
 /// The bytes that a put counts against the quota in addition to its key and value. The number is etcd's.
@@ -45,32 +45,32 @@ fn txn_cost(txn: &Txn) -> u64 {
     branch(&txn.success).max(branch(&txn.failure))
 }
 
-/// Refuses a write that would exceed the store's quota, or that this member's disk has no space for. In both
-/// cases, it also raises the alarm, so that every member refuses writes.
-pub(super) async fn check_write(internals: &Internals, op: &Op) -> Result<(), ServeError> {
-    let disk_space = internals.disk_space();
-    let refused = Err(ServeError::Refused(Refusal::NoSpace, internals.reader().revision()));
+/// Rejects a write that would exceed the store's quota, or that this member's disk has no space for. In both
+/// cases, it also raises the alarm, so that every member rejects writes.
+pub(super) async fn check_write(local: &LocalMember, op: &Op) -> Result<(), ServeError> {
+    let disk_space = local.disk_space();
+    let rejected = Err(ServeError::Rejected(Rejection::NoSpace, local.reader().revision()));
     if disk_space.is_out() {
-        return refused;
+        return rejected;
     }
     let bytes = cost(op);
     if bytes == 0 {
         return Ok(());
     }
-    let (quota, used) = (quota(internals), internals.reader().store().storage().quota_bytes());
+    let (quota, used) = (quota(local), local.reader().store().storage().quota_bytes());
     let over = used + bytes >= quota;
-    if !over && !disk_space.refuses() {
+    if !over && !disk_space.rejects() {
         return Ok(());
     }
-    let own = internals.id().0;
-    // NB: The alarm is raised once. Raising it with each refused write would fill the log.
-    if internals.reader().alarms().iter().any(|on| (on.kind, on.member) == (NOSPACE, own)) {
-        return refused;
+    let own = local.id().0;
+    // NB: The alarm is raised once. Raising it with each rejected write would fill the log.
+    if local.reader().alarms().iter().any(|on| (on.kind, on.member) == (NOSPACE, own)) {
+        return rejected;
     }
     if over {
         warn!(quota, "message exceeded backend quota; raising alarm");
     }
     let alarm = Op::Alarm { action: AlarmAction::ActivateAutomatic, member: own, alarm: NOSPACE };
-    internals.submit(ConnectionId(0), Sender::Member, Identity::default(), alarm).await?;
-    refused
+    local.submit(ConnectionId(0), Sender::Member, Identity::default(), alarm).await?;
+    rejected
 }

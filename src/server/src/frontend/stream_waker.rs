@@ -13,7 +13,7 @@ const WOKEN_TOGETHER: usize = 16;
 /// The streams that have to be woken, in their order.
 pub(crate) type Due = mpsc::UnboundedReceiver<Arc<Notify>>;
 
-/// Tells [`wake_in_turns`] that a stream has something to take.
+/// Tells [`wake_round_robin`] that a stream has something to take.
 pub(crate) struct StreamWaker {
     stream: Arc<Notify>,
     due: mpsc::UnboundedSender<Arc<Notify>>,
@@ -35,19 +35,19 @@ impl Wake for StreamWaker {
 
 /// Wakes streams, a few at a time. One write can concern thousands of streams. If all of them were woken at once, every
 /// request on the same thread would wait until all of them are served.
-pub(crate) async fn wake_in_turns(mut due: Due) {
+pub(crate) async fn wake_round_robin(mut due: Due) {
     let mut streams = Vec::with_capacity(WOKEN_TOGETHER);
     while due.recv_many(&mut streams, WOKEN_TOGETHER).await > 0 {
         streams.drain(..).for_each(|stream| stream.notify_one());
-        GiveWay::default().await;
+        YieldNow::default().await;
     }
 }
 
 /// Lets the other tasks of this thread run once.
 #[derive(Default)]
-pub(crate) struct GiveWay(bool);
+pub(crate) struct YieldNow(bool);
 
-impl Future for GiveWay {
+impl Future for YieldNow {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -74,7 +74,7 @@ mod tests {
             StreamWaker { stream: stream.clone(), due: sender.clone() }.wake();
         }
         let cx = &mut Context::from_waker(Waker::noop());
-        let mut waking = pin!(wake_in_turns(due));
+        let mut waking = pin!(wake_round_robin(due));
         for woken in [16, 32, 40] {
             assert!(waking.as_mut().poll(cx).is_pending());
             let is_woken = |stream: &Notify| {

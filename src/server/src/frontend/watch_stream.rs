@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mainstay_store::auth::Known;
-use mainstay_store::command::{Event, KeyValue, Refusal};
+use mainstay_store::command::{Event, KeyValue, Rejection};
 use mainstay_store::watch::{Hub, RegisterError, Registered, StreamId, Taken, WatchSpec};
 use mainstay_types::Revision;
 use tokio::sync::Notify;
@@ -14,7 +14,7 @@ use crate::common::error::ServeError;
 
 /// The reason for not adding a watcher.
 #[derive(Debug)]
-pub enum NotWatched {
+pub enum WatchError {
     /// The user may not read that range, or the caller cannot be identified.
     Denied(ServeError),
     /// The request is invalid.
@@ -33,12 +33,12 @@ pub struct WatchStream {
     /// The caller that opened the stream.
     caller: Caller,
     id: StreamId,
-    judged: Mutex<Judged>,
+    judged: Mutex<AuthState>,
 }
 
 /// The basis of the last check of the stream's permissions.
 #[derive(Default)]
-struct Judged {
+struct AuthState {
     /// The user, if one has signed in. It is stored because a token may expire before the watchers end.
     user: Option<Known>,
     /// Whether authentication was on, and the auth revision.
@@ -53,10 +53,10 @@ impl Drop for WatchStream {
 
 impl WatchStream {
     pub(super) fn open(handle: Handle, caller: Caller, due: Arc<Notify>) -> Self {
-        let waker = StreamWaker::new(due, handle.internals.shared.streams_due.clone());
+        let waker = StreamWaker::new(due, handle.local.shared.streams_due.clone());
         let id = lock(&handle).open_stream(Arc::new(waker));
-        let auth = handle.internals.reader().auth();
-        let judged = Mutex::new(Judged { user: None, by: auth.version() });
+        let auth = handle.local.reader().auth();
+        let judged = Mutex::new(AuthState { user: None, by: auth.version() });
         Self { handle, caller, id, judged }
     }
 
@@ -66,35 +66,35 @@ impl WatchStream {
 
     /// Locks the hub for a request of the client. The answer will not be older than anything that the client has read here.
     fn hub_for_request(&self) -> MutexGuard<'_, Hub> {
-        let stored = self.handle.internals.reader().revision();
+        let stored = self.handle.local.reader().revision();
         let mut hub = self.hub();
         hub.note_stored(stored);
         hub
     }
 
     /// Adds a watcher. Also returns the member's revision.
-    pub fn register(&self, spec: WatchSpec) -> (Result<Registered, NotWatched>, Revision) {
+    pub fn register(&self, spec: WatchSpec) -> (Result<Registered, WatchError>, Revision) {
         let permitted = if spec.start < 0 { Ok(()) } else { self.may_watch(&spec) };
         let mut hub = self.hub_for_request();
         let registered = match permitted {
-            Ok(()) => hub.register(self.id, spec).map_err(NotWatched::Unusable),
-            Err(error) => Err(NotWatched::Denied(error)),
+            Ok(()) => hub.register(self.id, spec).map_err(WatchError::Unusable),
+            Err(error) => Err(WatchError::Denied(error)),
         };
         (registered, hub.newest())
     }
 
     fn may_watch(&self, spec: &WatchSpec) -> Result<(), ServeError> {
-        let auth = self.handle.internals.reader().auth();
+        let auth = self.handle.local.reader().auth();
         let who = self.handle.identify(&self.caller, &auth)?;
         let known = auth.recognise(&who, &spec.range);
-        let known = known.map_err(|refusal| ServeError::Refused(refusal, Revision(0)))?;
+        let known = known.map_err(|rejection| ServeError::Rejected(rejection, Revision(0)))?;
         if known.is_some() {
             self.judged().user = known;
         }
         Ok(())
     }
 
-    fn judged(&self) -> MutexGuard<'_, Judged> {
+    fn judged(&self) -> MutexGuard<'_, AuthState> {
         self.judged.lock().expect("a panic with this lock held ends the process")
     }
 
@@ -106,7 +106,7 @@ impl WatchStream {
 
     /// Takes up to about `bytes_max` bytes of due events and reports. Also returns the watchers that have just
     /// ended because their user may not read their range any more.
-    pub fn take(&self, bytes_max: usize) -> (Taken, Vec<(i64, Refusal)>) {
+    pub fn take(&self, bytes_max: usize) -> (Taken, Vec<(i64, Rejection)>) {
         let mut taken = self.hub().take(self.id, bytes_max);
         let ended = self.judge();
         if !ended.is_empty() {
@@ -117,8 +117,8 @@ impl WatchStream {
     }
 
     /// Ends the watchers that have lost their permission, if permissions have changed.
-    fn judge(&self) -> Vec<(i64, Refusal)> {
-        let auth = self.handle.internals.reader().auth();
+    fn judge(&self) -> Vec<(i64, Rejection)> {
+        let auth = self.handle.local.reader().auth();
         let mut judged = self.judged();
         if judged.by == auth.version() {
             return Vec::new();
@@ -135,9 +135,9 @@ impl WatchStream {
         for (id, range) in hub.ranges(self.id) {
             match auth.recognise(&who, &range) {
                 Ok(known) => user = user.or(known),
-                Err(refusal) => {
+                Err(rejection) => {
                     hub.cancel(self.id, id);
-                    ended.push((id, refusal));
+                    ended.push((id, rejection));
                 }
             }
         }
@@ -160,10 +160,10 @@ impl WatchStream {
 
     /// Returns the key-value pair that an event replaced, unless a compaction has removed it.
     pub fn previous(&self, event: &Event) -> Option<KeyValue> {
-        self.handle.internals.reader().store().previous(event).ok().flatten()
+        self.handle.local.reader().store().previous(event).ok().flatten()
     }
 }
 
 fn lock(handle: &Handle) -> MutexGuard<'_, Hub> {
-    handle.internals.hub().lock().expect("a panic with this lock held ends the process")
+    handle.local.hub().lock().expect("a panic with this lock held ends the process")
 }

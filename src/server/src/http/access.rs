@@ -3,11 +3,11 @@
 //! A browser lets a page read the responses of another server only if that server allows it (CORS, `--cors`). The
 //! owner of a page can evade this rule with DNS rebinding. The page has a host name of its own, and its owner
 //! changes the address of that name to the address of this server. The browser still sends that name, so
-//! `--host-whitelist` can refuse it. With TLS, the certificate prevents this attack.
+//! `--host-whitelist` can reject it. With TLS, the certificate prevents this attack.
 //!
 //! gRPC requests are not checked, because a browser cannot send them.
 //!
-//! [`refuse_names`] refuses calls of the JSON gateway whose client expects that its certificate signs it in.
+//! [`reject_names`] rejects calls of the JSON gateway whose client expects that its certificate signs it in.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use axum::response::{IntoResponse, Response};
 use mainstay_net::ConnectionInfo;
 use mainstay_net::tls::PeerIdentity;
 
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 
 /// Means all origins or all host names.
 const ALL: &str = "*";
@@ -43,16 +43,16 @@ pub fn restrict(routes: Router, origins: &BTreeSet<String>, hosts: &BTreeSet<Str
 /// The paths of the JSON gateway.
 const GATEWAY: [&str; 2] = ["/v3/", "/v3beta/"];
 
-/// Refuses calls of the JSON gateway with a certificate that has a common name, while authentication is on. The gateway
+/// Rejects calls of the JSON gateway with a certificate that has a common name, while authentication is on. The gateway
 /// does not use that name, so the call would have no user.
-pub fn refuse_names(routes: Router, internals: Internals) -> Router {
+pub fn reject_names(routes: Router, local: LocalMember) -> Router {
     routes.layer(from_fn(move |request: Request, next: Next| {
         let named = request.extensions().get::<PeerIdentity>();
         let named = named.is_some_and(|identity| !identity.common_name().is_empty());
         let calls = GATEWAY.iter().any(|prefix| request.uri().path().starts_with(prefix));
-        let refused = named && calls && internals.reader().auth().is_enabled();
+        let rejected = named && calls && local.reader().auth().is_enabled();
         async move {
-            if !refused {
+            if !rejected {
                 return next.run(request).await;
             }
             let text = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";

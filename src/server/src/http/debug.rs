@@ -4,7 +4,7 @@
 //! - `/debug/requests` lists the gRPC methods with the numbers of their running and finished calls. It exists only
 //!   with `--log-level=debug`, as in etcd.
 //! - `/debug/pprof/` exists with `--enable-pprof` or `--log-level=debug`. The profiles of etcd come from the Go runtime,
-//!   which this program does not have. Instead, `/debug/pprof/threads?seconds=N` shows how much processor time each
+//!   which this program does not have. Instead, `/debug/pprof/threads?seconds=N` shows how much CPU time each
 //!   thread uses. The text of `/debug/pprof/profile` names the tool for a complete profile.
 //!
 //! NB: These pages contain no keys, no values and no secrets from the command line.
@@ -21,13 +21,13 @@ use mainstay_config::without_secrets;
 use mainstay_raft::Role;
 use serde_json::{Map, Value, json};
 
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 
 /// The longest time that a request may measure threads.
 const SECONDS_MAX: u64 = 60;
 
 /// Builds the routes. `profiles` and `requests` tell whether those pages exist.
-pub fn routes(internals: Internals, profiles: bool, requests: bool) -> Router {
+pub fn routes(local: LocalMember, profiles: bool, requests: bool) -> Router {
     let mut routes = Router::new().route("/debug/vars", any(vars));
     if requests {
         routes = routes.route("/debug/requests", any(calls));
@@ -39,7 +39,7 @@ pub fn routes(internals: Internals, profiles: bool, requests: bool) -> Router {
             .route("/debug/pprof/threads", any(threads))
             .route("/debug/pprof/{profile}", any(no_profile));
     }
-    routes.with_state(internals)
+    routes.with_state(local)
 }
 
 fn text(status: StatusCode, text: String) -> Response {
@@ -47,24 +47,24 @@ fn text(status: StatusCode, text: String) -> Response {
     (status, kind, text).into_response()
 }
 
-async fn vars(State(internals): State<Internals>) -> Response {
+async fn vars(State(local): State<LocalMember>) -> Response {
     let mut vars = Map::new();
-    if let Some(program) = internals.runtime().program() {
+    if let Some(program) = local.runtime().program() {
         vars.insert("cmdline".to_owned(), without_secrets(&program.arguments).into());
     }
-    if let Some(process) = internals.runtime().process() {
+    if let Some(process) = local.runtime().process() {
         vars.insert("file_descriptor_limit".to_owned(), process.descriptors_max.into());
         let memory = json!({"Sys": process.virtual_bytes, "Resident": process.resident_bytes});
         vars.insert("memstats".to_owned(), memory);
     }
-    vars.insert("raft.status".to_owned(), raft_status(&internals));
+    vars.insert("raft.status".to_owned(), raft_status(&local));
     let text = serde_json::to_string_pretty(&Value::Object(vars)).expect("these are plain values");
     let kind = "application/json; charset=utf-8";
     ([(header::CONTENT_TYPE, kind)], text + "\n").into_response()
 }
 
-fn raft_status(internals: &Internals) -> Value {
-    let status = internals.status();
+fn raft_status(local: &LocalMember) -> Value {
+    let status = local.status();
     let state = match status.role {
         Role::Leader => "StateLeader",
         Role::Follower => "StateFollower",
@@ -72,7 +72,7 @@ fn raft_status(internals: &Internals) -> Value {
         Role::PreCandidate => "StatePreCandidate",
     };
     json!({
-        "id": format!("{:x}", internals.id().0),
+        "id": format!("{:x}", local.id().0),
         "term": status.term.0,
         "commit": status.commit.0,
         "applied": status.applied.index.0,
@@ -81,9 +81,9 @@ fn raft_status(internals: &Internals) -> Value {
     })
 }
 
-async fn calls(State(internals): State<Internals>) -> Response {
+async fn calls(State(local): State<LocalMember>) -> Response {
     let mut page = format!("{:<48} {:>10} {:>10} {:>10}\n", "method", "running", "ended", "failed");
-    for method in internals.metrics().calls.methods() {
+    for method in local.metrics().calls.methods() {
         let ended: u64 = method.handled.iter().map(mainstay_metrics::Counter::get).sum();
         let started = method.started.get();
         if started == 0 {
@@ -102,18 +102,18 @@ async fn index() -> Response {
     text(StatusCode::OK, page.to_owned())
 }
 
-async fn cmdline(State(internals): State<Internals>) -> Response {
-    let arguments = internals.runtime().program().map(|program| program.arguments);
+async fn cmdline(State(local): State<LocalMember>) -> Response {
+    let arguments = local.runtime().program().map(|program| program.arguments);
     text(StatusCode::OK, without_secrets(&arguments.unwrap_or_default()).join("\0"))
 }
 
-async fn threads(State(internals): State<Internals>, RawQuery(query): RawQuery) -> Response {
+async fn threads(State(local): State<LocalMember>, RawQuery(query): RawQuery) -> Response {
     let query = query.unwrap_or_default();
     let given = query.split('&').find_map(|part| part.strip_prefix("seconds="));
     let seconds = given.and_then(|given| given.parse().ok()).unwrap_or(1).clamp(1, SECONDS_MAX);
-    let read = || internals.runtime().program().map(|program| program.threads).unwrap_or_default();
+    let read = || local.runtime().program().map(|program| program.threads).unwrap_or_default();
     let before = read();
-    internals.runtime().sleep(Duration::from_secs(seconds)).await;
+    local.runtime().sleep(Duration::from_secs(seconds)).await;
     let mut page = format!("processor time of each thread in {seconds} s\n\n");
     for (id, name, now) in read() {
         let earlier = before.iter().find(|(other, _, _)| *other == id);

@@ -10,7 +10,7 @@ use tracing::error;
 
 use super::only_get;
 use crate::api::status;
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 
 /// Finds all values of a query parameter. It does not decode percent signs, because probes only send plain words.
 fn values<'q>(query: Option<&'q str>, name: &str) -> Vec<&'q str> {
@@ -24,31 +24,31 @@ fn values<'q>(query: Option<&'q str>, name: &str) -> Vec<&'q str> {
         .collect()
 }
 
-async fn read_one_key(internals: &Internals, serializable: bool) -> Result<(), String> {
+async fn read_one_key(local: &LocalMember, serializable: bool) -> Result<(), String> {
     if !serializable {
-        internals.read_barrier().await.map_err(|e| status::status(&e).message().to_owned())?;
+        local.read_barrier().await.map_err(|e| status::status(&e).message().to_owned())?;
     }
     let range = Range { limit: 1, ..Range::newest(KeyRange::One(Bytes::from_static(b"a"))) };
-    internals
+    local
         .reader()
         .store()
         .range(&range)
         .map(drop)
-        .map_err(|r| status::refused(&r).message().to_owned())
+        .map_err(|r| status::rejected(&r).message().to_owned())
 }
 
 pub(super) async fn health(
-    State(internals): State<Internals>,
+    State(local): State<LocalMember>,
     method: Method,
     RawQuery(query): RawQuery,
 ) -> Response {
-    if let Some(refused) = only_get(&method) {
-        return refused;
+    if let Some(rejected) = only_get(&method) {
+        return rejected;
     }
     let query = query.as_deref();
     let serializable = values(query, "serializable").contains(&"true");
-    let reason = unhealthy(&internals, serializable, &values(query, "exclude")).await;
-    let [well, ill] = &internals.metrics().health;
+    let reason = unhealthy(&local, serializable, &values(query, "exclude")).await;
+    let [well, ill] = &local.metrics().health;
     (if reason.is_none() { well } else { ill }).inc();
     match reason {
         None => {
@@ -73,17 +73,17 @@ pub(super) fn alarm_name(kind: i32) -> &'static str {
     }
 }
 
-async fn unhealthy(internals: &Internals, serializable: bool, exclude: &[&str]) -> Option<String> {
-    for alarm in internals.reader().alarms() {
+async fn unhealthy(local: &LocalMember, serializable: bool, exclude: &[&str]) -> Option<String> {
+    for alarm in local.reader().alarms() {
         let name = alarm_name(alarm.kind);
         if !exclude.contains(&name) {
             return Some(format!("ALARM {name}"));
         }
     }
-    if !serializable && internals.status().leader.is_none() {
+    if !serializable && local.status().leader.is_none() {
         return Some("RAFT NO LEADER".to_owned());
     }
-    match read_one_key(internals, serializable).await {
+    match read_one_key(local, serializable).await {
         Ok(()) => None,
         Err(error) => Some(format!("RANGE ERROR:{error}")),
     }
@@ -117,16 +117,16 @@ const READYZ: &[(&str, Check)] = &[
     ("non_learner", Check::NonLearner),
 ];
 
-async fn run(internals: &Internals, check: Check) -> Result<(), String> {
+async fn run(local: &LocalMember, check: Check) -> Result<(), String> {
     match check {
         Check::DataCorruption => {
             let corrupt = AlarmType::Corrupt as i32;
-            let alarmed = internals.reader().has_alarm(corrupt);
+            let alarmed = local.reader().has_alarm(corrupt);
             if alarmed { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }
         }
-        Check::SerializableRead => read_one_key(internals, true).await,
-        Check::LinearizableRead => read_one_key(internals, false).await,
-        Check::NonLearner if internals.status().is_learner => {
+        Check::SerializableRead => read_one_key(local, true).await,
+        Check::LinearizableRead => read_one_key(local, false).await,
+        Check::NonLearner if local.status().is_learner => {
             Err("not supported for learner".to_owned())
         }
         Check::NonLearner => Ok(()),
@@ -135,7 +135,7 @@ async fn run(internals: &Internals, check: Check) -> Result<(), String> {
 
 /// Runs the checks of a path and counts their results.
 async fn checks(
-    internals: &Internals,
+    local: &LocalMember,
     path: &'static str,
     all: &[(&'static str, Check)],
     query: Option<&str>,
@@ -147,8 +147,8 @@ async fn checks(
         if exclude.contains(name) {
             continue;
         }
-        let result = run(internals, *check).await;
-        let counts = internals.metrics().health_checks.of((path.trim_start_matches('/'), *name));
+        let result = run(local, *check).await;
+        let counts = local.metrics().health_checks.of((path.trim_start_matches('/'), *name));
         counts.done[usize::from(result.is_err())].inc();
         counts.last.set(usize::from(result.is_ok()));
         match result {
@@ -168,60 +168,60 @@ async fn checks(
 }
 
 async fn one(
-    internals: &Internals,
+    local: &LocalMember,
     path: &'static str,
     all: &[(&'static str, Check)],
     name: &str,
     query: Option<&str>,
 ) -> Response {
     match all.iter().find(|(known, _)| *known == name) {
-        Some(check) => checks(internals, path, std::slice::from_ref(check), query).await,
+        Some(check) => checks(local, path, std::slice::from_ref(check), query).await,
         None => super::not_found().await,
     }
 }
 
 pub(super) async fn livez(
-    State(internals): State<Internals>,
+    State(local): State<LocalMember>,
     method: Method,
     RawQuery(query): RawQuery,
 ) -> Response {
     match only_get(&method) {
-        Some(refused) => refused,
-        None => checks(&internals, "/livez", LIVEZ, query.as_deref()).await,
+        Some(rejected) => rejected,
+        None => checks(&local, "/livez", LIVEZ, query.as_deref()).await,
     }
 }
 
 pub(super) async fn readyz(
-    State(internals): State<Internals>,
+    State(local): State<LocalMember>,
     method: Method,
     RawQuery(query): RawQuery,
 ) -> Response {
     match only_get(&method) {
-        Some(refused) => refused,
-        None => checks(&internals, "/readyz", READYZ, query.as_deref()).await,
+        Some(rejected) => rejected,
+        None => checks(&local, "/readyz", READYZ, query.as_deref()).await,
     }
 }
 
 pub(super) async fn livez_one(
-    State(internals): State<Internals>,
+    State(local): State<LocalMember>,
     method: Method,
     Path(name): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Response {
     match only_get(&method) {
-        Some(refused) => refused,
-        None => one(&internals, "/livez", LIVEZ, &name, query.as_deref()).await,
+        Some(rejected) => rejected,
+        None => one(&local, "/livez", LIVEZ, &name, query.as_deref()).await,
     }
 }
 
 pub(super) async fn readyz_one(
-    State(internals): State<Internals>,
+    State(local): State<LocalMember>,
     method: Method,
     Path(name): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Response {
     match only_get(&method) {
-        Some(refused) => refused,
-        None => one(&internals, "/readyz", READYZ, &name, query.as_deref()).await,
+        Some(rejected) => rejected,
+        None => one(&local, "/readyz", READYZ, &name, query.as_deref()).await,
     }
 }

@@ -30,39 +30,39 @@ use self::sending::Sending;
 use super::health::alarm_name;
 use crate::api::maintenance::SERVER_VERSION;
 use crate::common::NodeStatus;
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 
-pub(super) async fn metrics(State(internals): State<Internals>) -> Response {
+pub(super) async fn metrics(State(local): State<LocalMember>) -> Response {
     // The counts include this response.
-    let sending = Sending::begin(&internals.metrics().pages);
+    let sending = Sending::begin(&local.metrics().pages);
     let kind = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
-    ([(header::CONTENT_TYPE, kind)], sending.body(text(&internals))).into_response()
+    ([(header::CONTENT_TYPE, kind)], sending.body(text(&local))).into_response()
 }
 
 /// Returns all metrics.
-pub(super) fn text(internals: &Internals) -> String {
-    let metrics = internals.metrics();
+pub(super) fn text(local: &LocalMember) -> String {
+    let metrics = local.metrics();
     let mut page = Page::default();
-    server(&mut page, internals, &internals.status());
+    server(&mut page, local, &local.status());
     requests(&mut page, metrics);
-    facts(&mut page, internals);
-    disk(&mut page, internals);
-    store(&mut page, internals);
+    facts(&mut page, local);
+    disk(&mut page, local);
+    store(&mut page, local);
     leases(&mut page, metrics);
-    network::network(&mut page, internals);
+    network::network(&mut page, local);
     network::grpc(&mut page, metrics);
     health(&mut page, metrics);
-    process(&mut page, internals);
-    diagnosis(&mut page, internals);
+    process(&mut page, local);
+    diagnosis(&mut page, local);
     page.into_text()
 }
 
 /// Writes what `mainstayctl top` and `doctor` need beyond etcd's metrics.
-fn diagnosis(page: &mut Page, internals: &Internals) {
-    let (metrics, runtime) = (internals.metrics(), internals.runtime());
+fn diagnosis(page: &mut Page, local: &LocalMember) {
+    let (metrics, runtime) = (local.metrics(), local.runtime());
     page.fact("mainstay_version", "The version of Mainstay.", "version", env!("CARGO_PKG_VERSION"));
-    page.gauge("mainstay_leases", "Leases.", internals.reader().with_leases(|leases| leases.len()));
-    let timeout = seconds(internals.limits().election_timeout);
+    page.gauge("mainstay_leases", "Leases.", local.reader().with_leases(|leases| leases.len()));
+    let timeout = seconds(local.limits().election_timeout);
     page.gauge("mainstay_election_timeout_seconds", "The election timeout.", timeout);
     let now = runtime.now().0;
     let waited = metrics.log_waits.current(now).max(metrics.store_waits.current(now));
@@ -96,8 +96,8 @@ fn diagnosis(page: &mut Page, internals: &Internals) {
     page.gauge("mainstay_time_seconds", help, format_args!("{:.3}", seconds(runtime.wall())));
 }
 
-fn server(page: &mut Page, internals: &Internals, status: &NodeStatus) {
-    let metrics = internals.metrics();
+fn server(page: &mut Page, local: &LocalMember, status: &NodeStatus) {
+    let metrics = local.metrics();
     let has_leader = u8::from(status.leader.is_some());
     page.gauge("etcd_server_has_leader", "1 if a leader is known.", has_leader);
     let leads = u8::from(status.role == Role::Leader);
@@ -156,19 +156,19 @@ fn server(page: &mut Page, internals: &Internals, status: &NodeStatus) {
     );
     let help = "Learners promoted while this member led.";
     page.counter("etcd_server_learner_promote_successes", help, metrics.promotions.get());
-    let refused = metrics.promotions_refused.all();
+    let rejected = metrics.promotions_rejected.all();
     page.family(
         (
             "etcd_server_learner_promote_failures",
             "counter",
             "Promotions refused while this member led.",
         ),
-        refused.iter().map(|(reason, n)| ([("Reason", reason.as_str())], n.get())),
+        rejected.iter().map(|(reason, n)| ([("Reason", reason.as_str())], n.get())),
     );
     let [well, ill] = &metrics.health;
     page.counter("etcd_server_health_success", "Probes of /health that succeeded.", well.get());
     page.counter("etcd_server_health_failures", "Probes of /health that failed.", ill.get());
-    let quota = internals.limits().quota_bytes.unwrap_or(0);
+    let quota = local.limits().quota_bytes.unwrap_or(0);
     page.gauge("etcd_server_quota_backend_bytes", "The store's quota in bytes.", quota);
 }
 
@@ -238,23 +238,23 @@ fn truth(ok: bool) -> &'static str {
     if ok { "true" } else { "false" }
 }
 
-fn facts(page: &mut Page, internals: &Internals) {
+fn facts(page: &mut Page, local: &LocalMember) {
     let name = "etcd_server_feature_enabled";
     page.begin(name, "gauge", "1 if the feature is on.");
-    for (feature, stage, on) in &internals.limits().features {
+    for (feature, stage, on) in &local.limits().features {
         page.sample(name, &[("name", feature), ("stage", stage)], u8::from(*on));
     }
     page.fact("etcd_server_version", "The server's version.", "server_version", SERVER_VERSION);
-    page.fact("etcd_server_id", "The member's id.", "server_id", &hex(internals.id()));
-    if let Some(version) = internals.reader().members().version() {
+    page.fact("etcd_server_id", "The member's id.", "server_id", &hex(local.id()));
+    if let Some(version) = local.reader().members().version() {
         let full = version.to_string();
         let short = full.rsplit_once('.').map_or(full.as_str(), |(short, _)| short);
         page.fact("etcd_cluster_version", "The cluster's version.", "cluster_version", short);
     }
 }
 
-fn disk(page: &mut Page, internals: &Internals) {
-    let metrics = internals.metrics();
+fn disk(page: &mut Page, local: &LocalMember) {
+    let metrics = local.metrics();
     page.histogram(
         "etcd_disk_wal_fsync_duration_seconds",
         "How long it takes to sync a batch of the log.",
@@ -290,15 +290,15 @@ fn disk(page: &mut Page, internals: &Internals) {
         "1 while the store is being defragmented.",
         metrics.defragmentations.get(),
     );
-    if let Some(free) = internals.disk_space().free_bytes() {
+    if let Some(free) = local.disk_space().free_bytes() {
         page.gauge("mainstay_disk_free_bytes", "Bytes free for log and store.", free);
-        let short = u8::from(internals.disk_space().is_short());
+        let short = u8::from(local.disk_space().is_short());
         page.gauge("mainstay_disk_short", "1 if the disk is nearly full.", short);
     }
 }
 
-fn store(page: &mut Page, internals: &Internals) {
-    let (metrics, store) = (internals.metrics(), internals.reader().store());
+fn store(page: &mut Page, local: &LocalMember) {
+    let (metrics, store) = (local.metrics(), local.reader().store());
     page.gauge(
         "etcd_mvcc_db_total_size_in_bytes",
         "Size of the store's file in bytes.",
@@ -331,7 +331,7 @@ fn store(page: &mut Page, internals: &Internals) {
     );
     compactions(page, metrics);
     let revision = store.revision().0;
-    let auth_revision = internals.reader().auth().revision();
+    let auth_revision = local.reader().auth().revision();
     page.gauge("etcd_debugging_auth_revision", "The revision of users and roles.", auth_revision);
     page.gauge("etcd_debugging_mvcc_current_revision", "The revision.", revision);
     let compacted = store.compact_revision().map_or(-1, |revision| revision.0);
@@ -348,13 +348,13 @@ fn store(page: &mut Page, internals: &Internals) {
     let events = metrics.events.get();
     page.counter("etcd_debugging_mvcc_events_total", "Events sent to watchers.", events);
     let watches = {
-        let hub = internals.hub().lock().expect("a panic with this lock held ends the process");
+        let hub = local.hub().lock().expect("a panic with this lock held ends the process");
         hub.counts()
     };
     page.gauge("etcd_debugging_mvcc_watch_stream_total", "Streams of watches.", watches.streams);
     page.gauge("etcd_debugging_mvcc_watcher_total", "Watchers.", watches.watchers);
     let help = "Watchers that are behind.";
-    page.gauge("etcd_debugging_mvcc_slow_watcher_total", help, watches.behind);
+    page.gauge("etcd_debugging_mvcc_slow_watcher_total", help, watches.unsynced);
     let help = "Events that wait until watchers take them.";
     page.gauge("etcd_debugging_mvcc_pending_events_total", help, watches.queued_events);
     let responses = &metrics.watch_responses;
@@ -419,8 +419,8 @@ fn leases(page: &mut Page, metrics: &Metrics) {
     page.histogram("etcd_debugging_lease_ttl_total", help, &metrics.lease_ttl);
 }
 
-fn process(page: &mut Page, internals: &Internals) {
-    let pages = &internals.metrics().pages;
+fn process(page: &mut Page, local: &LocalMember) {
+    let pages = &local.metrics().pages;
     page.gauge(
         "promhttp_metric_handler_requests_in_flight",
         "Responses of this page that are being sent.",
@@ -430,7 +430,7 @@ fn process(page: &mut Page, internals: &Internals) {
         ("promhttp_metric_handler_requests_total", "counter", "Responses of this page."),
         [([("code", "200")], pages.sent.get())],
     );
-    let Some(process) = internals.runtime().process() else { return };
+    let Some(process) = local.runtime().process() else { return };
     let help = "Log lines that could not be written.";
     page.counter("mainstay_log_lines_lost_total", help, process.lost_lines);
     let (open, most) = (process.descriptors, process.descriptors_max);

@@ -24,10 +24,10 @@ use axum::routing::any;
 use mainstay_config::PROGRAM;
 
 use crate::api::maintenance::SERVER_VERSION;
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 
 /// Builds the routes of a metrics port. A client port has these routes, too.
-pub fn routes(internals: Internals) -> Router {
+pub fn routes(local: LocalMember) -> Router {
     Router::new()
         .route("/health", any(health::health))
         .route("/livez", any(health::livez))
@@ -37,16 +37,16 @@ pub fn routes(internals: Internals) -> Router {
         .route("/version", any(version))
         .route("/metrics", any(metrics::metrics))
         .fallback(not_found)
-        .with_state(internals)
+        .with_state(local)
 }
 
 /// Builds the HTTP routes of a peer port, which also serves the peer protocol.
-pub fn peer_routes(internals: Internals) -> Router {
+pub fn peer_routes(local: LocalMember) -> Router {
     Router::new()
         .route("/version", any(version))
         .route("/members", any(members))
         .fallback(not_found)
-        .with_state(internals)
+        .with_state(local)
 }
 
 async fn not_found() -> Response {
@@ -54,7 +54,7 @@ async fn not_found() -> Response {
         .into_response()
 }
 
-/// Refuses all methods except GET, like etcd's probes.
+/// Rejects all methods except GET, like etcd's probes.
 fn only_get(method: &Method) -> Option<Response> {
     (method != Method::GET).then(|| {
         (
@@ -67,13 +67,13 @@ fn only_get(method: &Method) -> Option<Response> {
 }
 
 async fn version(
-    axum::extract::State(internals): axum::extract::State<Internals>,
+    axum::extract::State(local): axum::extract::State<LocalMember>,
     method: Method,
 ) -> Response {
-    if let Some(refused) = only_get(&method) {
-        return refused;
+    if let Some(rejected) = only_get(&method) {
+        return rejected;
     }
-    let known = internals.reader().members().version().map(|version| version.to_string());
+    let known = local.reader().members().version().map(|version| version.to_string());
     let text = serde_json::json!({
         "etcdserver": SERVER_VERSION,
         "etcdcluster": known.as_deref().unwrap_or("not_decided"),
@@ -84,18 +84,18 @@ async fn version(
 
 /// Lists the members for a member that joins. As in etcd, the ids are JSON numbers.
 async fn members(
-    axum::extract::State(internals): axum::extract::State<Internals>,
+    axum::extract::State(local): axum::extract::State<LocalMember>,
     method: Method,
 ) -> Response {
-    if let Some(refused) = only_get(&method) {
-        return refused;
+    if let Some(rejected) = only_get(&method) {
+        return rejected;
     }
     let members: Vec<String> =
-        internals.reader().members().members().map(|member| member.to_json()).collect();
+        local.reader().members().members().map(|member| member.to_json()).collect();
     (
         [
             (header::CONTENT_TYPE.as_str(), "application/json".to_owned()),
-            ("X-Etcd-Cluster-ID", format!("{:x}", internals.cluster_id().0)),
+            ("X-Etcd-Cluster-ID", format!("{:x}", local.cluster_id().0)),
             // A new member must not take this member for one of etcd (`start/new_member.rs`).
             ("Server", PROGRAM.to_owned()),
         ],

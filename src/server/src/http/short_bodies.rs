@@ -1,6 +1,6 @@
 //! Reads the short body of a request before a route may answer it.
 //!
-//! Some routes answer without the body, for example if they refuse the request. HTTP/2 then resets the stream, and
+//! Some routes answer without the body, for example if they reject the request. HTTP/2 then resets the stream, and
 //! HTTP/1.1 closes the connection. Some clients (curl 7.88) lose the response if the reset arrives together with it.
 
 use axum::Router;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use mainstay_raft::Role;
 use mainstay_runtime::{Instant, buggify};
-use mainstay_store::command::{Op, Refusal};
+use mainstay_store::command::{Op, Rejection};
 use tracing::{info, warn};
 
 use super::Periodic;
@@ -44,19 +44,19 @@ pub(crate) async fn run(mut member: Periodic, retention: Retention) {
     let runtime = member.runtime().clone();
     let mut schedule = Schedule::new(retention, runtime.now());
     loop {
-        let Some(internals) = member.now() else { return };
-        schedule.record(internals.reader().store().revision().0);
-        drop(internals);
-        let Some(internals) = member.after(schedule.interval()).await else { return };
-        if internals.status().role != Role::Leader {
+        let Some(local) = member.now() else { return };
+        schedule.record(local.reader().store().revision().0);
+        drop(local);
+        let Some(local) = member.after(schedule.interval()).await else { return };
+        if local.status().role != Role::Leader {
             continue;
         }
-        let current = internals.reader().store().revision().0;
+        let current = local.reader().store().revision().0;
         let Some(revision) = schedule.due(runtime.now(), current) else { continue };
         info!(revision, "starting auto compaction");
-        match internals.propose(Op::Compact { revision, physical: false }).await {
-            // This refusal means that a client has already compacted the history.
-            Ok(_) | Err(ServeError::Refused(Refusal::Compacted(_), _)) => {
+        match local.propose(Op::Compact { revision, physical: false }).await {
+            // This rejection means that a client has already compacted the history.
+            Ok(_) | Err(ServeError::Rejected(Rejection::Compacted(_), _)) => {
                 info!(revision, "completed auto compaction");
                 schedule.done(runtime.now(), revision);
             }

@@ -29,15 +29,15 @@ pub(crate) async fn run(mut member: Periodic) {
     loop {
         let hurries = buggify!("auto_defrag_hurries");
         let pause = if hurries { Duration::from_secs(2) } else { INTERVAL };
-        let Some(internals) = member.after(pause).await else { return };
+        let Some(local) = member.after(pause).await else { return };
         let (file_bytes, used_bytes) = {
-            let store = internals.reader().store();
+            let store = local.reader().store();
             (store.storage().file_bytes(), store.storage().used_bytes())
         };
         if schedule.is_due(file_bytes, used_bytes) || hurries {
             info!(file_bytes, used_bytes, "starting auto defragmentation");
             // The run logs its own result. After a failure, the whole wait begins again.
-            let _ = internals.defragment().await;
+            let _ = local.defragment().await;
         }
     }
 }

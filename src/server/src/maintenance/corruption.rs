@@ -18,8 +18,8 @@
 //!
 //! # The effects of the alarm
 //!
-//! The alarm is in the log. All members refuse writes until it is cleared, as in etcd. In addition, the named member
-//! - refuses reads and watches, and clients use another member;
+//! The alarm is in the log. All members reject writes until it is cleared, as in etcd. In addition, the named member
+//! - rejects reads and watches, and clients use another member;
 //! - gives leadership to another member;
 //! - sends its state to nobody.
 //!
@@ -29,15 +29,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mainstay_raft::Role;
-use mainstay_runtime::{Lane, Runtime};
+use mainstay_runtime::{Executor, Runtime};
 use mainstay_store::cluster::alarms::CORRUPT;
-use mainstay_store::command::{AlarmAction, Op, Refusal};
+use mainstay_store::command::{AlarmAction, Op, Rejection};
 use mainstay_store::mvcc::{HashJob, HashKv};
 use mainstay_types::{ConnectionId, NodeId};
 use tracing::{error, info, warn};
 
 use crate::common::error::ServeError;
-use crate::frontend::{HashOf, Internals, PeerHash, Sliced};
+use crate::frontend::{Chunked, HashOf, LocalMember, PeerHash};
 
 /// The number of times that a round is repeated because of compactions.
 const ROUNDS_MAX: usize = 3;
@@ -57,7 +57,7 @@ pub(crate) enum Check {
     Compactions,
 }
 
-impl Internals {
+impl LocalMember {
     /// Computes a hash for a connection. It does this in short pieces, so that other long work takes turns with it.
     ///
     /// # Errors
@@ -66,9 +66,9 @@ impl Internals {
         &self,
         of: ConnectionId,
         job: HashJob,
-    ) -> Result<Result<HashKv, Refusal>, ServeError> {
+    ) -> Result<Result<HashKv, Rejection>, ServeError> {
         let began = self.runtime().now();
-        let mut job = Sliced::new(self, of, job);
+        let mut job = Chunked::new(self, of, job);
         loop {
             match job.next(HashJob::advance).await? {
                 Ok(None) => {}
@@ -76,7 +76,7 @@ impl Internals {
                     self.metrics().hash.observe(self.runtime().now() - began);
                     return Ok(Ok(hash));
                 }
-                Err(refusal) => return Ok(Err(refusal)),
+                Err(rejection) => return Ok(Err(rejection)),
             }
         }
     }
@@ -100,43 +100,43 @@ impl Internals {
                 None => return Ok(None),
             },
         };
-        let refused = |refusal| ServeError::Refused(refusal, store.revision());
+        let rejected = |rejection| ServeError::Rejected(rejection, store.revision());
         match job {
             Ok(job) => {
                 let HashKv { hash, compact_revision, .. } =
-                    self.hash(ConnectionId(0), job).await?.map_err(refused)?;
+                    self.hash(ConnectionId(0), job).await?.map_err(rejected)?;
                 Ok(Some(PeerHash::Hash { hash, compact_revision }))
             }
-            Err(Refusal::FutureRevision) => Ok(Some(PeerHash::Behind)),
-            Err(Refusal::Compacted(_)) => Ok(None),
-            Err(refusal) => Err(refused(refusal)),
+            Err(Rejection::FutureRevision) => Ok(Some(PeerHash::Behind)),
+            Err(Rejection::Compacted(_)) => Ok(None),
+            Err(rejection) => Err(rejected(rejection)),
         }
     }
 }
 
 /// Compares the members at this interval for as long as the member runs.
-pub(crate) async fn run(runtime: Runtime, internals: Internals, check: Check, interval: Duration) {
-    let mut status = internals.watch_status();
-    let shared = std::sync::Arc::downgrade(&internals.shared);
-    let local_member_id = hex(internals.id());
+pub(crate) async fn run(runtime: Runtime, local: LocalMember, check: Check, interval: Duration) {
+    let mut status = local.watch_status();
+    let shared = std::sync::Arc::downgrade(&local.shared);
+    let local_member_id = hex(local.id());
     info!("local-member-id" = local_member_id, ?interval, ?check, "enabled corruption checking");
-    drop(internals);
+    drop(local);
     // The newest compaction at which all members had the same hash.
     let mut verified = 0;
     let mut hashing = Duration::ZERO;
     let cycle = async {
         loop {
             runtime.sleep(pause(interval, std::mem::take(&mut hashing))).await;
-            let Some(internals) = shared.upgrade().map(|shared| Internals { shared }) else {
+            let Some(local) = shared.upgrade().map(|shared| LocalMember { shared }) else {
                 return;
             };
-            if internals.status().role != Role::Leader {
+            if local.status().role != Role::Leader {
                 verified = 0;
                 continue;
             }
             let done = match check {
-                Check::Keys => compare_keys(&internals, &mut hashing).await,
-                Check::Compactions => compare_compactions(&internals, &mut verified).await,
+                Check::Keys => compare_keys(&local, &mut hashing).await,
+                Check::Compactions => compare_compactions(&local, &mut verified).await,
             };
             if let Err(error) = done {
                 warn!(%error, "failed to check hash KV");
@@ -157,10 +157,10 @@ fn pause(interval: Duration, hashing: Duration) -> Duration {
 }
 
 /// Gives leadership away whenever this member leads although an alarm names it.
-pub(crate) async fn step_aside(runtime: Runtime, internals: Internals) {
-    let mut status = internals.watch_status();
-    let shared = std::sync::Arc::downgrade(&internals.shared);
-    drop(internals);
+pub(crate) async fn step_aside(runtime: Runtime, local: LocalMember) {
+    let mut status = local.watch_status();
+    let shared = std::sync::Arc::downgrade(&local.shared);
+    drop(local);
     loop {
         let due = status.wait_for(|status| {
             status.stopped.is_some() || (status.is_corrupt && status.role == Role::Leader)
@@ -169,28 +169,28 @@ pub(crate) async fn step_aside(runtime: Runtime, internals: Internals) {
         if due.await.is_err() || status.borrow().stopped.is_some() {
             return;
         }
-        let Some(internals) = shared.upgrade().map(|shared| Internals { shared }) else { return };
-        if let Some(heir) = heir(&internals) {
+        let Some(local) = shared.upgrade().map(|shared| LocalMember { shared }) else { return };
+        if let Some(transferee) = transferee(&local) {
             info!(
-                to = hex(heir),
+                to = hex(transferee),
                 "giving leadership away, because the data of this member is corrupt"
             );
-            if let Err(error) = internals.transfer_leader(heir).await {
-                warn!(%error, to = hex(heir), "leadership transfer failed");
+            if let Err(error) = local.transfer_leader(transferee).await {
+                warn!(%error, to = hex(transferee), "leadership transfer failed");
             }
         }
-        drop(internals);
+        drop(local);
         runtime.sleep(TRANSFER_PAUSE).await;
     }
 }
 
 /// Returns a connected voter that no alarm names.
-fn heir(internals: &Internals) -> Option<NodeId> {
-    let (members, connected) = (internals.reader().members(), internals.connected());
+fn transferee(local: &LocalMember) -> Option<NodeId> {
+    let (members, connected) = (local.reader().members(), local.connected());
     members
         .voters()
-        .filter(|id| *id != internals.id() && connected.contains_key(id))
-        .find(|id| !internals.reader().is_corrupt(*id))
+        .filter(|id| *id != local.id() && connected.contains_key(id))
+        .find(|id| !local.reader().is_corrupt(*id))
 }
 
 /// The answers of the other members to one question.
@@ -208,20 +208,20 @@ impl Answers {
 }
 
 /// Asks all other members for a hash. `own` is the hash of this member.
-async fn ask(internals: &Internals, of: HashOf, own: HashKv) -> Answers {
-    let members = internals.reader().members();
+async fn ask(local: &LocalMember, of: HashOf, own: HashKv) -> Answers {
+    let members = local.reader().members();
     let peers: Vec<NodeId> =
-        members.members().map(|member| member.id).filter(|id| *id != internals.id()).collect();
+        members.members().map(|member| member.id).filter(|id| *id != local.id()).collect();
     let mut answers =
-        Answers { hashes: BTreeMap::from([(internals.id(), Some(own.hash))]), asked: peers.len() };
+        Answers { hashes: BTreeMap::from([(local.id(), Some(own.hash))]), asked: peers.len() };
     // All members compute their hashes at the same time.
     let calls: Vec<_> = peers
         .iter()
         .map(|peer| {
             let (reply, answer) = tokio::sync::oneshot::channel();
-            let call = internals.shared.peers.keyspace_hash(*peer, of);
+            let call = local.shared.peers.keyspace_hash(*peer, of);
             let task = async move { drop(reply.send(call.await)) };
-            internals.runtime().spawn(Lane::Serve, "ask for a hash", task);
+            local.runtime().spawn(Executor::Serve, "ask for a hash", task);
             (*peer, answer)
         })
         .collect();
@@ -249,21 +249,21 @@ async fn ask(internals: &Internals, of: HashOf, own: HashKv) -> Answers {
 }
 
 /// Compares all keys at the newest revision. Adds the time for this member's hashes to `hashing`.
-async fn compare_keys(internals: &Internals, hashing: &mut Duration) -> Result<(), ServeError> {
+async fn compare_keys(local: &LocalMember, hashing: &mut Duration) -> Result<(), ServeError> {
     for _ in 0..ROUNDS_MAX {
-        internals.read_barrier().await?;
-        let store = internals.reader().store();
-        let refused = |refusal| ServeError::Refused(refusal, store.revision());
-        let job = store.keyspace_hash_job(0).map_err(refused)?;
-        let began = internals.runtime().now();
-        let own = internals.hash(ConnectionId(0), job).await?.map_err(refused)?;
-        *hashing += internals.runtime().now() - began;
-        let answers = ask(internals, HashOf::Revision(own.hash_revision), own).await;
+        local.read_barrier().await?;
+        let store = local.reader().store();
+        let rejected = |rejection| ServeError::Rejected(rejection, store.revision());
+        let job = store.keyspace_hash_job(0).map_err(rejected)?;
+        let began = local.runtime().now();
+        let own = local.hash(ConnectionId(0), job).await?.map_err(rejected)?;
+        *hashing += local.runtime().now() - began;
+        let answers = ask(local, HashOf::Revision(own.hash_revision), own).await;
         let compact = store.compact_revision().map_or(-1, |compact| compact.0);
         if !answers.are_complete() && compact != own.compact_revision {
             continue;
         }
-        act(internals, &answers, own).await?;
+        act(local, &answers, own).await?;
         let checked = answers.hashes.len() - 1;
         info!("number-of-peers-checked" = checked, "finished peer corruption check");
         return Ok(());
@@ -274,15 +274,15 @@ async fn compare_keys(internals: &Internals, hashing: &mut Duration) -> Result<(
 
 /// Compares the hashes of the compactions after `verified`, newest first. A complete agreement about one compaction
 /// includes the older ones.
-async fn compare_compactions(internals: &Internals, verified: &mut i64) -> Result<(), ServeError> {
+async fn compare_compactions(local: &LocalMember, verified: &mut i64) -> Result<(), ServeError> {
     let mut checked = 0;
-    for own in internals.reader().store().compaction_hashes() {
+    for own in local.reader().store().compaction_hashes() {
         if own.hash_revision <= *verified {
             break;
         }
-        let answers = ask(internals, HashOf::Compaction(own.hash_revision), own).await;
+        let answers = ask(local, HashOf::Compaction(own.hash_revision), own).await;
         checked += 1;
-        let agreed = act(internals, &answers, own).await?;
+        let agreed = act(local, &answers, own).await?;
         if agreed && answers.are_complete() {
             *verified = own.hash_revision;
             info!(
@@ -300,7 +300,7 @@ async fn compare_compactions(internals: &Internals, verified: &mut i64) -> Resul
 }
 
 /// Raises the alarm for the members with wrong keys. Returns whether there are none.
-async fn act(internals: &Internals, answers: &Answers, own: HashKv) -> Result<bool, ServeError> {
+async fn act(local: &LocalMember, answers: &Answers, own: HashKv) -> Result<bool, ServeError> {
     let wrong = match judge(&answers.hashes, answers.asked + 1) {
         Verdict::Equal => return Ok(true),
         Verdict::Wrong(members) => members,
@@ -314,9 +314,9 @@ async fn act(internals: &Internals, answers: &Answers, own: HashKv) -> Result<bo
         "the members have different keys at the same revision"
     );
     for member in wrong {
-        if !internals.reader().is_corrupt(member) {
+        if !local.reader().is_corrupt(member) {
             let (action, member) = (AlarmAction::Activate, member.0);
-            internals.propose(Op::Alarm { action, member, alarm: CORRUPT }).await?;
+            local.propose(Op::Alarm { action, member, alarm: CORRUPT }).await?;
         }
     }
     Ok(false)

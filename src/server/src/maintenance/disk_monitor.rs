@@ -12,7 +12,7 @@ use mainstay_types::NodeId;
 use tracing::{error, info, warn};
 
 use crate::common::DiskSpace;
-use crate::frontend::local_member::{Internals, OnThread};
+use crate::frontend::local_member::{LocalMember, OnThread};
 use crate::frontend::quota::quota;
 
 /// The time between two checks of the disk.
@@ -29,16 +29,11 @@ fn clear_below(quota: u64) -> u64 {
 }
 
 /// Checks the free space under `dirs` as long as the member runs.
-pub(crate) async fn watch(
-    runtime: Runtime,
-    internals: Internals,
-    dirs: [PathBuf; 2],
-    clears: bool,
-) {
-    let disk_space = internals.disk_space().clone();
-    let mut status = internals.watch_status();
-    let member = Watched { shared: Arc::downgrade(&internals.shared), clears };
-    drop(internals);
+pub(crate) async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 2], clears: bool) {
+    let disk_space = local.disk_space().clone();
+    let mut status = local.watch_status();
+    let member = Watched { shared: Arc::downgrade(&local.shared), clears };
+    drop(local);
     let worker = runtime.worker("disk-space");
     let mut blind = false;
     loop {
@@ -98,13 +93,13 @@ impl Watched {
 
     /// Raises or clears alarms, depending on the free space. Returns `None` once the member is gone.
     async fn act(&self, disk_space: &DiskSpace, turned: bool) -> Option<()> {
-        let internals = Internals { shared: self.shared.upgrade()? };
-        let own = internals.id();
-        let alarms = internals.reader().alarms();
+        let local = LocalMember { shared: self.shared.upgrade()? };
+        let own = local.id();
+        let alarms = local.reader().alarms();
         let on = alarms.iter().any(|alarm| alarm.kind == NOSPACE && alarm.member == own.0);
-        let (needed, free) = (needed(&internals, disk_space.refuses()), disk_space.free_bytes());
-        let refuses = disk_space.is_short() && needed;
-        disk_space.set_refuses(refuses);
+        let (needed, free) = (needed(&local, disk_space.rejects()), disk_space.free_bytes());
+        let rejects = disk_space.is_short() && needed;
+        disk_space.set_rejects(rejects);
         match (turned, disk_space.is_short()) {
             (true, true) if needed => {
                 error!(free, "the disk is nearly full; writes are refused until there is room");
@@ -119,26 +114,25 @@ impl Watched {
         if disk_space.is_out() {
             return Some(());
         }
-        let is_automatic =
-            || internals.reader().is_automatic(Alarm { kind: NOSPACE, member: own.0 });
-        if refuses && !on {
-            set(&internals, AlarmAction::ActivateAutomatic, own.0).await;
-        } else if !refuses && self.clears && is_automatic() {
-            let used = internals.reader().store().storage().quota_bytes();
+        let is_automatic = || local.reader().is_automatic(Alarm { kind: NOSPACE, member: own.0 });
+        if rejects && !on {
+            set(&local, AlarmAction::ActivateAutomatic, own.0).await;
+        } else if !rejects && self.clears && is_automatic() {
+            let used = local.reader().store().storage().quota_bytes();
             // After a restart, the entries that are not applied yet may contain an operator's alarm.
-            if used < clear_below(quota(&internals))
-                && internals.read_barrier().await.is_ok()
+            if used < clear_below(quota(&local))
+                && local.read_barrier().await.is_ok()
                 && is_automatic()
-                && set(&internals, AlarmAction::Deactivate, own.0).await
+                && set(&local, AlarmAction::Deactivate, own.0).await
             {
                 info!(used, free, "there is room again: the alarm is taken back");
             }
         }
-        if self.clears && internals.status().role == Role::Leader {
-            let members = internals.reader().members();
+        if self.clears && local.status().role == Role::Leader {
+            let members = local.reader().members();
             for alarm in alarms.iter().filter(|alarm| alarm.kind == NOSPACE) {
                 if members.is_removed(NodeId(alarm.member)) {
-                    set(&internals, AlarmAction::Deactivate, alarm.member).await;
+                    set(&local, AlarmAction::Deactivate, alarm.member).await;
                 }
             }
         }
@@ -147,16 +141,16 @@ impl Watched {
 }
 
 /// Raises or clears an alarm. A failure does not matter, because the next check tries again.
-async fn set(internals: &Internals, action: AlarmAction, member: u64) -> bool {
-    internals.propose(Op::Alarm { action, member, alarm: NOSPACE }).await.is_ok()
+async fn set(local: &LocalMember, action: AlarmAction, member: u64) -> bool {
+    local.propose(Op::Alarm { action, member, alarm: NOSPACE }).await.is_ok()
 }
 
 /// Tells whether the cluster needs this member for its quorum. The answer becomes true as soon as connections
 /// break. It becomes false only after the others have been connected for a while. So a short interruption does not
 /// change it back and forth.
-fn needed(internals: &Internals, was: bool) -> bool {
-    let (members, reachable) = (internals.reader().members(), internals.reachable());
-    if !members.voters().any(|id| id == internals.id()) {
+fn needed(local: &LocalMember, was: bool) -> bool {
+    let (members, reachable) = (local.reader().members(), local.reachable());
+    if !members.voters().any(|id| id == local.id()) {
         return false;
     }
     let others = if was { &reachable.settled } else { &reachable.connected };

@@ -18,7 +18,7 @@ use mainstay_types::calendar::timestamp;
 use tracing::{info, warn};
 
 use super::Periodic;
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 
 /// How often the log repeats a problem that lasts.
 pub(crate) const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
@@ -43,9 +43,9 @@ struct Found {
 /// Logs problems for as long as the member runs.
 pub(crate) async fn run(mut member: Periodic) {
     let mut known = Known::default();
-    while let Some(internals) = member.after(INTERVAL).await {
+    while let Some(local) = member.after(INTERVAL).await {
         let (now, wall) = (member.runtime().now(), member.runtime().wall());
-        for found in look(&internals, now) {
+        for found in look(&local, now) {
             if let Some(began) = known.note(&found, now, wall) {
                 let Found { problem, reason, waited, .. } = found;
                 let (since, waited) = (timestamp(began), waited.map(tracing::field::debug));
@@ -58,38 +58,38 @@ pub(crate) async fn run(mut member: Periodic) {
     }
 }
 
-fn look(internals: &Internals, now: Instant) -> impl Iterator<Item = Found> + use<> {
-    let (metrics, election_timeout) = (internals.metrics(), internals.limits().election_timeout);
+fn look(local: &LocalMember, now: Instant) -> impl Iterator<Item = Found> + use<> {
+    let (metrics, election_timeout) = (local.metrics(), local.limits().election_timeout);
     let found = [
-        no_leader(internals),
+        no_leader(local),
         slow_disk("slow disk of the log", &metrics.log_waits, election_timeout / 2, now),
         slow_disk("slow disk of the store", &metrics.store_waits, STORE_WAIT_MAX, now),
-        full_disk(internals),
-        alarm(internals, NOSPACE, "alarm NOSPACE", "the quota or the disk is full"),
-        alarm(internals, CORRUPT, "alarm CORRUPT", "the keys differ from those of the majority"),
+        full_disk(local),
+        alarm(local, NOSPACE, "alarm NOSPACE", "the quota or the disk is full"),
+        alarm(local, CORRUPT, "alarm CORRUPT", "the keys differ from those of the majority"),
     ];
     found.into_iter().flatten()
 }
 
-fn no_leader(internals: &Internals) -> Option<Found> {
-    if internals.status().leader.is_some() {
+fn no_leader(local: &LocalMember) -> Option<Found> {
+    if local.status().leader.is_some() {
         return None;
     }
-    let voters: Vec<NodeId> = internals.reader().members().voters().collect();
-    let connected = internals.connected();
+    let voters: Vec<NodeId> = local.reader().members().voters().collect();
+    let connected = local.connected();
     let (reached, missing): (Vec<NodeId>, Vec<NodeId>) =
-        voters.iter().partition(|id| **id == internals.id() || connected.contains_key(id));
+        voters.iter().partition(|id| **id == local.id() || connected.contains_key(id));
     let (reached, all) = (reached.len(), voters.len());
     let reason = if voters.is_empty() {
         "this member is new, and no leader has contacted it".to_owned()
     } else if reached <= all / 2 {
-        let missing = names(internals, &missing);
+        let missing = names(local, &missing);
         format!("no quorum: {reached} of {all} voters are connected, without {missing}")
     } else {
         "a quorum seems connected, but no election succeeds; a disk, a process or the network may hang".to_owned()
     };
     // An ordinary election takes up to two timeouts.
-    let grace = internals.limits().election_timeout * 2;
+    let grace = local.limits().election_timeout * 2;
     Some(Found { problem: "no leader", reason, grace, waited: None })
 }
 
@@ -103,9 +103,9 @@ fn slow_disk(problem: &'static str, waits: &Waits, limit: Duration, now: Instant
     })
 }
 
-fn full_disk(internals: &Internals) -> Option<Found> {
-    let reason = match internals.disk_space() {
-        space if space.refuses() => "the reserve is reached, so this member refuses writes",
+fn full_disk(local: &LocalMember) -> Option<Found> {
+    let reason = match local.disk_space() {
+        space if space.rejects() => "the reserve is reached, so this member refuses writes",
         space if space.is_short() => {
             "the reserve is reached, and this member stops when nothing is left"
         }
@@ -114,23 +114,22 @@ fn full_disk(internals: &Internals) -> Option<Found> {
     Some(Found { problem: "full disk", reason: reason.to_owned(), ..Found::default() })
 }
 
-fn alarm(internals: &Internals, kind: i32, problem: &'static str, meaning: &str) -> Option<Found> {
-    let alarms = internals.reader().alarms();
+fn alarm(local: &LocalMember, kind: i32, problem: &'static str, meaning: &str) -> Option<Found> {
+    let alarms = local.reader().alarms();
     let named: Vec<NodeId> = alarms
         .iter()
         .filter(|alarm| alarm.kind == kind)
         .map(|alarm| NodeId(alarm.member))
         .collect();
     (!named.is_empty()).then(|| {
-        let reason =
-            format!("writes are refused, because {meaning} at {}", names(internals, &named));
+        let reason = format!("writes are refused, because {meaning} at {}", names(local, &named));
         Found { problem, reason, ..Found::default() }
     })
 }
 
 /// Lists members with their names and ids.
-fn names(internals: &Internals, ids: &[NodeId]) -> String {
-    let members = internals.reader().members();
+fn names(local: &LocalMember, ids: &[NodeId]) -> String {
+    let members = local.reader().members();
     let name = |id: &NodeId| match members.members().find(|member| member.id == *id) {
         Some(member) if !member.name.is_empty() => format!("{} ({:x})", member.name, id.0),
         _ => format!("{:x}", id.0),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstay_runtime::{Runtime, latest};
 
 use crate::common::NodeStatus;
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 use crate::frontend::local_member::OnThread;
 
 /// A task's access to the member. It keeps no part of the member alive, so a stopped member can close its store.
@@ -17,11 +17,11 @@ pub(crate) struct Periodic {
 }
 
 impl Periodic {
-    pub(crate) fn new(internals: &Internals) -> Self {
+    pub(crate) fn new(local: &LocalMember) -> Self {
         Self {
-            runtime: internals.runtime().clone(),
-            member: Arc::downgrade(&internals.shared),
-            status: internals.watch_status(),
+            runtime: local.runtime().clone(),
+            member: Arc::downgrade(&local.shared),
+            status: local.watch_status(),
         }
     }
 
@@ -31,12 +31,12 @@ impl Periodic {
     }
 
     /// Returns the member, unless it is gone.
-    pub(crate) fn now(&self) -> Option<Internals> {
-        self.member.upgrade().map(|shared| Internals { shared })
+    pub(crate) fn now(&self) -> Option<LocalMember> {
+        self.member.upgrade().map(|shared| LocalMember { shared })
     }
 
     /// Returns the member after a pause, or `None` as soon as the member stops.
-    pub(crate) async fn after(&mut self, pause: Duration) -> Option<Internals> {
+    pub(crate) async fn after(&mut self, pause: Duration) -> Option<LocalMember> {
         let pause = self.runtime.sleep(pause);
         tokio::select! {
             biased;

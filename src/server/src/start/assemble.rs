@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use mainstay_config::{Config, Feature, texts};
 use mainstay_metrics::Metrics;
-use mainstay_runtime::{Lane, Lock, Runtime, latest};
-use mainstay_store::command::Refusal;
-use mainstay_store::datadir::{Booted, Places};
+use mainstay_runtime::{Executor, Lock, Runtime, latest};
+use mainstay_store::command::Rejection;
+use mainstay_store::datadir::{Booted, DataDirPaths};
 use mainstay_store::lease::ClockOptions;
 use mainstay_store::machine::Reader;
-use mainstay_store::watch::{Hub, HubOptions, Past, catch_up};
+use mainstay_store::watch::{CatchUpBatch, Hub, HubOptions, catch_up};
 use mainstay_types::Revision;
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -19,8 +19,8 @@ use super::{Certificates, StartError};
 use crate::api::METHODS;
 use crate::api::forward::Forward;
 use crate::common::{Authentication, DiskSpace, NodeStatus, Shares, TokenKind, disk_space};
-use crate::driver::{Driver, Event, Mailbox, Settings};
-use crate::frontend::{Background, Internals, Limits, MemberParts, Postponed};
+use crate::driver::{Driver, Event, PeerInbox, Settings};
+use crate::frontend::{Background, CompactionBacklog, Limits, LocalMember, MemberParts};
 use crate::transport::grpc::Silence;
 use crate::transport::{Hello, Inbox, Transport};
 
@@ -34,7 +34,7 @@ const CATCH_UP_GRACE: Duration = Duration::from_secs(5);
 /// The parts that [`assemble`] makes, except the driver.
 pub(super) struct Assembled {
     /// The interface for each thread that serves clients.
-    pub(super) internals: Vec<Internals>,
+    pub(super) local: Vec<LocalMember>,
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) status: latest::Receiver<NodeStatus>,
     pub(super) transport: Transport,
@@ -48,16 +48,16 @@ pub(super) fn assemble(
     runtime: &Runtime,
     booted: Booted,
     tls: &Certificates,
-    places: &Places,
+    paths: &DataDirPaths,
     tokens: TokenKind,
 ) -> Result<(Assembled, Driver), StartError> {
-    let stores = places.stores.clone();
+    let stores = paths.stores.clone();
     let Booted { id, cluster_id, boot, store_id, log, machine, restored, lock } = booted;
-    let (events, mailbox) = mpsc::unbounded_channel();
+    let (events, own_events) = mpsc::unbounded_channel();
     let (requests, requested) = mpsc::unbounded_channel();
     let reader = machine.reader();
     let inbox: Arc<dyn Inbox> =
-        Arc::new(Mailbox::new(runtime, id, cluster_id, events.clone(), reader.clone()));
+        Arc::new(PeerInbox::new(runtime, id, cluster_id, events.clone(), reader.clone()));
     let own = Hello {
         cluster_id,
         member_id: id,
@@ -89,7 +89,7 @@ pub(super) fn assemble(
     let (status, published) = latest::channel(NodeStatus::new(machine.applied()));
     let ahead = restored.entries.iter().filter(|entry| entry.index > restored.applied);
     let alarm = disk_space::found(id, &reader.alarms(), ahead.map(|entry| &entry.payload));
-    let disk_space = Arc::new(DiskSpace::new(alarm, Shares::of(&*runtime.disk(), places)));
+    let disk_space = Arc::new(DiskSpace::new(alarm, Shares::of(&*runtime.disk(), paths)));
     let limits = Limits {
         request_bytes_max: config.max_request_bytes,
         txn_ops_max: config.max_txn_ops,
@@ -119,10 +119,10 @@ pub(super) fn assemble(
             priority_requests: config.feature_gates.enabled(Feature::PriorityRequest),
             election_ticks: config.election_ticks(),
             pre_vote: config.pre_vote,
-            hasty_start: config.initial_election_tick_advance,
+            initial_election_tick_advance: config.initial_election_tick_advance,
             flush_interval: config.backend_batch_interval,
-            scrub_rows: config.compaction_batch_limit,
-            scrub_pause: config.compaction_sleep_interval,
+            compaction_rows: config.compaction_batch_limit,
+            compaction_pause: config.compaction_sleep_interval,
             slow_apply: config.warning_apply_duration,
             boot,
             lease_clock: ClockOptions::default(),
@@ -135,7 +135,7 @@ pub(super) fn assemble(
         restored,
         (log, stores.clone()),
         hub.clone(),
-        (events.clone(), mailbox),
+        (events.clone(), own_events),
         requested,
         status,
     )?;
@@ -155,10 +155,10 @@ pub(super) fn assemble(
         authentication,
         background: Background::new(runtime),
         response_memory: Arc::default(),
-        postponed: Postponed::default(),
+        compaction_backlog: CompactionBacklog::default(),
     };
-    let internals = Internals::for_threads(shared, runtime);
-    let member = Assembled { internals, events, status: published, transport, inbox, lock, stores };
+    let local = LocalMember::for_threads(shared, runtime);
+    let member = Assembled { local, events, status: published, transport, inbox, lock, stores };
     Ok((member, driver))
 }
 
@@ -198,7 +198,7 @@ fn start_catching_up(
             }
         }
     };
-    drop(runtime.spawn(Lane::Serve, "watch catch-up", task));
+    drop(runtime.spawn(Executor::Serve, "watch catch-up", task));
 }
 
 /// Starts a task that limits how long slow watchers keep compacted history.
@@ -211,18 +211,18 @@ fn start_expiring_guards(runtime: &Runtime, hub: &Arc<Mutex<Hub>>) {
             hub.lock().expect("a panic with this lock held ends the process").expire_guards();
         }
     };
-    drop(runtime.spawn(Lane::Serve, "watch guards", task));
+    drop(runtime.spawn(Executor::Serve, "watch guards", task));
 }
 
-fn read_past(reader: &Reader, from: Revision) -> Result<Past, Revision> {
+fn read_past(reader: &Reader, from: Revision) -> Result<CatchUpBatch, Revision> {
     let store = reader.store();
     match store.retained_history(from, mainstay_store::mvcc::Budget::default()) {
         Ok(batch) => {
             let compact = store.compact_revision().unwrap_or_default();
-            Ok(Past::new(batch.revisions, batch.next).compacted_at(compact))
+            Ok(CatchUpBatch::new(batch.revisions, batch.next).compacted_at(compact))
         }
-        Err(Refusal::Compacted(revision)) => Err(revision),
+        Err(Rejection::Compacted(revision)) => Err(revision),
         // The store is damaged. It has already told the driver, so the member is stopping.
-        Err(_) => Ok(Past::new(Vec::new(), from.next())),
+        Err(_) => Ok(CatchUpBatch::new(Vec::new(), from.next())),
     }
 }

@@ -22,7 +22,7 @@ use tracing::{info, warn};
 
 use super::{Certificates, StartError, hex};
 use crate::api::forward::keyspace_hash;
-use crate::frontend::{HashOf, Internals, PeerHash};
+use crate::frontend::{HashOf, LocalMember, PeerHash};
 use crate::transport::grpc::client_at;
 
 /// How long a peer may take. The value is etcd's.
@@ -34,22 +34,22 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(7);
 /// If a peer has other keys at the same revision.
 pub(super) async fn corrupt_check(
     runtime: &Runtime,
-    internals: &Internals,
+    local: &LocalMember,
     tls: &Certificates,
 ) -> Result<(), StartError> {
-    let own = internals.id();
+    let own = local.id();
     info!("local-member-id" = hex(own.0), "starting initial corruption check");
     let unable = || StartError::Bootstrap(format!("{:x} cannot hash its own keys", own.0));
-    let job = internals.reader().store().keyspace_hash_job(0).map_err(|_| unable())?;
-    let Ok(Ok(mine)) = internals.hash(ConnectionId(0), job).await else { return Err(unable()) };
-    let members = internals.reader().members();
+    let job = local.reader().store().keyspace_hash_job(0).map_err(|_| unable())?;
+    let Ok(Ok(mine)) = local.hash(ConnectionId(0), job).await else { return Err(unable()) };
+    let members = local.reader().members();
     let mut differ = 0;
     // The data of a member with the alarm CORRUPT is known to be wrong, so it must not stop the start of others.
-    let sound = |member: &&Member| member.id != own && !internals.reader().is_corrupt(member.id);
+    let sound = |member: &&Member| member.id != own && !local.reader().is_corrupt(member.id);
     let peers: Vec<&Member> = members.members().filter(sound).collect();
     // All peers compute their hashes at the same time, so a peer that does not answer delays the start only once.
     let revision = mine.hash_revision;
-    let asked = peers.iter().map(|peer| ask(runtime, internals, tls, peer, revision).boxed());
+    let asked = peers.iter().map(|peer| ask(runtime, local, tls, peer, revision).boxed());
     let answers = join_all(asked).await;
     for (peer, answer) in peers.iter().zip(answers) {
         let remote_peer_id = hex(peer.id.0);
@@ -97,7 +97,7 @@ pub(super) async fn corrupt_check(
 /// Asks a peer at each of its URLs until it answers.
 async fn ask(
     runtime: &Runtime,
-    internals: &Internals,
+    local: &LocalMember,
     tls: &Certificates,
     peer: &Member,
     revision: i64,
@@ -106,7 +106,7 @@ async fn ask(
     for url in &peer.peer_urls {
         let call = async {
             let client = client_at(runtime, url, tls.dial.as_ref())?;
-            keyspace_hash(client, internals.cluster_id(), HashOf::Revision(revision)).await
+            keyspace_hash(client, local.cluster_id(), HashOf::Revision(revision)).await
         };
         answer = match timeout(runtime, PEER_TIMEOUT, call).await {
             Ok(answer) => answer.map_err(|status| status.message().to_owned()),

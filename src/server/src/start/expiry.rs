@@ -9,11 +9,11 @@ use std::time::Duration;
 use mainstay_config::{Config, timestamp};
 use mainstay_metrics::Metrics;
 use mainstay_net::tls::{Platform, Validity};
-use mainstay_runtime::{Lane, LogLimit, Runtime};
+use mainstay_runtime::{Executor, LogLimit, Runtime};
 use tracing::warn;
 
 use super::Certificates;
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 use crate::maintenance::Periodic;
 
 /// The time between two reads of the files.
@@ -30,7 +30,7 @@ enum Source {
 }
 
 /// Starts the task that checks the certificates, if the member has any.
-pub(super) fn monitor(config: &Config, tls: &Certificates, internals: &Internals) {
+pub(super) fn monitor(config: &Config, tls: &Certificates, local: &LocalMember) {
     let sides = [
         (&tls.client, "cert-file", "trusted-ca-file"),
         (&tls.peer, "peer-cert-file", "peer-trusted-ca-file"),
@@ -48,15 +48,15 @@ pub(super) fn monitor(config: &Config, tls: &Certificates, internals: &Internals
     if sources.is_empty() {
         return;
     }
-    let (runtime, mut member) = (internals.runtime(), Periodic::new(internals));
+    let (runtime, mut member) = (local.runtime(), Periodic::new(local));
     let checked = sources.into_iter().map(|(flag, source)| Checked {
         flag,
         source,
         warnings: LogLimit::new(runtime, REPEAT_INTERVAL),
     });
     let checked: Arc<[Checked]> = checked.collect();
-    let (worker, metrics) = (runtime.worker("certificates"), internals.metrics().clone());
-    drop(runtime.spawn(Lane::Serve, "certificates", async move {
+    let (worker, metrics) = (runtime.worker("certificates"), local.metrics().clone());
+    drop(runtime.spawn(Executor::Serve, "certificates", async move {
         loop {
             let (checked, runtime, metrics) =
                 (checked.clone(), member.runtime().clone(), metrics.clone());

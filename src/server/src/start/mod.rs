@@ -24,13 +24,13 @@ use mainstay_net::tls::TlsError;
 use mainstay_net::{Connections, Endpoint, Options, Serving, Threads, serve, serve_on};
 use mainstay_raft as raft;
 use mainstay_runtime::{
-    Address, BoxFuture, Disk, Lane, Listener, Lock, LogLimit, Runtime, latest, timeout,
+    Address, BoxFuture, Disk, Executor, Listener, Lock, LogLimit, Runtime, latest, timeout,
 };
 use mainstay_store::cluster::Membership;
 use mainstay_store::datadir::force_new_cluster::stand_alone;
-use mainstay_store::datadir::{self, BootError, Booted, Places, takeover};
+use mainstay_store::datadir::{self, BootError, Booted, DataDirPaths, takeover};
 use mainstay_store::storage::Storage;
-use mainstay_store::wal::LogOptions;
+use mainstay_store::wal::WalOptions;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
@@ -46,7 +46,7 @@ use self::services::{client_grpc, client_http, http_service, peer_service};
 use self::tokens::token_kind;
 use crate::common::{NodeStatus, Shares, StopReason};
 use crate::driver::{Event, log_changes};
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 use crate::http;
 use crate::maintenance::auto_compaction::{self, Retention};
 use crate::maintenance::corruption::{self, Check};
@@ -156,7 +156,7 @@ impl StartError {
 
 /// A running member. Dropping it without [`Server::stop`] is like a crash.
 pub struct Server {
-    internals: Internals,
+    local: LocalMember,
     /// The settings that identify this member in the log.
     name: MemberName,
     events: mpsc::UnboundedSender<Event>,
@@ -188,8 +188,8 @@ impl MemberName {
 
 impl Server {
     /// Returns the interface that the member's own parts use.
-    pub fn internals(&self) -> &Internals {
-        &self.internals
+    pub fn local(&self) -> &LocalMember {
+        &self.local
     }
 
     /// Returns the addresses at which the member serves clients.
@@ -221,7 +221,7 @@ impl Server {
         // An error means that the driver has stopped by itself, which ends the streams too.
         let _ = self.events.send(Event::Drain);
         let drained = futures_util::future::join_all(self.clients.iter_mut().map(Serving::drained));
-        if timeout(self.internals.runtime(), DRAIN, drained).await.is_err() {
+        if timeout(self.local.runtime(), DRAIN, drained).await.is_err() {
             info!("stopping although some clients are still connected");
         }
         let (done, is_done) = oneshot::channel();
@@ -245,7 +245,7 @@ impl Server {
             tokio::select! {
                 biased;
                 () = tracer.flush() => {}
-                () = self.internals.runtime().sleep(DRAIN) => warn!("the last traces are lost"),
+                () = self.local.runtime().sleep(DRAIN) => warn!("the last traces are lost"),
             }
         }
         info!(
@@ -289,8 +289,8 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     let client_listeners = listen(&runtime, &client_urls).await?;
     let metrics_listeners = listen(&runtime, &config.listen_metrics_urls).await?;
 
-    let places = Places::new(&config.data_dir, config.wal_dir.as_deref());
-    let exists = datadir::exists(&*runtime.disk(), &places);
+    let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
+    let exists = datadir::exists(&*runtime.disk(), &paths);
     if !exists && !config.discovery_srv.is_empty() {
         let found = srv::find_members(&mut config, &runtime).await;
         let domain = found.map_err(|why| {
@@ -302,10 +302,10 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     }
     startup_log::announce(&config, exists);
     let add_remedy =
-        |error| remedy::add(error, &config, datadir::salvage::has_store(&*runtime.disk(), &places));
+        |error| remedy::add(error, &config, datadir::salvage::has_store(&*runtime.disk(), &paths));
     let (booted, origin) = tokio::select! {
         biased;
-        booted = boot(&config, &runtime, &places, &tls) => booted.map_err(add_remedy)?,
+        booted = boot(&config, &runtime, &paths, &tls) => booted.map_err(add_remedy)?,
         () = turn_away(&mut peer_listeners) => unreachable!("it has no end"),
     };
     info!("bootstrap successfully");
@@ -322,14 +322,14 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     let checks =
         origin != Origin::New && config.feature_gates.enabled(Feature::InitialCorruptCheck);
     let (member, driver) =
-        assemble(&config, &runtime, booted, &tls, &places, tokens).map_err(add_remedy)?;
-    let internals = member.internals[0].clone();
-    drop(runtime.spawn(Lane::Engine, "driver", async move {
+        assemble(&config, &runtime, booted, &tls, &paths, tokens).map_err(add_remedy)?;
+    let local = member.local[0].clone();
+    drop(runtime.spawn(Executor::Engine, "driver", async move {
         driver.run().await;
     }));
-    start_upkeep(&config, &runtime, &internals, &places);
-    expiry::monitor(&config, &tls, &internals);
-    start_corruption_checks(&config, &runtime, &internals);
+    start_maintenance(&config, &runtime, &local, &paths);
+    expiry::monitor(&config, &tls, &local);
+    start_corruption_checks(&config, &runtime, &local);
 
     let (for_clients, for_peers) = connection_limits(runtime.descriptors_max());
     let mut peers = Vec::new();
@@ -337,15 +337,15 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         let mut options = Options::new(Endpoint::Peer, tls.peer_security(url));
         silence(&config).limit(&mut options.http2);
         options.connections = for_peers.clone();
-        let service = peer_service(&runtime.for_peers(), &internals, &member);
+        let service = peer_service(&runtime.for_peers(), &local, &member);
         info!(address = url.address(), "serving peer traffic");
         peers.push(serve(&runtime.for_peers(), listener, options, service));
     }
-    let mut pages = http::routes(internals.clone());
+    let mut pages = http::routes(local.clone());
     if config.enable_status_page {
         let is_open = config.listen_metrics_urls.iter().any(|url| !url.is_tls());
         let hides_keys = is_open && tls.clients_need_certificates();
-        pages = pages.merge(http::status::routes(&internals, hides_keys));
+        pages = pages.merge(http::status::routes(&local, hides_keys));
     }
     let mut metrics = Vec::new();
     for (url, listener) in config.listen_metrics_urls.iter().zip(metrics_listeners) {
@@ -356,29 +356,29 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         info!(address = url.address(), "serving metrics");
         metrics.push(serve(&runtime, listener, options, service));
     }
-    log_serving(&config, &internals);
+    log_serving(&config, &local);
     let mut stopped = member.status.clone();
     tokio::select! {
         biased;
         reason = stop_of(&mut stopped) => return Err(match reason {
-            StopReason::Removed => StartError::Removed(internals.id().0),
+            StopReason::Removed => StartError::Removed(local.id().0),
             reason => StartError::Stopped(reason),
         }),
         checked = async {
             if checks {
-                corrupt_check(&runtime, &internals, &tls).await?;
+                corrupt_check(&runtime, &local, &tls).await?;
             }
-            publish(&config, &internals, store_id).await;
+            publish(&config, &local, store_id).await;
             if origin == Origin::Rebuilt {
-                clear_alarm(&runtime, &places, &internals).await;
+                clear_alarm(&runtime, &paths, &local).await;
             }
             Ok::<(), StartError>(())
         } => checked?,
     }
-    let refusals = LogLimit::new(&runtime, health_monitor::REPEAT_INTERVAL);
-    let services = member.internals.iter().map(|internals| {
-        let grpc = client_grpc(&config, internals, tracer.clone(), refusals.clone());
-        let http = client_http(&config, internals, &grpc);
+    let rejections = LogLimit::new(&runtime, health_monitor::REPEAT_INTERVAL);
+    let services = member.local.iter().map(|local| {
+        let grpc = client_grpc(&config, local, tracer.clone(), rejections.clone());
+        let http = client_http(&config, local, &grpc);
         (grpc, http)
     });
     let (grpc, http): (Vec<_>, Vec<_>) = services.unzip();
@@ -405,13 +405,13 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     let Assembled { events, status, lock, .. } = member;
     let name = MemberName::new(&config);
     let _lock = Arc::new(lock);
-    Ok(Server { internals, name, events, stopped: status, peers, clients, tracer, _lock })
+    Ok(Server { local, name, events, stopped: status, peers, clients, tracer, _lock })
 }
 
 /// Reports that this member serves its peers, and which URLs it has.
-fn log_serving(config: &Config, internals: &Internals) {
+fn log_serving(config: &Config, local: &LocalMember) {
     info!(
-        local_member_id = hex(internals.id().0),
+        local_member_id = hex(local.id().0),
         initial_advertise_peer_urls = ?texts(&config.initial_advertise_peer_urls),
         listen_peer_urls = ?texts(&config.listen_peer_urls),
         advertise_client_urls = ?texts(&config.advertise_client_urls),
@@ -422,28 +422,33 @@ fn log_serving(config: &Config, internals: &Internals) {
 }
 
 /// Starts the tasks with which a member looks after its store and reports its problems.
-fn start_upkeep(config: &Config, runtime: &Runtime, internals: &Internals, places: &Places) {
-    let dirs = [places.log.clone(), places.stores.clone()];
+fn start_maintenance(
+    config: &Config,
+    runtime: &Runtime,
+    local: &LocalMember,
+    paths: &DataDirPaths,
+) {
+    let dirs = [paths.log.clone(), paths.stores.clone()];
     let watch =
-        disk_monitor::watch(runtime.clone(), internals.clone(), dirs, config.auto_disarm_nospace);
-    drop(runtime.spawn(Lane::Serve, "disk-space", watch));
+        disk_monitor::watch(runtime.clone(), local.clone(), dirs, config.auto_disarm_nospace);
+    drop(runtime.spawn(Executor::Serve, "disk-space", watch));
     let retention = match config.auto_compaction {
         AutoCompaction::Off => None,
         AutoCompaction::Periodic(period) => Some(Retention::Period(period)),
         AutoCompaction::Revision(revisions) => Some(Retention::Revisions(revisions)),
     };
     if let Some(retention) = retention {
-        let compactions = auto_compaction::run(Periodic::new(internals), retention);
-        drop(runtime.spawn(Lane::Serve, "auto-compaction", compactions));
+        let compactions = auto_compaction::run(Periodic::new(local), retention);
+        drop(runtime.spawn(Executor::Serve, "auto-compaction", compactions));
     }
     if config.auto_defrag {
-        drop(runtime.spawn(Lane::Serve, "auto-defrag", auto_defrag::run(Periodic::new(internals))));
+        drop(runtime.spawn(Executor::Serve, "auto-defrag", auto_defrag::run(Periodic::new(local))));
     }
-    drop(runtime.spawn(Lane::Serve, "problems", health_monitor::run(Periodic::new(internals))));
+    drop(runtime.spawn(Executor::Serve, "problems", health_monitor::run(Periodic::new(local))));
 }
 
 /// Starts the tasks that compare the members with each other.
-fn start_corruption_checks(config: &Config, runtime: &Runtime, internals: &Internals) {
+fn start_corruption_checks(config: &Config, runtime: &Runtime, local: &LocalMember) {
     let compactions = config.feature_gates.enabled(Feature::CompactHashCheck);
     let checks = [
         (Check::Keys, config.corrupt_check_time),
@@ -451,12 +456,12 @@ fn start_corruption_checks(config: &Config, runtime: &Runtime, internals: &Inter
     ];
     for (check, interval) in checks {
         if let Some(interval) = interval {
-            let task = corruption::run(runtime.clone(), internals.clone(), check, interval);
-            drop(runtime.spawn(Lane::Serve, "corruption-check", task));
+            let task = corruption::run(runtime.clone(), local.clone(), check, interval);
+            drop(runtime.spawn(Executor::Serve, "corruption-check", task));
         }
     }
-    let task = corruption::step_aside(runtime.clone(), internals.clone());
-    drop(runtime.spawn(Lane::Serve, "step-aside", task));
+    let task = corruption::step_aside(runtime.clone(), local.clone());
+    drop(runtime.spawn(Executor::Serve, "step-aside", task));
 }
 
 /// Divides the file descriptors of the process between the connections of clients, the connections of peers, and
@@ -528,7 +533,7 @@ async fn listen(runtime: &Runtime, urls: &[Url]) -> Result<Vec<Box<dyn Listener>
 }
 
 /// Defragments the store if enough of its file is free. Without a success, the member starts with the store as it is.
-fn defragment(config: &Config, disk: &dyn Disk, places: &Places, storage: &Storage) {
+fn defragment(config: &Config, disk: &dyn Disk, paths: &DataDirPaths, storage: &Storage) {
     let threshold = config.bootstrap_defrag_threshold_megabytes.saturating_mul(1 << 20);
     let (size, used) = (storage.file_bytes(), storage.used_bytes());
     if threshold == 0 {
@@ -550,7 +555,7 @@ fn defragment(config: &Config, disk: &dyn Disk, places: &Places, storage: &Stora
         "current-db-size-in-use-bytes" = used,
         "defragmenting"
     );
-    match storage.defragment(disk, &places.stores) {
+    match storage.defragment(disk, &paths.stores) {
         Ok(()) => info!(
             path = %storage.dir().display(),
             "current-db-size-bytes" = storage.file_bytes(),
@@ -607,40 +612,40 @@ enum Origin {
 async fn boot(
     config: &Config,
     runtime: &Runtime,
-    places: &Places,
+    paths: &DataDirPaths,
     tls: &Certificates,
 ) -> Result<(Booted, Origin), StartError> {
     let disk = &*runtime.disk();
-    datadir::refuse_foreign(disk, places)?;
+    datadir::reject_foreign(disk, paths)?;
     if config.unsafe_no_fsync {
         warn!(
             "--unsafe-no-fsync is set: files are not synced, and a power loss or a crash of the machine \
              loses acknowledged writes or the whole data directory"
         );
     }
-    let lock = datadir::take(disk, places)?;
+    let lock = datadir::take(disk, paths)?;
     let segment_bytes =
-        config.log_segment_bytes.unwrap_or_else(|| Shares::of(disk, places).segment_bytes);
-    let log_options = LogOptions { segment_bytes, unsynced: config.unsafe_no_fsync };
-    takeover::keep_etcd_out(disk, places)?;
-    let origin = if datadir::exists(disk, places) {
+        config.log_segment_bytes.unwrap_or_else(|| Shares::of(disk, paths).segment_bytes);
+    let log_options = WalOptions { segment_bytes, unsynced: config.unsafe_no_fsync };
+    takeover::keep_etcd_out(disk, paths)?;
+    let origin = if datadir::exists(disk, paths) {
         info!(data_dir = %config.data_dir.display(), "server has already been initialized");
         if config.discovery.is_some() {
             warn!(
                 "discovery token is ignored since cluster already initialized; valid logs are found"
             );
         }
-        match rebuild(config, runtime, places, log_options, tls).await? {
+        match rebuild(config, runtime, paths, log_options, tls).await? {
             true => Origin::Rebuilt,
             false => Origin::Restarted,
         }
     } else {
-        datadir::check_fresh(disk, places)?;
+        datadir::check_fresh(disk, paths)?;
         info!(data_dir = %config.data_dir.display(), "Initialize and start etcd server");
         let new_member = new_member(config, runtime, tls).await?;
         let random = || runtime.random_u64();
         let crash_point = |name| runtime.crash_point(name);
-        datadir::create(disk, places, &new_member, log_options, random, crash_point)?;
+        datadir::create(disk, paths, &new_member, log_options, random, crash_point)?;
         info!(
             cluster_id = hex(new_member.cluster_id.0),
             local_member_id = hex(new_member.id.0),
@@ -648,7 +653,7 @@ async fn boot(
         );
         Origin::New
     };
-    let mut booted = datadir::boot(disk, places, lock, log_options, runtime.random_u64())?;
+    let mut booted = datadir::boot(disk, paths, lock, log_options, runtime.random_u64())?;
     log_members(&booted, origin);
     if origin != Origin::New && config.force_new_cluster {
         stand_alone(&mut booted)?;
@@ -658,12 +663,12 @@ async fn boot(
         return Err(StartError::Removed(booted.id.0));
     }
     let given = texts(&config.initial_advertise_peer_urls);
-    datadir::check_owner(places, &membership, booted.id, (&config.name, &given))?;
+    datadir::check_owner(paths, &membership, booted.id, (&config.name, &given))?;
     if origin != Origin::New && !config.force_new_cluster {
         check_not_running(config, runtime, tls, &membership, booted.id).await?;
     }
     let storage = booted.machine.storage();
-    defragment(config, disk, places, &storage);
+    defragment(config, disk, paths, &storage);
     let most = storage.bytes_max();
     if let Some(quota) = config.quota_backend_bytes.filter(|quota| *quota > most) {
         warn!(quota, most, "the address space is limited, so the store has a lower quota");

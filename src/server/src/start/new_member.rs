@@ -327,7 +327,7 @@ mod tests {
     "#;
 
     #[test]
-    fn a_founder_beside_a_running_cluster_is_refused() {
+    fn a_founder_beside_a_running_cluster_is_rejected() {
         let cluster = ClusterId(0xce2a_822c_ea30_bfca);
         let etcd = read_etcd("http://a:2380", HEAD, BODY).expect("etcd's page");
         let ids = BTreeSet::from([NodeId(8), NodeId(9)]);

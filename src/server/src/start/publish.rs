@@ -5,20 +5,20 @@ use std::time::Duration;
 use mainstay_config::{Config, texts};
 use mainstay_runtime::BoxFuture;
 use mainstay_store::cluster::Version;
-use mainstay_store::command::{Op, Outcome, Refusal};
+use mainstay_store::command::{Op, Outcome, Rejection};
 use tracing::{info, warn};
 
 use super::hex;
 use crate::common::ServeError;
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 
 /// The cluster version that this release sets.
 const CLUSTER_VERSION: Version = Version::new(3, 7, 0);
 
 /// Publishes this member's name, URLs and store id through the log. Also publishes the cluster's version if there
 /// is none.
-pub(super) async fn publish(config: &Config, internals: &Internals, store_id: u64) {
-    let member = internals.id();
+pub(super) async fn publish(config: &Config, local: &LocalMember, store_id: u64) {
+    let member = local.id();
     let ops = [
         Op::MemberStoreSet { member, store_id },
         Op::MemberAttributes {
@@ -27,9 +27,9 @@ pub(super) async fn publish(config: &Config, internals: &Internals, store_id: u6
             client_urls: texts(&config.advertise_client_urls),
         },
     ];
-    let sleep = |limit| internals.runtime().sleep(limit);
+    let sleep = |limit| local.runtime().sleep(limit);
     let is_known = {
-        let members = internals.reader().members();
+        let members = local.reader().members();
         let urls = texts(&config.advertise_client_urls);
         members.store_of(member) == Some(store_id)
             && members
@@ -37,22 +37,22 @@ pub(super) async fn publish(config: &Config, internals: &Internals, store_id: u6
                 .is_some_and(|it| it.name == config.name && it.client_urls == urls)
     };
     for op in ops {
-        until_taken(sleep, is_known, || internals.propose(op.clone())).await;
+        until_taken(sleep, is_known, || local.propose(op.clone())).await;
     }
     info!(
         local_member_id = hex(member.0),
-        cluster_id = hex(internals.cluster_id().0),
+        cluster_id = hex(local.cluster_id().0),
         "published local member to cluster through raft"
     );
     // NB: After the replacement of an older etcd, the cluster keeps the version of that etcd. So its backups do too, and that
     // etcd can still restore them.
-    if internals.reader().members().version().is_none() {
+    if local.reader().members().version().is_none() {
         let version = CLUSTER_VERSION.to_string();
         // If another member was faster, it has set the same version. After an error, the next start tries again.
-        let _ = internals.propose(Op::ClusterVersionSet { version }).await;
+        let _ = local.propose(Op::ClusterVersionSet { version }).await;
     }
     // Before it serves, this member must apply everything that a quorum has committed.
-    while let Err(error) = internals.read_barrier().await {
+    while let Err(error) = local.read_barrier().await {
         if error == ServeError::Stopped {
             return std::future::pending().await;
         }
@@ -91,7 +91,7 @@ async fn until_taken<F>(
         };
         match answer {
             Ok(_) => return,
-            Err(ServeError::Refused(Refusal::NoSpace, _)) if is_known => return,
+            Err(ServeError::Rejected(Rejection::NoSpace, _)) if is_known => return,
             Err(ServeError::Stopped) => return std::future::pending().await,
             Err(error) => {
                 warn!(%error, "failed to publish local member to cluster through raft");
@@ -137,9 +137,9 @@ mod tests {
     #[test]
     fn a_member_that_the_cluster_knows_serves_on_a_full_disk() {
         let is_published = |is_known| {
-            let refused = || async { Err(ServeError::Refused(Refusal::NoSpace, Revision(1))) };
+            let rejected = || async { Err(ServeError::Rejected(Rejection::NoSpace, Revision(1))) };
             let sleep = |_| -> BoxFuture<'static, ()> { Box::pin(std::future::pending()) };
-            let taken = pin!(until_taken(sleep, is_known, refused));
+            let taken = pin!(until_taken(sleep, is_known, rejected));
             taken.poll(&mut Context::from_waker(Waker::noop())).is_ready()
         };
         assert!(is_published(true) && !is_published(false));

@@ -14,15 +14,15 @@ use mainstay_runtime::{LogLimit, Runtime, timeout};
 use mainstay_store::cluster::alarms::CORRUPT;
 use mainstay_store::codec::chunks::decode_chunk;
 use mainstay_store::command::{AlarmAction, Op};
-use mainstay_store::datadir::Places;
+use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::rebuild::{self, Copy, Identity};
-use mainstay_store::wal::LogOptions;
+use mainstay_store::wal::WalOptions;
 use tonic::Status;
 use tracing::{info, warn};
 
 use super::{Certificates, StartError, hex};
 use crate::common::ServeError;
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 use crate::transport::grpc::client_at;
 
 /// How long to wait for the next part of a copy.
@@ -39,15 +39,15 @@ const WARN_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) async fn rebuild(
     config: &Config,
     runtime: &Runtime,
-    places: &Places,
-    log_options: LogOptions,
+    paths: &DataDirPaths,
+    log_options: WalOptions,
     tls: &Certificates,
 ) -> Result<bool, StartError> {
     let disk = runtime.disk();
-    if !rebuild::is_requested(&*disk, places) {
-        return Ok(rebuild::is_noted(&*disk, places));
+    if !rebuild::is_requested(&*disk, paths) {
+        return Ok(rebuild::is_noted(&*disk, paths));
     }
-    let identity = rebuild::identity(&*disk, places, log_options)?;
+    let identity = rebuild::identity(&*disk, paths, log_options)?;
     let own = texts(&config.initial_advertise_peer_urls);
     let given = config.initial_cluster.iter().flat_map(|(_, urls)| texts(urls));
     let mut urls: BTreeSet<String> = given.filter(|url| !own.contains(url)).collect();
@@ -61,7 +61,7 @@ pub(super) async fn rebuild(
     loop {
         for from_leader in [true, false] {
             for url in &urls {
-                match copy(runtime, places, tls, &identity, url, from_leader).await {
+                match copy(runtime, paths, tls, &identity, url, from_leader).await {
                     Ok(()) => {
                         info!(url, "rebuilt the store");
                         return Ok(true);
@@ -77,7 +77,7 @@ pub(super) async fn rebuild(
         }
         if !has_read_store {
             has_read_store = true;
-            let known = rebuild::known_members(&*disk, places);
+            let known = rebuild::known_members(&*disk, paths);
             let others = known.into_iter().filter(|member| member.id != identity.id);
             urls.extend(others.flat_map(|member| member.peer_urls));
         }
@@ -94,7 +94,7 @@ pub(super) async fn rebuild(
 
 async fn copy(
     runtime: &Runtime,
-    places: &Places,
+    paths: &DataDirPaths,
     tls: &Certificates,
     identity: &Identity,
     url: &str,
@@ -112,7 +112,7 @@ async fn copy(
     let answer = timeout(runtime, PART_TIMEOUT, client.copy_state(request)).await.map_err(late)?;
     let mut parts = answer.map_err(text)?.into_inner();
     let disk = runtime.disk();
-    let mut copy = Copy::begin(&*disk, places, identity.cluster_id).map_err(|e| e.to_string())?;
+    let mut copy = Copy::begin(&*disk, paths, identity.cluster_id).map_err(|e| e.to_string())?;
     let received = async {
         loop {
             let part = timeout(runtime, PART_TIMEOUT, parts.message()).await.map_err(late)?;
@@ -140,11 +140,11 @@ async fn copy(
 }
 
 /// Clears the alarm CORRUPT of this member, whose data is right again. Repeats this until a leader takes it.
-pub(super) async fn clear_alarm(runtime: &Runtime, places: &Places, internals: &Internals) {
-    let member = internals.id();
-    while internals.reader().is_corrupt(member) {
+pub(super) async fn clear_alarm(runtime: &Runtime, paths: &DataDirPaths, local: &LocalMember) {
+    let member = local.id();
+    while local.reader().is_corrupt(member) {
         let action = AlarmAction::Deactivate;
-        match internals.propose(Op::Alarm { action, member: member.0, alarm: CORRUPT }).await {
+        match local.propose(Op::Alarm { action, member: member.0, alarm: CORRUPT }).await {
             Ok(_) => info!(
                 alarm = "CORRUPT",
                 "cleared the alarm of this member, because its store is rebuilt"
@@ -156,7 +156,7 @@ pub(super) async fn clear_alarm(runtime: &Runtime, places: &Places, internals: &
             }
         }
     }
-    if let Err(error) = rebuild::forget(&*runtime.disk(), places) {
+    if let Err(error) = rebuild::forget(&*runtime.disk(), paths) {
         warn!(%error, "the next start of this member clears its alarm again");
     }
 }

@@ -19,7 +19,7 @@ use tonic::codec::CompressionEncoding;
 use super::assemble::Assembled;
 use crate::api::Api;
 use crate::api::peer::PeerApi;
-use crate::frontend::{Handle, Internals};
+use crate::frontend::{Handle, LocalMember};
 use crate::http;
 use crate::transport::grpc::PEER_MESSAGE_BYTES_MAX;
 
@@ -57,11 +57,11 @@ pub(super) type ClientGrpc = Grpc<Shortcut<KvServer<Api>>>;
 /// Returns the gRPC services for clients.
 pub(super) fn client_grpc(
     config: &Config,
-    internals: &Internals,
+    local: &LocalMember,
     tracer: Option<Arc<Tracer>>,
-    refusals: LogLimit,
+    rejections: LogLimit,
 ) -> ClientGrpc {
-    let api = Api::new(Handle::new(internals.clone()), config.client_tls.client_cert_auth);
+    let api = Api::new(Handle::new(local.clone()), config.client_tls.client_cert_auth);
     let most = config.max_request_bytes + MESSAGE_OVERHEAD_BYTES;
     let kv = for_clients!(KvServer::new(api.clone()), most).max_encoding_message_size(usize::MAX);
     let watch =
@@ -85,34 +85,27 @@ pub(super) fn client_grpc(
         .prepare()
         .into_axum_router();
     let routes = Shortcut::new("etcdserverpb.KV", kv, routes);
-    Grpc::new(internals.runtime(), &CLIENT_SERVICES, routes)
+    Grpc::new(local.runtime(), &CLIENT_SERVICES, routes)
         .whole_up_to(most)
-        .counted_by(internals.metrics().calls.clone())
-        .warning_after(config.warning_unary_request_duration, refusals)
+        .counted_by(local.metrics().calls.clone())
+        .warning_after(config.warning_unary_request_duration, rejections)
         .traced_by(tracer)
 }
 
 /// Returns the HTTP routes for clients. They include the JSON gateway, which calls `grpc`.
-pub(super) fn client_http(
-    config: &Config,
-    internals: &Internals,
-    grpc: &ClientGrpc,
-) -> axum::Router {
+pub(super) fn client_http(config: &Config, local: &LocalMember, grpc: &ClientGrpc) -> axum::Router {
     let debugs = config.log_level == LogLevel::Debug;
     let profiles = config.enable_pprof || debugs;
-    let mut routes = http::routes(internals.clone()).merge(http::debug::routes(
-        internals.clone(),
-        profiles,
-        debugs,
-    ));
+    let mut routes =
+        http::routes(local.clone()).merge(http::debug::routes(local.clone(), profiles, debugs));
     if config.enable_grpc_gateway {
         let most = config.max_request_bytes + MESSAGE_OVERHEAD_BYTES;
-        routes = routes.merge(http::gateway::routes(grpc.clone(), internals, most));
+        routes = routes.merge(http::gateway::routes(grpc.clone(), local, most));
     }
     let routes = http::clean_paths::redirect(routes);
     let routes = http::access::restrict(routes, &config.cors, &config.host_whitelist);
     let routes = if config.enable_grpc_gateway && config.client_tls.client_cert_auth {
-        http::access::refuse_names(routes, internals.clone())
+        http::access::reject_names(routes, local.clone())
     } else {
         routes
     };
@@ -129,11 +122,11 @@ pub(super) fn http_service(
 
 pub(super) fn peer_service(
     runtime: &Runtime,
-    internals: &Internals,
+    local: &LocalMember,
     member: &Assembled,
 ) -> Split<Grpc<axum::Router>, axum::Router> {
     let service = PeerApi::new(
-        internals.clone(),
+        local.clone(),
         member.transport.clone(),
         member.inbox.clone(),
         member.events.clone(),
@@ -145,6 +138,6 @@ pub(super) fn peer_service(
     let routes = tonic::service::Routes::new(peer).prepare().into_axum_router();
     Split::new(
         Grpc::new(runtime, &["mainstay.internal.Peer"], routes),
-        http::peer_routes(internals.clone()),
+        http::peer_routes(local.clone()),
     )
 }

@@ -47,9 +47,9 @@ fn metrics_urls_speak_tls_beside_clients_in_plain_text() {
         assert!(matches!(security(&config.listen_metrics_urls), Security::Tls(_)));
         assert!(matches!(security(&config.listen_client_urls), Security::Plain));
         config.client_tls = TlsSettings::default();
-        let refused = Certificates::load(&config, &rt).err().expect("no certificate").to_string();
+        let rejected = Certificates::load(&config, &rt).err().expect("no certificate").to_string();
         let wanted = "cannot listen on TLS for 127.0.0.1:0: KeyFile and CertFile are not presented";
-        assert_eq!(refused, wanted);
+        assert_eq!(rejected, wanted);
     });
 }
 

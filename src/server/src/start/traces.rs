@@ -11,7 +11,7 @@ use mainstay_config::Tracing;
 use mainstay_net::grpc::traces::{Item, Span, Tracer};
 use mainstay_net::{Channel, ChannelOptions};
 use mainstay_proto::{Codec, otlp};
-use mainstay_runtime::{Address, Lane, Runtime, timeout};
+use mainstay_runtime::{Address, Executor, Runtime, timeout};
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
 use tracing::{info, warn};
@@ -44,7 +44,7 @@ pub(super) fn start(runtime: &Runtime, settings: &Tracing) -> Result<Arc<Tracer>
         .collect(),
     };
     let task = run(runtime.clone(), channel, resource, items);
-    drop(runtime.spawn(Lane::Serve, "traces", task));
+    drop(runtime.spawn(Executor::Serve, "traces", task));
     Ok(tracer)
 }
 

@@ -31,14 +31,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mainstay_config::Url;
-use mainstay_metrics::{Metrics, PeerFigures, Transfer};
+use mainstay_metrics::{Metrics, PeerMetrics, Transfer};
 use mainstay_net::tls::ClientTls;
 use mainstay_net::{Channel, ChannelOptions, Http2};
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_client::PeerClient;
 use mainstay_raft::Envelope;
 use mainstay_runtime::{
-    Address, BoxFuture, Instant, Lane, LogLimit, Runtime, TaskHandle, buggify, timeout,
+    Address, BoxFuture, Executor, Instant, LogLimit, Runtime, TaskHandle, buggify, timeout,
 };
 use mainstay_store::codec::chunks::encode_chunk;
 use mainstay_store::codec::messages::{self, CodecError};
@@ -114,7 +114,7 @@ struct Inner {
     tls: Option<Arc<ClientTls>>,
     silence: Silence,
     metrics: Arc<Metrics>,
-    /// The log lines about peers that do not follow the protocol or refuse snapshots.
+    /// The log lines about peers that do not follow the protocol or reject snapshots.
     problems: LogLimit,
     /// The number of changes of the members. After a change, a peer may not be allowed any more.
     changes: AtomicU64,
@@ -171,7 +171,7 @@ impl Inner {
     }
 
     /// Passes a peer's batch on to the inbox.
-    fn deliver(&self, from: NodeId, figures: &PeerFigures, batch: wire::PeerBatch) {
+    fn deliver(&self, from: NodeId, figures: &PeerMetrics, batch: wire::PeerBatch) {
         figures.received_bytes.add_len(batch.encoded_len());
         let mut messages = Vec::with_capacity(batch.messages.len());
         for message in batch.messages {
@@ -229,7 +229,7 @@ struct Peer {
     address: PeerAddress,
     queue: mpsc::Sender<Envelope>,
     link: Arc<Mutex<Link>>,
-    figures: Arc<PeerFigures>,
+    figures: Arc<PeerMetrics>,
     task: TaskHandle,
 }
 
@@ -303,7 +303,7 @@ impl Transport {
             messages,
             problems: LogLimit::new(&self.inner.runtime, WARN_INTERVAL),
         };
-        let task = self.inner.runtime.spawn(Lane::Serve, "peer", dialer.run());
+        let task = self.inner.runtime.spawn(Executor::Serve, "peer", dialer.run());
         Peer { address, queue, link, figures, task }
     }
 
@@ -504,7 +504,7 @@ struct Dialer {
     id: NodeId,
     urls: Vec<String>,
     link: Arc<Mutex<Link>>,
-    figures: Arc<PeerFigures>,
+    figures: Arc<PeerMetrics>,
     messages: mpsc::Receiver<Envelope>,
     /// The log lines about failed connections.
     problems: LogLimit,
@@ -665,7 +665,7 @@ impl Dialer {
 
     /// Handles messages from the peer on the stream that this member has opened. Each such batch has a hello.
     fn hear(&self, batch: wire::PeerBatch) {
-        // NB: A member that lost its data is refused when it dials. Refuse its messages here too.
+        // NB: A member that lost its data is rejected when it dials. Reject its messages here too.
         let admitted = batch
             .hello
             .as_ref()
@@ -766,6 +766,6 @@ pub(crate) async fn serve_exchange(
         inbox.connection_lost(from);
         drop(alive);
     });
-    drop(transport.runtime().spawn(Lane::Serve, "peer stream", reader));
+    drop(transport.runtime().spawn(Executor::Serve, "peer stream", reader));
     Ok(Response::new(Box::pin(Batches(back))))
 }

@@ -65,10 +65,10 @@ pub trait Inbox: Send + Sync + 'static {
     /// A peer has sent an entry or a snapshot that this program does not understand. The member must stop.
     fn unreadable(&self, what: String);
 
-    /// A peer refused this member's stream, because this member was removed from the cluster. This is
+    /// A peer rejected this member's stream, because this member was removed from the cluster. This is
     /// permanent.
     fn removed(&self);
 }
 
-/// The text with which a removed member is refused.
+/// The text with which a removed member is rejected.
 pub(crate) const REMOVED: &str = "removed member";

@@ -425,7 +425,7 @@ fn a_name_that_no_backup_can_hold_is_rejected_and_an_old_one_is_reported() {
             assert!(error.contains("must not exceed 32768 bytes"), "{error}");
         }
         let add = Op::Auth(AuthOp::RoleAdd { role: long.clone() });
-        member.server.internals().propose(add).await.expect("an old log may contain it");
+        member.server.local().propose(add).await.expect("an old log may contain it");
         let error = member.error_of("Maintenance.Snapshot", "", "{}").await;
         assert!(error.contains("mainstayctl role delete"), "{error}");
         member.must("Auth.RoleDelete", "", &format!(r#"{{"role":"{long}"}}"#)).await;

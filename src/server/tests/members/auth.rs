@@ -91,8 +91,8 @@ fn users_reach_their_ranges_and_nothing_else() {
         let list = alice.user_list(pb::AuthUserListRequest {}, None).await;
         assert_eq!(list.map_err(told).err(), Some(denied()));
         let wrong = Credentials::Password { user: "alice".into(), password: "bob".into() };
-        let refused = get(&client_of(&rt, &server, wrong), "a", "").await.expect_err("refused");
-        assert_eq!(refused.1, "etcdserver: authentication failed, invalid user ID or password");
+        let rejected = get(&client_of(&rt, &server, wrong), "a", "").await.expect_err("refused");
+        assert_eq!(rejected.1, "etcdserver: authentication failed, invalid user ID or password");
         let root = user(&rt, &server, "root");
         assert_eq!(get(&root, "\0", "\0").await, Ok(1));
         root.auth_disable(pb::AuthDisableRequest {}, None).await.expect("root may");
@@ -111,10 +111,10 @@ fn a_watch_sees_its_own_range_and_ends_with_the_permission() {
         // An open end is another range than the one key that it begins with.
         for end in ["\0", "d"] {
             let spec = WatchSpec { key: "a".into(), range_end: end.into(), ..Default::default() };
-            let refused = alice.watch(spec).next().await.expect("an answer");
-            assert!(refused.created && refused.canceled && refused.watch_id == -1);
+            let rejected = alice.watch(spec).next().await.expect("an answer");
+            assert!(rejected.created && rejected.canceled && rejected.watch_id == -1);
             let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
-            assert_eq!(refused.cancel_reason, reason);
+            assert_eq!(rejected.cancel_reason, reason);
         }
         let spec = WatchSpec { key: "a".into(), range_end: "c".into(), ..Default::default() };
         let mut watch = alice.watch(spec);
@@ -197,8 +197,8 @@ fn a_signed_token_is_good_until_permissions_change() {
         // A client with a password signs in again by itself.
         assert_eq!(put(&user(&rt, &server, "alice"), "x").await, Ok(()));
         let forged = client_of(&rt, &server, Credentials::Token("a.b.c".into()));
-        let refused = (Code::Unauthenticated, "etcdserver: invalid auth token".to_owned());
-        assert_eq!(get(&forged, "a", "").await, Err(refused));
+        let rejected = (Code::Unauthenticated, "etcdserver: invalid auth token".to_owned());
+        assert_eq!(get(&forged, "a", "").await, Err(rejected));
         server.stop().await;
     });
 }

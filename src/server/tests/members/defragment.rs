@@ -39,11 +39,11 @@ fn stored(dir: &Path) -> Store {
 
 /// Runs a member, and waits until its store is closed. A process can open a store only once, so each member has a runtime
 /// of its own, which ends all its tasks.
-fn member<T>(dir: &Path, flags: &[&str], work: impl AsyncFnOnce(&Client, &Internals) -> T) -> T {
+fn member<T>(dir: &Path, flags: &[&str], work: impl AsyncFnOnce(&Client, &LocalMember) -> T) -> T {
     let result = run(|rt| async move {
         let server = start(config(dir, flags), rt.clone()).await.expect("started");
         let client = client(&rt, &server);
-        let result = work(&client, server.internals()).await;
+        let result = work(&client, server.local()).await;
         server.stop().await;
         result
     });
@@ -78,15 +78,15 @@ fn a_member_shrinks_its_file_while_it_serves() {
 #[test]
 fn a_physical_compaction_does_not_wait_for_a_backup_whose_client_has_stalled() {
     let dir = tempfile::tempdir().expect("dir");
-    member(dir.path(), &[], async |client, internals| {
+    member(dir.path(), &[], async |client, local| {
         fill(client, 0..10).await;
-        let store = internals.reader().store();
-        let backup = store.hold_scrub();
+        let store = local.reader().store();
+        let backup = store.hold_compaction();
         delete_all(client).await;
-        assert_eq!(store.scrubbed(), None, "the backup needs the rows");
+        assert_eq!(store.finished_compaction(), None, "the backup needs the rows");
         drop(backup);
-        internals.wait_for_scrub().await.expect("the member runs");
-        assert_eq!(store.scrubbed(), store.compact_revision());
+        local.wait_for_compaction().await.expect("the member runs");
+        assert_eq!(store.finished_compaction(), store.compact_revision());
     });
 }
 
@@ -105,15 +105,15 @@ fn a_stopped_member_has_stored_its_last_write() {
 #[test]
 fn a_start_defragments_a_store_with_much_free_space() {
     let dir = tempfile::tempdir().expect("dir");
-    let size = |internals: &Internals| internals.reader().store().storage().file_bytes();
-    let full = member(dir.path(), &[], async |client, internals| {
+    let size = |local: &LocalMember| local.reader().store().storage().file_bytes();
+    let full = member(dir.path(), &[], async |client, local| {
         fill(client, 0..400).await;
         delete_all(client).await;
-        size(internals)
+        size(local)
     });
     for (megabytes, shrinks) in [(0, false), (100, false), (2, true)] {
         let flag = format!("--bootstrap-defrag-threshold-megabytes={megabytes}");
-        let now = member(dir.path(), &[&flag], async |_, internals| size(internals));
+        let now = member(dir.path(), &[&flag], async |_, local| size(local));
         assert_eq!(now < full / 2, shrinks, "{now} of {full}");
     }
 }

@@ -18,8 +18,8 @@ use mainstay_proto::health::{HealthCheckRequest, HealthListRequest};
 use mainstay_runtime::files::Files;
 use mainstay_runtime::tokio::{Settings, Tokio};
 use mainstay_runtime::{Runtime, timeout};
-use mainstay_server::{Internals, Server, StartError, start};
-use mainstay_store::datadir::{self, Places};
+use mainstay_server::{LocalMember, Server, StartError, start};
+use mainstay_store::datadir::{self, DataDirPaths};
 use tonic::Code;
 
 mod access;
@@ -74,9 +74,9 @@ fn a_client_with_a_user_learns_that_there_is_no_authentication() {
         let address = server.client_addresses()[0].clone();
         let mut auth = AuthClient::new(Channel::new(&rt, ChannelOptions::new(address)));
         let login = pb::AuthenticateRequest { name: "root".into(), password: "x".into() };
-        let refused = auth.authenticate(login).await.expect_err("there are no users");
-        assert_eq!(refused.code(), Code::FailedPrecondition);
-        assert_eq!(refused.message(), "etcdserver: authentication is not enabled");
+        let rejected = auth.authenticate(login).await.expect_err("there are no users");
+        assert_eq!(rejected.code(), Code::FailedPrecondition);
+        assert_eq!(rejected.message(), "etcdserver: authentication is not enabled");
         let status = auth.auth_status(pb::AuthStatusRequest {}).await.expect("status").into_inner();
         assert!(!status.enabled && status.header.is_some());
         let early = auth.auth_enable(pb::AuthEnableRequest {}).await.expect_err("there is no root");
@@ -147,7 +147,7 @@ fn entries_that_take_longer_than_the_flag_says_are_counted_as_slow() {
             let flag = format!("--warning-apply-duration={flag}");
             let server = start(config(dir.path(), &[&flag]), rt).await.expect("started");
             // By now, the member has applied the entry that contains its name.
-            assert_eq!(server.internals().metrics().slow_applies.get() > 0, slow, "{flag}");
+            assert_eq!(server.local().metrics().slow_applies.get() > 0, slow, "{flag}");
             server.stop().await;
         });
     }
@@ -162,14 +162,14 @@ fn a_restarted_member_clears_its_own_alarm_and_not_that_of_an_operator() {
         let keeping = config(dir.path(), &["--auto-disarm-nospace=false"]);
         run(|rt| async move {
             let server = start(keeping, rt).await.expect("started");
-            let alarm = Op::Alarm { action, member: server.internals().id().0, alarm: 1 };
-            server.internals().propose(alarm).await.expect("the alarm is on");
+            let alarm = Op::Alarm { action, member: server.local().id().0, alarm: 1 };
+            server.local().propose(alarm).await.expect("the alarm is on");
             server.stop().await;
         });
         run(|rt| async move {
             let server = start(config(dir.path(), &[]), rt.clone()).await.expect("started");
             let cleared = async {
-                while !server.internals().reader().alarms().is_empty() {
+                while !server.local().reader().alarms().is_empty() {
                     rt.sleep(Duration::from_millis(10)).await;
                 }
             };
@@ -201,8 +201,8 @@ fn two_processes_are_never_one_member() {
     let (original, copy) = (member("b", "1"), member("a", "2"));
     run(|rt| async move {
         let original = start(original, rt.clone()).await.expect("started");
-        let refused = start(copy, rt.clone()).await.err().expect("it runs already");
-        assert!(matches!(refused, StartError::Copied { .. }), "{refused}");
+        let rejected = start(copy, rt.clone()).await.err().expect("it runs already");
+        assert!(matches!(rejected, StartError::Copied { .. }), "{rejected}");
         original.stop().await;
     });
     runs_alone(member("a", "2"));
@@ -224,8 +224,8 @@ fn a_founder_waits_until_another_cluster_has_stopped() {
         let waiting = config(dirs[1].path(), &flags);
         let mut waiting = std::pin::pin!(start(waiting, rt.clone()));
         assert!(timeout(&rt, Duration::from_secs(2), &mut waiting).await.is_err(), "it waits");
-        let places = Places::new(dirs[1].path(), None);
-        assert!(!datadir::exists(&Files, &places), "it has founded a second cluster");
+        let paths = DataDirPaths::new(dirs[1].path(), None);
+        assert!(!datadir::exists(&Files, &paths), "it has founded a second cluster");
         old.stop().await;
         let [listen, advertise] =
             ["listen", "initial-advertise"].map(|it| format!("--{it}-peer-urls={url}"));
@@ -234,7 +234,7 @@ fn a_founder_waits_until_another_cluster_has_stopped() {
         let (first, last) = tokio::join!(waiting, start(last, rt.clone()));
         for server in [first, last] {
             let members =
-                server.expect("the last old member is replaced").internals().reader().members();
+                server.expect("the last old member is replaced").local().reader().members();
             assert_eq!(members.members().count(), 2);
         }
     });
@@ -263,7 +263,7 @@ fn neighbour(dir: &Path, name: &str, flags: &[String]) -> Config {
 }
 
 #[test]
-fn a_discovered_member_that_lost_its_data_is_refused() {
+fn a_discovered_member_that_lost_its_data_is_rejected() {
     let dir = tempfile::tempdir().expect("dir");
     run(|rt| async move {
         let registry = start(config(&dir.path().join("registry"), &[]), rt.clone()).await;
@@ -279,8 +279,8 @@ fn a_discovered_member_that_lost_its_data_is_refused() {
         let (one, two) = (one.expect("started"), two.expect("started"));
         two.stop().await;
         std::fs::remove_dir_all(dir.path().join("2")).expect("deleted");
-        let refused = member("2").await.err().expect("its votes are lost").to_string();
-        assert!(refused.contains("has already been bootstrapped"), "{refused}");
+        let rejected = member("2").await.err().expect("its votes are lost").to_string();
+        assert!(rejected.contains("has already been bootstrapped"), "{rejected}");
         one.stop().await;
         registry.stop().await;
     });

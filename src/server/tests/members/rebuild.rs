@@ -5,14 +5,14 @@ use std::path::Path;
 use mainstay_runtime::files::Files;
 use mainstay_store::cluster::alarms::CORRUPT;
 use mainstay_store::command::{AlarmAction, Op};
-use mainstay_store::datadir::Places;
+use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::storage::generations;
 
 use super::*;
 
-async fn raise_alarm(internals: &Internals) {
-    let (action, member) = (AlarmAction::Activate, internals.id().0);
-    internals.propose(Op::Alarm { action, member, alarm: CORRUPT }).await.expect("the alarm is on");
+async fn raise_alarm(local: &LocalMember) {
+    let (action, member) = (AlarmAction::Activate, local.id().0);
+    local.propose(Op::Alarm { action, member, alarm: CORRUPT }).await.expect("the alarm is on");
 }
 
 /// Waits until the store of a stopped member is closed, and returns its directory.
@@ -42,7 +42,7 @@ fn a_store_that_has_lost_its_end_is_rebuilt() {
     let dir = temporary.path();
     run(|rt| async move {
         let (a, b) = start_both(&rt, dir).await;
-        raise_alarm(b.internals()).await;
+        raise_alarm(b.local()).await;
         b.stop().await;
         a.stop().await;
     });
@@ -50,11 +50,11 @@ fn a_store_that_has_lost_its_end_is_rebuilt() {
     let store = closed(&dir.join("b"));
     let file = std::fs::File::options().write(true).open(store.join("data.mdb")).expect("opened");
     file.set_len(2 << 12).expect("shortened");
-    let places = Places::new(&dir.join("b"), None);
-    mainstay_store::datadir::rebuild::request(&Files, &places).expect("requested");
+    let paths = DataDirPaths::new(&dir.join("b"), None);
+    mainstay_store::datadir::rebuild::request(&Files, &paths).expect("requested");
     run(|rt| async move {
         let (a, b) = start_both(&rt, dir).await;
-        assert!(!b.internals().reader().is_corrupt(b.internals().id()));
+        assert!(!b.local().reader().is_corrupt(b.local().id()));
         b.stop().await;
         a.stop().await;
     });
@@ -66,7 +66,7 @@ fn the_alarm_ends_although_the_member_was_killed_after_the_rebuild() {
     let dir = temporary.path();
     run(|rt| async move {
         let server = start(config(dir, &[]), rt).await.expect("started");
-        raise_alarm(server.internals()).await;
+        raise_alarm(server.local()).await;
         server.stop().await;
     });
     closed(dir);
@@ -75,8 +75,8 @@ fn the_alarm_ends_although_the_member_was_killed_after_the_rebuild() {
     std::fs::write(note, "").expect("written");
     run(|rt| async move {
         let server = start(config(dir, &[]), rt).await.expect("started");
-        let internals = server.internals();
-        assert!(!internals.reader().is_corrupt(internals.id()) && !note.exists());
+        let local = server.local();
+        assert!(!local.reader().is_corrupt(local.id()) && !note.exists());
         server.stop().await;
     });
 }

@@ -25,7 +25,7 @@ async fn exchange(
     min_version: &str,
     kind: Kind,
 ) -> Result<tonic::Streaming<wire::PeerBatch>, tonic::Status> {
-    let member = server.internals();
+    let member = server.local();
     let (to, term) = (member.id().0, member.status().term.0);
     let hello = wire::PeerHello {
         cluster_id: member.cluster_id().0,
@@ -78,7 +78,7 @@ fn a_member_stops_at_an_unknown_entry() {
             let reason = server.stopped().await;
             let is_named = matches!(&reason, StopReason::Failed(why) if why.contains(named));
             assert!(is_named, "{reason}");
-            assert_eq!(server.internals().reader().revision().0, 1);
+            assert_eq!(server.local().reader().revision().0, 1);
         });
     }
 }
@@ -101,7 +101,7 @@ fn members_know_each_others_release() {
         let (a, b) = tokio::join!(member("a"), member("b"));
         let (a, b) = (a.expect("started"), b.expect("started"));
         let metrics = gateway::ask(&rt, &a, "GET /metrics", "").await;
-        let (id, version) = (b.internals().id().0, env!("CARGO_PKG_VERSION"));
+        let (id, version) = (b.local().id().0, env!("CARGO_PKG_VERSION"));
         let line = format!("mainstay_member_version{{member=\"{id:x}\",version=\"{version}\"}} 1");
         assert!(metrics.contains(&line), "{metrics}");
     });

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::Identity;
 use super::table::Auth;
-use crate::command::{KeyRange, Refusal, Secret};
+use crate::command::{KeyRange, Rejection, Secret};
 
 /// A user whose permission was checked.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ impl Auth {
     ///
     /// # Errors
     /// As [`Auth::permits_read`].
-    pub fn recognise(&self, who: &Identity, range: &KeyRange) -> Result<Option<Known>, Refusal> {
+    pub fn recognise(&self, who: &Identity, range: &KeyRange) -> Result<Option<Known>, Rejection> {
         self.permits_read(who, range)?;
         Ok(self.user(&who.user).map(|user| Known {
             who: who.clone(),

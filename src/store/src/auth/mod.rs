@@ -5,7 +5,7 @@
 //! checked.
 //!
 //! [`Auth`] is the replicated table. It contains the users, the roles, the switch, and the *auth revision*, which
-//! counts the changes. Only log entries change it, so it is equal on every member. [`Rights`] combines the
+//! counts the changes. Only log entries change it, so it is equal on every member. [`Permissions`] combines the
 //! permissions of all roles of one user. [`Tokens`] contains the tokens that this member knows. They exist only in
 //! memory.
 //!
@@ -31,7 +31,7 @@
 //! - A range is permitted if the user's roles permit each of its keys. Several permissions together may cover the
 //!   range.
 //! - The computed rights of a user always follow from the users and roles, also after a snapshot.
-//! - Each change increases the auth revision by one, and a refused command changes nothing.
+//! - Each change increases the auth revision by one, and a rejected command changes nothing.
 //! - The stored rows have the same content as in etcd's database, in the buckets `auth`, `authUsers` and
 //!   `authRoles`.
 //!
@@ -49,7 +49,7 @@ mod tests;
 mod tokens;
 
 pub use known::Known;
-pub use permissions::Rights;
+pub use permissions::Permissions;
 pub use permits::LeaseKeys;
 pub use table::{Auth, Change};
 pub use tokens::{Epoch, TOKEN_LETTERS, Tokens, token_index};

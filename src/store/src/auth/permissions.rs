@@ -6,7 +6,7 @@ use crate::command::{KeyRange, Permission, RangeEnd};
 
 /// The ranges that a user may read, and those that the user may write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rights {
+pub struct Permissions {
     /// The user has the role `root`, which permits everything.
     pub root: bool,
     /// The keys that the user may read.
@@ -15,7 +15,7 @@ pub struct Rights {
     pub write: Ranges,
 }
 
-impl Rights {
+impl Permissions {
     /// Merges permissions.
     pub fn of<'p>(root: bool, permissions: impl Iterator<Item = &'p Permission> + Clone) -> Self {
         let reads = permissions.clone().filter(|permission| permission.access.reads());
@@ -28,7 +28,7 @@ impl Rights {
     }
 }
 
-impl Rights {
+impl Permissions {
     /// Returns the number of ranges that the user may read or write.
     pub fn count(&self) -> usize {
         self.read.0.len() + self.write.0.len()

@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use mainstay_types::LeaseId;
 
-use super::permissions::{Ranges, Rights};
+use super::permissions::{Permissions, Ranges};
 use super::table::{Auth, ROOT};
 use super::{Identity, Principal};
-use crate::command::{AuthOp, DeleteRange, KeyRange, Op, Put, RangeEnd, Refusal, Txn, TxnOp};
+use crate::command::{AuthOp, DeleteRange, KeyRange, Op, Put, RangeEnd, Rejection, Txn, TxnOp};
 
 /// Returns the first key of a lease that does not come before the given one. A lease that does not exist has no keys.
 ///
@@ -20,9 +20,9 @@ use crate::command::{AuthOp, DeleteRange, KeyRange, Op, Put, RangeEnd, Refusal, 
 pub type LeaseKeys<'f> = &'f dyn Fn(LeaseId, &[u8]) -> Option<Bytes>;
 
 /// Chooses the keys that the user may read, or those that the user may write.
-type Pick = fn(&Rights) -> &Ranges;
+type Pick = fn(&Permissions) -> &Ranges;
 
-type Permitted = Result<(), Refusal>;
+type Permitted = Result<(), Rejection>;
 
 impl Auth {
     /// Returns a user together with the current password.
@@ -38,8 +38,8 @@ impl Auth {
     /// Returns the current identity of a user who was checked earlier, possibly by another member.
     ///
     /// # Errors
-    /// [`Refusal::AuthOldRevision`] if the user has been deleted or has another password.
-    pub fn verify(&self, principal: &Principal) -> Result<Identity, Refusal> {
+    /// [`Rejection::AuthOldRevision`] if the user has been deleted or has another password.
+    pub fn verify(&self, principal: &Principal) -> Result<Identity, Rejection> {
         self.permits_credential(&principal.user, principal.credential)?;
         if principal.user.is_empty() {
             return Ok(Identity::default());
@@ -49,15 +49,15 @@ impl Auth {
 
     fn permits_credential(&self, user: &str, credential: u32) -> Permitted {
         let is_current = !self.is_enabled() || self.credential(user) == credential;
-        if is_current { Ok(()) } else { Err(Refusal::AuthOldRevision) }
+        if is_current { Ok(()) } else { Err(Rejection::AuthOldRevision) }
     }
 
     /// Checks that any user has signed in.
     ///
     /// # Errors
-    /// [`Refusal::UserEmpty`].
+    /// [`Rejection::UserEmpty`].
     pub fn permits_anybody(&self, who: &Identity) -> Permitted {
-        if self.is_enabled() && who.user.is_empty() { Err(Refusal::UserEmpty) } else { Ok(()) }
+        if self.is_enabled() && who.user.is_empty() { Err(Rejection::UserEmpty) } else { Ok(()) }
     }
 
     /// Checks that the user has the role `root`.
@@ -66,22 +66,22 @@ impl Auth {
     /// identity must come from a token that is valid in this table, or from [`Auth::verify`].
     ///
     /// # Errors
-    /// [`Refusal::UserEmpty`], [`Refusal::UserNotFound`] or [`Refusal::PermissionDenied`].
+    /// [`Rejection::UserEmpty`], [`Rejection::UserNotFound`] or [`Rejection::PermissionDenied`].
     pub fn permits_admin(&self, who: &Identity) -> Permitted {
         if !self.is_enabled() {
             return Ok(());
         }
         self.permits_anybody(who)?;
-        let user = self.user(&who.user).ok_or(Refusal::UserNotFound)?;
-        if user.roles.contains(ROOT) { Ok(()) } else { Err(Refusal::PermissionDenied) }
+        let user = self.user(&who.user).ok_or(Rejection::UserNotFound)?;
+        if user.roles.contains(ROOT) { Ok(()) } else { Err(Rejection::PermissionDenied) }
     }
 
     /// Checks that the user may read every key of a range.
     ///
     /// # Errors
-    /// [`Refusal::UserEmpty`], [`Refusal::AuthOldRevision`] or [`Refusal::PermissionDenied`].
+    /// [`Rejection::UserEmpty`], [`Rejection::AuthOldRevision`] or [`Rejection::PermissionDenied`].
     pub fn permits_read(&self, who: &Identity, range: &KeyRange) -> Permitted {
-        self.permits_keys(who, range, |rights| &rights.read)
+        self.permits_keys(who, range, |permissions_of| &permissions_of.read)
     }
 
     /// Checks that the user may write every key of a range.
@@ -89,29 +89,29 @@ impl Auth {
     /// # Errors
     /// As [`Auth::permits_read`].
     pub fn permits_write(&self, who: &Identity, range: &KeyRange) -> Permitted {
-        self.permits_keys(who, range, |rights| &rights.write)
+        self.permits_keys(who, range, |permissions_of| &permissions_of.write)
     }
 
     fn permits_keys(&self, who: &Identity, range: &KeyRange, pick: Pick) -> Permitted {
         match self.permitted(who, pick)? {
-            Some(ranges) if !ranges.cover(range) => Err(Refusal::PermissionDenied),
+            Some(ranges) if !ranges.cover(range) => Err(Rejection::PermissionDenied),
             _ => Ok(()),
         }
     }
 
     /// Returns the keys that the user may read or write. Returns `None` if these are all keys.
-    fn permitted(&self, who: &Identity, pick: Pick) -> Result<Option<&Ranges>, Refusal> {
+    fn permitted(&self, who: &Identity, pick: Pick) -> Result<Option<&Ranges>, Rejection> {
         if !self.is_enabled() {
             return Ok(None);
         }
         if who.revision == 0 {
-            return Err(Refusal::UserEmpty);
+            return Err(Rejection::UserEmpty);
         }
         if who.revision < self.revision() {
-            return Err(Refusal::AuthOldRevision);
+            return Err(Rejection::AuthOldRevision);
         }
-        let rights = self.rights(&who.user).ok_or(Refusal::PermissionDenied)?;
-        Ok((!rights.root).then(|| pick(rights)))
+        let permissions_of = self.permissions_of(&who.user).ok_or(Rejection::PermissionDenied)?;
+        Ok((!permissions_of.root).then(|| pick(permissions_of)))
     }
 
     /// Checks a put. If the put attaches the key to a lease, the user must also be able to write the lease's other
@@ -184,7 +184,7 @@ impl Auth {
         lease: LeaseId,
         lease_keys: LeaseKeys<'_>,
     ) -> Permitted {
-        self.permits_lease_keys(who, lease, lease_keys, |rights| &rights.write)
+        self.permits_lease_keys(who, lease, lease_keys, |permissions_of| &permissions_of.write)
     }
 
     /// Checks that the user may read every key on a lease.
@@ -197,7 +197,7 @@ impl Auth {
         lease: LeaseId,
         lease_keys: LeaseKeys<'_>,
     ) -> Permitted {
-        self.permits_lease_keys(who, lease, lease_keys, |rights| &rights.read)
+        self.permits_lease_keys(who, lease, lease_keys, |permissions_of| &permissions_of.read)
     }
 
     fn permits_lease_keys(
@@ -215,7 +215,7 @@ impl Auth {
         while let Some(key) = next {
             let Some(ranges) = self.permitted(who, pick)? else { return Ok(()) };
             // The user may use all keys up to the end of this range.
-            next = match ranges.end_around(&key).ok_or(Refusal::PermissionDenied)? {
+            next = match ranges.end_around(&key).ok_or(Rejection::PermissionDenied)? {
                 RangeEnd::Open => None,
                 RangeEnd::Before(end) => lease_keys(lease, end),
             };
@@ -226,7 +226,7 @@ impl Auth {
     /// Checks that a user has signed in, for the commands that [`Auth::permits_op`] accepts without a user.
     ///
     /// # Errors
-    /// [`Refusal::UserEmpty`].
+    /// [`Rejection::UserEmpty`].
     pub fn permits_anybody_to(&self, who: &Identity, op: &Op) -> Permitted {
         match op {
             Op::Compact { .. } | Op::Alarm { .. } => self.permits_anybody(who),
@@ -240,7 +240,7 @@ impl Auth {
     /// As [`Auth::permits_admin`].
     pub fn permits_user_get(&self, who: &Identity, name: &str) -> Permitted {
         self.permits_admin(who)
-            .or_else(|refusal| if who.user == name { Ok(()) } else { Err(refusal) })
+            .or_else(|rejection| if who.user == name { Ok(()) } else { Err(rejection) })
     }
 
     /// Checks that the user may see a role's permissions. Users may see the permissions of their own roles.
@@ -249,7 +249,7 @@ impl Auth {
     /// As [`Auth::permits_admin`].
     pub fn permits_role_get(&self, who: &Identity, role: &str) -> Permitted {
         let has = self.user(&who.user).is_some_and(|user| user.roles.contains(role));
-        self.permits_admin(who).or_else(|refusal| if has { Ok(()) } else { Err(refusal) })
+        self.permits_admin(who).or_else(|rejection| if has { Ok(()) } else { Err(rejection) })
     }
 
     /// Checks the command of a client when it is applied.

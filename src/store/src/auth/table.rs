@@ -5,7 +5,7 @@
 //!   rights that were read before are still correct.
 //! - While authentication is on, there is a user `root` with the role `root`.
 //! - All roles of a user exist, except that `root` needs no row. A role's permissions are sorted by key.
-//! - The [`Rights`] of each user follow from the users and roles.
+//! - The [`Permissions`] of each user follow from the users and roles.
 //! - Memory and the stored rows have the same content at every applied index, because each change is also written.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,9 +16,9 @@ use mainstay_proto::authpb;
 use mainstay_types::Index;
 use prost::Message;
 
-use super::permissions::{Rights, is_grantable};
+use super::permissions::{Permissions, is_grantable};
 use super::tokens::Epoch;
-use crate::command::{Access, AuthOp, KeyRange, Permission, Refusal, Secret};
+use crate::command::{Access, AuthOp, KeyRange, Permission, Rejection, Secret};
 use crate::storage::{Table, Write};
 
 /// The name of the user and of the role with all permissions.
@@ -59,7 +59,7 @@ pub enum Change {
         epoch: Epoch,
     },
     /// The rights of some users may have changed.
-    Rights,
+    Permissions,
 }
 
 /// The users, the roles and the switch.
@@ -69,7 +69,7 @@ pub struct Auth {
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Vec<Permission>>,
-    rights: BTreeMap<String, Rights>,
+    permissions_of: BTreeMap<String, Permissions>,
 }
 
 impl Default for Auth {
@@ -79,7 +79,7 @@ impl Default for Auth {
             revision: FIRST_REVISION,
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
-            rights: BTreeMap::new(),
+            permissions_of: BTreeMap::new(),
         }
     }
 }
@@ -166,21 +166,21 @@ impl Auth {
     }
 
     /// Returns the combined permissions of a user's roles.
-    pub fn rights(&self, user: &str) -> Option<&Rights> {
-        self.rights.get(user)
+    pub fn permissions_of(&self, user: &str) -> Option<&Permissions> {
+        self.permissions_of.get(user)
     }
 
     /// Applies the entry at `index`. After a sign-in, the changes include the new token.
     ///
     /// # Errors
-    /// If the command is refused. Then the table has not changed.
+    /// If the command is rejected. Then the table has not changed.
     pub fn apply(
         &mut self,
         index: Index,
         op: &AuthOp,
         writes: &mut Vec<Write>,
         changes: &mut Vec<Change>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let affected = match op {
             AuthOp::Enable => return self.enable(writes, changes),
             AuthOp::Authenticate { user, token } => {
@@ -199,11 +199,11 @@ impl Auth {
             }
             AuthOp::UserDelete { user } => {
                 self.keep_root(user == ROOT)?;
-                self.users.remove(user).ok_or(Refusal::UserNotFound)?;
+                self.users.remove(user).ok_or(Rejection::UserNotFound)?;
                 vec![user.clone()]
             }
             AuthOp::UserChangePassword { user, password } => {
-                let known = self.users.get_mut(user).ok_or(Refusal::UserNotFound)?;
+                let known = self.users.get_mut(user).ok_or(Rejection::UserNotFound)?;
                 // A user who was created without a password never gets one. The API rejects the attempt.
                 if !known.no_password {
                     known.password = password.clone();
@@ -212,9 +212,9 @@ impl Auth {
                 vec![user.clone()]
             }
             AuthOp::UserGrantRole { user, role } => {
-                let known = self.users.get_mut(user).ok_or(Refusal::UserNotFound)?;
+                let known = self.users.get_mut(user).ok_or(Rejection::UserNotFound)?;
                 if role != ROOT && !self.roles.contains_key(role) {
-                    return Err(Refusal::RoleNotFound);
+                    return Err(Rejection::RoleNotFound);
                 }
                 if !known.roles.insert(role.clone()) {
                     return Ok(());
@@ -223,9 +223,9 @@ impl Auth {
             }
             AuthOp::UserRevokeRole { user, role } => {
                 self.keep_root(user == ROOT && role == ROOT)?;
-                let known = self.users.get_mut(user).ok_or(Refusal::UserNotFound)?;
+                let known = self.users.get_mut(user).ok_or(Rejection::UserNotFound)?;
                 if !known.roles.remove(role) {
-                    return Err(Refusal::RoleNotGranted);
+                    return Err(Rejection::RoleNotGranted);
                 }
                 vec![user.clone()]
             }
@@ -236,7 +236,7 @@ impl Auth {
             }
             AuthOp::RoleDelete { role } => {
                 self.keep_root(role == ROOT)?;
-                self.roles.remove(role).ok_or(Refusal::RoleNotFound)?;
+                self.roles.remove(role).ok_or(Rejection::RoleNotFound)?;
                 writes.push(self.role_row(role));
                 let holders = self.holders(role);
                 for holder in &holders {
@@ -250,11 +250,11 @@ impl Auth {
                 self.holders(role)
             }
             AuthOp::RoleRevokePermission { role, range } => {
-                let permissions = self.roles.get_mut(role).ok_or(Refusal::RoleNotFound)?;
+                let permissions = self.roles.get_mut(role).ok_or(Rejection::RoleNotFound)?;
                 let before = permissions.len();
                 permissions.retain(|permission| permission.range != *range);
                 if permissions.len() == before {
-                    return Err(Refusal::PermissionNotGranted);
+                    return Err(Rejection::PermissionNotGranted);
                 }
                 writes.push(self.role_row(role));
                 self.holders(role)
@@ -268,7 +268,7 @@ impl Auth {
         self.date_epochs();
         let value = Some(Bytes::copy_from_slice(&self.revision.to_be_bytes()));
         writes.push(Write { table: Table::Auth, key: Bytes::from_static(ROW_REVISION), value });
-        changes.push(Change::Rights);
+        changes.push(Change::Permissions);
         Ok(())
     }
 
@@ -289,17 +289,17 @@ impl Auth {
         &mut self,
         writes: &mut Vec<Write>,
         changes: &mut Vec<Change>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if self.enabled {
             return Ok(());
         }
-        let root = self.users.get(ROOT).ok_or(Refusal::RootUserMissing)?;
+        let root = self.users.get(ROOT).ok_or(Rejection::RootUserMissing)?;
         if !root.roles.contains(ROOT) {
-            return Err(Refusal::RootRoleMissing);
+            return Err(Rejection::RootRoleMissing);
         }
         self.enabled = true;
         writes.push(self.enabled_row());
-        changes.push(Change::Rights);
+        changes.push(Change::Permissions);
         Ok(())
     }
 
@@ -313,12 +313,12 @@ impl Auth {
         name: &str,
         token: &Secret,
         changes: &mut Vec<Change>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if !self.enabled {
-            return Err(Refusal::AuthNotEnabled);
+            return Err(Rejection::AuthNotEnabled);
         }
         let user = self.users.get(name).filter(|user| !user.no_password);
-        let epoch = user.ok_or(Refusal::AuthFailed)?.epoch.clone();
+        let epoch = user.ok_or(Rejection::AuthFailed)?.epoch.clone();
         // The index makes the token unique. It also tells other members which entry they must apply before they
         // know the token.
         let token = Secret([&token.0[..], b".", index.0.to_string().as_bytes()].concat().into());
@@ -326,9 +326,9 @@ impl Auth {
         Ok(())
     }
 
-    /// Refuses a change that removes something that administrators need, while authentication is on.
-    fn keep_root(&self, needed: bool) -> Result<(), Refusal> {
-        if self.enabled && needed { Err(Refusal::InvalidAuthManagement) } else { Ok(()) }
+    /// Rejects a change that removes something that administrators need, while authentication is on.
+    fn keep_root(&self, needed: bool) -> Result<(), Rejection> {
+        if self.enabled && needed { Err(Rejection::InvalidAuthManagement) } else { Ok(()) }
     }
 
     fn add_user(
@@ -336,12 +336,12 @@ impl Auth {
         name: &str,
         password: &Secret,
         no_password: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if name.is_empty() {
-            return Err(Refusal::UserEmpty);
+            return Err(Rejection::UserEmpty);
         }
         if self.users.contains_key(name) {
-            return Err(Refusal::UserExists);
+            return Err(Rejection::UserExists);
         }
         let password = if no_password { Secret::default() } else { password.clone() };
         let user = User { password, no_password, ..User::default() };
@@ -349,23 +349,23 @@ impl Auth {
         Ok(())
     }
 
-    fn add_role(&mut self, name: &str) -> Result<(), Refusal> {
+    fn add_role(&mut self, name: &str) -> Result<(), Rejection> {
         if name.is_empty() {
-            return Err(Refusal::RoleEmpty);
+            return Err(Rejection::RoleEmpty);
         }
         if self.roles.contains_key(name) {
-            return Err(Refusal::RoleExists);
+            return Err(Rejection::RoleExists);
         }
         self.roles.insert(name.to_owned(), Vec::new());
         Ok(())
     }
 
-    fn grant(&mut self, role: &str, permission: Option<&Permission>) -> Result<(), Refusal> {
-        let permission = permission.ok_or(Refusal::PermissionNotGiven)?;
+    fn grant(&mut self, role: &str, permission: Option<&Permission>) -> Result<(), Rejection> {
+        let permission = permission.ok_or(Rejection::PermissionNotGiven)?;
         if !is_grantable(&permission.range) {
-            return Err(Refusal::InvalidAuthManagement);
+            return Err(Rejection::InvalidAuthManagement);
         }
-        let permissions = self.roles.get_mut(role).ok_or(Refusal::RoleNotFound)?;
+        let permissions = self.roles.get_mut(role).ok_or(Rejection::RoleNotFound)?;
         match permissions.iter_mut().find(|known| known.range == permission.range) {
             Some(known) => known.access = permission.access,
             None => {
@@ -380,16 +380,16 @@ impl Auth {
     /// Computes a user's rights again.
     fn refresh(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else {
-            self.rights.remove(name);
+            self.permissions_of.remove(name);
             return;
         };
         let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
-        let rights = Rights::of(user.roles.contains(ROOT), roles.flatten());
-        self.rights.insert(name.to_owned(), rights);
+        let permissions_of = Permissions::of(user.roles.contains(ROOT), roles.flatten());
+        self.permissions_of.insert(name.to_owned(), permissions_of);
     }
 
     fn refresh_all(&mut self) {
-        self.rights.clear();
+        self.permissions_of.clear();
         for name in self.users.keys().cloned().collect::<Vec<_>>() {
             self.refresh(&name);
         }
@@ -439,7 +439,10 @@ impl Auth {
         }
         let mut fresh = self.clone();
         fresh.refresh_all();
-        assert_eq!(fresh.rights, self.rights, "rights do not follow from users and roles");
+        assert_eq!(
+            fresh.permissions_of, self.permissions_of,
+            "rights do not follow from users and roles"
+        );
     }
 }
 

@@ -15,7 +15,7 @@ use super::permissions::Ranges;
 use super::{Auth, Change, Identity, Known};
 use crate::command::{
     Access, AuthOp, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, Op, Operand,
-    Permission, Put, Range, RangeEnd, Refusal, Secret, Txn, TxnOp,
+    Permission, Put, Range, RangeEnd, Rejection, Secret, Txn, TxnOp,
 };
 use crate::lease::golden::{self, Interpreter, Line};
 use crate::storage::{Table, Write};
@@ -150,9 +150,9 @@ impl World {
         self.index += 1;
         let (mut writes, mut changes, before) = (Vec::new(), Vec::new(), self.auth.clone());
         let result = self.auth.apply(Index(self.index), op, &mut writes, &mut changes);
-        if let Err(refusal) = result {
+        if let Err(rejection) = result {
             assert!(self.auth == before && writes.is_empty() && changes.is_empty(), "{op:?}");
-            return format!("{refusal:?}");
+            return format!("{rejection:?}");
         }
         for Write { table, key, value } in writes {
             match value {
@@ -166,7 +166,7 @@ impl World {
             Change::SignedIn { user, token, .. } => {
                 format!("{user} has {}, ", String::from_utf8_lossy(&token.0))
             }
-            Change::Rights => String::new(),
+            Change::Permissions => String::new(),
         });
         let ended = |name: &&String| {
             before.user(name).is_some_and(|user| !self.auth.has_epoch(name, &user.epoch))
@@ -188,9 +188,9 @@ impl Interpreter for World {
         if let Some(op) = change(line) {
             return self.change(&op);
         }
-        let told = |result: Result<(), Refusal>| match result {
+        let told = |result: Result<(), Rejection>| match result {
             Ok(()) => "yes".to_owned(),
-            Err(refusal) => format!("{refusal:?}"),
+            Err(rejection) => format!("{rejection:?}"),
         };
         match line.name.as_str() {
             "as" => {
@@ -206,7 +206,7 @@ impl Interpreter for World {
                     self.known = known;
                     "recognised".to_owned()
                 }
-                Err(refusal) => format!("{refusal:?}"),
+                Err(rejection) => format!("{rejection:?}"),
             },
             "renew" => {
                 self.who = self.auth.renewed(self.known.as_ref().expect("a user is known"));

@@ -7,7 +7,7 @@ use mainstay_types::{ClusterId, NodeId};
 use sha1::{Digest, Sha1};
 
 /// Returns the id of a first member. It depends on its sorted peer URLs and the token of the cluster. The
-/// caller must refuse id 0.
+/// caller must reject id 0.
 pub fn bootstrap_member_id(peer_urls: &[String], token: &str) -> NodeId {
     member_id(peer_urls, token)
 }

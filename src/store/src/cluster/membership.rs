@@ -16,7 +16,7 @@ use mainstay_types::{ClusterId, NodeId};
 use super::change::Change;
 use super::identity;
 use super::member::{Member, unknown_field};
-use super::version::{self, Undowngradable, Version};
+use super::version::{self, DowngradeError, Version};
 use crate::storage::{Table, Write};
 
 /// The maximum number of learners if the proposer does not specify it. It is etcd's default.
@@ -286,12 +286,12 @@ impl Membership {
     ///
     /// # Errors
     /// As in etcd, the target must be one minor version below the cluster, and only one downgrade may run.
-    pub fn may_downgrade(&self, target: Version) -> Result<(), Undowngradable> {
-        let version = self.version.ok_or(Undowngradable::NoVersion)?;
+    pub fn may_downgrade(&self, target: Version) -> Result<(), DowngradeError> {
+        let version = self.version.ok_or(DowngradeError::NoVersion)?;
         if (target.major, Some(target.minor)) != (version.major, version.minor.checked_sub(1)) {
-            return Err(Undowngradable::Target);
+            return Err(DowngradeError::Target);
         }
-        if self.downgrade.is_some() { Err(Undowngradable::Running) } else { Ok(()) }
+        if self.downgrade.is_some() { Err(DowngradeError::Running) } else { Ok(()) }
     }
 
     /// Starts a downgrade. The cluster has the target version from now on.

@@ -8,9 +8,9 @@
 //! read, and a backup can be written, without a conversion.
 //!
 //! The rules for changes are in different places, because they need different information:
-//! - [`Membership::validate`] checks an **entry** when it is applied. It refuses the id of a removed member, an
+//! - [`Membership::validate`] checks an **entry** when it is applied. It rejects the id of a removed member, an
 //!   existing id, an address of another member, and too many learners. Every member makes the same decision. A
-//!   refused entry changes nothing, and Raft is told that its configuration stays the same.
+//!   rejected entry changes nothing, and Raft is told that its configuration stays the same.
 //! - [`reconfig`] checks a **request** before it is proposed. It makes sure that a quorum is still started and
 //!   connected after the change. It depends on the current connections, so it cannot be used when an entry is
 //!   applied.
@@ -36,4 +36,4 @@ pub use identity::added_member_id;
 pub use member::Member;
 pub use membership::{Membership, MembershipError};
 pub use reconfig::{Reachable, UnsafeChange, may_add, may_promote, may_remove};
-pub use version::{Undowngradable, Version, downgrade_target};
+pub use version::{DowngradeError, Version, downgrade_target};

@@ -1,4 +1,4 @@
-//! etcd's "strict reconfiguration". It refuses requests to change the membership if the cluster could easily
+//! etcd's "strict reconfiguration". It rejects requests to change the membership if the cluster could easily
 //! lose its quorum after the change.
 //!
 //! These are pure functions. They need the membership and what the asked member knows about the others: to whom
@@ -13,7 +13,7 @@ use mainstay_types::{Index, NodeId};
 
 use super::membership::Membership;
 
-/// Why a request is refused.
+/// Why a request is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnsafeChange {
     /// Too few voters would have started at least once.

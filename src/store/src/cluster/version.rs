@@ -56,7 +56,7 @@ impl FromStr for Version {
 
 /// Why a downgrade cannot start, or cannot be cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Undowngradable {
+pub enum DowngradeError {
     /// The text is not a version.
     #[error("the target is not a version")]
     Format,
@@ -77,10 +77,10 @@ pub enum Undowngradable {
 /// Parses the target of a downgrade, `X.Y` or `X.Y.Z`.
 ///
 /// # Errors
-/// [`Undowngradable::Format`].
-pub fn downgrade_target(text: &str) -> Result<Version, Undowngradable> {
+/// [`DowngradeError::Format`].
+pub fn downgrade_target(text: &str) -> Result<Version, DowngradeError> {
     let parsed = text.parse().or_else(|_| format!("{text}.0").parse());
-    parsed.map_err(|NotAVersion| Undowngradable::Format)
+    parsed.map_err(|NotAVersion| DowngradeError::Format)
 }
 
 /// The stored form of a downgrade, which is that of etcd.
@@ -124,7 +124,7 @@ mod tests {
         assert_eq!(downgrade_target("3.6"), Ok(version));
         assert_eq!(downgrade_target("3.6.4"), Ok(Version::new(3, 6, 4)));
         for bad in ["", "v3.6", "3", "x"] {
-            assert_eq!(downgrade_target(bad), Err(Undowngradable::Format), "{bad}");
+            assert_eq!(downgrade_target(bad), Err(DowngradeError::Format), "{bad}");
         }
         let row = r#"{"target-version":"3.6.0","enabled":true}"#;
         assert_eq!(downgrade_row(version), row);

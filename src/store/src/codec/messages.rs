@@ -13,7 +13,7 @@ use mainstay_proto::internal::append_response::Outcome;
 use mainstay_proto::{internal as wire, raftpb, unknown_field};
 use mainstay_raft::{
     AppendResponse, ConfChange, ConfChangeItem, ConfChangeKind, ConfState, Entry, Envelope,
-    Message, Payload, Proposal, ProposalId, Refusal, SnapshotMeta,
+    Message, Payload, Proposal, ProposalId, Rejection, SnapshotMeta,
 };
 use mainstay_types::{Index, LogPosition, NodeId, Term};
 use prost::Message as _;
@@ -161,14 +161,14 @@ fn read_position(at: Option<wire::Position>) -> Result<LogPosition, CodecError> 
     Ok(LogPosition::new(Index(at.index), Term(at.term)))
 }
 
-const REFUSALS: [(Refusal, i32); 7] = [
-    (Refusal::NoLeader, 1),
-    (Refusal::NotLeader, 2),
-    (Refusal::TransferInProgress, 3),
-    (Refusal::Overloaded, 4),
-    (Refusal::ConfChangePending, 5),
-    (Refusal::LeaderNotReady, 6),
-    (Refusal::ConfChangeInvalid, 7),
+const REJECTIONS: [(Rejection, i32); 7] = [
+    (Rejection::NoLeader, 1),
+    (Rejection::NotLeader, 2),
+    (Rejection::TransferInProgress, 3),
+    (Rejection::Overloaded, 4),
+    (Rejection::ConfChangePending, 5),
+    (Rejection::LeaderNotReady, 6),
+    (Rejection::ConfChangeInvalid, 7),
 ];
 
 /// Encodes a message.
@@ -223,8 +223,8 @@ pub fn encode(envelope: &Envelope) -> wire::RaftEnvelope {
         Message::Propose { proposals } => Kind::Propose(wire::Propose {
             proposals: proposals.iter().map(encode_proposal).collect(),
         }),
-        Message::ProposeRefused { id, reason } => {
-            let reason = REFUSALS.iter().find(|(r, _)| r == reason).map_or(0, |(_, n)| *n);
+        Message::ProposeRejected { id, reason } => {
+            let reason = REJECTIONS.iter().find(|(r, _)| r == reason).map_or(0, |(_, n)| *n);
             Kind::ProposeRefused(wire::ProposeRefused { id: id.sequence, reason, boot: id.boot })
         }
         Message::ReadIndex { forward } => Kind::ReadIndex(wire::ReadIndex { forward: *forward }),
@@ -301,9 +301,9 @@ pub fn decode(envelope: wire::RaftEnvelope) -> Result<Envelope, CodecError> {
             proposals: m.proposals.into_iter().map(decode_proposal).collect::<Result<_, _>>()?,
         },
         Kind::ProposeRefused(m) => {
-            let reason = REFUSALS.iter().find(|(_, n)| *n == m.reason);
+            let reason = REJECTIONS.iter().find(|(_, n)| *n == m.reason);
             let (reason, _) = reason.ok_or(CodecError::Unknown("refusal"))?;
-            Message::ProposeRefused {
+            Message::ProposeRejected {
                 id: ProposalId { boot: m.boot, sequence: m.id },
                 reason: *reason,
             }
@@ -379,8 +379,8 @@ mod tests {
             Message::TimeoutNow,
             Message::NewerTerm,
         ];
-        for (reason, _) in REFUSALS {
-            all.push(Message::ProposeRefused { id: ProposalId { boot: 2, sequence: 5 }, reason });
+        for (reason, _) in REJECTIONS {
+            all.push(Message::ProposeRejected { id: ProposalId { boot: 2, sequence: 5 }, reason });
         }
         all
     }
@@ -406,14 +406,14 @@ mod tests {
     }
 
     #[test]
-    fn a_message_without_its_parts_is_refused() {
+    fn a_message_without_its_parts_is_rejected() {
         use wire::raft_envelope::Kind;
         let with = |kind| wire::RaftEnvelope { from: 1, to: 2, term: 3, kind };
         assert_eq!(decode(with(None)), Err(CodecError::Missing("kind")));
         let vote = Kind::Vote(wire::Vote { last: None, transfer: false, commit: None });
         assert_eq!(decode(with(Some(vote))), Err(CodecError::Missing("position")));
-        let refused = Kind::ProposeRefused(wire::ProposeRefused { id: 1, reason: 99, boot: 1 });
-        assert_eq!(decode(with(Some(refused))), Err(CodecError::Unknown("refusal")));
+        let rejected = Kind::ProposeRefused(wire::ProposeRefused { id: 1, reason: 99, boot: 1 });
+        assert_eq!(decode(with(Some(rejected))), Err(CodecError::Unknown("refusal")));
         assert_eq!(decode_payload(77, Bytes::new()), Err(CodecError::Unknown("entry type")));
     }
 }

@@ -3,17 +3,17 @@
 use mainstay_raft::{Entry, HardState};
 
 use super::messages;
-use crate::wal::{self, LogRecord};
+use crate::wal::{self, WalRecord};
 
 /// Converts an entry to a log record.
-pub fn record(entry: &Entry) -> LogRecord {
+pub fn record(entry: &Entry) -> WalRecord {
     let (kind, data) = messages::encode_payload(&entry.payload);
     let kind = u8::try_from(kind).expect("there are three types of entries");
-    LogRecord { index: entry.index, term: entry.term, kind, data }
+    WalRecord { index: entry.index, term: entry.term, kind, data }
 }
 
 /// Converts a log record to an entry.
-pub fn entry(record: LogRecord) -> Result<Entry, messages::CodecError> {
+pub fn entry(record: WalRecord) -> Result<Entry, messages::CodecError> {
     let payload = messages::decode_payload(i32::from(record.kind), record.data)?;
     Ok(Entry { term: record.term, index: record.index, payload })
 }

@@ -74,7 +74,7 @@ pub enum AuthOp {
     RoleGrantPermission {
         /// The role's name.
         role: String,
-        /// The permission. Without one the command is refused.
+        /// The permission. Without one the command is rejected.
         permission: Option<Permission>,
     },
     /// Takes the permission on exactly this range from a role.

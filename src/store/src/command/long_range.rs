@@ -9,15 +9,15 @@ use std::sync::Arc;
 
 use mainstay_types::Revision;
 
-use super::{KeyValue, OpOutcome, RangeOutcome, Refusal};
+use super::{KeyValue, OpOutcome, RangeOutcome, Rejection};
 
 /// A range that is being read.
 pub trait LongRange: Send + Sync {
     /// Reads for a few milliseconds. A slice may have no keys although others follow.
     ///
     /// # Errors
-    /// [`Refusal::Damaged`].
-    fn slice(&mut self) -> Result<Slice, Refusal>;
+    /// [`Rejection::Damaged`].
+    fn next_chunk(&mut self) -> Result<RangeChunk, Rejection>;
 
     /// Returns a second reader that continues from the same place. Both return the same keys.
     fn fork(&self) -> Box<dyn LongRange>;
@@ -28,7 +28,7 @@ pub trait LongRange: Send + Sync {
 
 /// The next part of a result.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Slice {
+pub enum RangeChunk {
     /// The next keys.
     Keys(Vec<KeyValue>),
     /// There are no more keys.
@@ -46,16 +46,16 @@ impl RangeOutcome {
     ///
     /// # Errors
     /// The first error of `next`.
-    pub fn from_slices<E>(
+    pub fn from_chunks<E>(
         revision: Revision,
-        mut next: impl FnMut() -> Result<Slice, E>,
+        mut next: impl FnMut() -> Result<RangeChunk, E>,
     ) -> Result<Self, E> {
         let mut kvs = Vec::new();
         loop {
             match next()? {
-                Slice::Keys(first) if kvs.is_empty() => kvs = first,
-                Slice::Keys(more) => kvs.extend(more),
-                Slice::End { count, more } => return Ok(Self { kvs, count, more, revision }),
+                RangeChunk::Keys(first) if kvs.is_empty() => kvs = first,
+                RangeChunk::Keys(more) => kvs.extend(more),
+                RangeChunk::End { count, more } => return Ok(Self { kvs, count, more, revision }),
             }
         }
     }
@@ -100,10 +100,10 @@ impl Later {
     /// Reads the whole range.
     ///
     /// # Errors
-    /// [`Refusal::Damaged`].
-    pub fn read(&self) -> Result<OpOutcome, Refusal> {
+    /// [`Rejection::Damaged`].
+    pub fn read(&self) -> Result<OpOutcome, Rejection> {
         let (mut range, revision) = (self.begin(), self.revision());
-        let mut read = RangeOutcome::from_slices(revision, || range.slice())?;
+        let mut read = RangeOutcome::from_chunks(revision, || range.next_chunk())?;
         Ok(match self.of {
             LaterOf::Range => OpOutcome::Range(read),
             LaterOf::Put => OpOutcome::Put { revision, prev: read.kvs.pop() },

@@ -15,8 +15,8 @@
 //! - A command contains everything that its effect depends on. Applying it uses no clock, no role and no local
 //!   setting.
 //! - Clients may choose some numbers freely, such as revisions, limits, lease ids, and unknown enum values in
-//!   compares. These are passed on without a change. The machine interprets or refuses them.
-//! - Refusals contain no texts. `api` adds codes and texts.
+//!   compares. These are passed on without a change. The machine interprets or rejects them.
+//! - Rejections contain no texts. `api` adds codes and texts.
 //!
 //! Left out: how a command is transported, and its effect.
 
@@ -34,9 +34,11 @@ pub use auth::{Access, AuthOp, Permission, Secret};
 use bytes::Bytes;
 pub use codec::DecodeError;
 pub use etcd_compat::from_etcd;
-pub use long_range::{Later, LaterOf, LongRange, Slice};
+pub use long_range::{Later, LaterOf, LongRange, RangeChunk};
 use mainstay_types::{LeaseId, NodeId, Term};
-pub use outcome::{Event, KeyValue, OpOutcome, Outcome, RangeOutcome, Refusal, RowId, TxnOutcome};
+pub use outcome::{
+    Event, KeyValue, OpOutcome, Outcome, RangeOutcome, Rejection, RowId, TxnOutcome,
+};
 pub use range::{KeyRange, RangeEnd};
 
 /// The id of one proposal. No other proposal of any member ever has the same id.
@@ -244,7 +246,7 @@ pub enum AlarmAction {
     ActivateAutomatic,
     /// Clears an alarm.
     Deactivate,
-    /// An unknown number. `api` refuses it before it is proposed. If a log contains one, it has no effect.
+    /// An unknown number. `api` rejects it before it is proposed. If a log contains one, it has no effect.
     Unknown(i32),
 }
 

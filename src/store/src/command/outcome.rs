@@ -3,7 +3,7 @@
 //! Invariants
 //! - An outcome only depends on the log, so every member computes the same one. But only the member with the waiting
 //!   client reads the keys in it.
-//! - A refused command has changed nothing.
+//! - A rejected command has changed nothing.
 //! - The events of one entry have the same revision and are in the order of their sub numbers.
 
 use std::fmt;
@@ -198,8 +198,8 @@ impl TxnOutcome {
     /// Reads the postponed ranges.
     ///
     /// # Errors
-    /// [`Refusal::Damaged`].
-    pub fn settled(mut self) -> Result<Self, Refusal> {
+    /// [`Rejection::Damaged`].
+    pub fn settled(mut self) -> Result<Self, Rejection> {
         for response in &mut self.responses {
             match response {
                 OpOutcome::Later(later) => *response = later.read()?,
@@ -281,8 +281,8 @@ pub enum Outcome {
         /// The revision of the store.
         revision: Revision,
     },
-    /// The command was refused and changed nothing.
-    Refused(Refusal, Revision),
+    /// The command was rejected and changed nothing.
+    Rejected(Rejection, Revision),
 }
 
 impl Outcome {
@@ -298,7 +298,7 @@ impl Outcome {
             | Self::Alarm { revision, .. }
             | Self::Authenticated { revision, .. }
             | Self::Done { revision }
-            | Self::Refused(_, revision) => *revision,
+            | Self::Rejected(_, revision) => *revision,
             Self::Txn(txn) => txn.revision,
             Self::Later(later) => later.revision(),
         }
@@ -320,10 +320,10 @@ impl Outcome {
     }
 }
 
-/// Why a request is refused. `api` adds codes and texts.
+/// Why a request is rejected. `api` adds codes and texts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("refused: {self:?}")]
-pub enum Refusal {
+pub enum Rejection {
     /// The revision was compacted. This is the compact revision.
     Compacted(Revision),
     /// The revision is in the future.

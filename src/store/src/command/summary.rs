@@ -154,7 +154,7 @@ impl Outcome {
     /// Describes the result without its keys and values.
     pub fn summary(&self) -> String {
         let size = match self {
-            Self::Refused(refusal, _) => return refusal.to_string(),
+            Self::Rejected(rejection, _) => return rejection.to_string(),
             Self::Put { prev, .. } => bytes(prev.as_slice()),
             Self::DeleteRange { prevs, .. } => bytes(prevs),
             Self::Txn(txn) => txn.data_bytes(),

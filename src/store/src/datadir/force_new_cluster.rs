@@ -17,7 +17,7 @@ use crate::cluster::Change;
 use crate::codec::records;
 use crate::command::{Command, Op, RequestId};
 use crate::machine::conf_change;
-use crate::wal::LogBatch;
+use crate::wal::WalBatch;
 
 /// Removes all other members. Does nothing if the member is alone already, or if it is not a member itself.
 ///
@@ -59,7 +59,7 @@ pub fn stand_alone(booted: &mut Booted) -> Result<(), BootError> {
     );
     restored.hard_state = HardState { term, vote: None, commit: index };
     let records: Vec<_> = added.iter().map(records::record).collect();
-    booted.log.append(LogBatch {
+    booted.log.append(WalBatch {
         hard_state: Some(records::stored(restored.hard_state)),
         truncate_from: None,
         entries: &records,

@@ -1,6 +1,6 @@
 //! Imports the data directory of a stopped etcd member (`mainstayutl import`).
 //!
-//! [`import`] first checks everything and changes nothing. If it refuses, etcd can start again. It then builds
+//! [`import`] first checks everything and changes nothing. If it rejects, etcd can start again. It then builds
 //! Mainstay's log and store beside etcd's files, and finally makes it impossible for etcd to start on them
 //! ([`takeover`]). It can be interrupted at any time and started again.
 //!
@@ -12,17 +12,17 @@
 
 use std::path::Path;
 
-use mainstay_runtime::{Disk, Lock, OpenHow};
+use mainstay_runtime::{Disk, Lock, OpenMode};
 use mainstay_types::LogPosition;
 use serde_json::json;
 
 use super::takeover::{self, Barrier, EtcdState, Progress};
-use super::{self as directory, BootError, Places};
+use super::{self as datadir, BootError, DataDirPaths};
 use crate::command;
 use crate::etcdfile::rows::Facts;
 use crate::etcdfile::{FileError, Image, Wal, WalEntry};
-use crate::machine::backup::{self, EtcdMember, RestoreError, Unfit};
-use crate::wal::{HardState, LogOptions, LogRecord};
+use crate::machine::backup::{self, EtcdMember, RestoreError, TakeoverError};
+use crate::wal::{HardState, WalOptions, WalRecord};
 
 /// The advice if etcd has to repair its files first.
 const REPAIR: &str = "Start etcd on this directory once, stop it with SIGTERM when it serves, and import again. Nothing \
@@ -33,7 +33,7 @@ const REPAIR: &str = "Start etcd on this directory once, stop it with SIGTERM wh
 pub enum ImportError {
     /// There is no stopped member of etcd.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// etcd has not finished its work on the files.
     #[error("{0}. {repair}", repair = REPAIR)]
     Unclean(String),
@@ -42,7 +42,7 @@ pub enum ImportError {
     File(#[from] FileError),
     /// The state of the member is one that Mainstay cannot continue.
     #[error(transparent)]
-    Unfit(#[from] Unfit),
+    TakeoverError(#[from] TakeoverError),
     /// The files of Mainstay could not be written.
     #[error(transparent)]
     Boot(#[from] BootError),
@@ -59,36 +59,36 @@ pub enum ImportError {
 /// end. In that case, the next attempt continues.
 pub fn import(
     disk: &dyn Disk,
-    places: &Places,
-    log_options: LogOptions,
+    paths: &DataDirPaths,
+    log_options: WalOptions,
     random: impl FnMut() -> u64,
     crash_point: impl Fn(&'static str),
     log: &dyn Fn(&str, &serde_json::Value),
 ) -> Result<(), ImportError> {
-    let database = places.member.join("snap").join("db");
-    let progress = takeover::progress(disk, places)?;
+    let database = paths.member.join("snap").join("db");
+    let progress = takeover::progress(disk, paths)?;
     if progress == Progress::Done {
-        takeover::clear(disk, places)?;
+        takeover::clear(disk, paths)?;
         return Ok(());
     }
-    directory::check_fresh(disk, places)?;
+    datadir::check_fresh(disk, paths)?;
     // etcd holds this lock as long as it runs. If it starts during the import, it waits for the lock, and then finds
     // the barrier.
     let _etcd = if disk.exists(&database) { Some(lock(disk, &database)?) } else { None };
     if progress == Progress::BarrierStands {
-        let _lock = directory::take(disk, places)?;
-        takeover::finish(disk, places)?;
+        let _lock = datadir::take(disk, paths)?;
+        takeover::finish(disk, paths)?;
         return Ok(());
     }
     if !disk.exists(&database) {
         let text = format!("there is no etcd member here: {} does not exist", database.display());
-        return Err(ImportError::Refused(text));
+        return Err(ImportError::Rejected(text));
     }
     let shown = database.display().to_string();
-    let file = disk.open(&database, OpenHow::Read);
+    let file = disk.open(&database, OpenMode::Read);
     let file = file.map_err(|error| FileError::Io { path: shown.clone(), error })?;
     let image = Image::open(file, shown)?;
-    let (member, state) = read(disk, &image, &takeover::etcd_log(places))?;
+    let (member, state) = read(disk, &image, &takeover::etcd_log(paths))?;
     let details = json!({
         "local-member-id": format!("{:x}", state.id.0),
         "cluster-id": format!("{:x}", state.cluster_id.0),
@@ -97,7 +97,7 @@ pub fn import(
         "last-index": state.entries.last().map_or(state.applied.index.0, |entry| entry.index.0),
     });
     log("importing an etcd member", &details);
-    let _lock = directory::take(disk, places)?;
+    let _lock = datadir::take(disk, paths)?;
     let mut revision = 0;
     let mut report = |rows: u64| log("importing", &json!({ "rows": rows }));
     let fill = |dir: &Path| -> Result<_, ImportError> {
@@ -105,7 +105,7 @@ pub fn import(
         revision = restored.revision.0;
         Ok(restored.storage)
     };
-    takeover::take_over(disk, places, &state, log_options, random, crash_point, fill)?;
+    takeover::take_over(disk, paths, &state, log_options, random, crash_point, fill)?;
     log("imported an etcd member", &json!({ "revision": revision }));
     Ok(())
 }
@@ -114,9 +114,9 @@ fn lock(disk: &dyn Disk, database: &Path) -> Result<Lock, ImportError> {
     disk.lock(database).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => {
             let text = format!("{} is in use: stop etcd first", database.display());
-            ImportError::Refused(text)
+            ImportError::Rejected(text)
         }
-        _ => ImportError::Refused(format!("{}: {error}", database.display())),
+        _ => ImportError::Rejected(format!("{}: {error}", database.display())),
     })
 }
 
@@ -173,7 +173,7 @@ fn read(
 ///
 /// It must be possible to apply all entries after `applied`. The earlier ones are only for members that were taken over
 /// before. So the log begins after the last one of them that Mainstay does not know.
-fn tail(wal: &Wal, applied: LogPosition) -> Result<(LogPosition, Vec<LogRecord>), ImportError> {
+fn tail(wal: &Wal, applied: LogPosition) -> Result<(LogPosition, Vec<WalRecord>), ImportError> {
     let mut records = Vec::new();
     let mut begin = wal.begin.unwrap_or(applied);
     for entry in &wal.entries {
@@ -190,20 +190,20 @@ fn tail(wal: &Wal, applied: LogPosition) -> Result<(LogPosition, Vec<LogRecord>)
 }
 
 /// Converts an entry.
-fn record(entry: &WalEntry, applied: LogPosition) -> Result<LogRecord, ImportError> {
+fn record(entry: &WalEntry, applied: LogPosition) -> Result<WalRecord, ImportError> {
     let position = entry.position;
-    let refuse = |why: String| ImportError::Unclean(format!("log entry {position} {why}"));
+    let reject = |why: String| ImportError::Unclean(format!("log entry {position} {why}"));
     if entry.is_conf_change && position > applied {
-        return Err(refuse("changes the members, and etcd has not applied it".to_owned()));
+        return Err(reject("changes the members, and etcd has not applied it".to_owned()));
     }
     let data = if entry.data.is_empty() || entry.is_conf_change {
         entry.data.clone()
     } else {
         command::from_etcd(&entry.data)
-            .map_err(|error| refuse(format!("cannot be applied by Mainstay ({error})")))?
+            .map_err(|error| reject(format!("cannot be applied by Mainstay ({error})")))?
     };
     let kind = if entry.is_conf_change { CONF_CHANGE } else { NORMAL };
-    Ok(LogRecord { index: position.index, term: position.term, kind, data })
+    Ok(WalRecord { index: position.index, term: position.term, kind, data })
 }
 
 /// The kind of an entry with a command or without content.
@@ -225,10 +225,10 @@ mod tests {
         let disk = MemDisk::default();
         disk.create_dir_all(Path::new("/wal")).expect("made");
         for (path, bytes) in [("/wal/db", database), (LOG, log)] {
-            let file = disk.open(Path::new(path), OpenHow::Create).expect("made");
+            let file = disk.open(Path::new(path), OpenMode::Create).expect("made");
             file.write_at(bytes, 0).expect("written");
         }
-        let file = disk.open(Path::new("/wal/db"), OpenHow::Read).expect("it is there");
+        let file = disk.open(Path::new("/wal/db"), OpenMode::Read).expect("it is there");
         read(&disk, &Image::open(file, "db")?, Path::new("/wal"))
     }
 
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_members_that_raft_does_not_know_is_refused() {
+    fn a_list_of_members_that_raft_does_not_know_is_rejected() {
         // The last snapshot record of the log says that another member votes.
         let own = 0x2e12_59d4_15f2_a040_u64;
         let (_, state) = member(DATABASE_35, LOG_35).expect("it can be taken over");

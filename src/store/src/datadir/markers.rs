@@ -6,33 +6,33 @@
 
 use std::path::PathBuf;
 
-use mainstay_runtime::{Disk, OpenHow};
+use mainstay_runtime::{Disk, OpenMode};
 use tracing::warn;
 
-use super::{BootError, Places, takeover};
+use super::{BootError, DataDirPaths, takeover};
 
 const README: &str = "This member runs Mainstay. This directory keeps etcd from starting here.\n\
                       For a backup, run `mainstayctl snapshot save FILE`.\n";
 
-fn database(places: &Places) -> PathBuf {
-    places.member.join("snap/db")
+fn database(paths: &DataDirPaths) -> PathBuf {
+    paths.member.join("snap/db")
 }
 
 /// Tells whether `member/snap/db` is a file, as etcd makes it.
-pub(super) fn has_etcd_database(disk: &dyn Disk, places: &Places) -> bool {
-    let path = database(places);
+pub(super) fn has_etcd_database(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
+    let path = database(paths);
     disk.exists(&path) && disk.list(&path).is_err()
 }
 
 /// Places the markers that are missing. After an import, etcd's database stays as `db.before-import`.
-pub(super) fn place(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
-    let (path, wal) = (database(places), places.member.join("wal"));
-    let (snap, readme) = (places.member.join("snap"), path.join("README"));
+pub(super) fn place(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let (path, wal) = (database(paths), paths.member.join("wal"));
+    let (snap, readme) = (paths.member.join("snap"), path.join("README"));
     if disk.exists(&readme) && disk.exists(&wal) {
         return Ok(());
     }
-    let has_database = has_etcd_database(disk, places);
-    if has_database && !disk.exists(&places.member.join(takeover::DESCRIPTION)) {
+    let has_database = has_etcd_database(disk, paths);
+    if has_database && !disk.exists(&paths.member.join(takeover::DESCRIPTION)) {
         return Err(BootError::SharedWithEtcd(snap));
     }
     let write = || {
@@ -42,8 +42,8 @@ pub(super) fn place(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
         disk.create_dir_all(&path)?;
         disk.sync_dir(&snap)?;
         disk.create_dir_all(&wal)?;
-        disk.sync_dir(&places.member)?;
-        let file = disk.open(&readme, OpenHow::Create)?;
+        disk.sync_dir(&paths.member)?;
+        let file = disk.open(&readme, OpenMode::Create)?;
         file.write_at(README.as_bytes(), 0)?;
         file.sync_data()?;
         disk.sync_dir(&path)
@@ -65,22 +65,22 @@ mod tests {
     fn etcds_database_becomes_a_directory_unless_etcd_has_run_beside_the_member() {
         for (has_database, is_imported) in [(false, false), (true, true), (true, false)] {
             let dir = tempfile::tempdir().expect("a directory");
-            let places = Places::new(dir.path(), None);
-            let snap = places.member.join("snap");
+            let paths = DataDirPaths::new(dir.path(), None);
+            let snap = paths.member.join("snap");
             std::fs::create_dir_all(&snap).expect("made");
             if has_database {
-                std::fs::write(database(&places), "etcd").expect("written");
+                std::fs::write(database(&paths), "etcd").expect("written");
             }
             if is_imported {
-                std::fs::write(places.member.join(takeover::DESCRIPTION), "").expect("written");
+                std::fs::write(paths.member.join(takeover::DESCRIPTION), "").expect("written");
             } else if has_database {
-                assert!(matches!(place(&Files, &places), Err(BootError::SharedWithEtcd(_))));
+                assert!(matches!(place(&Files, &paths), Err(BootError::SharedWithEtcd(_))));
                 std::fs::rename(&snap, dir.path().join("away")).expect("moved");
             }
-            place(&Files, &places).expect("placed");
-            assert!(database(&places).is_dir() && places.member.join("wal").is_dir());
+            place(&Files, &paths).expect("placed");
+            assert!(database(&paths).is_dir() && paths.member.join("wal").is_dir());
             assert_eq!(snap.join("db.before-import").exists(), is_imported);
-            super::super::refuse_foreign(&Files, &places).expect("markers are not etcd's data");
+            super::super::reject_foreign(&Files, &paths).expect("markers are not etcd's data");
         }
     }
 }

@@ -24,12 +24,12 @@
 //! - A restarted member keeps every promise that its log contains. The log checks its own end. A crash during the
 //!   installation of a snapshot can leave the store ahead of the log. Then the log starts again at the store's
 //!   position.
-//! - A store that ends before the first entry of the log is refused, because the entries in between are lost.
-//! - A directory that had a log and has none now is refused, and no new member is created there. The usual cause
+//! - A store that ends before the first entry of the log is rejected, because the entries in between are lost.
+//! - A directory that had a log and has none now is rejected, and no new member is created there. The usual cause
 //!   is a forgotten `--wal-dir`.
-//! - A directory in which a backup was not restored completely is refused too. Otherwise, the member would serve an
+//! - A directory in which a backup was not restored completely is rejected too. Otherwise, the member would serve an
 //!   empty store instead of the backup.
-//! - A founder is refused if a running member knows that it has started before. Its disk was wiped and its votes
+//! - A founder is rejected if a running member knows that it has started before. Its disk was wiped and its votes
 //!   are lost, so it must be replaced.
 //!
 //! # The owner of a directory
@@ -47,7 +47,7 @@
 //! > The directory lists its own member with another name and other peer URLs than the flags. And another member
 //! > of the same cluster has exactly the peer URLs of the flags.
 //!
-//! Then the start is refused ([`BootError::OtherMember`]). This also happens if the directory was copied to create
+//! Then the start is rejected ([`BootError::OtherMember`]). This also happens if the directory was copied to create
 //! a new member from it.
 //!
 //! Peer URLs are unique in a cluster, so a working setup does not meet this condition. There is one exception:
@@ -55,7 +55,7 @@
 //! Such a member must be started once under its old name.
 //!
 //! A directory of another cluster shares no URL with the flags, so it looks like a machine that has moved. The
-//! member starts with the identity in the directory and logs a warning. The cluster that the flags mean refuses
+//! member starts with the identity in the directory and logs a warning. The cluster that the flags mean rejects
 //! this member, because its cluster id differs.
 //!
 //! If another process uses the directory, the lock makes the start fail. etcd waits for ever in this case, without
@@ -74,7 +74,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use mainstay_raft::{self as raft, HardState, Restored};
-use mainstay_runtime::{Disk, Lock, OpenHow};
+use mainstay_runtime::{Disk, Lock, OpenMode};
 use mainstay_types::{ClusterId, Index, LogPosition, NodeId};
 use tracing::{info, warn};
 
@@ -82,7 +82,7 @@ use crate::cluster::{Member, Membership};
 use crate::codec::{messages, records};
 use crate::machine::{Machine, MachineError, MachineOptions};
 use crate::storage::{Storage, StorageError, StorageOptions, generations};
-use crate::wal::{self, Log, LogBatch, LogError, LogOptions};
+use crate::wal::{self, Log, WalBatch, WalError, WalOptions};
 
 /// Why a member cannot start from its disk.
 #[derive(Debug, thiserror::Error)]
@@ -100,7 +100,7 @@ pub enum BootError {
     },
     /// The log is damaged or cannot be read.
     #[error(transparent)]
-    Log(#[from] LogError),
+    Log(#[from] WalError),
     /// The store is damaged or cannot be read.
     #[error(transparent)]
     Storage(#[from] StorageError),
@@ -197,7 +197,7 @@ pub enum BootError {
 
 /// The paths in a data directory.
 #[derive(Clone, Debug)]
-pub struct Places {
+pub struct DataDirPaths {
     /// The directory for everything except a log in `--wal-dir`.
     pub member: PathBuf,
     /// The log.
@@ -206,7 +206,7 @@ pub struct Places {
     pub stores: PathBuf,
 }
 
-impl Places {
+impl DataDirPaths {
     /// Returns the paths in a data directory.
     pub fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Self {
         let member = data_dir.join("member");
@@ -251,25 +251,25 @@ pub(super) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> BootError + '_ {
     move |error| BootError::Io { path: path.to_path_buf(), error }
 }
 
-/// Refuses a directory with the data of an etcd member, before anything is written there.
+/// Rejects a directory with the data of an etcd member, before anything is written there.
 ///
 /// Without this check, the directory would count as fresh, and the member would serve an empty store under the
 /// cluster id that the clients know.
-pub fn refuse_foreign(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
-    if exists(disk, places) {
+pub fn reject_foreign(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    if exists(disk, paths) {
         return Ok(());
     }
     // The remains of a member come first, because an import would replace them.
-    check_fresh(disk, places)?;
+    check_fresh(disk, paths)?;
     let holds = |dir: &Path, end: &str| {
         let names = disk.list(dir).unwrap_or_default();
         names.iter().any(|name| name.ends_with(end))
     };
-    let (wal, snap) = (places.member.join("wal"), places.member.join("snap"));
+    let (wal, snap) = (paths.member.join("wal"), paths.member.join("snap"));
     let found = [
         (&wal, holds(&wal, ".wal")),
-        (&snap, markers::has_etcd_database(disk, places) || holds(&snap, ".snap")),
-        (&places.log, holds(&places.log, ".wal")),
+        (&snap, markers::has_etcd_database(disk, paths) || holds(&snap, ".snap")),
+        (&paths.log, holds(&paths.log, ".wal")),
     ];
     match found.into_iter().find(|(_, there)| *there) {
         Some((path, _)) => Err(BootError::Foreign(path.clone())),
@@ -278,34 +278,34 @@ pub fn refuse_foreign(disk: &dyn Disk, places: &Places) -> Result<(), BootError>
 }
 
 /// Locks the data directory for this process. Creates the directory if it does not exist.
-pub fn take(disk: &dyn Disk, places: &Places) -> Result<Lock, BootError> {
-    for dir in [&places.member, &places.log, &places.stores] {
+pub fn take(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Lock, BootError> {
+    for dir in [&paths.member, &paths.log, &paths.stores] {
         disk.create_dir_all(dir).map_err(io(dir))?;
     }
-    let path = places.member.join("lock");
+    let path = paths.member.join("lock");
     disk.lock(&path).map_err(|error| match error.kind() {
-        std::io::ErrorKind::WouldBlock => BootError::Locked(places.member.clone()),
+        std::io::ErrorKind::WouldBlock => BootError::Locked(paths.member.clone()),
         _ => BootError::Io { path, error },
     })
 }
 
 /// Tells whether the disk holds a member.
-pub fn exists(disk: &dyn Disk, places: &Places) -> bool {
-    disk.list(&places.log).is_ok_and(|names| names.iter().any(|name| wal::is_segment(name)))
+pub fn exists(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
+    disk.list(&paths.log).is_ok_and(|names| names.iter().any(|name| wal::is_segment(name)))
 }
 
 /// Creates a new member on an empty disk. `random` and `crash_point` come from the runtime.
 pub fn create(
     disk: &dyn Disk,
-    places: &Places,
+    paths: &DataDirPaths,
     new_member: &NewMember,
-    log_options: LogOptions,
+    log_options: WalOptions,
     mut random: impl FnMut() -> u64,
     crash_point: impl Fn(&'static str),
 ) -> Result<(), BootError> {
-    write_store_id(disk, places, random(), NO_MARK)?;
+    write_store_id(disk, paths, random(), NO_MARK)?;
     let empty = |dir: &Path| Ok(Storage::create(dir, StorageOptions::default())?);
-    create_with(disk, places, new_member, log_options, random, crash_point, empty)
+    create_with(disk, paths, new_member, log_options, random, crash_point, empty)
 }
 
 /// Names that file systems put into the root of a volume. Members do not use them.
@@ -320,78 +320,76 @@ pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -
 
 /// Tells whether a backup can be restored here, because no data would be lost. A start or a restore that was interrupted
 /// may have left files without data.
-pub fn is_restorable(disk: &dyn Disk, places: &Places) -> Result<bool, BootError> {
+pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
     let own = ["lock", "log", "store", "store-id"];
-    Ok(is_unused(disk, &places.member, |name| own.contains(&name))
-        && is_unused(disk, &places.log, wal::is_without_data)
-        && read_mark(disk, places)? != *LOG_MARK)
+    Ok(is_unused(disk, &paths.member, |name| own.contains(&name))
+        && is_unused(disk, &paths.log, wal::is_without_data)
+        && read_mark(disk, paths)? != *LOG_MARK)
 }
 
 /// Creates a new member from a backup. `fill` builds the store in a directory. The store's position must be before the
 /// first entry. The caller must hold the lock.
 ///
 /// Both directories can be the roots of volumes, so they are not replaced by complete ones in the end. Instead, a start
-/// refuses them until the member is complete.
+/// rejects them until the member is complete.
 ///
 /// # Errors
 /// If the member could not be created. Its files are removed then.
 pub fn restore<E: From<BootError>>(
     disk: &dyn Disk,
-    places: &Places,
+    paths: &DataDirPaths,
     new_member: &NewMember,
-    log_options: LogOptions,
+    log_options: WalOptions,
     mut random: impl FnMut() -> u64,
     crash_point: impl Fn(&'static str),
     fill: impl FnOnce(&Path) -> Result<Storage, E>,
 ) -> Result<(), E> {
     let store_id = random();
-    let restored = write_store_id(disk, places, store_id, RESTORE_MARK)
-        .and_then(|()| remove_store(disk, places))
+    let restored = write_store_id(disk, paths, store_id, RESTORE_MARK)
+        .and_then(|()| remove_store(disk, paths))
         .map_err(E::from)
-        .and_then(|()| {
-            create_with(disk, places, new_member, log_options, random, crash_point, fill)
-        })
-        // From now on, a start without the right `--wal-dir` is refused.
-        .and_then(|()| Ok(mark_log(disk, places)?))
-        .and_then(|()| Ok(markers::place(disk, places)?));
+        .and_then(|()| create_with(disk, paths, new_member, log_options, random, crash_point, fill))
+        // From now on, a start without the right `--wal-dir` is rejected.
+        .and_then(|()| Ok(mark_log(disk, paths)?))
+        .and_then(|()| Ok(markers::place(disk, paths)?));
     restored.inspect_err(|_| {
-        // If this fails too, a start refuses the rest, and the next restore removes it.
-        let _ = remove_unrestored(disk, places);
+        // If this fails too, a start rejects the rest, and the next restore removes it.
+        let _ = remove_unrestored(disk, paths);
     })
 }
 
-fn remove_store(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
-    let stores = &places.stores;
+fn remove_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let stores = &paths.stores;
     let made = disk.remove_dir_all(stores).and_then(|()| disk.create_dir_all(stores));
-    made.and_then(|()| disk.sync_dir(&places.member)).map_err(io(stores))
+    made.and_then(|()| disk.sync_dir(&paths.member)).map_err(io(stores))
 }
 
 /// NB: The store id goes last, because its mark prevents a start.
-fn remove_unrestored(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
-    for name in disk.list(&places.log).map_err(io(&places.log))? {
+fn remove_unrestored(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    for name in disk.list(&paths.log).map_err(io(&paths.log))? {
         if !VOLUME_NAMES.contains(&name.as_str()) {
-            let path = places.log.join(name);
+            let path = paths.log.join(name);
             disk.remove_file(&path).map_err(io(&path))?;
         }
     }
-    disk.sync_dir(&places.log).map_err(io(&places.log))?;
-    remove_store(disk, places)?;
-    disk.remove_dir_all(&places.member).map_err(io(&places.member))
+    disk.sync_dir(&paths.log).map_err(io(&paths.log))?;
+    remove_store(disk, paths)?;
+    disk.remove_dir_all(&paths.member).map_err(io(&paths.member))
 }
 
 /// Creates the store and the log of a new member, whose store id is written already.
 fn create_with<E: From<BootError>>(
     disk: &dyn Disk,
-    places: &Places,
+    paths: &DataDirPaths,
     new_member: &NewMember,
-    log_options: LogOptions,
+    log_options: WalOptions,
     mut random: impl FnMut() -> u64,
     crash_point: impl Fn(&'static str),
     fill: impl FnOnce(&Path) -> Result<Storage, E>,
 ) -> Result<(), E> {
     crash_point("store_id_written");
-    sync_above(disk, places)?;
-    let dir = generations::fresh(disk, &places.stores).map_err(io(&places.stores))?;
+    sync_above(disk, paths)?;
+    let dir = generations::fresh(disk, &paths.stores).map_err(io(&paths.stores))?;
     let storage = fill(&dir)?;
     // The founders' entries are applied here and never replicated. So every founder starts as if it had installed
     // a snapshot of them. A member that joins later has an empty log, so it gets these entries in a snapshot too.
@@ -405,7 +403,7 @@ fn create_with<E: From<BootError>>(
         }
     }
     storage.close().wait();
-    generations::switch(disk, &places.stores, &dir).map_err(io(&places.stores))?;
+    generations::switch(disk, &paths.stores, &dir).map_err(io(&paths.stores))?;
     crash_point("store_created");
     let (cluster, member) = (new_member.cluster_id.0, new_member.id.0);
     let salt = random();
@@ -414,17 +412,17 @@ fn create_with<E: From<BootError>>(
         (last.position(), records::stored(hard_state))
     });
     let owner = (cluster, member);
-    let log = Log::create(disk, &places.log, log_options, owner, salt, begin);
+    let log = Log::create(disk, &paths.log, log_options, owner, salt, begin);
     log.and_then(Log::close).map_err(BootError::from)?;
     Ok(())
 }
 
 /// Refuses to create a member in a directory that had one. Otherwise, a forgotten flag would delete the old
 /// member's store and votes. The same holds for a directory with a part of a backup.
-pub fn check_fresh(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
-    let data_dir = places.member.parent().unwrap_or(&places.member).to_path_buf();
-    match &read_mark(disk, places)? {
-        LOG_MARK => Err(BootError::LogGone { data_dir, log: places.log.clone() }),
+pub fn check_fresh(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let data_dir = paths.member.parent().unwrap_or(&paths.member).to_path_buf();
+    match &read_mark(disk, paths)? {
+        LOG_MARK => Err(BootError::LogGone { data_dir, log: paths.log.clone() }),
         RESTORE_MARK => Err(BootError::Unrestored(data_dir)),
         _ => Ok(()),
     }
@@ -432,10 +430,10 @@ pub fn check_fresh(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
 
 /// Syncs the directories that contain the data directory and the log, up to the root. Without this, a power loss
 /// could remove a newly created directory together with its content.
-pub(super) fn sync_above(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
-    let data_dir = places.member.parent();
+pub(super) fn sync_above(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let data_dir = paths.member.parent();
     let dirs: BTreeSet<&Path> =
-        [&places.member, &places.log].into_iter().flat_map(|dir| dir.ancestors().skip(1)).collect();
+        [&paths.member, &paths.log].into_iter().flat_map(|dir| dir.ancestors().skip(1)).collect();
     for dir in dirs {
         let path = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
         match disk.sync_dir(path) {
@@ -454,19 +452,19 @@ pub(super) fn sync_above(disk: &dyn Disk, places: &Places) -> Result<(), BootErr
 /// Reads a member from its disk. `seed` is fresh randomness for the core (see [`Restored::seed`]).
 pub fn boot(
     disk: &dyn Disk,
-    places: &Places,
+    paths: &DataDirPaths,
     lock: Lock,
-    log_options: LogOptions,
+    log_options: WalOptions,
     seed: u64,
 ) -> Result<Booted, BootError> {
-    let store_id = read_store_id(disk, places)?;
-    let (mut log, mut recovered) = Log::open(disk, &places.log, log_options)?;
-    mark_log(disk, places)?;
-    markers::place(disk, places)?;
+    let store_id = read_store_id(disk, paths)?;
+    let (mut log, mut recovered) = Log::open(disk, &paths.log, log_options)?;
+    mark_log(disk, paths)?;
+    markers::place(disk, paths)?;
     if let Some(torn) = &recovered.repaired {
         warn!(segment = %torn.segment.display(), offset = torn.offset, "cut a torn tail off the log");
     }
-    let dir = generations::current(disk, &places.stores).map_err(io(&places.stores))?;
+    let dir = generations::current(disk, &paths.stores).map_err(io(&paths.stores))?;
     // NB: This option applies only to the store that is opened here. A store that arrives later in a snapshot is
     // synced in any case, until the next start.
     let options = StorageOptions { unsynced: log_options.unsynced, ..StorageOptions::default() };
@@ -504,7 +502,7 @@ pub fn boot(
         hard_state.commit = applied.index;
         hard_state.term = hard_state.term.max(applied.term);
         let stored = Some(records::stored(hard_state));
-        log.append(LogBatch { hard_state: stored, ..LogBatch::default() })?;
+        log.append(WalBatch { hard_state: stored, ..WalBatch::default() })?;
         log.mark(wal::Mark { position: applied, conf: Bytes::new(), installed: true })?;
         log.sync()?;
         base = applied;
@@ -533,8 +531,8 @@ pub fn boot(
 /// The file in `member/` with the store id.
 const STORE_ID: &str = "store-id";
 
-fn store_id_path(places: &Places) -> PathBuf {
-    places.member.join(STORE_ID)
+fn store_id_path(paths: &DataDirPaths) -> PathBuf {
+    paths.member.join(STORE_ID)
 }
 
 /// A text after the store id. It decides whether a directory without a log counts as fresh.
@@ -564,53 +562,53 @@ fn store_id_text(id: u64, mark: &Mark) -> String {
 
 pub(super) fn write_store_id(
     disk: &dyn Disk,
-    places: &Places,
+    paths: &DataDirPaths,
     id: u64,
     mark: &Mark,
 ) -> Result<(), BootError> {
-    let path = store_id_path(places);
+    let path = store_id_path(paths);
     let write = || {
         // NB: An interrupted attempt may have left a store. So the file must never be empty again.
-        let how = if disk.exists(&path) { OpenHow::Write } else { OpenHow::Create };
+        let how = if disk.exists(&path) { OpenMode::Write } else { OpenMode::Create };
         let file = disk.open(&path, how)?;
         file.write_at(store_id_text(id, mark).as_bytes(), 0)?;
         file.sync_data()?;
-        disk.sync_dir(&places.member)
+        disk.sync_dir(&paths.member)
     };
     write().map_err(io(&path))
 }
 
-fn read_mark(disk: &dyn Disk, places: &Places) -> Result<Mark, BootError> {
-    let (path, mut mark) = (store_id_path(places), Mark::default());
+fn read_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
+    let (path, mut mark) = (store_id_path(paths), Mark::default());
     if disk.exists(&path) {
-        let mut read = || disk.open(&path, OpenHow::Read)?.read_at(&mut mark, MARK_OFFSET);
+        let mut read = || disk.open(&path, OpenMode::Read)?.read_at(&mut mark, MARK_OFFSET);
         read().map_err(io(&path))?;
     }
     if [NO_MARK, LOG_MARK, RESTORE_MARK].contains(&&mark) {
         return Ok(mark);
     }
     // The mark is written before any store. So this store is the rest of a member, and nothing may replace it.
-    let has_store = disk.list(&places.stores).is_ok_and(|names| !names.is_empty());
+    let has_store = disk.list(&paths.stores).is_ok_and(|names| !names.is_empty());
     Ok(if has_store { *LOG_MARK } else { *NO_MARK })
 }
 
-fn mark_log(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
-    if read_mark(disk, places)? == *LOG_MARK {
+fn mark_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    if read_mark(disk, paths)? == *LOG_MARK {
         return Ok(());
     }
-    let path = store_id_path(places);
+    let path = store_id_path(paths);
     let write = || {
-        let file = disk.open(&path, OpenHow::Write)?;
+        let file = disk.open(&path, OpenMode::Write)?;
         file.write_at(LOG_MARK, MARK_OFFSET)?;
         file.sync_data()
     };
     write().map_err(io(&path))
 }
 
-fn read_store_id(disk: &dyn Disk, places: &Places) -> Result<u64, BootError> {
-    let path = store_id_path(places);
+fn read_store_id(disk: &dyn Disk, paths: &DataDirPaths) -> Result<u64, BootError> {
+    let path = store_id_path(paths);
     let read = || {
-        let file = disk.open(&path, OpenHow::Read)?;
+        let file = disk.open(&path, OpenMode::Read)?;
         let mut text = [0; 64];
         let len = file.read_at(&mut text, 0)?;
         let text = std::str::from_utf8(&text[..len]).unwrap_or_default();
@@ -642,7 +640,7 @@ pub fn find_self(members: &[Member], own_urls: &[String]) -> Option<NodeId> {
 
 /// Refuses to start a member on the directory of another one. The module's text explains the rule.
 pub fn check_owner(
-    places: &Places,
+    paths: &DataDirPaths,
     membership: &Membership,
     own: NodeId,
     (name, peer_urls): (&str, &[String]),
@@ -653,7 +651,7 @@ pub fn check_owner(
     if member.name == name || sorted(&member.peer_urls) == given {
         return Ok(());
     }
-    let path = places.member.parent().unwrap_or(&places.member);
+    let path = paths.member.parent().unwrap_or(&paths.member);
     match membership.members().find(|other| sorted(&other.peer_urls) == given) {
         Some(other) => Err(BootError::OtherMember {
             path: path.to_path_buf(),
@@ -698,7 +696,12 @@ mod tests {
             membership.apply(&change, &mut Vec::new()).expect("it is new");
         }
         let urls: Vec<String> = urls.iter().map(|&url| url.to_owned()).collect();
-        check_owner(&Places::new(Path::new("/d"), None), &membership, NodeId(own), (name, &urls))
+        check_owner(
+            &DataDirPaths::new(Path::new("/d"), None),
+            &membership,
+            NodeId(own),
+            (name, &urls),
+        )
     }
 
     #[test]
@@ -716,33 +719,33 @@ mod tests {
     #[test]
     fn a_store_id_is_read_as_it_was_written_or_not_at_all() {
         let disk = MemDisk::default();
-        let places = Places::new(Path::new("/d"), None);
-        disk.create_dir_all(&places.member).expect("a directory");
-        write_store_id(&disk, &places, 0x1234_5678_9abc_def0, NO_MARK).expect("written");
-        assert_eq!(read_mark(&disk, &places).expect("read"), *NO_MARK, "there is no log yet");
-        mark_log(&disk, &places).expect("marked");
-        assert_eq!(read_mark(&disk, &places).expect("read"), *LOG_MARK);
-        assert_eq!(read_store_id(&disk, &places).ok(), Some(0x1234_5678_9abc_def0));
-        let file = disk.open(&store_id_path(&places), OpenHow::Write).expect("it is there");
+        let paths = DataDirPaths::new(Path::new("/d"), None);
+        disk.create_dir_all(&paths.member).expect("a directory");
+        write_store_id(&disk, &paths, 0x1234_5678_9abc_def0, NO_MARK).expect("written");
+        assert_eq!(read_mark(&disk, &paths).expect("read"), *NO_MARK, "there is no log yet");
+        mark_log(&disk, &paths).expect("marked");
+        assert_eq!(read_mark(&disk, &paths).expect("read"), *LOG_MARK);
+        assert_eq!(read_store_id(&disk, &paths).ok(), Some(0x1234_5678_9abc_def0));
+        let file = disk.open(&store_id_path(&paths), OpenMode::Write).expect("it is there");
         let whole = file.len().expect("a length");
         for bit in 0..whole * 8 {
             let mut byte = [0];
             file.read_at(&mut byte, bit / 8).expect("read");
             let rotten = byte[0] ^ 1 << (bit % 8);
             file.write_at(&[rotten], bit / 8).expect("written");
-            let read = read_store_id(&disk, &places);
+            let read = read_store_id(&disk, &paths);
             assert!(read.is_err() || read.is_ok_and(|id| id == 0x1234_5678_9abc_def0), "bit {bit}");
             file.write_at(&byte, bit / 8).expect("written");
         }
         // An older file has no checksum.
         file.set_len(21).expect("cut");
-        assert_eq!(read_store_id(&disk, &places).ok(), Some(0x1234_5678_9abc_def0));
+        assert_eq!(read_store_id(&disk, &paths).ok(), Some(0x1234_5678_9abc_def0));
         file.set_len(9).expect("cut");
-        assert!(read_store_id(&disk, &places).is_err());
+        assert!(read_store_id(&disk, &paths).is_err());
     }
 
     #[test]
-    fn another_members_directory_is_refused() {
+    fn another_members_directory_is_rejected() {
         for (own, name, urls) in
             [(1, "m2", &["b"][..]), (2, "m1", &["a"]), (1, "m3", &["d", "c"]), (1, "x", &["b"])]
         {
@@ -752,66 +755,65 @@ mod tests {
     }
 
     #[test]
-    fn etcds_data_is_refused_and_left_alone() {
+    fn etcds_data_is_rejected_and_left_alone() {
         for path in ["member/wal/0000000000000000-0000000000000000.wal", "member/snap/db"] {
             let disk = MemDisk::default();
-            let places = Places::new(Path::new("/d"), None);
+            let paths = DataDirPaths::new(Path::new("/d"), None);
             let path = Path::new("/d").join(path);
             disk.create_dir_all(path.parent().expect("a directory")).expect("made");
-            disk.open(&path, OpenHow::CreateNew).expect("made");
-            let error = refuse_foreign(&disk, &places).expect_err("it is etcd's").to_string();
+            disk.open(&path, OpenMode::CreateNew).expect("made");
+            let error = reject_foreign(&disk, &paths).expect_err("it is etcd's").to_string();
             assert!(error.contains("holds the data of an etcd member"), "{error}");
-            assert!(!disk.exists(&places.log), "nothing was made");
+            assert!(!disk.exists(&paths.log), "nothing was made");
         }
         let disk = MemDisk::default();
-        refuse_foreign(&disk, &Places::new(Path::new("/d"), None)).expect("an empty disk is fresh");
+        reject_foreign(&disk, &DataDirPaths::new(Path::new("/d"), None))
+            .expect("an empty disk is fresh");
     }
 
     /// Restores an empty backup into a volume with its own directories.
-    fn restore_into(disk: &MemDisk, places: &Places) -> Result<(), BootError> {
+    fn restore_into(disk: &MemDisk, paths: &DataDirPaths) -> Result<(), BootError> {
         // LMDB needs real files.
         let real = tempfile::tempdir().expect("a directory");
         let member = NewMember { id: NodeId(5), cluster_id: ClusterId(6), entries: Vec::new() };
-        let log = LogOptions { segment_bytes: 64 << 10, unsynced: false };
+        let log = WalOptions { segment_bytes: 64 << 10, unsynced: false };
         let fill =
             |_: &Path| Ok(Storage::create(&real.path().join("1"), StorageOptions::default())?);
-        let _lock = take(disk, places)?;
-        restore(disk, places, &member, log, || 9, |_| (), fill)
+        let _lock = take(disk, paths)?;
+        restore(disk, paths, &member, log, || 9, |_| (), fill)
     }
 
     #[test]
     fn an_interrupted_restore_is_not_started_and_can_be_repeated() {
         for wal_dir in [None, Some(Path::new("/w"))] {
-            let places = Places::new(Path::new("/d"), wal_dir);
+            let paths = DataDirPaths::new(Path::new("/d"), wal_dir);
             let volumes = MemDisk::default();
             for file in ["/d/lost+found/1", "/w/lost+found/1"] {
                 volumes.put(Path::new(file), Vec::new());
             }
-            let (mut refused, mut complete) = (0, 0);
+            let (mut rejected, mut complete) = (0, 0);
             for fuse in 0..200 {
                 let disk = volumes.copy();
                 disk.set_fuse(Some(fuse));
-                let done = restore_into(&disk, &places).is_ok();
+                let done = restore_into(&disk, &paths).is_ok();
                 let (_, names) = disk.unsynced();
                 for (survives, names) in [(false, 0), (true, names), (true, names / 2)] {
                     let mut sector = || survives;
                     let lost = disk.power_loss(Survives::Sectors { sector: &mut sector, names });
-                    if exists(&lost, &places) {
+                    if exists(&lost, &paths) {
                         complete += 1;
                         continue;
                     }
                     assert!(!done, "a complete restore is lost");
-                    let is_refused = check_fresh(&lost, &places).is_err();
-                    let has_store = lost.exists(&places.stores.join("CURRENT"));
-                    assert!(is_refused || !has_store, "a start would replace the restored store");
-                    refused += usize::from(is_refused);
-                    assert!(is_restorable(&lost, &places).expect("read"), "after {fuse} calls");
-                    restore_into(&lost, &places).expect("it is repeated");
-                    assert!(
-                        exists(&lost, &places) && !is_restorable(&lost, &places).expect("read")
-                    );
+                    let is_rejected = check_fresh(&lost, &paths).is_err();
+                    let has_store = lost.exists(&paths.stores.join("CURRENT"));
+                    assert!(is_rejected || !has_store, "a start would replace the restored store");
+                    rejected += usize::from(is_rejected);
+                    assert!(is_restorable(&lost, &paths).expect("read"), "after {fuse} calls");
+                    restore_into(&lost, &paths).expect("it is repeated");
+                    assert!(exists(&lost, &paths) && !is_restorable(&lost, &paths).expect("read"));
                     if wal_dir.is_some() {
-                        let forgotten = Places::new(Path::new("/d"), None);
+                        let forgotten = DataDirPaths::new(Path::new("/d"), None);
                         let error =
                             check_fresh(&lost, &forgotten).expect_err("its log is elsewhere");
                         assert!(matches!(error, BootError::LogGone { .. }), "{error}");
@@ -821,7 +823,7 @@ mod tests {
                     break;
                 }
             }
-            assert!(refused > 10 && complete > 0, "{refused} refused, {complete} complete");
+            assert!(rejected > 10 && complete > 0, "{rejected} refused, {complete} complete");
         }
     }
 
@@ -829,30 +831,30 @@ mod tests {
     fn a_directory_whose_log_is_gone_is_not_founded_anew() {
         let disk = mainstay_runtime::files::Files;
         let dir = tempfile::tempdir().expect("dir");
-        let places = Places::new(dir.path(), None);
-        let _lock = take(&disk, &places).expect("nobody has it");
-        check_fresh(&disk, &places).expect("an empty directory");
-        write_store_id(&disk, &places, 7, NO_MARK).expect("written");
-        check_fresh(&disk, &places).expect("the crash came before there was a log");
-        mark_log(&disk, &places).expect("written");
-        mark_log(&disk, &places).expect("it is there");
-        assert_eq!(read_store_id(&disk, &places).expect("read"), 7);
-        let error = check_fresh(&disk, &places).expect_err("it had a log").to_string();
+        let paths = DataDirPaths::new(dir.path(), None);
+        let _lock = take(&disk, &paths).expect("nobody has it");
+        check_fresh(&disk, &paths).expect("an empty directory");
+        write_store_id(&disk, &paths, 7, NO_MARK).expect("written");
+        check_fresh(&disk, &paths).expect("the crash came before there was a log");
+        mark_log(&disk, &paths).expect("written");
+        mark_log(&disk, &paths).expect("it is there");
+        assert_eq!(read_store_id(&disk, &paths).expect("read"), 7);
+        let error = check_fresh(&disk, &paths).expect_err("it had a log").to_string();
         assert!(error.contains("is --wal-dir the one"), "{error}");
     }
 
     #[test]
     fn nothing_replaces_a_store_whose_log_and_mark_are_lost() {
         for id in [None, Some(&b""[..]), Some(b"0000000000000007\nlof\n")] {
-            let (disk, places) = (MemDisk::default(), Places::new(Path::new("/d"), None));
-            disk.put(&places.stores.join("0000000000000001/data.mdb"), vec![1]);
-            disk.put(&places.member.join("snap/db"), vec![1]);
-            id.inspect(|id| disk.put(&store_id_path(&places), id.to_vec()));
-            let error = refuse_foreign(&disk, &places).expect_err("it has a store");
+            let (disk, paths) = (MemDisk::default(), DataDirPaths::new(Path::new("/d"), None));
+            disk.put(&paths.stores.join("0000000000000001/data.mdb"), vec![1]);
+            disk.put(&paths.member.join("snap/db"), vec![1]);
+            id.inspect(|id| disk.put(&store_id_path(&paths), id.to_vec()));
+            let error = reject_foreign(&disk, &paths).expect_err("it has a store");
             assert_eq!(error.loss(), Some(salvage::Loss::Promises));
-            assert!(!is_restorable(&disk, &places).expect("read"));
-            let log = LogOptions { segment_bytes: 64 << 10, unsynced: false };
-            let imported = import::import(&disk, &places, log, || 9, |_| (), &|_, _| ());
+            assert!(!is_restorable(&disk, &paths).expect("read"));
+            let log = WalOptions { segment_bytes: 64 << 10, unsynced: false };
+            let imported = import::import(&disk, &paths, log, || 9, |_| (), &|_, _| ());
             assert!(matches!(imported, Err(import::ImportError::Boot(BootError::LogGone { .. }))));
         }
     }

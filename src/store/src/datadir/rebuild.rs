@@ -20,15 +20,15 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use mainstay_runtime::{Disk, OpenHow};
+use mainstay_runtime::{Disk, OpenMode};
 use mainstay_types::{ClusterId, Index, NodeId};
 
-use super::{BootError, Places};
+use super::{BootError, DataDirPaths};
 use crate::cluster::Member;
 use crate::machine::snapshot::{Chunk, ReceiveError, Receiver};
 use crate::machine::{Machine, MachineOptions};
 use crate::storage::{Storage, StorageOptions, generations};
-use crate::wal::{Log, LogOptions};
+use crate::wal::{Log, WalOptions};
 
 /// The identity of a member whose state is replaced, according to its log.
 #[derive(Clone, Copy, Debug)]
@@ -39,42 +39,42 @@ pub struct Identity {
     pub base: Index,
 }
 
-fn request_path(places: &Places) -> PathBuf {
-    places.member.join("rebuild")
+fn request_path(paths: &DataDirPaths) -> PathBuf {
+    paths.member.join("rebuild")
 }
 
 /// The note that the store was replaced, and that the alarm of this member may still be on.
-fn note_path(places: &Places) -> PathBuf {
-    places.member.join("rebuilt")
+fn note_path(paths: &DataDirPaths) -> PathBuf {
+    paths.member.join("rebuilt")
 }
 
 /// Leaves the request in the data directory. A running member does not notice it.
 ///
 /// # Errors
 /// If there is no member in the directory, or if the disk returns an error.
-pub fn request(disk: &dyn Disk, places: &Places) -> io::Result<()> {
-    if !disk.exists(&places.member.join("store-id")) {
-        let text = format!("there is no member in {}", places.member.display());
+pub fn request(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
+    if !disk.exists(&paths.member.join("store-id")) {
+        let text = format!("there is no member in {}", paths.member.display());
         return Err(io::Error::new(io::ErrorKind::NotFound, text));
     }
-    disk.open(&request_path(places), OpenHow::Create)?.sync_data()?;
-    disk.sync_dir(&places.member)
+    disk.open(&request_path(paths), OpenMode::Create)?.sync_data()?;
+    disk.sync_dir(&paths.member)
 }
 
 /// Tells whether there is a request.
-pub fn is_requested(disk: &dyn Disk, places: &Places) -> bool {
-    disk.exists(&request_path(places))
+pub fn is_requested(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
+    disk.exists(&request_path(paths))
 }
 
 /// Tells whether the store was replaced, and the alarm of this member may still be on.
-pub fn is_noted(disk: &dyn Disk, places: &Places) -> bool {
-    disk.exists(&note_path(places))
+pub fn is_noted(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
+    disk.exists(&note_path(paths))
 }
 
 /// Removes the note, because the alarm of this member is off.
-pub fn forget(disk: &dyn Disk, places: &Places) -> io::Result<()> {
-    disk.remove_file(&note_path(places))?;
-    disk.sync_dir(&places.member)
+pub fn forget(disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
+    disk.remove_file(&note_path(paths))?;
+    disk.sync_dir(&paths.member)
 }
 
 /// Reads the identity from the log.
@@ -83,10 +83,10 @@ pub fn forget(disk: &dyn Disk, places: &Places) -> io::Result<()> {
 /// If the log cannot be read. Its member must be replaced.
 pub fn identity(
     disk: &dyn Disk,
-    places: &Places,
-    options: LogOptions,
+    paths: &DataDirPaths,
+    options: WalOptions,
 ) -> Result<Identity, BootError> {
-    let (log, recovered) = Log::open(disk, &places.log, options)?;
+    let (log, recovered) = Log::open(disk, &paths.log, options)?;
     log.close()?;
     let (id, cluster_id) = (recovered.metadata.member, recovered.metadata.cluster);
     let base = recovered.mark.map_or(Index(0), |mark| mark.position.index);
@@ -97,17 +97,17 @@ pub fn identity(
 ///
 /// LMDB does not check its pages, so a damaged store can end the process by a signal. The request contains a byte meanwhile. If the
 /// next start finds this byte, it does not read the store.
-pub fn known_members(disk: &dyn Disk, places: &Places) -> Vec<Member> {
+pub fn known_members(disk: &dyn Disk, paths: &DataDirPaths) -> Vec<Member> {
     let mark = |len| -> io::Result<bool> {
-        let file = disk.open(&request_path(places), OpenHow::Write)?;
+        let file = disk.open(&request_path(paths), OpenMode::Write)?;
         let was_empty = file.is_empty()?;
         file.set_len(len)?;
         file.sync_data()?;
         Ok(was_empty)
     };
     let read = || -> Result<Vec<Member>, BootError> {
-        let io = |error| BootError::Io { path: places.stores.clone(), error };
-        let dir = generations::current(disk, &places.stores).map_err(io)?;
+        let io = |error| BootError::Io { path: paths.stores.clone(), error };
+        let dir = generations::current(disk, &paths.stores).map_err(io)?;
         let storage = Storage::open(&dir, StorageOptions::default())?;
         let machine = Machine::open(storage.clone(), MachineOptions::default())?;
         let members = machine.reader().members().members().cloned().collect();
@@ -132,7 +132,7 @@ pub fn known_members(disk: &dyn Disk, places: &Places) -> Vec<Member> {
 /// A copy that arrives.
 pub struct Copy {
     disk: Arc<dyn Disk>,
-    places: Places,
+    paths: DataDirPaths,
     dir: PathBuf,
     receiver: Receiver,
 }
@@ -152,14 +152,14 @@ impl Copy {
     /// Prepares a generation for the copy.
     pub fn begin(
         disk: &dyn Disk,
-        places: &Places,
+        paths: &DataDirPaths,
         cluster_id: ClusterId,
     ) -> Result<Self, CopyError> {
         // This deletes the incomplete copies of earlier starts. If the current store is not known, all of them stay.
-        let _ = generations::current(disk, &places.stores);
-        let dir = generations::fresh(disk, &places.stores)?;
+        let _ = generations::current(disk, &paths.stores);
+        let dir = generations::fresh(disk, &paths.stores)?;
         let receiver = Receiver::create(&dir, StorageOptions::default(), cluster_id)?;
-        Ok(Self { disk: disk.share(), places: places.clone(), dir, receiver })
+        Ok(Self { disk: disk.share(), paths: paths.clone(), dir, receiver })
     }
 
     /// Writes the next part.
@@ -169,12 +169,12 @@ impl Copy {
 
     /// Completes the copy, switches the store to it, and turns the request into the note.
     pub fn put_in_force(self) -> Result<(), CopyError> {
-        let Self { disk, places, dir, receiver } = self;
+        let Self { disk, paths, dir, receiver } = self;
         let storage = receiver.finish()?;
         storage.close().wait();
-        generations::switch(&*disk, &places.stores, &dir)?;
-        disk.rename(&request_path(&places), &note_path(&places))?;
-        Ok(disk.sync_dir(&places.member)?)
+        generations::switch(&*disk, &paths.stores, &dir)?;
+        disk.rename(&request_path(&paths), &note_path(&paths))?;
+        Ok(disk.sync_dir(&paths.member)?)
     }
 
     /// Deletes an incomplete copy.

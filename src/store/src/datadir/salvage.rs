@@ -12,15 +12,15 @@
 
 use std::path::{Path, PathBuf};
 
-use mainstay_runtime::{Disk, Lock, OpenHow};
+use mainstay_runtime::{Disk, Lock, OpenMode};
 use mainstay_types::Index;
 
-use super::{BootError, Places, STORE_ID, io};
+use super::{BootError, DataDirPaths, STORE_ID, io};
 use crate::codec::records;
 use crate::machine::backup::{Backup, BackupError, Piece};
 use crate::machine::{Machine, MachineError, MachineOptions};
 use crate::storage::{Storage, StorageError, StorageOptions, generations};
-use crate::wal::{self, LogError};
+use crate::wal::{self, WalError};
 
 const DATA_FILE: &str = "data.mdb";
 
@@ -41,12 +41,12 @@ impl BootError {
         use std::io::ErrorKind::{InvalidData, NotFound};
         match self {
             Self::Log(
-                LogError::Missing(_)
-                | LogError::Rot { .. }
-                | LogError::MissingSegment { .. }
-                | LogError::MissingEntries { .. }
-                | LogError::Contradiction { .. }
-                | LogError::TooShort { .. },
+                WalError::Missing(_)
+                | WalError::Corruption { .. }
+                | WalError::MissingSegment { .. }
+                | WalError::MissingEntries { .. }
+                | WalError::Contradiction { .. }
+                | WalError::TooShort { .. },
             )
             | Self::Machine(MachineError::OtherCluster { .. })
             | Self::Restore(_)
@@ -64,7 +64,7 @@ impl BootError {
                 | StorageError::Unreadable { .. }
                 | StorageError::CutOff { .. }
                 | StorageError::Incomplete(_)
-                | StorageError::Rot(_)
+                | StorageError::Corruption(_)
                 | StorageError::Engine(_),
             )
             | Self::Machine(_) => Some(Loss::Store),
@@ -121,13 +121,13 @@ impl Source {
         if let Some(dir) = wal_dir {
             disk.list(dir).map_err(io(dir))?;
         }
-        let places = path
+        let paths = path
             .ancestors()
             .filter(|dir| *dir == path || path.starts_with(dir.join("member")))
-            .map(|dir| Places::new(dir, wal_dir))
-            .find(|places| disk.exists(&places.stores));
+            .map(|dir| DataDirPaths::new(dir, wal_dir))
+            .find(|paths| disk.exists(&paths.stores));
         // Locking would create a missing file. Other errors are expected on a read-only volume.
-        let lock = places.as_ref().map(|places| places.member.join("lock"));
+        let lock = paths.as_ref().map(|paths| paths.member.join("lock"));
         let lock = match lock.filter(|lock| disk.exists(lock)).map(|lock| disk.lock(&lock)) {
             Some(Err(error)) if error.kind() == std::io::ErrorKind::WouldBlock => {
                 return Err(BootError::Locked(path.to_owned()));
@@ -135,12 +135,12 @@ impl Source {
             lock => lock.and_then(Result::ok),
         };
         let store = if is_dir {
-            let store = places.as_ref().and_then(|places| find_store(disk, &places.stores));
+            let store = paths.as_ref().and_then(|paths| find_store(disk, &paths.stores));
             store.ok_or_else(|| StorageError::Missing(path.to_owned()))?
         } else {
             path.to_owned()
         };
-        let log = places.map(|places| places.log).or_else(|| wal_dir.map(Path::to_owned));
+        let log = paths.map(|paths| paths.log).or_else(|| wal_dir.map(Path::to_owned));
         Ok(Some(Self { store, log, _lock: lock }))
     }
 
@@ -169,7 +169,7 @@ impl Source {
                 found.into_iter().map_while(|record| records::entry(record).ok()).collect();
             machine.apply(&entries);
         }
-        let file = disk.open(backup, OpenHow::CreateNew).map_err(io(backup))?;
+        let file = disk.open(backup, OpenMode::CreateNew).map_err(io(backup))?;
         let (mut steps, mut offset) = (Backup::new(&machine.reader())?, 0);
         loop {
             match steps.step()? {
@@ -188,8 +188,8 @@ impl Source {
 }
 
 /// Tells whether a directory has any store to salvage.
-pub fn has_store(disk: &dyn Disk, places: &Places) -> bool {
-    find_store(disk, &places.stores).is_some()
+pub fn has_store(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
+    find_store(disk, &paths.stores).is_some()
 }
 
 /// Returns the file of the current store. A copy that was made during a switch may lack it. Then the oldest generation is
@@ -201,8 +201,8 @@ fn find_store(disk: &dyn Disk, stores: &Path) -> Option<PathBuf> {
 }
 
 fn copy(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), BootError> {
-    let source = disk.open(from, OpenHow::Read).map_err(io(from))?;
-    let target = disk.open(to, OpenHow::CreateNew).map_err(io(to))?;
+    let source = disk.open(from, OpenMode::Read).map_err(io(from))?;
+    let target = disk.open(to, OpenMode::CreateNew).map_err(io(to))?;
     let (mut buffer, mut offset) = (vec![0; 1 << 20], 0);
     loop {
         let len = source.read_at(&mut buffer, offset).map_err(io(from))?;

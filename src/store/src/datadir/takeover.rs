@@ -2,7 +2,7 @@
 //!
 //! A member must live only once. If etcd started again on its old files, it would vote and acknowledge entries in the name
 //! of a member that has already made other promises. So the takeover places a *barrier* in etcd's write-ahead log before
-//! Mainstay's log exists. The barrier is a segment that etcd reads and refuses, even with `--force-new-cluster`.
+//! Mainstay's log exists. The barrier is a segment that etcd reads and rejects, even with `--force-new-cluster`.
 //!
 //! ```text
 //!   store, log beside it, description of the barrier │ barrier in etcd's log │ log in its place
@@ -20,12 +20,12 @@
 
 use std::path::{Path, PathBuf};
 
-use mainstay_runtime::{Disk, OpenHow};
+use mainstay_runtime::{Disk, OpenMode};
 use mainstay_types::{ClusterId, LogPosition, NodeId};
 
-use super::{self as directory, BootError, Places, io};
+use super::{self as datadir, BootError, DataDirPaths, io};
 use crate::storage::{Storage, generations};
-use crate::wal::{HardState, Log, LogBatch, LogOptions, LogRecord, is_segment};
+use crate::wal::{HardState, Log, WalBatch, WalOptions, WalRecord, is_segment};
 
 /// The segment that keeps etcd from starting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub struct EtcdState {
     /// The term, the vote and the commit index.
     pub hard_state: HardState,
     /// The entries after `begin`.
-    pub entries: Vec<LogRecord>,
+    pub entries: Vec<WalRecord>,
     /// The segment that keeps etcd from starting.
     pub barrier: Barrier,
 }
@@ -68,21 +68,21 @@ pub enum Progress {
 }
 
 /// Returns the directory of etcd's write-ahead log.
-pub fn etcd_log(places: &Places) -> PathBuf {
-    let is_default = places.log == places.member.join("log");
-    if is_default { places.member.join("wal") } else { places.log.clone() }
+pub fn etcd_log(paths: &DataDirPaths) -> PathBuf {
+    let is_default = paths.log == paths.member.join("log");
+    if is_default { paths.member.join("wal") } else { paths.log.clone() }
 }
 
 /// Returns how far a takeover of this directory got.
 ///
 /// # Errors
 /// If the description of the barrier cannot be read.
-pub fn progress(disk: &dyn Disk, places: &Places) -> Result<Progress, BootError> {
-    if directory::exists(disk, places) {
+pub fn progress(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Progress, BootError> {
+    if datadir::exists(disk, paths) {
         return Ok(Progress::Done);
     }
-    let Some(barrier) = described(disk, places)? else { return Ok(Progress::Nothing) };
-    let stands = stands(disk, &etcd_log(places), &barrier)?;
+    let Some(barrier) = described(disk, paths)? else { return Ok(Progress::Nothing) };
+    let stands = stands(disk, &etcd_log(paths), &barrier)?;
     Ok(if stands { Progress::BarrierStands } else { Progress::Nothing })
 }
 
@@ -94,33 +94,33 @@ pub fn progress(disk: &dyn Disk, places: &Places) -> Result<Progress, BootError>
 /// If the disk returns an error. Unless the barrier stands already, etcd can still start.
 pub fn take_over<E: From<BootError>>(
     disk: &dyn Disk,
-    places: &Places,
+    paths: &DataDirPaths,
     state: &EtcdState,
-    log_options: LogOptions,
+    log_options: WalOptions,
     mut random: impl FnMut() -> u64,
     crash_point: impl Fn(&'static str),
     fill: impl FnOnce(&Path) -> Result<Storage, E>,
 ) -> Result<(), E> {
     // An interrupted takeover may have left these.
-    for dir in [&places.stores, &aside(places)] {
+    for dir in [&paths.stores, &aside(paths)] {
         if disk.exists(dir) {
             disk.remove_dir_all(dir).map_err(io(dir))?;
         }
         disk.create_dir_all(dir).map_err(io(dir))?;
     }
-    directory::write_store_id(disk, places, random(), directory::NO_MARK)?;
-    directory::sync_above(disk, places)?;
-    let dir = generations::fresh(disk, &places.stores).map_err(io(&places.stores))?;
+    datadir::write_store_id(disk, paths, random(), datadir::NO_MARK)?;
+    datadir::sync_above(disk, paths)?;
+    let dir = generations::fresh(disk, &paths.stores).map_err(io(&paths.stores))?;
     fill(&dir)?.close().wait();
-    generations::switch(disk, &places.stores, &dir).map_err(io(&places.stores))?;
+    generations::switch(disk, &paths.stores, &dir).map_err(io(&paths.stores))?;
     crash_point("takeover_store_created");
-    write_log(disk, places, state, log_options, random())?;
+    write_log(disk, paths, state, log_options, random())?;
     crash_point("takeover_log_written");
-    describe(disk, places, &state.barrier)?;
+    describe(disk, paths, &state.barrier)?;
     crash_point("takeover_barrier_described");
-    place(disk, &etcd_log(places), &state.barrier)?;
+    place(disk, &etcd_log(paths), &state.barrier)?;
     crash_point("takeover_barrier_placed");
-    finish(disk, places)?;
+    finish(disk, paths)?;
     Ok(())
 }
 
@@ -128,36 +128,36 @@ pub fn take_over<E: From<BootError>>(
 ///
 /// # Errors
 /// If the disk returns an error, or if the log is missing.
-pub fn finish(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
-    let aside = aside(places);
+pub fn finish(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let aside = aside(paths);
     let names = disk.list(&aside).map_err(io(&aside))?;
     let segments: Vec<&String> = names.iter().filter(|name| is_segment(name)).collect();
     let [name] = segments.as_slice() else {
         let text = format!("it should hold one segment of the log, and holds {}", segments.len());
         return Err(io(&aside)(std::io::Error::new(std::io::ErrorKind::InvalidData, text)));
     };
-    disk.rename(&aside.join(name), &places.log.join(name)).map_err(io(&places.log))?;
-    disk.sync_dir(&places.log).map_err(io(&places.log))?;
-    clear(disk, places)
+    disk.rename(&aside.join(name), &paths.log.join(name)).map_err(io(&paths.log))?;
+    disk.sync_dir(&paths.log).map_err(io(&paths.log))?;
+    clear(disk, paths)
 }
 
 /// Removes the directory in which the log was prepared. A crash can leave it behind.
 ///
 /// # Errors
 /// If the disk returns an error.
-pub fn clear(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
-    let aside = aside(places);
+pub fn clear(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let aside = aside(paths);
     if disk.exists(&aside) {
         disk.remove_dir_all(&aside).map_err(io(&aside))?;
-        disk.sync_dir(&places.log).map_err(io(&places.log))?;
+        disk.sync_dir(&paths.log).map_err(io(&paths.log))?;
     }
     Ok(())
 }
 
 /// Checks at each start that etcd has not run on a directory that was taken over, and that it cannot.
-pub fn keep_etcd_out(disk: &dyn Disk, places: &Places) -> Result<(), BootError> {
-    let Some(barrier) = described(disk, places)? else { return Ok(()) };
-    let dir = etcd_log(places);
+pub fn keep_etcd_out(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let Some(barrier) = described(disk, paths)? else { return Ok(()) };
+    let dir = etcd_log(paths);
     if stands(disk, &dir, &barrier)? {
         return Ok(());
     }
@@ -169,33 +169,33 @@ pub fn keep_etcd_out(disk: &dyn Disk, places: &Places) -> Result<(), BootError> 
 }
 
 /// The directory in which the log is prepared. It is on the same file system as the log's place.
-fn aside(places: &Places) -> PathBuf {
-    places.log.join("takeover")
+fn aside(paths: &DataDirPaths) -> PathBuf {
+    paths.log.join("takeover")
 }
 
 fn write_log(
     disk: &dyn Disk,
-    places: &Places,
+    paths: &DataDirPaths,
     state: &EtcdState,
-    options: LogOptions,
+    options: WalOptions,
     salt: u64,
 ) -> Result<(), BootError> {
     // One segment, because one rename must put the whole log in its place.
     let bytes: u64 = state.entries.iter().map(|entry| entry.data.len() as u64 + 64).sum();
     let segment_bytes = options.segment_bytes.max(bytes + (1 << 20));
-    let options = LogOptions { segment_bytes, ..options };
+    let options = WalOptions { segment_bytes, ..options };
     let begin = HardState { commit: state.begin.index, ..state.hard_state };
     let owner = (state.cluster_id.0, state.id.0);
-    let dir = aside(places);
+    let dir = aside(paths);
     let begin = Some((state.begin, begin));
     let mut log = Log::create(disk, &dir, options, owner, salt, begin)?;
-    log.append(LogBatch {
+    log.append(WalBatch {
         hard_state: Some(state.hard_state),
         truncate_from: None,
         entries: &state.entries,
     })?;
     log.close()?;
-    disk.sync_dir(&places.log).map_err(io(&places.log))
+    disk.sync_dir(&paths.log).map_err(io(&paths.log))
 }
 
 fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, BootError> {
@@ -213,7 +213,7 @@ fn stands(disk: &dyn Disk, dir: &Path, barrier: &Barrier) -> Result<bool, BootEr
         return Ok(false);
     }
     let path = dir.join(&barrier.name);
-    let file = disk.open(&path, OpenHow::Read).map_err(io(&path))?;
+    let file = disk.open(&path, OpenMode::Read).map_err(io(&path))?;
     let mut bytes = vec![0; barrier.bytes.len() + 1];
     let len = file.read_at(&mut bytes, 0).map_err(io(&path))?;
     Ok(bytes[..len] == barrier.bytes[..])
@@ -228,7 +228,7 @@ fn place(disk: &dyn Disk, dir: &Path, barrier: &Barrier) -> Result<(), BootError
 fn write_whole(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<(), BootError> {
     let (new, path) = (dir.join(format!("{name}.tmp")), dir.join(name));
     let write = || {
-        let file = disk.open(&new, OpenHow::Create)?;
+        let file = disk.open(&new, OpenMode::Create)?;
         file.write_at(bytes, 0)?;
         file.sync_data()?;
         disk.rename(&new, &path)?;
@@ -240,8 +240,8 @@ fn write_whole(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<
 /// The file in `member/` with the description of the barrier.
 pub(super) const DESCRIPTION: &str = "taken-over";
 
-fn describe(disk: &dyn Disk, places: &Places, barrier: &Barrier) -> Result<(), BootError> {
-    write_whole(disk, &places.member, DESCRIPTION, description(barrier).as_bytes())
+fn describe(disk: &dyn Disk, paths: &DataDirPaths, barrier: &Barrier) -> Result<(), BootError> {
+    write_whole(disk, &paths.member, DESCRIPTION, description(barrier).as_bytes())
 }
 
 fn description(barrier: &Barrier) -> String {
@@ -250,12 +250,12 @@ fn description(barrier: &Barrier) -> String {
     format!("{text}{:08x}\n", crc32c::crc32c(text.as_bytes()))
 }
 
-fn described(disk: &dyn Disk, places: &Places) -> Result<Option<Barrier>, BootError> {
-    let path = places.member.join(DESCRIPTION);
+fn described(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Option<Barrier>, BootError> {
+    let path = paths.member.join(DESCRIPTION);
     if !disk.exists(&path) {
         return Ok(None);
     }
-    let file = disk.open(&path, OpenHow::Read).map_err(io(&path))?;
+    let file = disk.open(&path, OpenMode::Read).map_err(io(&path))?;
     let mut bytes = vec![0; 4096];
     let len = file.read_at(&mut bytes, 0).map_err(io(&path))?;
     let text = std::str::from_utf8(&bytes[..len]).unwrap_or_default();
@@ -299,10 +299,10 @@ mod tests {
     const SEGMENT: &str = "/d/member/wal/0000000000000000-0000000000000000.wal";
 
     /// Each crash copies the disk, so the segments are small.
-    const LOG: LogOptions = LogOptions { segment_bytes: 64 << 10, unsynced: false };
+    const LOG: WalOptions = WalOptions { segment_bytes: 64 << 10, unsynced: false };
 
     fn state() -> EtcdState {
-        let entry = |index| LogRecord {
+        let entry = |index| WalRecord {
             index: Index(index),
             term: Term(3),
             kind: 0,
@@ -324,28 +324,28 @@ mod tests {
         }
     }
 
-    fn etcd() -> (MemDisk, Places) {
+    fn etcd() -> (MemDisk, DataDirPaths) {
         let disk = MemDisk::default();
-        let places = Places::new(Path::new("/d"), None);
-        let wal = places.member.join("wal");
-        for dir in [&wal, &places.log, &places.stores] {
+        let paths = DataDirPaths::new(Path::new("/d"), None);
+        let wal = paths.member.join("wal");
+        for dir in [&wal, &paths.log, &paths.stores] {
             disk.create_dir_all(dir).expect("made");
         }
-        let file = disk.open(Path::new(SEGMENT), OpenHow::Create).expect("made");
+        let file = disk.open(Path::new(SEGMENT), OpenMode::Create).expect("made");
         file.write_at(b"etcd", 0).expect("written");
         file.sync_data().expect("synced");
         for dir in ["/", "/d", "/d/member", "/d/member/wal"] {
             disk.sync_dir(Path::new(dir)).expect("synced");
         }
-        (disk, places)
+        (disk, paths)
     }
 
-    fn run(disk: &MemDisk, places: &Places) -> Result<(), BootError> {
+    fn run(disk: &MemDisk, paths: &DataDirPaths) -> Result<(), BootError> {
         // LMDB needs real files.
         let real = tempfile::tempdir().expect("a directory");
         take_over(
             disk,
-            places,
+            paths,
             &state(),
             LOG,
             || 9,
@@ -355,20 +355,20 @@ mod tests {
     }
 
     /// Checks a disk after a power loss, and completes the takeover there.
-    fn go_on(disk: &MemDisk, places: &Places) -> Progress {
-        let found = progress(disk, places).expect("the description is whole");
-        let wal = segments(disk, &etcd_log(places)).expect("listed");
+    fn go_on(disk: &MemDisk, paths: &DataDirPaths) -> Progress {
+        let found = progress(disk, paths).expect("the description is whole");
+        let wal = segments(disk, &etcd_log(paths)).expect("listed");
         assert_eq!(disk.read(Path::new(SEGMENT)), b"etcd");
         match found {
             Progress::Nothing => {
                 assert_eq!(wal.len(), 1, "etcd can start");
-                run(disk, places).expect("it begins again");
+                run(disk, paths).expect("it begins again");
             }
-            Progress::BarrierStands => finish(disk, places).expect("the log is there"),
+            Progress::BarrierStands => finish(disk, paths).expect("the log is there"),
             Progress::Done => assert_eq!(wal.len(), 2, "the log is there before the barrier"),
         }
-        keep_etcd_out(disk, places).expect("the barrier stands");
-        let (_, read) = Log::open(disk, &places.log, LOG).expect("the log is whole");
+        keep_etcd_out(disk, paths).expect("the barrier stands");
+        let (_, read) = Log::open(disk, &paths.log, LOG).expect("the log is whole");
         assert_eq!(read.entries.len(), 2);
         assert_eq!(read.hard_state, state().hard_state);
         assert_eq!(read.mark.expect("it begins after the store").position, state().applied);
@@ -377,18 +377,18 @@ mod tests {
 
     #[test]
     fn after_a_power_loss_either_etcd_can_start_or_the_takeover_goes_on() {
-        let (sound, places) = etcd();
+        let (sound, paths) = etcd();
         let mut found = Vec::new();
         for fuse in 0..200 {
             let disk = sound.copy();
             disk.set_fuse(Some(fuse));
-            let done = run(&disk, &places).is_ok();
+            let done = run(&disk, &paths).is_ok();
             let (_, names) = disk.unsynced();
             for (survives, names) in [(false, 0), (true, names), (false, names), (true, names / 2)]
             {
                 let mut sector = || survives;
                 let lost = disk.power_loss(Survives::Sectors { sector: &mut sector, names });
-                found.push(go_on(&lost, &places));
+                found.push(go_on(&lost, &paths));
             }
             if done {
                 break;
@@ -401,18 +401,18 @@ mod tests {
 
     #[test]
     fn a_start_notices_that_etcd_has_run() {
-        let (disk, places) = etcd();
-        keep_etcd_out(&disk, &places).expect("nothing was taken over");
-        run(&disk, &places).expect("taken over");
-        let barrier = etcd_log(&places).join(state().barrier.name);
+        let (disk, paths) = etcd();
+        keep_etcd_out(&disk, &paths).expect("nothing was taken over");
+        run(&disk, &paths).expect("taken over");
+        let barrier = etcd_log(&paths).join(state().barrier.name);
         disk.remove_file(Path::new(SEGMENT)).expect("it was there");
-        keep_etcd_out(&disk, &places).expect("the barrier is enough");
+        keep_etcd_out(&disk, &paths).expect("the barrier is enough");
         disk.remove_file(&barrier).expect("it was there");
-        keep_etcd_out(&disk, &places).expect("it is put back");
+        keep_etcd_out(&disk, &paths).expect("it is put back");
         assert_eq!(disk.read(&barrier), b"a barrier");
         disk.remove_file(&barrier).expect("it was there");
-        disk.open(Path::new(SEGMENT), OpenHow::Create).expect("made");
-        let error = keep_etcd_out(&disk, &places).expect_err("etcd has run").to_string();
+        disk.open(Path::new(SEGMENT), OpenMode::Create).expect("made");
+        let error = keep_etcd_out(&disk, &paths).expect_err("etcd has run").to_string();
         assert!(error.contains("files of etcd have changed"), "{error}");
     }
 

@@ -219,15 +219,15 @@ impl Clock {
         }
     }
 
-    /// Handles a proposal that the Raft node has refused. It will certainly have no effect.
-    pub fn refused(&mut self, proposal: &Proposal, now: Duration) {
+    /// Handles a proposal that the Raft node has rejected. It will certainly have no effect.
+    pub fn rejected(&mut self, proposal: &Proposal, now: Duration) {
         if self.term != Some(proposal.term()) {
             return;
         }
         match proposal {
             Proposal::Expire { id, .. } => self.revive(*id, now),
             Proposal::Checkpoint { leases, .. } => {
-                // NB: A refused lease time is not proposed again here. It has to wait for its next time.
+                // NB: A rejected lease time is not proposed again here. It has to wait for its next time.
                 for (id, _, millis) in leases {
                     let Some(timer) = self.timers.get_mut(id) else { continue };
                     if *millis == 0 {
@@ -296,7 +296,7 @@ impl Clock {
     }
 
     /// Returns when to call [`poll`](Self::poll) next, if nothing else happens. A time in the past means now.
-    /// The caller should wait some milliseconds between two calls. So a refused proposal does not cause a busy
+    /// The caller should wait some milliseconds between two calls. So a rejected proposal does not cause a busy
     /// loop, and one call handles many leases.
     pub fn next_poll(&self) -> Option<Duration> {
         if !self.resets.is_empty() {

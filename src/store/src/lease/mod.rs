@@ -48,7 +48,7 @@
 //!   leases, because its entries are not committed, and its forwarded proposals get another term.
 //! - **A renewal counts when it arrives.** If it reaches the leader in time, the lease does not end before it is answered.
 //! - If the time of a lease is over but its end is not committed yet, a renewal is neither granted nor
-//!   refused. It waits for the outcome.
+//!   rejected. It waits for the outcome.
 //!
 //! The delay for leases in use cannot be shorter without more log entries. If a renewal is answered without an
 //! entry, every later leader has to assume that such a renewal happened.

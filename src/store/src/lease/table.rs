@@ -68,7 +68,7 @@ impl Change {
     }
 }
 
-/// Why a grant is refused. The reasons are checked in this order.
+/// Why a grant is rejected. The reasons are checked in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GrantError {
     /// The id is 0.

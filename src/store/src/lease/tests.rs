@@ -171,7 +171,7 @@ impl Interpreter for World {
             }
             "refuse" => {
                 for proposal in std::mem::take(&mut self.log) {
-                    self.clock.refused(&proposal, self.now);
+                    self.clock.rejected(&proposal, self.now);
                 }
             }
             "remaining" => {

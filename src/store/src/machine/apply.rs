@@ -12,10 +12,10 @@ use crate::auth::{self, Auth, Identity};
 use crate::cluster::{self, Alarm, ChangeError, MembershipError, Version, alarms};
 use crate::command::{
     AlarmAction, AuthOp, Command, DeleteRange, KeyRange, LeaseMark, LeaseRemaining, Op, Outcome,
-    Refusal, RequestId, Sender, Txn, TxnOp,
+    Rejection, RequestId, Sender, Txn, TxnOp,
 };
 use crate::lease::{self, Change, GrantError};
-use crate::mvcc::{Finished, LeaseChange, Postpone, Store, Writer};
+use crate::mvcc::{Defer, Finished, LeaseChange, Store, Writer};
 use crate::storage::Write;
 
 impl Machine {
@@ -47,7 +47,7 @@ impl Machine {
     ///
     /// # Panics
     /// As [`Machine::try_apply`].
-    pub fn apply_short(&mut self, entries: &[Entry]) -> (Applied, usize) {
+    pub fn apply_inline(&mut self, entries: &[Entry]) -> (Applied, usize) {
         let (applied, done, _) = self.apply_while(entries, true);
         (applied, done)
     }
@@ -59,14 +59,15 @@ impl Machine {
     ) -> (Applied, usize, Option<UnknownEntry>) {
         let mut applied = Applied::default();
         let (mut done, mut unknown) = (entries.len(), None);
-        let (store, erased_keys_min) = (self.shared.read().store.clone(), self.erased_keys_min);
-        let postpone = |delete: &DeleteRange| leased_if_erased(&store, delete, erased_keys_min);
+        let (store, lazy_delete_keys_min) =
+            (self.shared.read().store.clone(), self.lazy_delete_keys_min);
+        let defer = |delete: &DeleteRange| leased_if_lazy(&store, delete, lazy_delete_keys_min);
         let mut step = Step {
             position: self.applied,
             rules: Rules::of(self),
             machine: self,
             store: &store,
-            postpone: &postpone,
+            defer: &defer,
             group: None,
             out: &mut applied,
         };
@@ -102,17 +103,17 @@ impl Machine {
 const SHORT_KEYS: u64 = 1000;
 
 /// The maximum number of postponed deletions at a time. Each one keeps old data of the store.
-const ERASURES_MAX: usize = 4;
+const LAZY_DELETES_MAX: usize = 4;
 
 /// The deletion of a range looks through at most this many keys with leases before it is postponed.
 const LEASED_KEYS_MAX: usize = 20_000;
 
 /// Decides whether the work for each key of a deletion is postponed. If so, it returns the leases of these keys.
-fn leased_if_erased(store: &Store, delete: &DeleteRange, least: u64) -> Option<Vec<LeaseChange>> {
+fn leased_if_lazy(store: &Store, delete: &DeleteRange, least: u64) -> Option<Vec<LeaseChange>> {
     let may = matches!(delete.range, KeyRange::Span { .. })
         && !delete.prev_kv
         && store.about(&delete.range) >= buggify!("deletion_is_postponed", 0, least)
-        && store.storage().unfinished() < ERASURES_MAX;
+        && store.storage().unfinished() < LAZY_DELETES_MAX;
     if may { leased_keys(store, &delete.range, LEASED_KEYS_MAX) } else { None }
 }
 
@@ -145,7 +146,7 @@ impl Rules {
 struct Step<'m> {
     machine: &'m mut Machine,
     store: &'m Store,
-    postpone: Postpone<'m>,
+    defer: Defer<'m>,
     /// The rules after the last commit. No entry of a group changes them.
     rules: Rules,
     /// The previous entries, if they are not committed yet.
@@ -167,7 +168,7 @@ impl Step<'_> {
                 let read = match conf::read(change) {
                     Ok(read) => Ok(read),
                     // A client can ask to change member 0.
-                    Err(ChangeError::NoId) => Err(Refusal::MemberNotFound),
+                    Err(ChangeError::NoId) => Err(Rejection::MemberNotFound),
                     Err(error) => return Err(error.to_string()),
                 };
                 let client = conf::client(change).map_err(|error| error.to_string())?;
@@ -208,26 +209,26 @@ impl Step<'_> {
             Op::Auth(_) => u64::MAX,
             _ => 0,
         };
-        keys > SHORT_KEYS || self.needs_postponed(op) || buggify!("entry_is_applied_apart")
+        keys > SHORT_KEYS || self.needs_deferred(op) || buggify!("entry_is_applied_apart")
     }
 
     /// Tells whether an entry needs the rows of a postponed deletion.
-    fn needs_postponed(&self, op: &Op) -> bool {
+    fn needs_deferred(&self, op: &Op) -> bool {
         match op {
-            Op::Put(put) => self.store.is_postponed(&KeyRange::One(put.key.clone())),
-            Op::DeleteRange(delete) => self.store.is_postponed(&delete.range),
-            Op::Txn(txn) => self.store.is_txn_postponed(txn),
+            Op::Put(put) => self.store.is_deferred(&KeyRange::One(put.key.clone())),
+            Op::DeleteRange(delete) => self.store.is_deferred(&delete.range),
+            Op::Txn(txn) => self.store.is_txn_deferred(txn),
             _ => false,
         }
     }
 
     fn command(&mut self, command: &Command, joins: bool) -> Outcome {
-        if let Err(refusal) = self.authorise(command) {
+        if let Err(rejection) = self.authorise(command) {
             self.commit_tables(Vec::new());
-            return self.refused(refusal);
+            return self.rejected(rejection);
         }
-        if let Some(refusal) = self.gate(&command.op) {
-            return self.refuse_gated(&command.op, refusal);
+        if let Some(rejection) = self.gate(&command.op) {
+            return self.reject_gated(&command.op, rejection);
         }
         match &command.op {
             Op::Put(put) => {
@@ -264,7 +265,7 @@ impl Step<'_> {
                 drop(state);
                 self.out.membership_changed |= known;
                 self.commit_tables(writes);
-                if known { self.done() } else { self.refused(Refusal::MemberNotFound) }
+                if known { self.done() } else { self.rejected(Rejection::MemberNotFound) }
             }
             Op::MemberStoreSet { member, store_id } => {
                 let mut writes = Vec::new();
@@ -276,8 +277,8 @@ impl Step<'_> {
                 self.commit_tables(writes);
                 match result {
                     Ok(()) => self.done(),
-                    Err(MembershipError::IdExists) => self.refused(Refusal::MemberIdExists),
-                    Err(_) => self.refused(Refusal::MemberNotFound),
+                    Err(MembershipError::IdExists) => self.rejected(Rejection::MemberIdExists),
+                    Err(_) => self.rejected(Rejection::MemberNotFound),
                 }
             }
             Op::StateOffer { .. } => {
@@ -295,7 +296,7 @@ impl Step<'_> {
     }
 
     /// Checks that the user may do that at this point of the log.
-    fn authorise(&self, command: &Command) -> Result<(), Refusal> {
+    fn authorise(&self, command: &Command) -> Result<(), Rejection> {
         let auth = &self.rules.auth;
         if !auth.is_enabled() {
             return Ok(());
@@ -310,8 +311,8 @@ impl Step<'_> {
         }
     }
 
-    /// Returns a refusal if an alarm prevents this operation.
-    fn gate(&self, op: &Op) -> Option<Refusal> {
+    /// Returns a rejection if an alarm prevents this operation.
+    fn gate(&self, op: &Op) -> Option<Rejection> {
         let Rules { corrupt, full, .. } = self.rules;
         match op {
             Op::Put(_)
@@ -323,20 +324,20 @@ impl Step<'_> {
             | Op::LeaseExpire { .. }
                 if corrupt =>
             {
-                Some(Refusal::Corrupt)
+                Some(Rejection::Corrupt)
             }
-            Op::Put(_) | Op::LeaseGrant { .. } if full => Some(Refusal::NoSpace),
-            Op::Txn(txn) if full && has_put(txn) => Some(Refusal::NoSpace),
+            Op::Put(_) | Op::LeaseGrant { .. } if full => Some(Rejection::NoSpace),
+            Op::Txn(txn) if full && has_put(txn) => Some(Rejection::NoSpace),
             _ => None,
         }
     }
 
-    fn refuse_gated(&mut self, op: &Op, refusal: Refusal) -> Outcome {
+    fn reject_gated(&mut self, op: &Op, rejection: Rejection) -> Outcome {
         if let Op::LeaseExpire { leases, .. } = op {
             self.out.leases.extend(leases.iter().map(|mark| Change::Spared(mark.id)));
         }
         self.commit_tables(Vec::new());
-        self.refused(refusal)
+        self.rejected(rejection)
     }
 
     /// Writes the changes of the entry to keys. If the entry `joins` the group, its commit may wait for later entries.
@@ -349,7 +350,7 @@ impl Step<'_> {
         if let Some(writer) = &mut self.group {
             writer.resume(self.position);
         }
-        let begin = || self.store.postponing_writer(self.position, self.postpone);
+        let begin = || self.store.deferring_writer(self.position, self.defer);
         let writer = self.group.get_or_insert_with(begin);
         writer.respond(self.machine.responds_to == Some((id.member, id.boot)));
         let outcome = write(writer, &|id| self.machine.shared.read().leases.get(id).is_some());
@@ -386,7 +387,8 @@ impl Step<'_> {
         writes: Vec<Write>,
         change: impl FnOnce() -> G,
     ) {
-        let Finished { mut set, events, erased, revision, lease_changes, publish } = finished;
+        let Finished { mut set, events, lazily_deleted, revision, lease_changes, publish } =
+            finished;
         for change in &lease_changes {
             set.writes.extend(lease::keys::moved(&change.key, change.from, change.to));
         }
@@ -396,8 +398,8 @@ impl Step<'_> {
         }
         self.store.commit_with(set, publish, change);
         self.rules = Rules::of(self.machine);
-        if let Some(erased) = erased {
-            self.out.events.push((revision, Changes::Erased(erased)));
+        if let Some(lazily_deleted) = lazily_deleted {
+            self.out.events.push((revision, Changes::LazyDeleted(lazily_deleted)));
         } else {
             self.out.list(events);
         }
@@ -414,16 +416,16 @@ impl Step<'_> {
                 let ttl = lease.granted_seconds;
                 Outcome::LeaseGrant { id, ttl, revision: self.store.revision() }
             }
-            Err(GrantError::NoId) => self.refused(Refusal::LeaseNotFound),
-            Err(GrantError::TooLong) => self.refused(Refusal::LeaseTtlTooLarge),
-            Err(GrantError::Exists) => self.refused(Refusal::LeaseExists),
+            Err(GrantError::NoId) => self.rejected(Rejection::LeaseNotFound),
+            Err(GrantError::TooLong) => self.rejected(Rejection::LeaseTtlTooLarge),
+            Err(GrantError::Exists) => self.rejected(Rejection::LeaseExists),
         }
     }
 
     fn revoke(&mut self, id: LeaseId) -> Outcome {
         if self.machine.shared.read().leases.get(id).is_none() {
             self.commit_tables(Vec::new());
-            return self.refused(Refusal::LeaseNotFound);
+            return self.rejected(Rejection::LeaseNotFound);
         }
         self.end_leases(&[id]);
         Outcome::LeaseRevoke { revision: self.store.revision() }
@@ -551,7 +553,7 @@ impl Step<'_> {
         drop(before);
         self.commit_tables(writes);
         let outcome = match (result, changes.first()) {
-            (Err(refusal), _) => self.refused(refusal),
+            (Err(rejection), _) => self.rejected(rejection),
             (Ok(()), Some(auth::Change::SignedIn { token, .. })) => {
                 let (token, revision) = (token.clone(), self.store.revision());
                 Outcome::Authenticated { token, auth_revision, revision }
@@ -562,7 +564,7 @@ impl Step<'_> {
         outcome
     }
 
-    fn change_members(&mut self, change: &ConfChange, read: Result<cluster::Change, Refusal>) {
+    fn change_members(&mut self, change: &ConfChange, read: Result<cluster::Change, Rejection>) {
         let mut writes = Vec::new();
         let result = read.and_then(|read| self.try_change_members(change, &read, &mut writes));
         if result.is_err() {
@@ -581,14 +583,14 @@ impl Step<'_> {
         change: &ConfChange,
         read: &cluster::Change,
         writes: &mut Vec<Write>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let mut state = self.machine.shared.write();
         let mut membership = (*state.membership).clone();
-        membership.apply(read, writes).map_err(|error| conf::refusal(error, read))?;
+        membership.apply(read, writes).map_err(|error| conf::rejection(error, read))?;
         let conf_state = state.conf_state.changed(change).map_err(|error| {
             let at = self.position;
             tracing::warn!(index = at.index.0, %error, "a membership entry does not fit the configuration");
-            Refusal::UnhealthyCluster
+            Rejection::UnhealthyCluster
         })?;
         if conf_state != state.conf_state {
             writes.push(tables::conf_state_row(&conf_state));
@@ -598,10 +600,10 @@ impl Step<'_> {
         Ok(())
     }
 
-    fn answer_change(&mut self, request: RequestId, result: &Result<(), Refusal>) {
+    fn answer_change(&mut self, request: RequestId, result: &Result<(), Rejection>) {
         let outcome = match result {
             Ok(()) => self.done(),
-            Err(refusal) => self.refused(refusal.clone()),
+            Err(rejection) => self.rejected(rejection.clone()),
         };
         self.out.outcomes.push((request, outcome));
     }
@@ -610,8 +612,8 @@ impl Step<'_> {
         Outcome::Done { revision: self.store.revision() }
     }
 
-    fn refused(&self, refusal: Refusal) -> Outcome {
-        Outcome::Refused(refusal, self.store.revision())
+    fn rejected(&self, rejection: Rejection) -> Outcome {
+        Outcome::Rejected(rejection, self.store.revision())
     }
 }
 

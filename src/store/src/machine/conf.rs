@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use crate::auth::Principal;
 use crate::cluster::{Change, ChangeError, ChangeKind, MembershipError, membership};
-use crate::command::{Refusal, RequestId};
+use crate::command::{Rejection, RequestId};
 
 const REQUEST: &str = "requestID";
 const CLIENT: &str = "client";
@@ -102,18 +102,18 @@ pub(super) fn client(change: &ConfChange) -> serde_json::Result<Option<Principal
     client.map(serde_json::from_value).transpose()
 }
 
-/// Converts an error of the membership to a refusal for the client.
-pub(super) fn refusal(error: MembershipError, change: &Change) -> Refusal {
+/// Converts an error of the membership to a rejection for the client.
+pub(super) fn rejection(error: MembershipError, change: &Change) -> Rejection {
     match error {
         MembershipError::IdRemoved if matches!(change, Change::Add { .. }) => {
-            Refusal::MemberIdExists
+            Rejection::MemberIdExists
         }
-        MembershipError::IdRemoved | MembershipError::IdUnknown => Refusal::MemberNotFound,
-        MembershipError::IdExists => Refusal::MemberIdExists,
-        MembershipError::PeerUrlExists => Refusal::PeerUrlsExist,
-        MembershipError::TooManyLearners => Refusal::TooManyLearners,
-        MembershipError::NotLearner => Refusal::NotLearner,
-        MembershipError::LastVoter => Refusal::NotEnoughStarted,
+        MembershipError::IdRemoved | MembershipError::IdUnknown => Rejection::MemberNotFound,
+        MembershipError::IdExists => Rejection::MemberIdExists,
+        MembershipError::PeerUrlExists => Rejection::PeerUrlsExist,
+        MembershipError::TooManyLearners => Rejection::TooManyLearners,
+        MembershipError::NotLearner => Rejection::NotLearner,
+        MembershipError::LastVoter => Rejection::NotEnoughStarted,
     }
 }
 

@@ -27,7 +27,7 @@
 //!   once. Request ids are only used to find the waiting caller.
 //! - **Every entry changes the position**, in the same change set as its effect. This includes entries without
 //!   effect.
-//! - A refused command or a refused membership change only changes the position.
+//! - A rejected command or a rejected membership change only changes the position.
 //! - If every member would meet the same problem, it is an outcome. Damage makes the member panic.
 //! - **No entry is skipped or applied in part.** The position stays before an entry that this program does not fully
 //!   understand ([`UnknownEntry`]), so a newer release can apply the entry.
@@ -35,7 +35,7 @@
 //!
 //! # Alarms
 //!
-//! The alarm CORRUPT refuses every change of keys and leases. The alarm NOSPACE refuses operations that need
+//! The alarm CORRUPT rejects every change of keys and leases. The alarm NOSPACE rejects operations that need
 //! space: puts, grants, and transactions with a put in any branch. Deletes, compaction and revokes are allowed,
 //! because they free space. Reads are not checked here.
 //!
@@ -64,8 +64,8 @@ pub use reader::{LeaseInfo, Reader};
 use tables::LockedState;
 
 use crate::cluster::membership::RowError;
-use crate::command::{Event, Outcome, Refusal, RequestId};
-use crate::mvcc::{Erased, StoreError};
+use crate::command::{Event, Outcome, Rejection, RequestId};
+use crate::mvcc::{LazyDeleted, StoreError};
 use crate::storage::Storage;
 use crate::{auth, lease};
 
@@ -119,13 +119,13 @@ pub struct Machine {
     /// Whether the next entry has to store the id of the cluster.
     name_due: bool,
     /// The work for each key of a deletion is postponed if there are about this many. This affects no outcome.
-    erased_keys_min: u64,
+    lazy_delete_keys_min: u64,
     /// The member and the start whose clients wait for outcomes here.
     responds_to: Option<(NodeId, u64)>,
 }
 
 /// With fewer keys, an ordinary deletion takes only some milliseconds.
-const ERASED_KEYS_MIN: u64 = 4000;
+const LAZY_DELETE_KEYS_MIN: u64 = 4000;
 
 /// The results of several entries, in the order of the entries.
 #[derive(Debug, Default)]
@@ -140,9 +140,9 @@ pub struct Applied {
     pub outcomes: Vec<(RequestId, Outcome)>,
     /// The numbers of these commands by kind.
     pub counts: Vec<CommandCount>,
-    /// The membership changes and whether they were accepted. Raft must also learn of a refused change, because
+    /// The membership changes and whether they were accepted. Raft must also learn of a rejected change, because
     /// the entry is applied and the configuration stays the same.
-    pub conf: Vec<(Index, Result<ConfChange, Refusal>)>,
+    pub conf: Vec<(Index, Result<ConfChange, Rejection>)>,
     /// The changes of leases for the leader's clock.
     pub leases: Vec<lease::Change>,
     /// The changes of users, for their tokens and watchers.
@@ -163,7 +163,7 @@ pub enum Changes {
     /// All of them, in their order.
     Listed(Vec<Event>),
     /// All existing keys of a range were deleted. The events are only in the store.
-    Erased(Erased),
+    LazyDeleted(LazyDeleted),
 }
 
 /// A number of equal commands that were applied one after the other.
@@ -189,7 +189,7 @@ impl Applied {
     fn count(&mut self, kind: &'static str, outcome: &Outcome) {
         let ok = !matches!(
             outcome,
-            Outcome::Refused(refusal, _) if !matches!(refusal, Refusal::Compacted(_))
+            Outcome::Rejected(rejection, _) if !matches!(rejection, Rejection::Compacted(_))
         );
         match self.counts.last_mut() {
             Some(last) if last.ok == ok && last.kind == kind => last.count += 1,
@@ -205,7 +205,13 @@ impl Machine {
         let mut state = tables::State::load(storage)?;
         let name_due = state.name(options.cluster_id)?;
         let shared = Arc::new(LockedState::new(state));
-        Ok(Self { shared, applied, name_due, erased_keys_min: ERASED_KEYS_MIN, responds_to: None })
+        Ok(Self {
+            shared,
+            applied,
+            name_due,
+            lazy_delete_keys_min: LAZY_DELETE_KEYS_MIN,
+            responds_to: None,
+        })
     }
 
     /// Names the start of this member. Only the outcomes of its own proposals contain keys, because nobody waits here for

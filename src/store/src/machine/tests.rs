@@ -174,12 +174,12 @@ fn an_entry_that_may_take_long_is_left_to_somebody_else_and_does_the_same_there(
         world.log.push(entry.clone());
         entries.push(entry);
     }
-    let (applied, done) = world.machine().apply_short(&entries);
+    let (applied, done) = world.machine().apply_inline(&entries);
     assert_eq!((done, applied.outcomes.len(), applied.position), (1, 1, entries[0].position()));
-    assert_eq!(world.machine().apply_short(&entries[1..]).1, 0);
+    assert_eq!(world.machine().apply_inline(&entries[1..]).1, 0);
     let applied = world.machine().apply(&entries[1..2]);
     assert!(matches!(&applied.events[0].1, Changes::Listed(events) if events.len() == 3000));
-    assert_eq!(world.machine().apply_short(&entries[2..]).1, 1);
+    assert_eq!(world.machine().apply_inline(&entries[2..]).1, 1);
     world.machine().check();
 }
 
@@ -203,7 +203,7 @@ fn the_machine_stops_before_an_entry_that_it_does_not_understand() {
             world.log.push(world.entry(payload));
         }
         let log = world.log.clone();
-        let (applied, done) = world.machine().apply_short(&log);
+        let (applied, done) = world.machine().apply_inline(&log);
         assert_eq!((done, applied.outcomes.len()), (1, 1), "{:?}", log[1]);
         let error = world.machine().try_apply(&log[1]).expect_err("it is unknown");
         assert!(error.to_string().contains("cannot apply entry i2@t1"), "{error}");
@@ -215,7 +215,7 @@ fn the_machine_stops_before_an_entry_that_it_does_not_understand() {
 
 /// All machines delete the same keys. One of them does not end its transaction with that, so it cannot postpone the work.
 #[test]
-fn a_postponed_deletion_has_the_effect_of_an_ordinary_one() {
+fn a_deferred_deletion_has_the_effect_of_an_ordinary_one() {
     let key = |n: u32| bytes(&format!("k{n:05}"));
     let put = |n: u32, lease: i64| {
         let (value, lease) = (bytes("v"), LeaseId(lease));
@@ -255,11 +255,11 @@ fn a_postponed_deletion_has_the_effect_of_an_ordinary_one() {
         for n in [1000, 1233, 8765, 10_000] {
             let entry = world.entry(world.command(put(n, 7)));
             world.log.push(entry.clone());
-            assert_eq!(world.machine().apply_short(&[entry]).1, 1);
+            assert_eq!(world.machine().apply_inline(&[entry]).1, 1);
         }
         let entry = world.entry(world.command(put(1234, 0)));
         world.log.push(entry.clone());
-        let done = world.machine().apply_short(std::slice::from_ref(&entry)).1;
+        let done = world.machine().apply_inline(std::slice::from_ref(&entry)).1;
         assert_eq!(done, 1 - unfinished(world), "the deletion has to be completed first");
         world.machine().apply(&[entry]);
         assert_eq!(unfinished(world), 0);

@@ -133,7 +133,7 @@ impl KeyState {
 
     /// Decodes the state. Returns `None` if it is damaged.
     pub(super) fn decode(key: &[u8], stored: &[u8]) -> Option<Self> {
-        let mut rest = unseal(key, stored)?;
+        let mut rest = strip_checksum(key, stored)?;
         let flags = take_u8(&mut rest)?;
         let state = Self {
             tombstone: flags & TOMBSTONE != 0,
@@ -165,7 +165,7 @@ pub(super) struct Row<'a> {
 impl<'a> Row<'a> {
     /// Decodes a row. Returns `None` if it is damaged.
     pub(super) fn decode(row_key: &[u8], stored: &'a [u8]) -> Option<Self> {
-        unseal(row_key, stored)?;
+        strip_checksum(row_key, stored)?;
         Self::decode_unchecked(stored)
     }
 
@@ -340,7 +340,7 @@ pub(super) fn encode_count(fence: &[u8], live: u32) -> Bytes {
 
 /// Decodes the count of a bucket. Returns `None` if it is damaged.
 pub(super) fn decode_count(fence: &[u8], stored: &[u8]) -> Option<u32> {
-    Some(u32::from_be_bytes(unseal(fence, stored)?.try_into().ok()?))
+    Some(u32::from_be_bytes(strip_checksum(fence, stored)?.try_into().ok()?))
 }
 
 /// Encodes a value of table `Meta`.
@@ -353,7 +353,7 @@ pub(super) fn encode_fact(key: &[u8], fact: &[u8]) -> Bytes {
 
 /// Decodes a value of table `Meta`. Returns `None` if it is damaged.
 pub(super) fn decode_fact<'a>(key: &[u8], stored: &'a [u8]) -> Option<&'a [u8]> {
-    unseal(key, stored)
+    strip_checksum(key, stored)
 }
 
 /// Writes the checksum and takes the value out of the buffer.
@@ -363,7 +363,7 @@ fn seal(key: &[u8], buf: &mut BytesMut) -> Bytes {
     buf.split().freeze()
 }
 
-fn unseal<'a>(key: &[u8], stored: &'a [u8]) -> Option<&'a [u8]> {
+fn strip_checksum<'a>(key: &[u8], stored: &'a [u8]) -> Option<&'a [u8]> {
     let (crc, rest) = stored.split_first_chunk::<4>()?;
     let computed = crc32c::crc32c_append(crc32c::crc32c(key), rest);
     (computed == u32::from_le_bytes(*crc)).then_some(rest)

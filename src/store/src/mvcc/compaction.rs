@@ -1,7 +1,7 @@
 //! The *scrub* removes the rows that no read can reach after a compaction. It works slowly in the background,
 //! and readers do not notice it.
 //!
-//! A compaction takes effect when it is applied. From then on, reads below its revision are refused. The scrub
+//! A compaction takes effect when it is applied. From then on, reads below its revision are rejected. The scrub
 //! removes the rows later, one compaction after the other, in small steps on the storage worker. Each
 //! compaction has two phases:
 //!
@@ -21,7 +21,7 @@
 //! - The rows of a compaction are deleted only when its hash is stored, or when ten later compactions are
 //!   durable. Then nobody can ask for its hash any more, not even after a crash.
 //! - Each row is read before a later row causes its deletion, so the row that it replaces is never forgotten.
-//! - While a [`Hold`] exists, nothing is deleted. While a [`Reading`] exists, the rows of its revision stay.
+//! - While a [`CompactionGuard`] exists, nothing is deleted. While a [`Reading`] exists, the rows of its revision stay.
 //!   While a [`HistoryGuard`] exists, all rows from its revision on stay.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -35,7 +35,7 @@ use mainstay_types::Revision;
 
 use super::codec::{self, Body, KeyState};
 use super::hash::{HashKv, Present, Remembered, Rows};
-use super::read_view::{Damage, decode_row};
+use super::read_view::{Corruption, decode_row};
 use super::store::{Inner, Store};
 use crate::command::RowId;
 use crate::storage::{Table, View, Write, WriteTxn};
@@ -48,29 +48,29 @@ const META_COMPACTION: &[u8] = b"mvcc/compaction/";
 const META_HASH: &[u8] = b"mvcc/hash/";
 
 /// In `Meta`: the last compaction whose scrub is complete. Only the scrub writes it.
-const META_SCRUBBED: &[u8] = b"mvcc/scrubbed";
+const META_FINISHED_COMPACTION: &[u8] = b"mvcc/scrubbed";
 
 /// The number of compactions whose hashes are remembered. It is the same as in etcd.
 const HASHES_MAX: usize = 10;
 
 /// The result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ScrubProgress {
+pub enum CompactionProgress {
     /// There is nothing to do until the next compaction is durable.
     Idle,
     /// There is more to do.
     More,
-    /// There is more to do when there is no [`Hold`] any more, and no read at an older revision.
+    /// There is more to do when there is no [`CompactionGuard`] any more, and no read at an older revision.
     Paused,
 }
 
 /// Prevents the deletion of compacted rows, for a reader that needs more than one view. Hold it only for a
 /// limited time.
-pub struct Hold {
+pub struct CompactionGuard {
     inner: Arc<Inner>,
 }
 
-impl Drop for Hold {
+impl Drop for CompactionGuard {
     fn drop(&mut self) {
         self.inner.holds.fetch_sub(1, Ordering::AcqRel);
     }
@@ -114,10 +114,10 @@ pub struct HistoryGuard {
 
 /// The state of the scrub.
 #[derive(Debug, Default)]
-pub(super) struct Scrub {
+pub(super) struct PhysicalCompaction {
     /// The newest compaction of which some rows may be deleted. The history is complete from this revision on.
     deleting: Option<Revision>,
-    scrubbed: Option<Revision>,
+    finished_compaction: Option<Revision>,
     /// The compactions to scrub, oldest first, each with the previous one.
     pending: VecDeque<(Revision, Option<Revision>)>,
     hashes: BTreeMap<Revision, HashKv>,
@@ -136,25 +136,33 @@ enum Work {
     Delete(RowId),
 }
 
-impl Scrub {
+impl PhysicalCompaction {
     /// Reads the stored state of the scrub.
-    pub(super) fn load(view: &View<'_>, compact: Option<Revision>) -> Result<Self, Damage> {
-        let mut scrub = Self { scrubbed: scrubbed_in(view)?, deleting: compact, ..Self::default() };
+    pub(super) fn load(view: &View<'_>, compact: Option<Revision>) -> Result<Self, Corruption> {
+        let mut physical_compaction = Self {
+            finished_compaction: finished_compaction_in(view)?,
+            deleting: compact,
+            ..Self::default()
+        };
         for (key, stored) in view.scan_prefix(Table::Meta, META_COMPACTION) {
             let (previous, _) = parse(&key, &stored)?;
-            scrub.pending.push_back((suffix(META_COMPACTION, &key)?, previous));
+            physical_compaction.pending.push_back((suffix(META_COMPACTION, &key)?, previous));
         }
         for (key, stored) in view.scan_prefix(Table::Meta, META_HASH) {
             let revision = suffix(META_HASH, &key)?;
             let (previous, hash) = parse(&key, &stored)?;
-            let hash = hash.ok_or(Damage::Meta("compaction hash"))?;
-            scrub.hashes.insert(revision, hash_kv(revision, previous, hash));
+            let hash = hash.ok_or(Corruption::Meta("compaction hash"))?;
+            physical_compaction.hashes.insert(revision, hash_kv(revision, previous, hash));
         }
-        let newest = scrub.pending.back().map(|(revision, _)| *revision).or(scrub.scrubbed);
+        let newest = physical_compaction
+            .pending
+            .back()
+            .map(|(revision, _)| *revision)
+            .or(physical_compaction.finished_compaction);
         if newest != compact {
-            return Err(Damage::Meta("compact revision"));
+            return Err(Corruption::Meta("compact revision"));
         }
-        Ok(scrub)
+        Ok(physical_compaction)
     }
 
     /// Adds a compaction that was just applied.
@@ -164,7 +172,8 @@ impl Scrub {
 
     /// Asserts that the compactions up to the newest one, `compact`, follow each other without a gap.
     pub(super) fn check(&self, compact: Option<Revision>) {
-        let newest = self.pending.back().map(|(revision, _)| *revision).or(self.scrubbed);
+        let newest =
+            self.pending.back().map(|(revision, _)| *revision).or(self.finished_compaction);
         assert_eq!(newest, compact, "the scrub does not know the newest compaction");
         for ((before, _), (revision, previous)) in
             self.pending.iter().zip(self.pending.iter().skip(1))
@@ -204,30 +213,33 @@ impl Scrub {
 }
 
 /// Returns the last compaction whose rows are all removed in this view.
-pub(super) fn scrubbed_in(view: &View<'_>) -> Result<Option<Revision>, Damage> {
-    match view.get(Table::Meta, META_SCRUBBED) {
-        Some(stored) => Ok(parse(META_SCRUBBED, &stored)?.0),
+pub(super) fn finished_compaction_in(view: &View<'_>) -> Result<Option<Revision>, Corruption> {
+    match view.get(Table::Meta, META_FINISHED_COMPACTION) {
+        Some(stored) => Ok(parse(META_FINISHED_COMPACTION, &stored)?.0),
         None => Ok(None),
     }
 }
 
 /// Reads the last compaction whose rows are all removed from a row of `Meta`. Returns `None` if the row
 /// contains something else.
-pub(super) fn scrubbed_fact(key: &[u8], stored: &[u8]) -> Result<Option<Revision>, Damage> {
-    if key == META_SCRUBBED { Ok(parse(key, stored)?.0) } else { Ok(None) }
+pub(super) fn finished_compaction_fact(
+    key: &[u8],
+    stored: &[u8],
+) -> Result<Option<Revision>, Corruption> {
+    if key == META_FINISHED_COMPACTION { Ok(parse(key, stored)?.0) } else { Ok(None) }
 }
 
 /// Reads a compaction whose rows are not all removed from a row of `Meta`. Returns `None` if the row contains
 /// something else.
-pub(super) fn pending_fact(key: &[u8]) -> Result<Option<Revision>, Damage> {
+pub(super) fn pending_fact(key: &[u8]) -> Result<Option<Revision>, Corruption> {
     key.starts_with(META_COMPACTION).then(|| suffix(META_COMPACTION, key)).transpose()
 }
 
 impl Store {
     /// Prevents the deletion of compacted rows until the result is dropped.
-    pub fn hold_scrub(&self) -> Hold {
+    pub fn hold_compaction(&self) -> CompactionGuard {
         self.inner.holds.fetch_add(1, Ordering::AcqRel);
-        Hold { inner: self.inner.clone() }
+        CompactionGuard { inner: self.inner.clone() }
     }
 
     /// Keeps the rows that are visible at a revision until the result is dropped. The caller makes sure that the
@@ -239,29 +251,30 @@ impl Store {
     /// Keeps the history from a revision on until the result is dropped. Returns `None` if some of it may be deleted already.
     pub fn guard_history(&self, from: Revision) -> Option<HistoryGuard> {
         // NB: The lock keeps the deletion from beginning between the check and the reading.
-        let scrub = self.inner.scrub();
-        (scrub.deleting <= Some(from)).then(|| HistoryGuard { _reading: self.reading(from) })
+        let physical_compaction = self.inner.physical_compaction();
+        (physical_compaction.deleting <= Some(from))
+            .then(|| HistoryGuard { _reading: self.reading(from) })
     }
 
     /// Returns the hashes of the latest compactions, as far as they are computed. The newest one comes first.
     pub fn compaction_hashes(&self) -> Vec<HashKv> {
-        self.inner.scrub().hashes.values().rev().copied().collect()
+        self.inner.physical_compaction().hashes.values().rev().copied().collect()
     }
 
     /// Tells whether there is a compaction whose rows are not all removed.
-    pub fn scrub_pending(&self) -> bool {
-        !self.inner.scrub().pending.is_empty()
+    pub fn compaction_pending(&self) -> bool {
+        !self.inner.physical_compaction().pending.is_empty()
     }
 
     /// Returns the last compaction whose rows are all removed. A client that asked for a physical compaction
     /// waits for it, but not for the readers of these rows.
-    pub fn scrubbed(&self) -> Option<Revision> {
-        self.inner.scrub().scrubbed
+    pub fn finished_compaction(&self) -> Option<Revision> {
+        self.inner.physical_compaction().finished_compaction
     }
 
     /// Tells whether somebody still reads rows that the current compaction removes.
-    pub fn scrub_is_held(&self) -> bool {
-        let target = self.inner.scrub().pending.front().map(|(target, _)| *target);
+    pub fn compaction_is_held(&self) -> bool {
+        let target = self.inner.physical_compaction().pending.front().map(|(target, _)| *target);
         target.is_some_and(|target| self.is_held(target))
     }
 
@@ -272,35 +285,35 @@ impl Store {
 
     /// Returns the number of rows that the scrub has removed since the last call.
     pub fn take_removed(&self) -> u64 {
-        std::mem::take(&mut self.inner.scrub().removed)
+        std::mem::take(&mut self.inner.physical_compaction().removed)
     }
 
     /// Does one step of the scrub in a maintenance transaction on the storage worker. It reads about `rows_max`
     /// rows and deletes at most twice as many.
     ///
     /// If a row is damaged. The member must stop then.
-    pub fn scrub_step(
+    pub fn compaction_step(
         &self,
         txn: &mut WriteTxn<'_>,
         rows_max: usize,
-    ) -> Result<ScrubProgress, Damage> {
+    ) -> Result<CompactionProgress, Corruption> {
         // NB: Take this lock before the lock of the scrub, in the same order as a commit.
         let present = Present::of(&self.inner.published());
         let (target, previous, work) = {
-            let mut scrub = self.inner.scrub();
-            let Some(&(target, previous)) = scrub.pending.front() else {
-                return Ok(ScrubProgress::Idle);
+            let mut physical_compaction = self.inner.physical_compaction();
+            let Some(&(target, previous)) = physical_compaction.pending.front() else {
+                return Ok(CompactionProgress::Idle);
             };
             if !is_durable(txn, target) {
-                return Ok(ScrubProgress::Idle);
+                return Ok(CompactionProgress::Idle);
             }
-            let work = scrub.work.take().filter(|_| !buggify!("scrub_begins_again"));
+            let work = physical_compaction.work.take().filter(|_| !buggify!("scrub_begins_again"));
             let work = work.unwrap_or_else(|| {
                 // NB: Only count durable compactions. Otherwise, a crash could undo the latest compaction. This
                 // one would then need a hash again, although half of its rows are deleted.
-                let later = scrub.pending.get(HASHES_MAX);
+                let later = physical_compaction.pending.get(HASHES_MAX);
                 let forgotten = later.is_some_and(|(later, _)| is_durable(txn, *later));
-                if forgotten || scrub.hashes.contains_key(&target) {
+                if forgotten || physical_compaction.hashes.contains_key(&target) {
                     // Also read the rows of the previous compaction's own revision again, because they still
                     // exist.
                     Work::Delete(RowId::new(previous.unwrap_or_default(), 0))
@@ -325,31 +338,31 @@ impl Store {
         mut rows: Box<Rows>,
         previous: Option<Revision>,
         rows_max: usize,
-    ) -> Result<ScrubProgress, Damage> {
+    ) -> Result<CompactionProgress, Corruption> {
         let through = rows.step(&self.inner, rows_max)?;
-        let mut scrub = self.inner.scrub();
+        let mut physical_compaction = self.inner.physical_compaction();
         if !through {
-            scrub.work = Some(Work::Hash(rows));
-            return Ok(ScrubProgress::More);
+            physical_compaction.work = Some(Work::Hash(rows));
+            return Ok(CompactionProgress::More);
         }
         let hash = rows.hash();
         let revision = Revision(hash.hash_revision);
         let key = meta_key(META_HASH, revision);
         txn.put(Table::Meta, &key, &value(&key, previous, Some(hash.hash)));
-        scrub.hashes.insert(revision, hash);
-        while scrub.hashes.len() > HASHES_MAX {
-            let (old, _) = scrub.hashes.pop_first().expect("there are more than ten");
+        physical_compaction.hashes.insert(revision, hash);
+        while physical_compaction.hashes.len() > HASHES_MAX {
+            let (old, _) = physical_compaction.hashes.pop_first().expect("there are more than ten");
             txn.delete(Table::Meta, &meta_key(META_HASH, old));
         }
-        scrub.work = Some(Work::Delete(RowId::new(previous.unwrap_or_default(), 0)));
-        drop(scrub);
+        physical_compaction.work = Some(Work::Delete(RowId::new(previous.unwrap_or_default(), 0)));
+        drop(physical_compaction);
         tracing::info!(
             hash = hash.hash,
             revision = hash.hash_revision,
             "compact-revision" = hash.compact_revision,
             "storing new hash"
         );
-        Ok(ScrubProgress::More)
+        Ok(CompactionProgress::More)
     }
 
     fn step_delete(
@@ -358,14 +371,14 @@ impl Store {
         target: Revision,
         mut next: RowId,
         rows_max: usize,
-    ) -> Result<ScrubProgress, Damage> {
-        let mut scrub = self.inner.scrub();
+    ) -> Result<CompactionProgress, Corruption> {
+        let mut physical_compaction = self.inner.physical_compaction();
         if self.is_held(target) || buggify!("scrub_is_held") {
-            scrub.work = Some(Work::Delete(next));
-            return Ok(ScrubProgress::Paused);
+            physical_compaction.work = Some(Work::Delete(next));
+            return Ok(CompactionProgress::Paused);
         }
-        scrub.deleting = scrub.deleting.max(Some(target));
-        drop(scrub);
+        physical_compaction.deleting = physical_compaction.deleting.max(Some(target));
+        drop(physical_compaction);
         let mut rows = Vec::new();
         let mut keys = Vec::new();
         let mut seen = 0;
@@ -374,7 +387,7 @@ impl Store {
         for (key, stored) in
             txn.scan(Table::Rows, Bound::Included(&from), Bound::Excluded(&to)).take(rows_max)
         {
-            let id = codec::parse_row_key(key).ok_or(Damage::Meta("row key"))?;
+            let id = codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))?;
             let row = decode_row(id, stored)?;
             if let Some(prev) = row.prev
                 && prev.main < target
@@ -382,7 +395,7 @@ impl Store {
                 rows.push(prev);
             }
             if row.tombstone && id.main < target {
-                let body = Body::parse(row.body).ok_or(Damage::Row(id))?;
+                let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
                 keys.push((Bytes::copy_from_slice(body.key), id));
                 rows.push(id);
             }
@@ -399,35 +412,39 @@ impl Store {
             let newest = match txn.get(Table::Keys, &key) {
                 None => continue,
                 Some(stored) => {
-                    KeyState::decode(&key, stored).ok_or_else(|| Damage::Key(key.clone()))?.id
+                    KeyState::decode(&key, stored).ok_or_else(|| Corruption::Key(key.clone()))?.id
                 }
             };
             if newest == id {
                 txn.delete(Table::Keys, &key);
             }
         }
-        let mut scrub = self.inner.scrub();
-        scrub.removed += removed;
-        scrub.removed_now += removed;
+        let mut physical_compaction = self.inner.physical_compaction();
+        physical_compaction.removed += removed;
+        physical_compaction.removed_now += removed;
         if seen == rows_max {
-            scrub.work = Some(Work::Delete(next));
-            return Ok(ScrubProgress::More);
+            physical_compaction.work = Some(Work::Delete(next));
+            return Ok(CompactionProgress::More);
         }
-        txn.put(Table::Meta, META_SCRUBBED, &value(META_SCRUBBED, Some(target), None));
+        txn.put(
+            Table::Meta,
+            META_FINISHED_COMPACTION,
+            &value(META_FINISHED_COMPACTION, Some(target), None),
+        );
         txn.delete(Table::Meta, &meta_key(META_COMPACTION, target));
-        let front = scrub.pending.pop_front();
+        let front = physical_compaction.pending.pop_front();
         assert!(front.is_some_and(|(front, _)| front == target), "scrubs out of order");
-        scrub.scrubbed = Some(target);
-        scrub.sweep = true;
-        let is_last = scrub.pending.is_empty();
-        let removed = std::mem::take(&mut scrub.removed_now);
-        drop(scrub);
+        physical_compaction.finished_compaction = Some(target);
+        physical_compaction.sweep = true;
+        let is_last = physical_compaction.pending.is_empty();
+        let removed = std::mem::take(&mut physical_compaction.removed_now);
+        drop(physical_compaction);
         tracing::info!(
             "compact-revision" = target.0,
             "number-of-keys-compacted" = removed,
             "finished scheduled compaction"
         );
-        Ok(if is_last { ScrubProgress::Idle } else { ScrubProgress::More })
+        Ok(if is_last { CompactionProgress::Idle } else { CompactionProgress::More })
     }
 }
 
@@ -444,8 +461,12 @@ pub(super) fn compaction_write(revision: Revision, previous: Option<Revision>) -
 }
 
 /// Notes the last compaction whose rows are all gone, in a store that was compacted elsewhere.
-pub(super) fn scrubbed_write(revision: Revision) -> Write {
-    Write::put(Table::Meta, META_SCRUBBED, value(META_SCRUBBED, Some(revision), None))
+pub(super) fn finished_compaction_write(revision: Revision) -> Write {
+    Write::put(
+        Table::Meta,
+        META_FINISHED_COMPACTION,
+        value(META_FINISHED_COMPACTION, Some(revision), None),
+    )
 }
 
 fn hash_kv(revision: Revision, previous: Option<Revision>, hash: u32) -> HashKv {
@@ -458,10 +479,10 @@ fn meta_key(prefix: &[u8], revision: Revision) -> Vec<u8> {
     [prefix, &revision.to_be_bytes()].concat()
 }
 
-fn suffix(prefix: &[u8], key: &[u8]) -> Result<Revision, Damage> {
+fn suffix(prefix: &[u8], key: &[u8]) -> Result<Revision, Corruption> {
     let number = key.strip_prefix(prefix).and_then(|rest| rest.try_into().ok());
     let number = number.map(u64::from_be_bytes).and_then(|number| i64::try_from(number).ok());
-    number.map(Revision).ok_or(Damage::Meta("compaction"))
+    number.map(Revision).ok_or(Corruption::Meta("compaction"))
 }
 
 fn value(key: &[u8], revision: Option<Revision>, hash: Option<u32>) -> Bytes {
@@ -471,8 +492,8 @@ fn value(key: &[u8], revision: Option<Revision>, hash: Option<u32>) -> Bytes {
     codec::encode_fact(key, &parts.concat())
 }
 
-fn parse(key: &[u8], stored: &[u8]) -> Result<(Option<Revision>, Option<u32>), Damage> {
-    let damaged = || Damage::Meta("compaction");
+fn parse(key: &[u8], stored: &[u8]) -> Result<(Option<Revision>, Option<u32>), Corruption> {
+    let damaged = || Corruption::Meta("compaction");
     let fact = codec::decode_fact(key, stored).ok_or_else(damaged)?;
     let (revision, hash) = fact.split_first_chunk::<8>().ok_or_else(damaged)?;
     let revision = i64::from_be_bytes(*revision);

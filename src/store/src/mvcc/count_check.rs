@@ -3,10 +3,10 @@
 //! If LMDB loses a key because of a damaged page, the table itself does not show it. But `counts.rs` knows how
 //! many keys exist between two fences. When a walk has passed a whole bucket, it must have found as many
 //! existing keys as are counted. This holds for any revision that the walk reads, because the newest states are
-//! counted. Otherwise, it is [`Damage`], and the result of the walk is not used.
+//! counted. Otherwise, it is [`Corruption`], and the result of the walk is not used.
 //!
 //! Invariants
-//! - A [`Ledger`] belongs to the same moment as the view of the walk (see `store.rs`), and to the same bounds.
+//! - A [`CountCheck`] belongs to the same moment as the view of the walk (see `store.rs`), and to the same bounds.
 //! - A bucket is checked only when the walk has passed all of it. So the buckets at the ends of a range are not
 //!   checked, and neither is the bucket in which a limit ends the walk.
 //!
@@ -15,11 +15,11 @@
 
 use bytes::Bytes;
 
-use super::read_view::{Damage, Way};
+use super::read_view::{Corruption, Direction};
 
 /// Some consecutive buckets in the order of a walk.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct CountCheck {
     /// The start of each bucket in the direction of the walk, and the end of the last bucket, unless it is the
     /// last of all.
     pub bounds: Vec<Bytes>,
@@ -31,48 +31,48 @@ pub(super) struct Ledger {
 
 /// The running comparison of a walk with a ledger.
 pub(super) struct Audit<'l> {
-    ledger: Option<&'l Ledger>,
-    way: Way,
+    count_check: Option<&'l CountCheck>,
+    way: Direction,
     /// The index of the next bound that the walk will pass. The current bucket is before it.
     at: usize,
     found: u32,
 }
 
 impl<'l> Audit<'l> {
-    pub(super) fn new(ledger: Option<&'l Ledger>, way: Way) -> Self {
-        let ledger = ledger.filter(|ledger| !ledger.lives.is_empty());
-        Self { ledger, way, at: usize::from(ledger.is_some_and(|l| l.begun)), found: 0 }
+    pub(super) fn new(count_check: Option<&'l CountCheck>, way: Direction) -> Self {
+        let count_check = count_check.filter(|count_check| !count_check.lives.is_empty());
+        Self { count_check, way, at: usize::from(count_check.is_some_and(|l| l.begun)), found: 0 }
     }
 
     /// Handles the next key of the walk.
     #[inline]
-    pub(super) fn see(&mut self, key: &[u8], lives: bool) -> Result<(), Damage> {
-        let Some(ledger) = self.ledger else { return Ok(()) };
-        while let Some(bound) = ledger.bounds.get(self.at)
-            && (key < &bound[..]) == (self.way == Way::Down)
+    pub(super) fn see(&mut self, key: &[u8], lives: bool) -> Result<(), Corruption> {
+        let Some(count_check) = self.count_check else { return Ok(()) };
+        while let Some(bound) = count_check.bounds.get(self.at)
+            && (key < &bound[..]) == (self.way == Direction::Down)
         {
-            self.pass(ledger)?;
+            self.pass(count_check)?;
         }
         self.found += u32::from(lives);
         Ok(())
     }
 
     /// Handles the end of the walk.
-    pub(super) fn end(&mut self) -> Result<(), Damage> {
-        let Some(ledger) = self.ledger else { return Ok(()) };
-        while self.at <= ledger.lives.len() {
-            self.pass(ledger)?;
+    pub(super) fn end(&mut self) -> Result<(), Corruption> {
+        let Some(count_check) = self.count_check else { return Ok(()) };
+        while self.at <= count_check.lives.len() {
+            self.pass(count_check)?;
         }
         Ok(())
     }
 
-    fn pass(&mut self, ledger: &Ledger) -> Result<(), Damage> {
+    fn pass(&mut self, count_check: &CountCheck) -> Result<(), Corruption> {
         if let Some(stretch) = self.at.checked_sub(1)
-            && let Some(counted) = ledger.lives.get(stretch)
+            && let Some(counted) = count_check.lives.get(stretch)
             && *counted != self.found
         {
             let (found, counted) = (i64::from(self.found), u64::from(*counted));
-            return Err(Damage::Live { found, counted });
+            return Err(Corruption::Live { found, counted });
         }
         self.at += 1;
         self.found = 0;
@@ -89,22 +89,22 @@ mod tests {
 
     /// Walks the keys 00 to 99 without those in `lost`.
     fn walk(
-        way: Way,
+        way: Direction,
         from: u32,
         to: u32,
         lost: &[u32],
         stop_at: Option<u32>,
-    ) -> Result<(), Damage> {
+    ) -> Result<(), Corruption> {
         let name = |n: u32| format!("{n:02}").into_bytes();
         let fences = (0..10).map(|n| (if n == 0 { vec![] } else { name(n * 10) }, 10));
         let counts = Counts::load(fences.map(|(fence, live)| (fence.into(), live)));
         let (first, last) = (name(from), name(to));
         let lower = if from == 0 { Bound::Unbounded } else { Bound::Included(&first[..]) };
         let upper = if to > 99 { Bound::Unbounded } else { Bound::Excluded(&last[..]) };
-        let ledger = counts.ledger(lower, upper, way, usize::MAX);
-        let mut audit = Audit::new(Some(&ledger), way);
+        let count_check = counts.count_check(lower, upper, way, usize::MAX);
+        let mut audit = Audit::new(Some(&count_check), way);
         let mut keys: Vec<u32> = (from..to.min(100)).filter(|n| !lost.contains(n)).collect();
-        if way == Way::Down {
+        if way == Direction::Down {
             keys.reverse();
         }
         for key in keys {
@@ -118,8 +118,8 @@ mod tests {
 
     #[test]
     fn a_walk_that_misses_a_key_between_two_fences_is_damage() {
-        let missed = Err(Damage::Live { found: 9, counted: 10 });
-        for way in [Way::Up, Way::Down] {
+        let missed = Err(Corruption::Live { found: 9, counted: 10 });
+        for way in [Direction::Up, Direction::Down] {
             for (from, to) in [(0, 100), (10, 90), (15, 85), (0, 95), (35, 100), (9, 21)] {
                 assert_eq!(walk(way, from, to, &[], None), Ok(()), "{way:?} {from} {to}");
             }
@@ -132,13 +132,17 @@ mod tests {
             assert_eq!(walk(way, 15, 85, &[19, 80], None), Ok(()));
             assert_eq!(walk(way, 12, 18, &[13], None), Ok(()));
             let whole: Vec<u32> = (30..40).collect();
-            let none = Err(Damage::Live { found: 0, counted: 10 });
+            let none = Err(Corruption::Live { found: 0, counted: 10 });
             assert_eq!(walk(way, 0, 100, &whole, None), none);
             assert_eq!(walk(way, 30, 40, &whole, None), none);
         }
-        assert_eq!(walk(Way::Up, 0, 100, &[55], Some(59)), Ok(()), "it stopped before the fence");
-        assert_eq!(walk(Way::Up, 0, 100, &[55], Some(60)), missed);
-        assert_eq!(walk(Way::Down, 0, 100, &[55], Some(50)), Ok(()), "as above");
-        assert_eq!(walk(Way::Down, 0, 100, &[55], Some(49)), missed);
+        assert_eq!(
+            walk(Direction::Up, 0, 100, &[55], Some(59)),
+            Ok(()),
+            "it stopped before the fence"
+        );
+        assert_eq!(walk(Direction::Up, 0, 100, &[55], Some(60)), missed);
+        assert_eq!(walk(Direction::Down, 0, 100, &[55], Some(50)), Ok(()), "as above");
+        assert_eq!(walk(Direction::Down, 0, 100, &[55], Some(49)), missed);
     }
 }

@@ -13,10 +13,10 @@ use mainstay_types::Revision;
 
 use super::codec::{self, Body};
 use super::counts::Plan;
-use super::read::{Overtaking, Stop};
-use super::read_view::{ALL_ROWS, Damage, Frame, Unbroken, decode_row, span};
+use super::read::{OnCompaction, Stop};
+use super::read_view::{ALL_ROWS, Corruption, GapCheck, ReadView, decode_row, span};
 use super::recent::Since;
-use super::scan::{BATCH_BYTES, BATCH_KEYS, Gather};
+use super::scan::{BATCH_BYTES, BATCH_KEYS, Scan};
 use super::store::Store;
 use crate::command::{KeyRange, Range, RowId};
 use crate::storage::Table;
@@ -30,10 +30,10 @@ pub(super) struct Counting {
 
 impl Counting {
     /// Returns the current count. The frame must belong to the same moment as the plan.
-    pub(super) fn now(&self, frame: &Frame<'_, '_>) -> Result<u64, Damage> {
+    pub(super) fn now(&self, read_view: &ReadView<'_, '_>) -> Result<u64, Corruption> {
         let mut count = self.plan.whole;
         for (start, end) in &self.plan.edges {
-            count += frame.count(&span(start.clone(), end.clone()))?;
+            count += read_view.count(&span(start.clone(), end.clone()))?;
         }
         Ok(count)
     }
@@ -46,7 +46,7 @@ pub(super) enum Count {
     /// Reads the rows that are too old for [`Since`].
     Rows(Rows),
     /// Walks over the keys.
-    Walk(Box<(Range, Gather)>),
+    Walk(Box<(Range, Scan)>),
 }
 
 /// The rows above one revision up to another one.
@@ -58,7 +58,7 @@ pub(super) struct Rows {
     after: Revision,
     last: Revision,
     next: RowId,
-    unbroken: Unbroken,
+    unbroken: GapCheck,
 }
 
 fn before(now: u64, gained: i64) -> u64 {
@@ -81,15 +81,15 @@ impl Count {
             after: at,
             last: since.after,
             next: RowId::new(at.next(), 0),
-            unbroken: Unbroken::above(at),
+            unbroken: GapCheck::above(at),
         })
     }
 
     /// Starts to count with a walk, which sees this many rows of its revision.
     pub(super) fn walk(range: &KeyRange, rows: u32) -> Self {
         let request = Range { keys_only: true, ..Range::newest(range.clone()) };
-        let gather = Gather::counting(&request, rows);
-        Self::Walk(Box::new((request, gather)))
+        let scan = Scan::counting(&request, rows);
+        Self::Walk(Box::new((request, scan)))
     }
 
     /// Does a part of the work in one view. Returns the count when it is complete.
@@ -98,20 +98,20 @@ impl Count {
         store: &Store,
         range: &KeyRange,
         at: Revision,
-        overtaking: Overtaking,
+        on_compaction: OnCompaction,
     ) -> Result<Option<u64>, Stop> {
         match self {
             Self::Done(count) => return Ok(Some(*count)),
             Self::Rows(rows) => {
-                if rows.step(store, range, overtaking)? {
+                if rows.step(store, range, on_compaction)? {
                     *self = Self::Done(before(rows.now, rows.gained));
                 }
             }
             Self::Walk(walk) => {
-                let (request, gather) = &mut **walk;
-                store.next_step(request, gather, at, BATCH_BYTES, overtaking)?;
-                if gather.done {
-                    *self = Self::Done(gather.seen);
+                let (request, scan) = &mut **walk;
+                store.next_step(request, scan, at, BATCH_BYTES, on_compaction)?;
+                if scan.done {
+                    *self = Self::Done(scan.seen);
                 }
             }
         }
@@ -125,19 +125,19 @@ impl Rows {
         &mut self,
         store: &Store,
         range: &KeyRange,
-        overtaking: Overtaking,
+        on_compaction: OnCompaction,
     ) -> Result<bool, Stop> {
         let entered = store.enter();
-        overtaking.check(self.after, entered.compact)?;
+        on_compaction.check(self.after, entered.compact)?;
         let mut seen = 0;
         let (from, to) =
             (codec::row_key(self.next), codec::row_key(RowId::new(self.last.next(), 0)));
         let rows = entered.view.scan(Table::Rows, Bound::Included(&from), Bound::Excluded(&to));
         for (key, stored) in rows.take(BATCH_KEYS) {
-            let id = codec::parse_row_key(&key).ok_or(Damage::Meta("row key"))?;
+            let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
             let row = decode_row(id, &stored)?;
             self.unbroken.see(id)?;
-            let body = Body::parse(row.body).ok_or(Damage::Row(id))?;
+            let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
             if range.contains(body.key) {
                 self.gained += match (row.tombstone, body.version) {
                     (true, _) => -1,

@@ -26,8 +26,8 @@ use std::sync::{Mutex, MutexGuard};
 use bytes::Bytes;
 use mainstay_runtime::buggify;
 
-use super::count_check::Ledger;
-use super::read_view::Way;
+use super::count_check::CountCheck;
+use super::read_view::Direction;
 use crate::command::RangeEnd;
 
 /// A bucket is split if it has more keys than this, including dead ones.
@@ -45,7 +45,7 @@ const KEYS_PER_SPLIT: usize = 16;
 
 /// The most buckets whose keys one batch of a walk must find. The next ones are not verified, because they have few
 /// keys, or only dead ones.
-const LEDGER_BUCKETS_MAX: usize = 256;
+const COUNT_CHECK_BUCKETS_MAX: usize = 256;
 
 /// A group with this many buckets is split.
 const GROUP_BUCKETS_MAX: usize = 512;
@@ -57,7 +57,7 @@ pub(super) struct Counts {
     total: u64,
     sizes: Sizes,
     /// This needs a lock, because the writer changes it while readers use the counts.
-    chores: Mutex<Chores>,
+    chores: Mutex<PendingFences>,
 }
 
 /// The size limits of buckets and groups. They never affect an answer.
@@ -85,7 +85,7 @@ impl Sizes {
 
 /// The work on the fences that the writer still has to do.
 #[derive(Debug, Default)]
-struct Chores {
+struct PendingFences {
     /// The fences of buckets that may be too large.
     large: BTreeSet<Bytes>,
     /// The fence of the last bucket that was split. The next one comes from behind it, so that every bucket has its turn.
@@ -157,7 +157,7 @@ impl Counts {
             }
             _ => groups.push(Group { live: u64::from(bucket.live), buckets: vec![bucket] }),
         };
-        let mut chores = Chores::default();
+        let mut chores = PendingFences::default();
         for (fence, live) in stored {
             if usize::try_from(live).is_ok_and(|live| live > sizes.bucket) {
                 chores.large.insert(fence.clone());
@@ -245,14 +245,14 @@ impl Counts {
 
     /// Returns the number of keys in each bucket that a walk between two bounds must find. It stops when the
     /// sum reaches `keys_max`, because the walk ends there.
-    pub(super) fn ledger(
+    pub(super) fn count_check(
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        way: Way,
+        way: Direction,
         keys_max: usize,
-    ) -> Ledger {
-        let mut ledger = Ledger::default();
+    ) -> CountCheck {
+        let mut count_check = CountCheck::default();
         // The first bucket that begins within the range, and the bucket that contains the end of the range.
         let first = match from {
             // No key is empty, and `"\0"` is the first possible key.
@@ -264,45 +264,47 @@ impl Counts {
             Bound::Unbounded => None,
             Bound::Included(key) | Bound::Excluded(key) => Some(self.locate(key)),
         };
-        let Some(first) = first else { return ledger };
+        let Some(first) = first else { return count_check };
         let mut keys = 0;
-        let mut push = |ledger: &mut Ledger, bucket: &Bucket| {
-            ledger.lives.push(bucket.live);
+        let mut push = |count_check: &mut CountCheck, bucket: &Bucket| {
+            count_check.lives.push(bucket.live);
             keys += usize::try_from(bucket.live).expect("a bucket is small");
-            keys < keys_max && ledger.lives.len() < LEDGER_BUCKETS_MAX
+            keys < keys_max && count_check.lives.len() < COUNT_CHECK_BUCKETS_MAX
         };
         match way {
-            Way::Up => {
+            Direction::Up => {
                 let mut at = Some(first);
                 while let Some(here) = at.filter(|here| end.is_none_or(|end| *here < end)) {
-                    ledger.bounds.push(self.bucket(here).fence.clone());
+                    count_check.bounds.push(self.bucket(here).fence.clone());
                     at = self.after(here);
-                    if !push(&mut ledger, self.bucket(here)) {
+                    if !push(&mut count_check, self.bucket(here)) {
                         break;
                     }
                 }
-                if let Some(next) = at.filter(|_| !ledger.lives.is_empty()) {
-                    ledger.bounds.push(self.bucket(next).fence.clone());
+                if let Some(next) = at.filter(|_| !count_check.lives.is_empty()) {
+                    count_check.bounds.push(self.bucket(next).fence.clone());
                 }
             }
-            Way::Down => {
+            Direction::Down => {
                 let mut at = end;
-                ledger.begun = end.is_none();
-                ledger.bounds.push(end.map_or(Bytes::new(), |end| self.bucket(end).fence.clone()));
+                count_check.begun = end.is_none();
+                count_check
+                    .bounds
+                    .push(end.map_or(Bytes::new(), |end| self.bucket(end).fence.clone()));
                 loop {
                     at = match at {
                         Some(at) => self.before(at),
                         None => Some(self.last()),
                     };
                     let Some(here) = at.filter(|here| *here >= first) else { break };
-                    ledger.bounds.push(self.bucket(here).fence.clone());
-                    if !push(&mut ledger, self.bucket(here)) {
+                    count_check.bounds.push(self.bucket(here).fence.clone());
+                    if !push(&mut count_check, self.bucket(here)) {
                         break;
                     }
                 }
             }
         }
-        ledger
+        count_check
     }
 
     /// Returns the first bucket whose fence is greater than the key, or equal to it if `equal` is set.
@@ -545,7 +547,7 @@ impl Counts {
             .map(|bucket| (&bucket.fence, bucket.live))
     }
 
-    fn chores(&self) -> MutexGuard<'_, Chores> {
+    fn chores(&self) -> MutexGuard<'_, PendingFences> {
         self.chores.lock().expect("nobody panicked over the chores")
     }
 
@@ -690,7 +692,7 @@ mod tests {
             self.take(changes);
         }
 
-        fn scrub(&mut self) {
+        fn physical_compaction(&mut self) {
             self.keys.retain(|_, alive| *alive);
             self.counts.start_sweep();
         }
@@ -781,7 +783,7 @@ mod tests {
                         let batch = known.map(|key| (key, false)).collect();
                         world.set(&batch);
                     }
-                    6 => world.scrub(),
+                    6 => world.physical_compaction(),
                     _ => world.reload(),
                 }
                 for _ in 0..many / 8 {
@@ -807,7 +809,7 @@ mod tests {
             world.maintain();
         }
         assert_eq!(world.counts.total(), 0);
-        world.scrub();
+        world.physical_compaction();
         while world.counts.chores().sweep.is_some() {
             world.maintain();
         }

@@ -9,7 +9,7 @@ use mainstay_types::{LeaseId, Revision};
 use super::codec::{self, Body, KeyState, Row};
 use super::compaction;
 use super::hash::etcd_row_key;
-use super::read_view::Damage;
+use super::read_view::Corruption;
 use super::store::{META_COMPACT, META_KEYLESS, META_REVISION, revision_write};
 use crate::command::{KeyValue, RowId};
 use crate::storage::{Table, Write};
@@ -29,7 +29,7 @@ impl<'a> EtcdRow<'a> {
     ///
     /// # Errors
     /// If it is damaged.
-    pub fn read(key: &[u8], stored: &'a [u8]) -> Result<Self, Damage> {
+    pub fn read(key: &[u8], stored: &'a [u8]) -> Result<Self, Corruption> {
         Self::make(key, |id| super::read_view::decode_row(id, stored))
     }
 
@@ -37,8 +37,8 @@ impl<'a> EtcdRow<'a> {
     ///
     /// # Errors
     /// If its first bytes are damaged.
-    pub fn measure(key: &[u8], stored: &'a [u8]) -> Result<Self, Damage> {
-        Self::make(key, |id| Row::decode_unchecked(stored).ok_or(Damage::Row(id)))
+    pub fn measure(key: &[u8], stored: &'a [u8]) -> Result<Self, Corruption> {
+        Self::make(key, |id| Row::decode_unchecked(stored).ok_or(Corruption::Row(id)))
     }
 
     /// Returns the row without a key of a store that has one ([`StoredFacts::keyless`](super::StoredFacts::keyless)).
@@ -49,9 +49,9 @@ impl<'a> EtcdRow<'a> {
 
     fn make(
         key: &[u8],
-        row: impl FnOnce(RowId) -> Result<Row<'a>, Damage>,
-    ) -> Result<Self, Damage> {
-        let id = codec::parse_row_key(key).ok_or(Damage::Meta("row key"))?;
+        row: impl FnOnce(RowId) -> Result<Row<'a>, Corruption>,
+    ) -> Result<Self, Corruption> {
+        let id = codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))?;
         let row = row(id)?;
         let (tombstone, value) = (row.tombstone, row.body);
         Ok(Self { key: etcd_row_key(id, tombstone), tombstone, value })
@@ -65,7 +65,7 @@ impl<'a> EtcdRow<'a> {
 
 /// Why a row in etcd's form is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ForeignError {
+pub enum EtcdRowError {
     /// The message does not have the form that etcd writes.
     #[error("an unreadable revision of a key")]
     Form,
@@ -90,12 +90,12 @@ pub struct Adopted {
 /// Adds rows from etcd in ascending order. It also completes their last compaction, because etcd may have stopped in
 /// the middle of it, and our store would report the missing rows as damage.
 #[derive(Debug)]
-pub struct Adopter {
+pub struct RowImporter {
     buffer: BytesMut,
     compact: Revision,
 }
 
-impl Adopter {
+impl RowImporter {
     /// Creates an adopter for the rows of a store with this compact revision.
     pub fn new(compact: Option<Revision>) -> Self {
         Self { buffer: BytesMut::new(), compact: compact.unwrap_or_default() }
@@ -105,9 +105,9 @@ impl Adopter {
     ///
     /// # Errors
     /// If the row cannot be read.
-    pub fn key_of(value: &[u8]) -> Result<&[u8], ForeignError> {
-        let body = Body::parse(value).ok_or(ForeignError::Form)?;
-        if body.key.is_empty() { Err(ForeignError::Form) } else { Ok(body.key) }
+    pub fn key_of(value: &[u8]) -> Result<&[u8], EtcdRowError> {
+        let body = Body::parse(value).ok_or(EtcdRowError::Form)?;
+        if body.key.is_empty() { Err(EtcdRowError::Form) } else { Ok(body.key) }
     }
 
     /// Adds a row. `before` is the current entry of its key in table `Keys`.
@@ -120,24 +120,24 @@ impl Adopter {
         tombstone: bool,
         value: &Bytes,
         before: Option<&[u8]>,
-    ) -> Result<Adopted, ForeignError> {
-        let body = Body::parse(value).filter(|it| !it.key.is_empty()).ok_or(ForeignError::Form)?;
+    ) -> Result<Adopted, EtcdRowError> {
+        let body = Body::parse(value).filter(|it| !it.key.is_empty()).ok_or(EtcdRowError::Form)?;
         let before = match before {
-            Some(stored) => Some(KeyState::decode(body.key, stored).ok_or(ForeignError::Order)?),
+            Some(stored) => Some(KeyState::decode(body.key, stored).ok_or(EtcdRowError::Order)?),
             None => None,
         };
         let kv = body.to_key_value(value);
         check(id, tombstone, &kv, before.as_ref(), self.compact)?;
         let (row, _, state) =
             codec::encode_next_row(id, before.as_ref(), tombstone, &kv, &mut self.buffer);
-        // HashKV covers these bytes. So a row with another encoding is refused.
+        // HashKV covers these bytes. So a row with another encoding is rejected.
         if Row::decode_unchecked(&row).is_none_or(|row| row.body != &value[..]) {
-            return Err(ForeignError::Form);
+            return Err(EtcdRowError::Form);
         }
         let key = Bytes::copy_from_slice(&kv.key);
         let entry = state.encode(&key, &mut self.buffer);
         let mut writes = Vec::with_capacity(3);
-        // Remove the same rows as `scrub`.
+        // Remove the same rows as `physical_compaction`.
         let prev = before.as_ref().map(|state| state.id);
         if let Some(prev) = prev.filter(|prev| id.main <= self.compact && prev.main < self.compact)
         {
@@ -166,28 +166,28 @@ fn check(
     kv: &KeyValue,
     before: Option<&KeyState>,
     compact: Revision,
-) -> Result<(), ForeignError> {
+) -> Result<(), EtcdRowError> {
     if before.is_some_and(|state| state.id >= id) {
-        return Err(ForeignError::Order);
+        return Err(EtcdRowError::Order);
     }
     let alive = before.filter(|state| !state.tombstone);
     if tombstone {
         let bare = KeyValue { key: kv.key.clone(), ..KeyValue::default() };
         // Compaction may have removed the row before the tombstone.
         return match alive {
-            _ if *kv != bare => Err(ForeignError::Form),
-            None if id.main > compact => Err(ForeignError::Order),
+            _ if *kv != bare => Err(EtcdRowError::Form),
+            None if id.main > compact => Err(EtcdRowError::Order),
             _ => Ok(()),
         };
     }
     if kv.mod_revision != id.main || kv.version < 1 || kv.create_revision > id.main {
-        return Err(ForeignError::Form);
+        return Err(EtcdRowError::Form);
     }
     let follows = match alive {
         Some(state) => kv.create_revision == state.create && kv.version == state.version + 1,
         None => kv.create_revision == id.main && kv.version == 1,
     };
-    if follows || id.main <= compact { Ok(()) } else { Err(ForeignError::Order) }
+    if follows || id.main <= compact { Ok(()) } else { Err(EtcdRowError::Order) }
 }
 
 /// Returns the rows of table `Meta` for a store whose last compaction is complete. `keyless` is the revision of the row
@@ -201,7 +201,7 @@ pub fn facts(
     writes.extend(keyless.map(|keyless| revision_write(META_KEYLESS, keyless)));
     if let Some(compact) = compact {
         writes.push(revision_write(META_COMPACT, compact));
-        writes.push(compaction::scrubbed_write(compact));
+        writes.push(compaction::finished_compaction_write(compact));
     }
     writes
 }

@@ -25,7 +25,7 @@
 //! compactions did not overlap.
 //!
 //! A hash also finds missing rows. The scan continues to the newest revision, and the number of keys that exist
-//! according to the rows must be equal to the counted number (see `counts.rs`). Otherwise, it is [`Damage`].
+//! according to the rows must be equal to the counted number (see `counts.rs`). Otherwise, it is [`Corruption`].
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -33,10 +33,10 @@ use std::sync::Arc;
 use mainstay_types::Revision;
 
 use super::codec::{self, Body};
-use super::compaction::{Hold, scrubbed_in};
-use super::read_view::{Damage, Unbroken, decode_row};
+use super::compaction::{CompactionGuard, finished_compaction_in};
+use super::read_view::{Corruption, GapCheck, decode_row};
 use super::store::{Inner, Published, Store};
-use crate::command::{Refusal, RowId};
+use crate::command::{Rejection, RowId};
 use crate::storage::Table;
 
 /// The answer to HashKV.
@@ -63,8 +63,8 @@ impl Store {
     /// hashes of compactions. It reads every row. [`hash_job`](Self::hash_job) does the same in steps.
     ///
     /// # Errors
-    /// [`Refusal::FutureRevision`], [`Refusal::Compacted`], [`Refusal::Damaged`].
-    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Refusal> {
+    /// [`Rejection::FutureRevision`], [`Rejection::Compacted`], [`Rejection::Damaged`].
+    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Rejection> {
         let mut job = self.hash_job(revision)?;
         loop {
             if let Some(done) = job.advance()? {
@@ -76,9 +76,9 @@ impl Store {
     /// Starts to hash the key space at a revision. No compacted rows are removed until the job is dropped.
     ///
     /// # Errors
-    /// [`Refusal::FutureRevision`], [`Refusal::Compacted`].
-    pub fn hash_job(&self, revision: i64) -> Result<HashJob, Refusal> {
-        let hold = self.hold_scrub();
+    /// [`Rejection::FutureRevision`], [`Rejection::Compacted`].
+    pub fn hash_job(&self, revision: i64) -> Result<HashJob, Rejection> {
+        let hold = self.hold_compaction();
         let (present, remembered) = self.remembered(revision);
         // NB: 0 means the current revision, even if there was a compaction at revision 0.
         match remembered.filter(|_| revision != 0) {
@@ -91,16 +91,16 @@ impl Store {
     /// hashes with each other, so it ignores the hashes that etcd would remember.
     ///
     /// # Errors
-    /// [`Refusal::FutureRevision`], [`Refusal::Compacted`].
-    pub fn keyspace_hash_job(&self, revision: i64) -> Result<HashJob, Refusal> {
-        let hold = self.hold_scrub();
+    /// [`Rejection::FutureRevision`], [`Rejection::Compacted`].
+    pub fn keyspace_hash_job(&self, revision: i64) -> Result<HashJob, Rejection> {
+        let hold = self.hold_compaction();
         self.plain_hash_job(revision, hold)
     }
 
     /// Starts to compute the remembered hash of the compaction at exactly this revision. Returns `None` if this
     /// member does not know such a compaction, or not any more. Members compare these hashes with each other, too.
     pub fn compaction_hash_job(&self, revision: i64) -> Option<HashJob> {
-        let hold = self.hold_scrub();
+        let hold = self.hold_compaction();
         let (present, remembered) = self.remembered(revision);
         Some(self.remembered_job(remembered?, present, hold))
     }
@@ -110,10 +110,15 @@ impl Store {
     /// NB: Without the lock, a compaction could come in between that is newer than the counted keys.
     fn remembered(&self, revision: i64) -> (Present, Option<Remembered>) {
         let published = self.inner.published();
-        (Present::of(&published), self.inner.scrub().compaction_hash(revision))
+        (Present::of(&published), self.inner.physical_compaction().compaction_hash(revision))
     }
 
-    fn remembered_job(&self, remembered: Remembered, present: Present, hold: Hold) -> HashJob {
+    fn remembered_job(
+        &self,
+        remembered: Remembered,
+        present: Present,
+        hold: CompactionGuard,
+    ) -> HashJob {
         match remembered {
             Remembered::Known(hash) => HashJob::done(hash),
             Remembered::Computable { revision, previous } => {
@@ -122,7 +127,7 @@ impl Store {
         }
     }
 
-    fn plain_hash_job(&self, revision: i64, hold: Hold) -> Result<HashJob, Refusal> {
+    fn plain_hash_job(&self, revision: i64, hold: CompactionGuard) -> Result<HashJob, Rejection> {
         let published = self.inner.published();
         let (current, compact) = (published.revision, published.compact);
         let present = Present::of(&published);
@@ -134,17 +139,17 @@ impl Store {
         }
         let revision = if revision == 0 { current } else { Revision(revision) };
         if revision > current {
-            return Err(Refusal::FutureRevision);
+            return Err(Rejection::FutureRevision);
         }
         if let Some(compact) = compact
             && revision < compact
         {
-            return Err(Refusal::Compacted(compact));
+            return Err(Rejection::Compacted(compact));
         }
         Ok(self.rows_job(Rows::new(compact, revision, false, present), hold))
     }
 
-    fn rows_job(&self, rows: Rows, hold: Hold) -> HashJob {
+    fn rows_job(&self, rows: Rows, hold: CompactionGuard) -> HashJob {
         HashJob {
             state: State::Rows { rows: Box::new(rows), inner: self.inner.clone(), _hold: hold },
         }
@@ -176,7 +181,7 @@ pub struct HashJob {
 }
 
 enum State {
-    Rows { rows: Box<Rows>, inner: Arc<Inner>, _hold: Hold },
+    Rows { rows: Box<Rows>, inner: Arc<Inner>, _hold: CompactionGuard },
     Done(HashKv),
 }
 
@@ -188,16 +193,16 @@ impl HashJob {
     /// Reads the next rows, which takes a few milliseconds. Returns the hash when it is complete.
     ///
     /// # Errors
-    /// [`Refusal::Damaged`].
-    pub fn advance(&mut self) -> Result<Option<HashKv>, Refusal> {
+    /// [`Rejection::Damaged`].
+    pub fn advance(&mut self) -> Result<Option<HashKv>, Rejection> {
         self.step(mainstay_runtime::buggify!("hash_reads_each_row", 1, BATCH_ROWS))
     }
 
     /// Reads up to `rows_max` further rows. Returns the hash when it is complete.
     ///
     /// # Errors
-    /// [`Refusal::Damaged`].
-    pub fn step(&mut self, rows_max: usize) -> Result<Option<HashKv>, Refusal> {
+    /// [`Rejection::Damaged`].
+    pub fn step(&mut self, rows_max: usize) -> Result<Option<HashKv>, Rejection> {
         let hash = match &mut self.state {
             State::Done(hash) => return Ok(Some(*hash)),
             State::Rows { rows, inner, .. } => match rows.step(inner, rows_max) {
@@ -226,7 +231,7 @@ pub(super) struct Rows {
     learning: bool,
     /// Where the scan continues. `None` before the first step.
     next: Option<RowId>,
-    unbroken: Unbroken,
+    unbroken: GapCheck,
     present: Present,
     /// The number of keys that exist at `revision` according to the rows so far.
     alive: i64,
@@ -259,7 +264,7 @@ impl Rows {
             superseded: Vec::new(),
             learning: compact.is_some(),
             next: None,
-            unbroken: Unbroken::above(compact.unwrap_or_default()),
+            unbroken: GapCheck::above(compact.unwrap_or_default()),
             present,
             alive: 0,
             gained: 0,
@@ -280,15 +285,17 @@ impl Rows {
     }
 
     /// Continues the scan. Tells whether it is complete.
-    pub(super) fn step(&mut self, inner: &Inner, rows_max: usize) -> Result<bool, Damage> {
+    pub(super) fn step(&mut self, inner: &Inner, rows_max: usize) -> Result<bool, Corruption> {
         let entered = inner.enter();
-        // Rows below `scrubbed` only replace rows that are already removed. But rows of the revision `scrubbed`
-        // itself may replace each other and still exist. NB: Read `scrubbed` from the view, not from the scrub.
+        // Rows below `finished_compaction` only replace rows that are already removed. But rows of the revision `finished_compaction`
+        // itself may replace each other and still exist. NB: Read `finished_compaction` from the view, not from the scrub.
         // The scrub is ahead of the view by its uncommitted transaction, so rows that are still in the view
         // would count as removed.
         let start = match self.next {
             Some(next) => next,
-            None if self.learning => RowId::new(scrubbed_in(&entered.view)?.unwrap_or_default(), 0),
+            None if self.learning => {
+                RowId::new(finished_compaction_in(&entered.view)?.unwrap_or_default(), 0)
+            }
             None => RowId::new(Revision(0), 0),
         };
         let mut next = start;
@@ -298,7 +305,7 @@ impl Rows {
         let rows = entered.view.scan(Table::Rows, Bound::Included(&from), Bound::Excluded(&to));
         let mut seen = 0;
         for (key, stored) in rows.take(rows_max) {
-            let id = codec::parse_row_key(&key).ok_or(Damage::Meta("row key"))?;
+            let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
             let row = decode_row(id, &stored)?;
             self.unbroken.see(id)?;
             self.pass_keyless(inner, next, Some(id));
@@ -322,10 +329,10 @@ impl Rows {
             let found = self.alive + self.gained;
             return match u64::try_from(found) {
                 Ok(found) if found == self.present.live => Ok(true),
-                _ => Err(Damage::Live { found, counted: self.present.live }),
+                _ => Err(Corruption::Live { found, counted: self.present.live }),
             };
         }
-        self.unbroken = Unbroken::above(self.compact.unwrap_or_default());
+        self.unbroken = GapCheck::above(self.compact.unwrap_or_default());
         self.gone.sort_unstable();
         self.superseded.sort_unstable();
         self.learning = false;
@@ -343,7 +350,7 @@ impl Rows {
         }
     }
 
-    fn feed(&mut self, id: RowId, row: &codec::Row<'_>) -> Result<(), Damage> {
+    fn feed(&mut self, id: RowId, row: &codec::Row<'_>) -> Result<(), Corruption> {
         let mut keep = true;
         if self.compact.is_some_and(|compact| id.main <= compact) {
             if row.tombstone || self.gone.binary_search(&id).is_ok() {
@@ -382,11 +389,11 @@ impl Rows {
 }
 
 /// Returns how a row changes the number of existing keys.
-fn change_of(id: RowId, row: &codec::Row<'_>) -> Result<i64, Damage> {
+fn change_of(id: RowId, row: &codec::Row<'_>) -> Result<i64, Corruption> {
     if row.tombstone {
         return Ok(-1);
     }
-    let version = Body::parse(row.body).ok_or(Damage::Row(id))?.version;
+    let version = Body::parse(row.body).ok_or(Corruption::Row(id))?.version;
     Ok(i64::from(version == 1))
 }
 

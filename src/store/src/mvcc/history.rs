@@ -9,7 +9,7 @@
 //! - Above the compact revision, each revision has rows, and their sub numbers have no gap. Otherwise, the
 //!   store is damaged. At the compact revision itself, all rows still exist. Each of them is either the newest
 //!   of its key, or a tombstone. Tombstones stay until the next compaction for this reason.
-//! - The compact revision comes from the view of the batch. So a start below it is always refused, and a later
+//! - The compact revision comes from the view of the batch. So a start below it is always rejected, and a later
 //!   compaction cannot remove rows while the batch is read. Only [`Store::retained_history`] reads below it, under a guard.
 
 use std::ops::Bound;
@@ -17,9 +17,9 @@ use std::ops::Bound;
 use mainstay_types::Revision;
 
 use super::codec::{self, Body};
-use super::read_view::{Copier, Damage, Frame, decode_row};
+use super::read_view::{Copier, Corruption, ReadView, decode_row};
 use super::store::Store;
-use crate::command::{Event, KeyValue, Refusal, RowId};
+use crate::command::{Event, KeyValue, Rejection, RowId};
 use crate::storage::{Data, Table};
 
 /// The size limit of one batch. A revision that begins within the limit is included completely.
@@ -52,8 +52,8 @@ impl Store {
     /// Reads the history from a revision on.
     ///
     /// # Errors
-    /// [`Refusal::Compacted`] with the compact revision if `from` is below it. [`Refusal::Damaged`].
-    pub fn history(&self, from: Revision, budget: Budget) -> Result<HistoryBatch, Refusal> {
+    /// [`Rejection::Compacted`] with the compact revision if `from` is below it. [`Rejection::Damaged`].
+    pub fn history(&self, from: Revision, budget: Budget) -> Result<HistoryBatch, Rejection> {
         self.read_history(from, budget, false)
     }
 
@@ -65,7 +65,7 @@ impl Store {
         &self,
         from: Revision,
         budget: Budget,
-    ) -> Result<HistoryBatch, Refusal> {
+    ) -> Result<HistoryBatch, Rejection> {
         let guard = self.guard_history(from);
         self.read_history(from, budget, guard.is_some())
     }
@@ -75,14 +75,14 @@ impl Store {
         from: Revision,
         budget: Budget,
         is_guarded: bool,
-    ) -> Result<HistoryBatch, Refusal> {
+    ) -> Result<HistoryBatch, Rejection> {
         let entered = self.enter();
         let upto = entered.revision;
         let compact = if is_guarded { entered.compact.min(Some(from)) } else { entered.compact };
         if let Some(compact) = compact
             && from < compact
         {
-            return Err(Refusal::Compacted(compact));
+            return Err(Rejection::Compacted(compact));
         }
         let mut batch = HistoryBatch { revisions: Vec::new(), next: from, upto };
         let start = from.max(Revision(1));
@@ -121,7 +121,7 @@ impl Store {
         }
         let last = batch.revisions.last().map(|(main, _)| *main);
         if upto > solid && last != Some(upto) {
-            return Err(self.damaged(Damage::MissingRevision(upto)));
+            return Err(self.damaged(Corruption::MissingRevision(upto)));
         }
         batch.next = upto.next();
         Ok(batch)
@@ -131,8 +131,8 @@ impl Store {
     /// then, or if that revision is compacted.
     ///
     /// # Errors
-    /// [`Refusal::Damaged`].
-    pub fn previous(&self, event: &Event) -> Result<Option<KeyValue>, Refusal> {
+    /// [`Rejection::Damaged`].
+    pub fn previous(&self, event: &Event) -> Result<Option<KeyValue>, Rejection> {
         if event.is_create() {
             return Ok(None);
         }
@@ -141,25 +141,28 @@ impl Store {
         if entered.compact.is_some_and(|compact| before < compact) {
             return Ok(None);
         }
-        let frame = entered.frame(before);
-        previous_in(&frame, event).map_err(|damage| self.damaged(damage))
+        let read_view = entered.read_view(before);
+        previous_in(&read_view, event).map_err(|damage| self.damaged(damage))
     }
 }
 
-fn previous_in(frame: &Frame<'_, '_>, event: &Event) -> Result<Option<KeyValue>, Damage> {
+fn previous_in(
+    read_view: &ReadView<'_, '_>,
+    event: &Event,
+) -> Result<Option<KeyValue>, Corruption> {
     let mut prev = event.prev();
     // The event does not create the key, so the key existed before.
     let mut lived = true;
     while let Some(id) = prev {
-        let Some(data) = frame.row_data(id) else {
-            frame.compacted_away(id, lived)?;
+        let Some(data) = read_view.row_data(id) else {
+            read_view.compacted_away(id, lived)?;
             return Ok(None);
         };
         let row = decode_row(id, data.as_slice())?;
         if id.main == event.revision() {
             // The same transaction wrote the key before. Watchers get the state before the whole transaction.
             prev = row.prev;
-            lived = row.follows_living().ok_or(Damage::Row(id))?;
+            lived = row.follows_living().ok_or(Corruption::Row(id))?;
         } else if row.tombstone {
             return Ok(None);
         } else {
@@ -170,12 +173,16 @@ fn previous_in(frame: &Frame<'_, '_>, event: &Event) -> Result<Option<KeyValue>,
 }
 
 /// Decodes a row as an event.
-fn next_event(key: &[u8], stored: Data<'_>, copier: &mut Copier) -> Result<(RowId, Event), Damage> {
-    let id = codec::parse_row_key(key).ok_or(Damage::Meta("row key"))?;
+fn next_event(
+    key: &[u8],
+    stored: Data<'_>,
+    copier: &mut Copier,
+) -> Result<(RowId, Event), Corruption> {
+    let id = codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))?;
     let row = decode_row(id, stored.as_slice())?;
     let (prev, sub) = (row.prev, id.sub);
     let event = if row.tombstone {
-        let body = Body::parse(row.body).ok_or(Damage::Row(id))?;
+        let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
         Event::Delete { key: copier.keep(body.key), revision: id.main, sub, prev }
     } else {
         Event::Put { kv: copier.key_value(id, stored)?, sub, prev }
@@ -185,7 +192,7 @@ fn next_event(key: &[u8], stored: Data<'_>, copier: &mut Copier) -> Result<(RowI
 
 /// Checks the place of the last event. Above the compact revision, revisions have no gap, and the sub numbers
 /// of their rows begin with 0 and have no gap.
-fn check_place(batch: &HistoryBatch, start: Revision, solid: Revision) -> Result<(), Damage> {
+fn check_place(batch: &HistoryBatch, start: Revision, solid: Revision) -> Result<(), Corruption> {
     let (main, events) = batch.revisions.last().expect("an event was just added");
     if *main <= solid {
         return Ok(());
@@ -195,12 +202,12 @@ fn check_place(batch: &HistoryBatch, start: Revision, solid: Revision) -> Result
         None => solid.max(start.prev().unwrap_or_default()),
     };
     if before.next() != *main && events.len() == 1 {
-        return Err(Damage::MissingRevision(before.next()));
+        return Err(Corruption::MissingRevision(before.next()));
     }
     let sub = events.last().expect("an event was just added").sub();
     let place = u32::try_from(events.len() - 1).expect("an entry has fewer changes");
     if sub != place {
-        return Err(Damage::MissingRow(RowId::new(*main, place)));
+        return Err(Corruption::MissingRow(RowId::new(*main, place)));
     }
     Ok(())
 }

@@ -7,13 +7,13 @@
 //! Compaction may have removed the beginning of a key's chain. So this index may have fewer shortcuts to old
 //! rows than the sender's index. Reads of old revisions then take more steps, but their answers are the same.
 //!
-//! The bytes are not trusted. Invalid bytes are [`Damage`], and the caller has to refuse them.
+//! The bytes are not trusted. Invalid bytes are [`Corruption`], and the caller has to reject them.
 
 use bytes::{Bytes, BytesMut};
 use mainstay_types::LeaseId;
 
 use super::codec::{self, Body, Chain, KeyState, Row};
-use super::read_view::{Damage, decode_row};
+use super::read_view::{Corruption, decode_row};
 use crate::command::RowId;
 use crate::storage::{Table, Write};
 
@@ -21,13 +21,13 @@ use crate::storage::{Table, Write};
 ///
 /// # Errors
 /// If this program cannot have written the key.
-pub fn row_id(key: &[u8]) -> Result<RowId, Damage> {
-    codec::parse_row_key(key).ok_or(Damage::Meta("row key"))
+pub fn row_id(key: &[u8]) -> Result<RowId, Corruption> {
+    codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))
 }
 
 /// A row from outside with a valid checksum. It borrows its bytes.
 #[derive(Debug)]
-pub struct ForeignRow<'a> {
+pub struct ImportedRow<'a> {
     id: RowId,
     row: Row<'a>,
     body: Body<'a>,
@@ -44,17 +44,17 @@ pub struct Indexed {
     pub lease: LeaseId,
 }
 
-impl<'a> ForeignRow<'a> {
+impl<'a> ImportedRow<'a> {
     /// Decodes a row of table `Rows`.
     ///
     /// # Errors
     /// If this program cannot have written the row.
-    pub fn read(key: &[u8], stored: &'a [u8]) -> Result<Self, Damage> {
+    pub fn read(key: &[u8], stored: &'a [u8]) -> Result<Self, Corruption> {
         let id = row_id(key)?;
         let row = decode_row(id, stored)?;
-        let body = Body::parse(row.body).ok_or(Damage::Row(id))?;
+        let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
         if body.key.is_empty() {
-            return Err(Damage::Row(id));
+            return Err(Corruption::Row(id));
         }
         Ok(Self { id, row, body })
     }
@@ -73,8 +73,8 @@ impl<'a> ForeignRow<'a> {
     ///
     /// # Errors
     /// If `before` is damaged or newer than this row.
-    pub fn index(&self, before: Option<&[u8]>) -> Result<Indexed, Damage> {
-        let damaged = || Damage::Key(Bytes::copy_from_slice(self.key()));
+    pub fn index(&self, before: Option<&[u8]>) -> Result<Indexed, Corruption> {
+        let damaged = || Corruption::Key(Bytes::copy_from_slice(self.key()));
         let before = match before {
             Some(stored) => Some(KeyState::decode(self.key(), stored).ok_or_else(damaged)?),
             None => None,
@@ -125,9 +125,9 @@ impl CountsBuilder {
     ///
     /// # Errors
     /// If the entry is damaged.
-    pub fn add(&mut self, key: &[u8], entry: &[u8]) -> Result<Option<Write>, Damage> {
-        let state =
-            KeyState::decode(key, entry).ok_or_else(|| Damage::Key(Bytes::copy_from_slice(key)))?;
+    pub fn add(&mut self, key: &[u8], entry: &[u8]) -> Result<Option<Write>, Corruption> {
+        let state = KeyState::decode(key, entry)
+            .ok_or_else(|| Corruption::Key(Bytes::copy_from_slice(key)))?;
         let full = self.keys == BUCKET_KEYS;
         let write = full.then(|| {
             let write = self.write();

@@ -1,7 +1,7 @@
 //! Decodes the stored rows of a stopped member for tools that read its tables directly. They show what is
 //! stored, not what a client would read.
 //!
-//! The bytes are not trusted, so invalid bytes are [`Damage`]. Nothing here writes, and nothing compares one
+//! The bytes are not trusted, so invalid bytes are [`Corruption`]. Nothing here writes, and nothing compares one
 //! row with another. The caller has to do that.
 
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use mainstay_types::{LeaseId, Revision};
 
 use super::codec::{self, Body, KeyState};
 use super::compaction;
-use super::read_view::{Damage, decode_row};
+use super::read_view::{Corruption, decode_row};
 use super::store::{META_COMPACT, META_KEYLESS, META_REVISION};
 use crate::command::RowId;
 
@@ -41,10 +41,10 @@ impl StoredRow {
     ///
     /// # Errors
     /// If this program cannot have written the row.
-    pub fn read(key: &[u8], stored: &[u8]) -> Result<Self, Damage> {
-        let id = codec::parse_row_key(key).ok_or(Damage::Meta("row key"))?;
+    pub fn read(key: &[u8], stored: &[u8]) -> Result<Self, Corruption> {
+        let id = codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))?;
         let row = decode_row(id, stored)?;
-        let body = Body::parse(row.body).ok_or(Damage::Row(id))?;
+        let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
         Ok(Self {
             id,
             tombstone: row.tombstone,
@@ -83,9 +83,9 @@ impl StoredKey {
     ///
     /// # Errors
     /// If this program cannot have written the entry.
-    pub fn read(key: &[u8], stored: &[u8]) -> Result<Self, Damage> {
+    pub fn read(key: &[u8], stored: &[u8]) -> Result<Self, Corruption> {
         let key = Bytes::copy_from_slice(key);
-        let state = KeyState::decode(&key, stored).ok_or_else(|| Damage::Key(key.clone()))?;
+        let state = KeyState::decode(&key, stored).ok_or_else(|| Corruption::Key(key.clone()))?;
         Ok(Self {
             key,
             id: state.id,
@@ -103,11 +103,11 @@ impl StoredKey {
 ///
 /// # Errors
 /// If this program cannot have written the row.
-pub fn stored_count(fence: &[u8], stored: &[u8]) -> Result<(Bytes, u32), Damage> {
+pub fn stored_count(fence: &[u8], stored: &[u8]) -> Result<(Bytes, u32), Corruption> {
     let begins = if fence == [0] { Bytes::new() } else { Bytes::copy_from_slice(fence) };
     match codec::decode_count(fence, stored) {
         Some(live) => Ok((begins, live)),
-        None => Err(Damage::Count(begins)),
+        None => Err(Corruption::Count(begins)),
     }
 }
 
@@ -121,7 +121,7 @@ pub struct StoredFacts {
     /// The revision of the row without a key, which etcd's tool adds for `--bump-revision`. `None` if there is none.
     pub keyless: Option<Revision>,
     /// The last compaction whose rows are all removed.
-    pub scrubbed: Option<Revision>,
+    pub finished_compaction: Option<Revision>,
     /// The compactions whose rows are not all removed yet.
     pub pending: Vec<Revision>,
 }
@@ -131,7 +131,7 @@ impl StoredFacts {
     ///
     /// # Errors
     /// If the row belongs to one of these values but cannot be decoded.
-    pub fn take(&mut self, key: &[u8], stored: &[u8]) -> Result<(), Damage> {
+    pub fn take(&mut self, key: &[u8], stored: &[u8]) -> Result<(), Corruption> {
         let place = match key {
             META_REVISION => Some(&mut self.revision),
             META_COMPACT => Some(&mut self.compact),
@@ -140,10 +140,11 @@ impl StoredFacts {
         };
         if let Some(place) = place {
             let fact = codec::decode_fact(key, stored).and_then(|fact| fact.try_into().ok());
-            let fact = fact.map(i64::from_be_bytes).ok_or(Damage::Meta("revision"))?;
+            let fact = fact.map(i64::from_be_bytes).ok_or(Corruption::Meta("revision"))?;
             *place = Some(Revision(fact));
-        } else if let Some(scrubbed) = compaction::scrubbed_fact(key, stored)? {
-            self.scrubbed = Some(scrubbed);
+        } else if let Some(finished_compaction) = compaction::finished_compaction_fact(key, stored)?
+        {
+            self.finished_compaction = Some(finished_compaction);
         } else if let Some(pending) = compaction::pending_fact(key)? {
             self.pending.push(pending);
         }

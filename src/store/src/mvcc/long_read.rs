@@ -4,11 +4,11 @@ use mainstay_runtime::buggify;
 use mainstay_types::Revision;
 
 use super::compaction::Reading;
-use super::read::{Begun, Overtaking, Stop};
+use super::read::{Begun, OnCompaction, Stop};
 use super::read_view::ALL_ROWS;
-use super::scan::Gather;
+use super::scan::Scan;
 use super::store::Store;
-use crate::command::{KeyRange, KeyValue, LongRange, Range, Refusal, Slice};
+use crate::command::{KeyRange, KeyValue, LongRange, Range, RangeChunk, Rejection};
 
 /// In a transaction, a range with more keys than this is read later.
 const LONG_KEYS: u64 = 1000;
@@ -52,7 +52,7 @@ pub struct LongRead {
     store: Store,
     request: Range,
     at: Revision,
-    /// See [`Frame::rows`](super::read_view::Frame::rows).
+    /// See [`ReadView::rows`](super::read_view::ReadView::rows).
     rows: u32,
     current: Revision,
     _reading: Reading,
@@ -82,22 +82,22 @@ impl LongRead {
         Self { begun: Some(begun), ..self }
     }
 
-    fn next(&mut self) -> Result<Slice, Stop> {
+    fn next(&mut self) -> Result<RangeChunk, Stop> {
         let Self { store, request, at, rows, .. } = self;
         if self.begun.is_none() {
             let published = store.inner.published();
-            let mut gather = Gather::new(request, sorting_bytes());
-            gather.rows = *rows;
-            self.begun = Some(store.begin(request, *at, published, gather)?);
+            let mut scan = Scan::new(request, sorting_bytes());
+            scan.rows = *rows;
+            self.begun = Some(store.begin(request, *at, published, scan)?);
         }
         let begun = self.begun.as_mut().expect("the read has begun");
-        begun.slice(store, request, *at, Overtaking::Harmless)
+        begun.next_chunk(store, request, *at, OnCompaction::Harmless)
     }
 }
 
 impl LongRange for LongRead {
-    fn slice(&mut self) -> Result<Slice, Refusal> {
-        self.next().map_err(|stop| self.store.refuse(stop))
+    fn next_chunk(&mut self) -> Result<RangeChunk, Rejection> {
+        self.next().map_err(|stop| self.store.reject(stop))
     }
 
     fn fork(&self) -> Box<dyn LongRange> {
@@ -116,6 +116,6 @@ impl Store {
         matches!(request.range, KeyRange::Span { .. })
             && !request.count_only
             && self.about(&request.range) > keys
-            && Gather::new(request, 0).may_pass(keys)
+            && Scan::new(request, 0).may_pass(keys)
     }
 }

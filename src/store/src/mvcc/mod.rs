@@ -24,12 +24,12 @@
 //! | file | content |
 //! |---|---|
 //! | `store` | the handle, the state that is published with each change set, damage |
-//! | `frame` | the keys as they were at one revision |
+//! | `read_view` | the keys as they were at one revision |
 //! | `read`, `txn`, `write` | ranges; transactions; the writes of one entry or group |
-//! | `gather`, `sorting`, `long_read` | the walk over the keys of a range; other orders; reads that pause |
-//! | `history`, `hash`, `scrub` | the history for watchers; HashKV; the removal of compacted rows |
+//! | `scan`, `sorting`, `long_read` | the walk over the keys of a range; other orders; reads that pause |
+//! | `history`, `hash`, `physical_compaction` | the history for watchers; HashKV; the removal of compacted rows |
 //! | `counts`, `recent`, `counting` | the number of keys in a range without a walk, now and at older revisions |
-//! | `ledger` | compares a walk with the counts, so that no key is missed |
+//! | `count_check` | compares a walk with the counts, so that no key is missed |
 //! | `rebuild`, `foreign` | the index for rows from a peer; rows in etcd's form, for backups |
 //! | `inspect` | decodes stored rows for tools that read the tables of a stopped member |
 //!
@@ -37,12 +37,12 @@
 //! - The current revision is stored. It cannot be derived from the newest row, because compaction may remove
 //!   that row.
 //! - All changes of one entry have the same revision. An entry without changes does not increase the revision.
-//! - A read sees one revision. It is refused if this revision is compacted, even if that happens during the
+//! - A read sees one revision. It is rejected if this revision is compacted, even if that happens during the
 //!   read.
 //! - Some data differs between members: which compacted rows are already removed, where the fences of the
 //!   counts are, and how chains are linked. This data never affects an answer, a hash or a revision.
 //! - Every row and every entry of the index has a checksum, which also covers its key. A wrong checksum is
-//!   [`Damage`]. It stops the member, and nothing is answered from the damaged data.
+//!   [`Corruption`]. It stops the member, and nothing is answered from the damaged data.
 //! - Missing data is damage too. Above the compact revision, each revision must have rows. The chain of a key
 //!   names its rows. If a read needs a row that is missing, the row must have been a tombstone that compaction
 //!   removed. A walk over keys and a hash must find as many keys as are counted. If a lookup of a single key
@@ -78,13 +78,13 @@ mod write;
 mod tests;
 
 pub use codec::last_row_key;
-pub use compaction::{HistoryGuard, Hold, ScrubProgress};
-pub use etcd_compat::{Adopter, EtcdRow, ForeignError, facts as foreign_facts};
+pub use compaction::{CompactionGuard, CompactionProgress, HistoryGuard};
+pub use etcd_compat::{EtcdRow, EtcdRowError, RowImporter, facts as etcd_facts};
 pub use hash::{HashJob, HashKv};
 pub use history::Budget;
-pub use index_builder::{CountsBuilder, ForeignRow, row_id};
+pub use index_builder::{CountsBuilder, ImportedRow, row_id};
 pub use inspect::{StoredFacts, StoredKey, StoredRow, stored_count};
 pub use read::Read;
-pub use read_view::{Damage, Unbroken};
+pub use read_view::{Corruption, GapCheck};
 pub use store::{Store, StoreError};
-pub use write::{Erased, Finished, LeaseChange, Postpone, Writer};
+pub use write::{Defer, Finished, LazyDeleted, LeaseChange, Writer};

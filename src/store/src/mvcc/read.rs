@@ -1,7 +1,7 @@
 //! Ranges: etcd's read with all its options.
 //!
 //! A read consists of *batches*. Each batch has its own short view, so a long list does not keep old pages in use. All
-//! batches read the same revision. `gather.rs` has the walk over the keys, and `counting.rs` the count. A few batches
+//! batches read the same revision. `scan.rs` has the walk over the keys, and `counting.rs` the count. A few batches
 //! are a *slice* ([`Begun::slice`]). A read with more than one batch can continue as a [`LongRead`], which pauses
 //! between its slices.
 //!
@@ -16,17 +16,17 @@ use mainstay_types::Revision;
 
 use super::counting::{Count, Counting};
 use super::long_read::{LongRead, sorting_bytes};
-use super::read_view::{ALL_ROWS, Damage, Frame};
-use super::scan::{BATCH_BYTES, BATCH_KEYS, Gather};
+use super::read_view::{ALL_ROWS, Corruption, ReadView};
+use super::scan::{BATCH_BYTES, BATCH_KEYS, Scan};
 use super::store::{Published, Store};
-use crate::command::{KeyRange, KeyValue, Range, RangeOutcome, Refusal, Slice};
+use crate::command::{KeyRange, KeyValue, Range, RangeChunk, RangeOutcome, Rejection};
 
 fn keys_in_view() -> usize {
     buggify!("read_takes_one_key", 1, BATCH_KEYS)
 }
 
 /// The number of batches in one slice of a read. They take a few milliseconds.
-const SLICE_BATCHES: usize = 8;
+const CHUNK_BATCHES: usize = 8;
 
 /// The maximum number of keys of a sorted result in one slice.
 const SORTED_KEYS: usize = 4096;
@@ -39,11 +39,11 @@ const RETRIES: usize = 16;
 pub(super) enum Stop {
     /// A compaction went beyond the revision of the read.
     Overtaken(Revision),
-    Damaged(Damage),
+    Damaged(Corruption),
 }
 
-impl From<Damage> for Stop {
-    fn from(damage: Damage) -> Self {
+impl From<Corruption> for Stop {
+    fn from(damage: Corruption) -> Self {
         Self::Damaged(damage)
     }
 }
@@ -52,9 +52,9 @@ impl Store {
     /// Reads keys at one revision.
     ///
     /// # Errors
-    /// [`Refusal::FutureRevision`], [`Refusal::Compacted`], [`Refusal::Damaged`].
-    pub fn range(&self, request: &Range) -> Result<RangeOutcome, Refusal> {
-        patiently(self.again(|| {
+    /// [`Rejection::FutureRevision`], [`Rejection::Compacted`], [`Rejection::Damaged`].
+    pub fn range(&self, request: &Range) -> Result<RangeOutcome, Rejection> {
+        blocking(self.again(|| {
             let published = self.inner.published();
             let current = published.revision;
             let at = read_at(request.revision, current, published.compact)?;
@@ -66,13 +66,13 @@ impl Store {
     /// Reads one key at the current revision.
     ///
     /// # Errors
-    /// [`Refusal::Damaged`].
+    /// [`Rejection::Damaged`].
     #[cfg(test)]
-    pub fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Refusal> {
+    pub fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Rejection> {
         let entered = self.enter();
-        let frame = entered.frame(entered.revision);
-        let found = frame.find(key).and_then(|found| match found {
-            Some(found) => frame.key_value(&found, &mut Default::default()).map(Some),
+        let read_view = entered.read_view(entered.revision);
+        let found = read_view.find(key).and_then(|found| match found {
+            Some(found) => read_view.key_value(&found, &mut Default::default()).map(Some),
             None => Ok(None),
         });
         found.map_err(|damage| self.damaged(damage))
@@ -81,57 +81,57 @@ impl Store {
     /// Counts the existing keys of a range at a revision.
     ///
     /// # Errors
-    /// [`Refusal::FutureRevision`], [`Refusal::Compacted`], [`Refusal::Damaged`].
+    /// [`Rejection::FutureRevision`], [`Rejection::Compacted`], [`Rejection::Damaged`].
     #[cfg(test)]
-    pub fn count(&self, range: &KeyRange, at: Revision) -> Result<u64, Refusal> {
+    pub fn count(&self, range: &KeyRange, at: Revision) -> Result<u64, Rejection> {
         let request = Range { count_only: true, ..Range::newest(range.clone()) };
         let published = self.inner.published();
         let at = read_at(at.0.max(1), published.revision, published.compact)?;
         let current = published.revision;
         let outcome = self.range_with(&request, at, current, published);
-        outcome.map(|outcome| outcome.count).map_err(|stop| self.refuse(stop))
+        outcome.map(|outcome| outcome.count).map_err(|stop| self.reject(stop))
     }
 
     /// Reads the next batch. The revision may have been compacted in the meantime.
     pub(super) fn next_step(
         &self,
         request: &Range,
-        gather: &mut Gather,
+        scan: &mut Scan,
         at: Revision,
         bytes_max: usize,
-        overtaking: Overtaking,
+        on_compaction: OnCompaction,
     ) -> Result<(), Stop> {
         let published = self.inner.published();
         let bytes_max = buggify!("read_takes_few_bytes", 1, bytes_max);
-        overtaking.check(at, published.compact)?;
-        let ledger = gather.ledger(request, &published.counts);
+        on_compaction.check(at, published.compact)?;
+        let count_check = scan.count_check(request, &published.counts);
         let entered = self.inner.enter_with(published);
-        let frame = Frame { ledger: Some(&ledger), ..entered.frame(at) };
-        Ok(gather.step(request, &frame, keys_in_view(), bytes_max)?)
+        let read_view = ReadView { count_check: Some(&count_check), ..entered.read_view(at) };
+        Ok(scan.step(request, &read_view, keys_in_view(), bytes_max)?)
     }
 
     /// Takes the next keys of the result. A sorted result reads them now.
     fn next_keys(
         &self,
         request: &Range,
-        gather: &mut Gather,
+        scan: &mut Scan,
         at: Revision,
-        overtaking: Overtaking,
+        on_compaction: OnCompaction,
     ) -> Result<Vec<KeyValue>, Stop> {
-        if !gather.is_sorted() {
-            return Ok(gather.take(request));
+        if !scan.is_sorted() {
+            return Ok(scan.take(request));
         }
         let published = self.inner.published();
-        overtaking.check(at, published.compact)?;
+        on_compaction.check(at, published.compact)?;
         let entered = self.inner.enter_with(published);
-        Ok(gather.read_sorted(request, &entered.frame(at), SORTED_KEYS, BATCH_BYTES)?)
+        Ok(scan.read_sorted(request, &entered.read_view(at), SORTED_KEYS, BATCH_BYTES)?)
     }
 
     /// Repeats a read of the newest revision when a compaction goes beyond it. Returns `None` after [`Retry::Elsewhere`].
     pub(super) fn again<T>(
         &self,
         mut read: impl FnMut() -> Result<T, Retry>,
-    ) -> Result<Option<T>, Refusal> {
+    ) -> Result<Option<T>, Rejection> {
         let mut tries = 0;
         loop {
             tries += 1;
@@ -139,22 +139,22 @@ impl Store {
                 Ok(found) => return Ok(Some(found)),
                 Err(Retry::Elsewhere) => return Ok(None),
                 Err(Retry::Again(_)) if tries < RETRIES => {}
-                Err(Retry::Again(refusal) | Retry::Never(refusal)) => return Err(refusal),
+                Err(Retry::Again(rejection) | Retry::Never(rejection)) => return Err(rejection),
             }
         }
     }
 
-    /// Turns a stop into a refusal, and tells whether another attempt makes sense.
+    /// Turns a stop into a rejection, and tells whether another attempt makes sense.
     pub(super) fn stopped(&self, stop: Stop, newest: bool) -> Retry {
         match stop {
-            Stop::Overtaken(compact) if newest => Retry::Again(Refusal::Compacted(compact)),
-            stop => Retry::Never(self.refuse(stop)),
+            Stop::Overtaken(compact) if newest => Retry::Again(Rejection::Compacted(compact)),
+            stop => Retry::Never(self.reject(stop)),
         }
     }
 
-    pub(super) fn refuse(&self, stop: Stop) -> Refusal {
+    pub(super) fn reject(&self, stop: Stop) -> Rejection {
         match stop {
-            Stop::Overtaken(compact) => Refusal::Compacted(compact),
+            Stop::Overtaken(compact) => Rejection::Compacted(compact),
             Stop::Damaged(damage) => self.damaged(damage),
         }
     }
@@ -163,34 +163,34 @@ impl Store {
     /// long one on a thread where it delays nobody.
     ///
     /// # Errors
-    /// [`Refusal::FutureRevision`], [`Refusal::Compacted`], [`Refusal::Damaged`].
-    pub fn read(&self, request: &Range) -> Result<Read, Refusal> {
-        patiently(self.read_at_pace(request, Pace::Patient))
+    /// [`Rejection::FutureRevision`], [`Rejection::Compacted`], [`Rejection::Damaged`].
+    pub fn read(&self, request: &Range) -> Result<Read, Rejection> {
+        blocking(self.read_at_pace(request, Pace::Blocking))
     }
 
     /// Like [`Store::read`], but returns `None` if the read would first have to complete a postponed deletion.
     ///
     /// # Errors
     /// As [`Store::read`].
-    pub fn try_read(&self, request: &Range) -> Result<Option<Read>, Refusal> {
-        self.read_at_pace(request, Pace::Prompt)
+    pub fn try_read(&self, request: &Range) -> Result<Option<Read>, Rejection> {
+        self.read_at_pace(request, Pace::NonBlocking)
     }
 
-    fn read_at_pace(&self, request: &Range, pace: Pace) -> Result<Option<Read>, Refusal> {
+    fn read_at_pace(&self, request: &Range, pace: Pace) -> Result<Option<Read>, Rejection> {
         self.again(|| {
             let published = self.inner.published();
-            pace.permits(|| self.is_postponed(&request.range))?;
+            pace.permits(|| self.is_deferred(&request.range))?;
             let current = published.revision;
             let at = read_at(request.revision, current, published.compact)?;
             let stopped = |stop| self.stopped(stop, request.revision <= 0);
-            let gather = Gather::new(request, sorting_bytes());
-            let begun = self.begin(request, at, published, gather).map_err(stopped)?;
+            let scan = Scan::new(request, sorting_bytes());
+            let begun = self.begin(request, at, published, scan).map_err(stopped)?;
             if begun.is_short(at) {
                 return self.complete(request, begun, at, current).map(Read::Done).map_err(stopped);
             }
             // NB: Check the revision again under the lock. Otherwise, its rows may already be gone.
             let published = self.inner.published();
-            Overtaking::Ends.check(at, published.compact).map_err(stopped)?;
+            OnCompaction::Ends.check(at, published.compact).map_err(stopped)?;
             let reading = self.reading(at);
             drop(published);
             let read = LongRead::new(self.clone(), request.clone(), at, current, reading);
@@ -207,7 +207,7 @@ impl Store {
         current: Revision,
         published: std::sync::RwLockReadGuard<'_, Published>,
     ) -> Result<RangeOutcome, Stop> {
-        let begun = self.begin(request, at, published, Gather::new(request, usize::MAX))?;
+        let begun = self.begin(request, at, published, Scan::new(request, usize::MAX))?;
         self.complete(request, begun, at, current)
     }
 
@@ -217,12 +217,12 @@ impl Store {
         request: &Range,
         at: Revision,
         published: std::sync::RwLockReadGuard<'_, Published>,
-        mut gather: Gather,
+        mut scan: Scan,
     ) -> Result<Begun, Stop> {
         let current = published.revision;
         assert!(at <= current, "a read at {at} begins before its revision exists: {current}");
         // The counts know only whole revisions.
-        let counts = (gather.is_limited() || request.count_only) && gather.rows == ALL_ROWS;
+        let counts = (scan.is_limited() || request.count_only) && scan.rows == ALL_ROWS;
         let mut counting = match &request.range {
             KeyRange::Span { start, end } if counts && !request.range.is_empty() => {
                 let plan = published.counts.plan(start, end);
@@ -231,25 +231,25 @@ impl Store {
             _ => None,
         };
         let walks = !request.count_only || counting.is_none();
-        let ledger = walks.then(|| gather.ledger(request, &published.counts));
+        let count_check = walks.then(|| scan.count_check(request, &published.counts));
         let entered = self.inner.enter_with(published);
         let now = entered.revision;
         if walks {
-            let frame = Frame { ledger: ledger.as_ref(), ..entered.frame(at) };
-            gather.step(request, &frame, keys_in_view(), BATCH_BYTES)?;
+            let read_view = ReadView { count_check: count_check.as_ref(), ..entered.read_view(at) };
+            scan.step(request, &read_view, keys_in_view(), BATCH_BYTES)?;
         }
-        if gather.done && !gather.full() {
+        if scan.done && !scan.full() {
             counting = None;
         }
-        gather.done |= !walks;
+        scan.done |= !walks;
         let counting = match counting {
             Some(counting) => {
-                let counted = counting.now(&entered.frame(now))?;
+                let counted = counting.now(&entered.read_view(now))?;
                 Some((counting, counted))
             }
             None => None,
         };
-        Ok(Begun { gather, counting, total: None })
+        Ok(Begun { scan, counting, total: None })
     }
 
     /// Reads the rest of a range without a pause.
@@ -260,14 +260,16 @@ impl Store {
         at: Revision,
         current: Revision,
     ) -> Result<RangeOutcome, Stop> {
-        RangeOutcome::from_slices(current, || begun.slice(self, request, at, Overtaking::Ends))
+        RangeOutcome::from_chunks(current, || {
+            begun.next_chunk(self, request, at, OnCompaction::Ends)
+        })
     }
 }
 
 /// A read after its first batch.
 #[derive(Clone)]
 pub(super) struct Begun {
-    pub gather: Gather,
+    pub scan: Scan,
     /// The data to count the whole range, and its number of keys at the moment of the first batch.
     counting: Option<(Counting, u64)>,
     /// The count of the range, and whether there are more keys than the limit. They are known when the walk has
@@ -277,50 +279,50 @@ pub(super) struct Begun {
 
 impl Begun {
     /// Reads on for a few milliseconds. All reads advance with this method. Some pause after it, and others do not.
-    pub(super) fn slice(
+    pub(super) fn next_chunk(
         &mut self,
         store: &Store,
         request: &Range,
         at: Revision,
-        overtaking: Overtaking,
-    ) -> Result<Slice, Stop> {
-        for _ in 0..buggify!("read_slice_is_short", 1, SLICE_BATCHES) {
-            if self.gather.done {
+        on_compaction: OnCompaction,
+    ) -> Result<RangeChunk, Stop> {
+        for _ in 0..buggify!("read_slice_is_short", 1, CHUNK_BATCHES) {
+            if self.scan.done {
                 break;
             }
-            store.next_step(request, &mut self.gather, at, BATCH_BYTES, overtaking)?;
+            store.next_step(request, &mut self.scan, at, BATCH_BYTES, on_compaction)?;
         }
-        if self.gather.done && self.total.is_none() {
-            self.total = Some((self.count(request, at), self.gather.has_more(request)));
+        if self.scan.done && self.total.is_none() {
+            self.total = Some((self.count(request, at), self.scan.has_more(request)));
         }
-        let kvs = store.next_keys(request, &mut self.gather, at, overtaking)?;
-        if !kvs.is_empty() || !self.gather.done || self.gather.next_round() {
-            return Ok(Slice::Keys(kvs));
+        let kvs = store.next_keys(request, &mut self.scan, at, on_compaction)?;
+        if !kvs.is_empty() || !self.scan.done || self.scan.next_round() {
+            return Ok(RangeChunk::Keys(kvs));
         }
         let (count, more) = self.total.as_mut().expect("the walk is done");
-        for _ in 0..SLICE_BATCHES {
-            if let Some(count) = count.step(store, &request.range, at, overtaking)? {
-                return Ok(Slice::End { count, more: *more });
+        for _ in 0..CHUNK_BATCHES {
+            if let Some(count) = count.step(store, &request.range, at, on_compaction)? {
+                return Ok(RangeChunk::End { count, more: *more });
             }
         }
-        Ok(Slice::Keys(Vec::new()))
+        Ok(RangeChunk::Keys(Vec::new()))
     }
 
     /// Tells whether the rest of the result only needs data in memory.
     pub(super) fn is_short(&self, at: Revision) -> bool {
         let counted = |(counting, _): &(Counting, u64)| counting.since.after <= at;
-        let is_whole = self.gather.done && !self.gather.is_partial();
+        let is_whole = self.scan.done && !self.scan.is_partial();
         is_whole && self.counting.as_ref().is_none_or(counted)
     }
 
     /// Starts to count the range when all keys of the result are read.
     fn count(&self, request: &Range, at: Revision) -> Count {
         match &self.counting {
-            Some((counting, now)) if request.count_only || self.gather.full() => {
+            Some((counting, now)) if request.count_only || self.scan.full() => {
                 Count::at(&request.range, at, &counting.since, *now)
             }
-            None if self.gather.full() => Count::walk(&request.range, self.gather.rows),
-            _ => Count::Done(self.gather.seen),
+            None if self.scan.full() => Count::walk(&request.range, self.scan.rows),
+            _ => Count::Done(self.scan.seen),
         }
     }
 }
@@ -335,8 +337,8 @@ pub enum Read {
 
 /// Whether a failed read may start again.
 pub(super) enum Retry {
-    Again(Refusal),
-    Never(Refusal),
+    Again(Rejection),
+    Never(Rejection),
     /// A prompt read has met a postponed deletion.
     Elsewhere,
 }
@@ -344,27 +346,27 @@ pub(super) enum Retry {
 /// Whether a read may complete a postponed deletion, which can take seconds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pace {
-    Patient,
-    Prompt,
+    Blocking,
+    NonBlocking,
 }
 
 impl Pace {
     /// Ends a prompt read whose keys are postponed.
     ///
     /// NB: Call this under the lock with which the read takes its view. Otherwise, a deletion can come in between.
-    pub(super) fn permits(self, is_postponed: impl FnOnce() -> bool) -> Result<(), Retry> {
-        if self == Self::Prompt && is_postponed() { Err(Retry::Elsewhere) } else { Ok(()) }
+    pub(super) fn permits(self, is_deferred: impl FnOnce() -> bool) -> Result<(), Retry> {
+        if self == Self::NonBlocking && is_deferred() { Err(Retry::Elsewhere) } else { Ok(()) }
     }
 }
 
 /// Returns the result of a patient read.
-pub(super) fn patiently<T>(read: Result<Option<T>, Refusal>) -> Result<T, Refusal> {
+pub(super) fn blocking<T>(read: Result<Option<T>, Rejection>) -> Result<T, Rejection> {
     read.map(|found| found.expect("only a prompt read gives up"))
 }
 
-impl From<Refusal> for Retry {
-    fn from(refusal: Refusal) -> Self {
-        Self::Never(refusal)
+impl From<Rejection> for Retry {
+    fn from(rejection: Rejection) -> Self {
+        Self::Never(rejection)
     }
 }
 
@@ -373,29 +375,29 @@ pub(super) fn read_at(
     asked: i64,
     current: Revision,
     compact: Option<Revision>,
-) -> Result<Revision, Refusal> {
+) -> Result<Revision, Rejection> {
     if asked <= 0 {
         return Ok(current);
     }
     if asked > current.0 {
-        return Err(Refusal::FutureRevision);
+        return Err(Rejection::FutureRevision);
     }
     match compact {
-        Some(compact) if asked < compact.0 => Err(Refusal::Compacted(compact)),
+        Some(compact) if asked < compact.0 => Err(Rejection::Compacted(compact)),
         _ => Ok(Revision(asked)),
     }
 }
 
 /// Whether a compaction may go beyond the revision of a read while the read lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Overtaking {
+pub(super) enum OnCompaction {
     /// The read must end then, because its rows may be gone.
     Ends,
     /// The rows stay, because the read has a [`Reading`](super::compaction::Reading).
     Harmless,
 }
 
-impl Overtaking {
+impl OnCompaction {
     /// Checks that the rows of a revision still exist.
     pub(super) fn check(self, at: Revision, compact: Option<Revision>) -> Result<(), Stop> {
         match compact {

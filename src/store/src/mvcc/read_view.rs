@@ -1,6 +1,6 @@
 //! Reads the keys as they were at one revision, within one view.
 //!
-//! A [`Frame`] combines a view, the uncommitted writes of a transaction, and a revision. `Keys` has the newest
+//! A [`ReadView`] combines a view, the uncommitted writes of a transaction, and a revision. `Keys` has the newest
 //! row of each key. If that row is newer than the frame's revision, the key's chain leads to the row that was
 //! the newest at that revision.
 //!
@@ -8,7 +8,7 @@
 //! - The revision of a frame is at or above the compact revision that was published when the view was taken. So
 //!   all rows above the revision exist. If the newest row at the revision is missing, compaction removed it as
 //!   a tombstone, so the key did not exist then.
-//! - A row with a wrong checksum is [`Damage`], and so is a missing row that compaction cannot have removed.
+//! - A row with a wrong checksum is [`Corruption`], and so is a missing row that compaction cannot have removed.
 //!   Neither leads to an answer.
 
 use std::cell::RefCell;
@@ -19,7 +19,7 @@ use bytes::{Bytes, BytesMut};
 use mainstay_types::{LeaseId, Revision};
 
 use super::codec::{self, Body, KeyState, Row};
-use super::count_check::{Audit, Ledger};
+use super::count_check::{Audit, CountCheck};
 use super::counts::Delta;
 use crate::command::{KeyRange, KeyValue, RangeEnd, RowId};
 use crate::storage::{Data, Table, View};
@@ -27,7 +27,7 @@ use crate::storage::{Data, Table, View};
 /// A stored row, key or count is wrong. The member must stop, because its data is not reliable any more. Its
 /// peers have the correct data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Damage {
+pub enum Corruption {
     /// A row has a wrong checksum or encoding.
     #[error("row {0} of the store is damaged")]
     Row(RowId),
@@ -107,11 +107,11 @@ impl PendingKey {
     }
 }
 
-/// The value of [`Frame::rows`] for a whole revision.
+/// The value of [`ReadView::rows`] for a whole revision.
 pub(super) const ALL_ROWS: u32 = u32::MAX;
 
 /// The keys at one revision.
-pub(super) struct Frame<'v, 's> {
+pub(super) struct ReadView<'v, 's> {
     pub view: &'v View<'s>,
     pub pending: Option<&'v Pending>,
     pub at: Revision,
@@ -120,7 +120,7 @@ pub(super) struct Frame<'v, 's> {
     /// The compact revision when the view was taken.
     pub compact: Option<Revision>,
     /// The number of keys that the walk with this frame must find.
-    pub ledger: Option<&'v Ledger>,
+    pub count_check: Option<&'v CountCheck>,
 }
 
 /// A key that exists at the frame's revision.
@@ -143,7 +143,7 @@ pub(super) enum Flow {
 
 /// The direction of a walk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum Direction {
     Up,
     Down,
 }
@@ -155,9 +155,9 @@ impl<'v> Found<'v> {
     }
 }
 
-impl<'v> Frame<'v, '_> {
+impl<'v> ReadView<'v, '_> {
     /// Returns the newest state of a key, which may be newer than the frame's revision.
-    pub(super) fn state(&self, key: &[u8]) -> Result<Option<KeyState>, Damage> {
+    pub(super) fn state(&self, key: &[u8]) -> Result<Option<KeyState>, Corruption> {
         let stored =
             || self.view.get(Table::Keys, key).map(|it| decode_state(key, &it)).transpose();
         let Some(pending) = self.pending else { return stored() };
@@ -172,7 +172,7 @@ impl<'v> Frame<'v, '_> {
     }
 
     /// Returns a key if it exists at the frame's revision.
-    pub(super) fn find(&self, key: &[u8]) -> Result<Option<Found<'v>>, Damage> {
+    pub(super) fn find(&self, key: &[u8]) -> Result<Option<Found<'v>>, Corruption> {
         match self.state(key)? {
             None => Ok(None),
             Some(state) => self.resolve(&state),
@@ -180,7 +180,7 @@ impl<'v> Frame<'v, '_> {
     }
 
     /// Follows the chain from the newest state of a key to its state at the frame's revision.
-    pub(super) fn resolve(&self, state: &KeyState) -> Result<Option<Found<'v>>, Damage> {
+    pub(super) fn resolve(&self, state: &KeyState) -> Result<Option<Found<'v>>, Corruption> {
         let end = RowId::new(self.at, self.rows);
         if state.id < end {
             let KeyState { id, create, version, lease, .. } = *state;
@@ -191,7 +191,7 @@ impl<'v> Frame<'v, '_> {
         // oldest.
         let mut here = state.chain.anchors.iter().rev().find(beyond).copied().unwrap_or(state.id);
         let (next, data) = loop {
-            let data = self.row_data(here).ok_or(Damage::MissingRow(here))?;
+            let data = self.row_data(here).ok_or(Corruption::MissingRow(here))?;
             let row = decode_row(here, data.as_slice())?;
             match (row.chain.anchors.iter().rev().find(beyond), row.prev) {
                 (Some(anchor), _) => here = *anchor,
@@ -199,7 +199,7 @@ impl<'v> Frame<'v, '_> {
                 (None, Some(prev)) => match self.row_data(prev) {
                     Some(data) => break (prev, data),
                     None => {
-                        let lived = row.follows_living().ok_or(Damage::Row(here))?;
+                        let lived = row.follows_living().ok_or(Corruption::Row(here))?;
                         return self.compacted_away(prev, lived).map(|()| None);
                     }
                 },
@@ -210,7 +210,7 @@ impl<'v> Frame<'v, '_> {
         if row.tombstone {
             return Ok(None);
         }
-        let body = Body::parse(row.body).ok_or(Damage::Row(next))?;
+        let body = Body::parse(row.body).ok_or(Corruption::Row(next))?;
         let (create, version, lease) = (body.create, body.version, body.lease);
         Ok(Some(Found { id: next, create, version, lease, row: Some(data) }))
     }
@@ -218,10 +218,10 @@ impl<'v> Frame<'v, '_> {
     /// Decides whether a missing row is damage. The row was the newest one of its key at a readable revision.
     /// Compaction only removes such a row if it is a tombstone. `lived` tells whether the next row of the key
     /// says that the key existed, so that this row was no tombstone.
-    pub(super) fn compacted_away(&self, id: RowId, lived: bool) -> Result<(), Damage> {
+    pub(super) fn compacted_away(&self, id: RowId, lived: bool) -> Result<(), Corruption> {
         match self.compact {
             Some(compact) if id.main <= compact && !lived => Ok(()),
-            _ => Err(Damage::MissingRow(id)),
+            _ => Err(Corruption::MissingRow(id)),
         }
     }
 
@@ -240,22 +240,22 @@ impl<'v> Frame<'v, '_> {
         &self,
         found: &Found<'v>,
         copier: &mut Copier,
-    ) -> Result<KeyValue, Damage> {
+    ) -> Result<KeyValue, Corruption> {
         let data = match found.row {
             Some(data) => data,
-            None => self.row_data(found.id).ok_or(Damage::MissingRow(found.id))?,
+            None => self.row_data(found.id).ok_or(Corruption::MissingRow(found.id))?,
         };
         copier.key_value(found.id, data)
     }
 
     /// Returns the value of a found key without a copy.
-    pub(super) fn value(&self, found: &Found<'v>) -> Result<&'v [u8], Damage> {
+    pub(super) fn value(&self, found: &Found<'v>) -> Result<&'v [u8], Corruption> {
         let data = match found.row {
             Some(data) => data,
-            None => self.row_data(found.id).ok_or(Damage::MissingRow(found.id))?,
+            None => self.row_data(found.id).ok_or(Corruption::MissingRow(found.id))?,
         };
         let row = decode_row(found.id, data.as_slice())?;
-        Ok(Body::parse(row.body).ok_or(Damage::Row(found.id))?.value)
+        Ok(Body::parse(row.body).ok_or(Corruption::Row(found.id))?.value)
     }
 
     /// Walks the entries of `Keys` between two bounds, including the transaction's own writes. It also visits
@@ -264,15 +264,15 @@ impl<'v> Frame<'v, '_> {
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        way: Way,
-        mut visit: impl FnMut(&[u8], KeyState) -> Result<Flow, Damage>,
-    ) -> Result<(), Damage> {
+        way: Direction,
+        mut visit: impl FnMut(&[u8], KeyState) -> Result<Flow, Corruption>,
+    ) -> Result<(), Corruption> {
         if is_crossed(from, to) {
             return Ok(());
         }
         let mut stored = match way {
-            Way::Up => self.view.scan(Table::Keys, from, to),
-            Way::Down => self.view.scan_rev(Table::Keys, from, to),
+            Direction::Up => self.view.scan(Table::Keys, from, to),
+            Direction::Down => self.view.scan_rev(Table::Keys, from, to),
         };
         let mut written = self
             .pending
@@ -280,10 +280,10 @@ impl<'v> Frame<'v, '_> {
             .map(|pending| pending.keys.range::<[u8], _>((from, to)));
         let mut next_written = || match (&mut written, way) {
             (None, _) => None,
-            (Some(range), Way::Up) => range.next(),
-            (Some(range), Way::Down) => range.next_back(),
+            (Some(range), Direction::Up) => range.next(),
+            (Some(range), Direction::Down) => range.next_back(),
         };
-        let before = |a: &[u8], b: &[u8]| if way == Way::Up { a < b } else { a > b };
+        let before = |a: &[u8], b: &[u8]| if way == Direction::Up { a < b } else { a > b };
         let mut head = next_written();
         for (key, value) in &mut stored {
             let key = key.as_slice();
@@ -316,10 +316,10 @@ impl<'v> Frame<'v, '_> {
         &self,
         range: &KeyRange,
         after: Option<&[u8]>,
-        way: Way,
+        way: Direction,
         keys_max: usize,
-        mut visit: impl FnMut(&[u8], Found<'v>) -> Result<Flow, Damage>,
-    ) -> Result<Option<Bytes>, Damage> {
+        mut visit: impl FnMut(&[u8], Found<'v>) -> Result<Flow, Corruption>,
+    ) -> Result<Option<Bytes>, Corruption> {
         if let KeyRange::One(key) = range {
             if after.is_none()
                 && let Some(found) = self.find(key)?
@@ -332,7 +332,7 @@ impl<'v> Frame<'v, '_> {
         if is_crossed(from, to) {
             return Ok(None);
         }
-        let mut audit = Audit::new(self.ledger, way);
+        let mut audit = Audit::new(self.count_check, way);
         let (mut passed, mut stopped, mut paused_at) = (0, false, None);
         self.walk(from, to, way, |key, state| {
             audit.see(key, !state.tombstone)?;
@@ -355,9 +355,9 @@ impl<'v> Frame<'v, '_> {
     }
 
     /// Counts the existing keys of a range with a walk.
-    pub(super) fn count(&self, range: &KeyRange) -> Result<u64, Damage> {
+    pub(super) fn count(&self, range: &KeyRange) -> Result<u64, Corruption> {
         let mut count = 0;
-        self.walk_living(range, None, Way::Up, usize::MAX, |_, _| {
+        self.walk_living(range, None, Direction::Up, usize::MAX, |_, _| {
             count += 1;
             Ok(Flow::Go)
         })?;
@@ -389,7 +389,7 @@ impl Copier {
     }
 
     /// Makes the key-value pair of a stored row.
-    pub(super) fn key_value(&mut self, id: RowId, data: Data<'_>) -> Result<KeyValue, Damage> {
+    pub(super) fn key_value(&mut self, id: RowId, data: Data<'_>) -> Result<KeyValue, Corruption> {
         let row = decode_row(id, data.as_slice())?;
         let body = match data {
             Data::Shared(stored) => {
@@ -398,7 +398,7 @@ impl Copier {
             }
             Data::Mapped(_) => self.keep(row.body),
         };
-        let parsed = Body::parse(&body).ok_or(Damage::Row(id))?;
+        let parsed = Body::parse(&body).ok_or(Corruption::Row(id))?;
         Ok(parsed.to_key_value(&body))
     }
 }
@@ -407,13 +407,13 @@ impl Copier {
 /// a revision, no earlier row may be missing. If the last rows of a revision are missing, this check does not
 /// notice it. The index does.
 #[derive(Clone, Copy, Debug)]
-pub struct Unbroken {
+pub struct GapCheck {
     /// Up to this revision, rows may be missing.
     solid: Revision,
     last: Option<RowId>,
 }
 
-impl Unbroken {
+impl GapCheck {
     /// Creates the check for a scan that begins at or below `solid`, or right above it. All rows above `solid`
     /// must exist.
     pub fn above(solid: Revision) -> Self {
@@ -425,7 +425,7 @@ impl Unbroken {
     ///
     /// # Errors
     /// If rows before it are missing.
-    pub fn see(&mut self, id: RowId) -> Result<(), Damage> {
+    pub fn see(&mut self, id: RowId) -> Result<(), Corruption> {
         if id.main <= self.solid {
             return Ok(());
         }
@@ -438,9 +438,9 @@ impl Unbroken {
         if id == wanted {
             Ok(())
         } else if id.main == wanted.main {
-            Err(Damage::MissingRow(wanted))
+            Err(Corruption::MissingRow(wanted))
         } else {
-            Err(Damage::MissingRevision(wanted.main))
+            Err(Corruption::MissingRevision(wanted.main))
         }
     }
 
@@ -448,20 +448,20 @@ impl Unbroken {
     ///
     /// # Errors
     /// If rows are missing at the end.
-    pub fn end(&self, upto: Revision) -> Result<(), Damage> {
+    pub fn end(&self, upto: Revision) -> Result<(), Corruption> {
         let seen = self.last.map_or(self.solid, |last| last.main);
-        if seen < upto { Err(Damage::MissingRevision(seen.next())) } else { Ok(()) }
+        if seen < upto { Err(Corruption::MissingRevision(seen.next())) } else { Ok(()) }
     }
 }
 
 /// Decodes a row. Returns an error if it is damaged.
-pub(super) fn decode_row(id: RowId, stored: &[u8]) -> Result<Row<'_>, Damage> {
-    Row::decode(&codec::row_key(id), stored).ok_or(Damage::Row(id))
+pub(super) fn decode_row(id: RowId, stored: &[u8]) -> Result<Row<'_>, Corruption> {
+    Row::decode(&codec::row_key(id), stored).ok_or(Corruption::Row(id))
 }
 
 /// Decodes the state of a key. Returns an error if it is damaged.
-pub(super) fn decode_state(key: &[u8], stored: &[u8]) -> Result<KeyState, Damage> {
-    KeyState::decode(key, stored).ok_or_else(|| Damage::Key(Bytes::copy_from_slice(key)))
+pub(super) fn decode_state(key: &[u8], stored: &[u8]) -> Result<KeyState, Corruption> {
+    KeyState::decode(key, stored).ok_or_else(|| Corruption::Key(Bytes::copy_from_slice(key)))
 }
 
 /// Makes a range from a start key and an end.
@@ -473,13 +473,13 @@ pub(super) fn span(start: Bytes, end: RangeEnd) -> KeyRange {
 pub(super) fn bounds_after<'r>(
     range: &'r KeyRange,
     after: Option<&'r [u8]>,
-    way: Way,
+    way: Direction,
 ) -> (Bound<&'r [u8]>, Bound<&'r [u8]>) {
     let (from, to) = range.bounds();
     match (after, way) {
         (None, _) => (from, to),
-        (Some(after), Way::Up) => (Bound::Excluded(after), to),
-        (Some(after), Way::Down) => (from, Bound::Excluded(after)),
+        (Some(after), Direction::Up) => (Bound::Excluded(after), to),
+        (Some(after), Direction::Down) => (from, Bound::Excluded(after)),
     }
 }
 

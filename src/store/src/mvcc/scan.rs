@@ -5,9 +5,11 @@
 
 use bytes::Bytes;
 
-use super::count_check::Ledger;
+use super::count_check::CountCheck;
 use super::counts::Counts;
-use super::read_view::{ALL_ROWS, Copier, Damage, Flow, Found, Frame, Way, bounds_after};
+use super::read_view::{
+    ALL_ROWS, Copier, Corruption, Direction, Flow, Found, ReadView, bounds_after,
+};
 use super::sorting::{Order, Selection};
 use crate::command::{KeyRange, KeyValue, Range, SortOrder, SortTarget};
 
@@ -19,10 +21,10 @@ pub(super) const BATCH_BYTES: usize = 1 << 20;
 
 /// The state of a walk between two batches. It borrows nothing, so the read can pause.
 #[derive(Clone, Debug)]
-pub(super) struct Gather {
-    /// See [`Frame::rows`].
+pub(super) struct Scan {
+    /// See [`ReadView::rows`].
     pub rows: u32,
-    way: Way,
+    way: Direction,
     filtered: bool,
     /// The number of matching keys after which the walk stops.
     want: usize,
@@ -47,7 +49,7 @@ fn is_filtered(request: &Range) -> bool {
     [request.min_mod, request.max_mod, request.min_create, request.max_create] != [0; 4]
 }
 
-impl Gather {
+impl Scan {
     /// Starts a walk. If the result has another order than the keys, about `sorting_bytes` of it stay in memory at
     /// a time.
     pub(super) fn new(request: &Range, sorting_bytes: usize) -> Self {
@@ -60,9 +62,9 @@ impl Gather {
         Self {
             rows: ALL_ROWS,
             way: if request.sort == (SortOrder::Descend, SortTarget::Key) {
-                Way::Down
+                Direction::Down
             } else {
-                Way::Up
+                Direction::Up
             },
             filtered,
             want: limit.filter(|_| stops).map_or(usize::MAX, |limit| limit.saturating_add(1)),
@@ -108,33 +110,37 @@ impl Gather {
     }
 
     /// Returns the numbers of keys that the next batch must find.
-    pub(super) fn ledger(&self, request: &Range, counts: &Counts) -> Ledger {
+    pub(super) fn count_check(&self, request: &Range, counts: &Counts) -> CountCheck {
         if matches!(request.range, KeyRange::One(_)) || request.range.is_empty() {
-            return Ledger::default();
+            return CountCheck::default();
         }
         let (from, to) = bounds_after(&request.range, self.last.as_deref(), self.way);
         let left = if self.filtered { usize::MAX } else { self.want - self.matched };
-        counts.ledger(from, to, self.way, BATCH_KEYS.min(left))
+        counts.count_check(from, to, self.way, BATCH_KEYS.min(left))
     }
 
     /// Reads the next keys in a frame. It passes at most `keys_max` keys, and stops after about `bytes_max` bytes.
     pub(super) fn step(
         &mut self,
         request: &Range,
-        frame: &Frame<'_, '_>,
+        read_view: &ReadView<'_, '_>,
         keys_max: usize,
         bytes_max: usize,
-    ) -> Result<(), Damage> {
-        let frame = &Frame { rows: self.rows, ..*frame };
+    ) -> Result<(), Corruption> {
+        let read_view = &ReadView { rows: self.rows, ..*read_view };
         let after = self.last.take();
         let stop_bytes = self.copier.bytes.saturating_add(bytes_max);
         let (way, mut heavy) = (self.way, None);
-        let paused =
-            frame.walk_living(&request.range, after.as_deref(), way, keys_max, |key, found| {
+        let paused = read_view.walk_living(
+            &request.range,
+            after.as_deref(),
+            way,
+            keys_max,
+            |key, found| {
                 self.seen += 1;
                 if !self.discard && (!self.filtered || passes(request, &found)) {
                     self.matched += 1;
-                    self.keep(request, frame, key, &found)?;
+                    self.keep(request, read_view, key, &found)?;
                     if self.full() {
                         return Ok(Flow::Stop);
                     }
@@ -144,7 +150,8 @@ impl Gather {
                     return Ok(Flow::Stop);
                 }
                 Ok(Flow::Go)
-            })?;
+            },
+        )?;
         self.last = heavy.or(paused);
         self.done = self.last.is_none() || matches!(request.range, KeyRange::One(_));
         Ok(())
@@ -154,13 +161,13 @@ impl Gather {
     fn keep<'v>(
         &mut self,
         request: &Range,
-        frame: &Frame<'v, '_>,
+        read_view: &ReadView<'v, '_>,
         key: &[u8],
         found: &Found<'v>,
-    ) -> Result<(), Damage> {
+    ) -> Result<(), Corruption> {
         if let Some(selection) = &mut self.selection {
             let order = selection.order();
-            let value = if order.needs_values() { frame.value(found)? } else { &[] };
+            let value = if order.needs_values() { read_view.value(found)? } else { &[] };
             self.copier.bytes += value.len();
             selection.see(order.place(self.matched, found, value), found.id);
             return Ok(());
@@ -175,7 +182,7 @@ impl Gather {
                 lease: found.lease,
             }
         } else {
-            frame.key_value(found, &mut self.copier)?
+            read_view.key_value(found, &mut self.copier)?
         });
         Ok(())
     }
@@ -200,10 +207,10 @@ impl Gather {
     pub(super) fn read_sorted(
         &mut self,
         request: &Range,
-        frame: &Frame<'_, '_>,
+        read_view: &ReadView<'_, '_>,
         keys_max: usize,
         bytes_max: usize,
-    ) -> Result<Vec<KeyValue>, Damage> {
+    ) -> Result<Vec<KeyValue>, Corruption> {
         let (mut kvs, mut copier) = (Vec::new(), Copier::default());
         let Some(selection) = self.selection.as_mut().filter(|_| self.done) else {
             return Ok(kvs);
@@ -212,7 +219,7 @@ impl Gather {
             && copier.bytes < bytes_max
             && let Some(id) = selection.next()
         {
-            let row = frame.row_data(id).ok_or(Damage::MissingRow(id))?;
+            let row = read_view.row_data(id).ok_or(Corruption::MissingRow(id))?;
             let mut kv = copier.key_value(id, row)?;
             if request.keys_only {
                 kv.value = Bytes::new();

@@ -17,12 +17,12 @@ use bytes::Bytes;
 use mainstay_types::{LogPosition, Revision};
 
 use super::codec;
-use super::compaction::Scrub;
+use super::compaction::PhysicalCompaction;
 use super::counts::{self, Counts};
-use super::read_view::{self, Damage, Frame};
+use super::read_view::{self, Corruption, ReadView};
 use super::recent::{self, Recent};
-use crate::command::{KeyRange, Refusal, Txn, TxnOp};
-use crate::storage::{ChangeSet, Postponed, Storage, StorageError, Table, View, Write};
+use crate::command::{KeyRange, Rejection, Txn, TxnOp};
+use crate::storage::{ChangeSet, Deferred, Storage, StorageError, Table, View, Write};
 
 /// In `Meta`: the current revision as a big-endian i64.
 pub(super) const META_REVISION: &[u8] = b"mvcc/revision";
@@ -44,7 +44,7 @@ const FIRST: Revision = Revision(1);
 pub enum StoreError {
     /// Its content is damaged.
     #[error(transparent)]
-    Damage(#[from] Damage),
+    Corruption(#[from] Corruption),
     /// The storage below has failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
@@ -63,14 +63,14 @@ pub(super) struct Inner {
     /// compaction.
     revision: AtomicI64,
     compact: AtomicI64,
-    pub scrub: Mutex<Scrub>,
+    pub physical_compaction: Mutex<PhysicalCompaction>,
     /// The revision of the row without a key, which is compacted and never changes.
     pub keyless: Option<Revision>,
-    /// The number of existing [`Hold`](super::Hold) values.
+    /// The number of existing [`CompactionGuard`](super::CompactionGuard) values.
     pub holds: AtomicUsize,
     /// The revisions of long reads, with the number of reads.
     readings: Mutex<BTreeMap<Revision, usize>>,
-    damage: OnceLock<Damage>,
+    damage: OnceLock<Corruption>,
 }
 
 /// The data that readers need in addition to the tables.
@@ -93,7 +93,7 @@ pub struct Publish {
     pub(super) compact: Option<(Revision, Option<Revision>)>,
     pub(super) counts: Vec<counts::Change>,
     pub(super) recent: recent::Changes,
-    pub(super) postponed: Option<Postponed>,
+    pub(super) deferred: Option<Deferred>,
 }
 
 impl Publish {
@@ -143,46 +143,46 @@ impl Store {
         let revision = match view.get(Table::Meta, META_REVISION) {
             None => FIRST,
             Some(stored) => {
-                parse_revision(META_REVISION, &stored).ok_or(Damage::Meta("revision"))?
+                parse_revision(META_REVISION, &stored).ok_or(Corruption::Meta("revision"))?
             }
         };
         let compact = match view.get(Table::Meta, META_COMPACT) {
             None => None,
             Some(stored) => {
                 let compact = parse_revision(META_COMPACT, &stored);
-                Some(compact.ok_or(Damage::Meta("compact revision"))?)
+                Some(compact.ok_or(Corruption::Meta("compact revision"))?)
             }
         };
         let keyless = match view.get(Table::Meta, META_KEYLESS) {
             None => None,
             Some(stored) => {
                 let keyless = parse_revision(META_KEYLESS, &stored);
-                Some(keyless.ok_or(Damage::Meta("row without a key"))?)
+                Some(keyless.ok_or(Corruption::Meta("row without a key"))?)
             }
         };
         let newest = view.scan_rev(Table::Rows, Bound::Unbounded, Bound::Unbounded).next();
         let newest = match newest {
             None => FIRST,
             Some((key, stored)) => {
-                let id = codec::parse_row_key(&key).ok_or(Damage::Meta("newest row"))?;
+                let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("newest row"))?;
                 read_view::decode_row(id, &stored)?;
                 id.main
             }
         };
         if newest > revision {
-            return Err(Damage::Meta("revision").into());
+            return Err(Corruption::Meta("revision").into());
         }
         if compact.is_some_and(|compact| compact > revision) {
-            return Err(Damage::Meta("compact revision").into());
+            return Err(Corruption::Meta("compact revision").into());
         }
         if keyless > compact {
-            return Err(Damage::Meta("row without a key").into());
+            return Err(Corruption::Meta("row without a key").into());
         }
         if newest < revision && revision > compact.unwrap_or_default().max(FIRST) {
-            return Err(Damage::MissingRevision(revision).into());
+            return Err(Corruption::MissingRevision(revision).into());
         }
         let counts = stored_counts(&view)?;
-        let scrub = Scrub::load(&view, compact)?;
+        let physical_compaction = PhysicalCompaction::load(&view, compact)?;
         drop(view);
         let published = Published { revision, compact, counts, recent: Recent::new(revision) };
         let inner = Inner {
@@ -190,7 +190,7 @@ impl Store {
             published: RwLock::new(published),
             revision: AtomicI64::new(revision.0),
             compact: AtomicI64::new(compact.map_or(-1, |compact| compact.0)),
-            scrub: Mutex::new(scrub),
+            physical_compaction: Mutex::new(physical_compaction),
             keyless,
             holds: AtomicUsize::new(0),
             readings: Mutex::default(),
@@ -245,29 +245,29 @@ impl Store {
     /// Tells whether a read of a range would first have to complete a deletion. This may take seconds, so a thread on which
     /// others depend must leave it to another one.
     #[inline]
-    pub fn is_postponed(&self, range: &KeyRange) -> bool {
+    pub fn is_deferred(&self, range: &KeyRange) -> bool {
         if self.inner.storage.unfinished() == 0 || range.is_empty() {
             return false;
         }
         let (from, to) = range.bounds();
-        self.inner.storage.is_postponed(Table::Keys, from, to)
+        self.inner.storage.is_deferred(Table::Keys, from, to)
     }
 
     /// Tells the same about a transaction.
     #[inline]
-    pub fn is_txn_postponed(&self, txn: &Txn) -> bool {
+    pub fn is_txn_deferred(&self, txn: &Txn) -> bool {
         self.inner.storage.unfinished() > 0
-            && (txn.compares.iter().any(|compare| self.is_postponed(&compare.range))
+            && (txn.compares.iter().any(|compare| self.is_deferred(&compare.range))
                 || txn.success.iter().chain(&txn.failure).any(|op| match op {
-                    TxnOp::Put(put) => self.is_postponed(&KeyRange::One(put.key.clone())),
-                    TxnOp::Range(range) => self.is_postponed(&range.range),
-                    TxnOp::DeleteRange(delete) => self.is_postponed(&delete.range),
-                    TxnOp::Txn(txn) => self.is_txn_postponed(txn),
+                    TxnOp::Put(put) => self.is_deferred(&KeyRange::One(put.key.clone())),
+                    TxnOp::Range(range) => self.is_deferred(&range.range),
+                    TxnOp::DeleteRange(delete) => self.is_deferred(&delete.range),
+                    TxnOp::Txn(txn) => self.is_txn_deferred(txn),
                 }))
     }
 
     /// Returns the first damage that a read has found. The member must stop then.
-    pub fn damage(&self) -> Option<&Damage> {
+    pub fn damage(&self) -> Option<&Corruption> {
         self.inner.damage.get()
     }
 
@@ -298,7 +298,7 @@ impl Store {
             before.checked_add_signed(gained) == Some(after),
             "{after} keys are counted after {position}, but there were {before}, and {gained} were added"
         );
-        self.inner.storage.put_in_force(publish.first, prepared, publish.postponed);
+        self.inner.storage.put_in_force(publish.first, prepared, publish.deferred);
         match publish.recent {
             recent::Changes::All(changes) => published.recent.push(changes),
             recent::Changes::TooMany(_) => {
@@ -313,7 +313,7 @@ impl Store {
         if let Some((compact, previous)) = publish.compact {
             published.compact = Some(compact);
             self.inner.compact.store(compact.0, Ordering::Release);
-            self.inner.scrub().compacted(compact, previous);
+            self.inner.physical_compaction().compacted(compact, previous);
         }
     }
 
@@ -324,7 +324,7 @@ impl Store {
         let Published { revision, compact, counts, recent } = &*published;
         counts.check();
         recent.check(*revision);
-        self.inner.scrub().check(*compact);
+        self.inner.physical_compaction().check(*compact);
         assert_eq!(self.revision(), *revision, "the copy of the revision is outdated");
         assert_eq!(
             self.compact_revision(),
@@ -354,8 +354,8 @@ impl Store {
         self.inner.enter()
     }
 
-    /// Stores the damage and returns the refusal for it.
-    pub(crate) fn damaged(&self, damage: Damage) -> Refusal {
+    /// Stores the damage and returns the rejection for it.
+    pub(crate) fn damaged(&self, damage: Corruption) -> Rejection {
         self.inner.damaged(damage)
     }
 }
@@ -365,8 +365,8 @@ impl Inner {
         self.published.read().expect("no writer panicked")
     }
 
-    pub(super) fn scrub(&self) -> MutexGuard<'_, Scrub> {
-        self.scrub.lock().expect("nobody panicked over the scrub's state")
+    pub(super) fn physical_compaction(&self) -> MutexGuard<'_, PhysicalCompaction> {
+        self.physical_compaction.lock().expect("nobody panicked over the scrub's state")
     }
 
     pub(super) fn readings(&self) -> MutexGuard<'_, BTreeMap<Revision, usize>> {
@@ -383,25 +383,25 @@ impl Inner {
         Entered { view, revision: published.revision, compact: published.compact }
     }
 
-    pub(super) fn damaged(&self, damage: Damage) -> Refusal {
+    pub(super) fn damaged(&self, damage: Corruption) -> Rejection {
         if self.damage.set(damage.clone()).is_ok() {
             tracing::error!(%damage, "the store is damaged; this member must stop");
         }
-        Refusal::Damaged
+        Rejection::Damaged
     }
 }
 
 impl<'s> Entered<'s> {
     /// Returns the keys at a revision.
-    pub(super) fn frame(&self, at: Revision) -> Frame<'_, 's> {
+    pub(super) fn read_view(&self, at: Revision) -> ReadView<'_, 's> {
         let compact = self.compact;
-        Frame {
+        ReadView {
             view: &self.view,
             pending: None,
             at,
             rows: read_view::ALL_ROWS,
             compact,
-            ledger: None,
+            count_check: None,
         }
     }
 }
@@ -439,10 +439,10 @@ pub(super) fn revision_write(key: &'static [u8], revision: Revision) -> Write {
 }
 
 /// Reads the stored counts.
-fn stored_counts(view: &View<'_>) -> Result<Counts, Damage> {
+fn stored_counts(view: &View<'_>) -> Result<Counts, Corruption> {
     let mut buckets = Vec::new();
     for (fence, stored) in view.scan(Table::Counts, Bound::Unbounded, Bound::Unbounded) {
-        let damaged = || Damage::Count(Bytes::copy_from_slice(&fence));
+        let damaged = || Corruption::Count(Bytes::copy_from_slice(&fence));
         let live = codec::decode_count(&fence, &stored).ok_or_else(damaged)?;
         // The first fence is the empty key. It is stored as `"\0"`, because a table cannot have an empty key.
         let fence: &[u8] = if fence[..] == [0] { &[] } else { &fence };

@@ -19,13 +19,13 @@ use bytes::Bytes;
 use mainstay_types::Revision;
 
 use super::long_read::{Allowance, LongRead, sorting_bytes};
-use super::read::{Pace, Retry, patiently};
-use super::read_view::{Damage, Flow, Found, Frame, Way};
-use super::scan::{BATCH_KEYS, Gather};
+use super::read::{Pace, Retry, blocking};
+use super::read_view::{Corruption, Direction, Flow, Found, ReadView};
+use super::scan::{BATCH_KEYS, Scan};
 use super::store::{Entered, Store};
 use crate::command::{
     Compare, CompareResult, CompareTarget, KeyRange, Later, LaterOf, OpOutcome, Operand, Range,
-    Refusal, Txn, TxnOp, TxnOutcome,
+    Rejection, Txn, TxnOp, TxnOutcome,
 };
 
 /// The branch that runs in a transaction and in its nested transactions.
@@ -39,20 +39,20 @@ pub(super) struct Path {
 }
 
 /// Gives the state before a transaction to its compares.
-pub(super) trait Frames {
+pub(super) trait ReadViews {
     /// Returns the frame of the current view.
-    fn frame(&self) -> Frame<'_, '_>;
+    fn read_view(&self) -> ReadView<'_, '_>;
     /// Replaces the view by a new one of the same state. This comes after each batch of keys, because a view keeps old pages
     /// in use.
     fn rest(&mut self);
 }
 
 /// Decides the whole path.
-pub(super) fn decide(frames: &mut dyn Frames, txn: &Txn) -> Result<Path, Damage> {
+pub(super) fn decide(read_views: &mut dyn ReadViews, txn: &Txn) -> Result<Path, Corruption> {
     let (mut succeeded, mut compared) = (true, 0);
     for compare in &txn.compares {
         compared += 1;
-        if !holds(frames, compare)? {
+        if !holds(read_views, compare)? {
             succeeded = false;
             break;
         }
@@ -60,7 +60,7 @@ pub(super) fn decide(frames: &mut dyn Frames, txn: &Txn) -> Result<Path, Damage>
     let mut nested = Vec::new();
     for op in branch(txn, succeeded) {
         if let TxnOp::Txn(inner) = op {
-            nested.push(decide(frames, inner)?);
+            nested.push(decide(read_views, inner)?);
         }
     }
     Ok(Path { succeeded, compared, nested })
@@ -71,7 +71,7 @@ pub(super) fn branch(txn: &Txn, succeeded: bool) -> &[TxnOp] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
-/// Calls `check` for every operation on the path, including nested ones, until one is refused.
+/// Calls `check` for every operation on the path, including nested ones, until one is rejected.
 pub(super) fn check_path<E>(
     txn: &Txn,
     path: &Path,
@@ -95,36 +95,42 @@ pub(super) fn check_range(
     range: &Range,
     current: Revision,
     compact: Option<Revision>,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     let asked = range.revision;
     if asked == 0 {
         return Ok(());
     }
     if asked > current.0 {
-        return Err(Refusal::FutureRevision);
+        return Err(Rejection::FutureRevision);
     }
     if asked < compact.map_or(-1, |compact| compact.0) {
-        return Err(Refusal::Compacted(compact.unwrap_or_default()));
+        return Err(Rejection::Compacted(compact.unwrap_or_default()));
     }
     Ok(())
 }
 
 /// Tells whether a compare is true for every key of its range. An empty range counts as a missing key.
-fn holds(frames: &mut dyn Frames, compare: &Compare) -> Result<bool, Damage> {
+fn holds(read_views: &mut dyn ReadViews, compare: &Compare) -> Result<bool, Corruption> {
     let (mut any, mut all) = (false, true);
     let mut after: Option<Bytes> = None;
     loop {
-        let frame = frames.frame();
+        let read_view = read_views.read_view();
         let each = |_: &[u8], found: Found<'_>| {
             any = true;
-            all = holds_for(&frame, compare, &found)?;
+            all = holds_for(&read_view, compare, &found)?;
             Ok(if all { Flow::Go } else { Flow::Stop })
         };
-        after = frame.walk_living(&compare.range, after.as_deref(), Way::Up, BATCH_KEYS, each)?;
+        after = read_view.walk_living(
+            &compare.range,
+            after.as_deref(),
+            Direction::Up,
+            BATCH_KEYS,
+            each,
+        )?;
         if after.is_none() || !all {
             break;
         }
-        frames.rest();
+        read_views.rest();
     }
     if any {
         return Ok(all);
@@ -135,13 +141,17 @@ fn holds(frames: &mut dyn Frames, compare: &Compare) -> Result<bool, Damage> {
     Ok(relates(compare.result, number(compare, &Properties::default())))
 }
 
-fn holds_for(frame: &Frame<'_, '_>, compare: &Compare, found: &Found<'_>) -> Result<bool, Damage> {
+fn holds_for(
+    read_view: &ReadView<'_, '_>,
+    compare: &Compare,
+    found: &Found<'_>,
+) -> Result<bool, Corruption> {
     let ordering = if compare.target == CompareTarget::Value {
         let operand = match &compare.operand {
             Operand::Value(value) => value.as_ref(),
             _ => &[],
         };
-        frame.value(found)?.cmp(operand)
+        read_view.value(found)?.cmp(operand)
     } else {
         let properties = Properties {
             version: found.version,
@@ -200,28 +210,28 @@ impl Store {
     /// Runs a transaction that only reads. All reads see the same revision.
     ///
     /// # Errors
-    /// [`Refusal::FutureRevision`] or [`Refusal::Compacted`] for a range that cannot be read, and
-    /// [`Refusal::Damaged`].
+    /// [`Rejection::FutureRevision`] or [`Rejection::Compacted`] for a range that cannot be read, and
+    /// [`Rejection::Damaged`].
     ///
     /// # Panics
     /// If the transaction has a write. Such a transaction must go through the log.
-    pub fn txn_read_only(&self, txn: &Txn) -> Result<TxnOutcome, Refusal> {
-        patiently(self.txn_at_pace(txn, Pace::Patient))
+    pub fn txn_read_only(&self, txn: &Txn) -> Result<TxnOutcome, Rejection> {
+        blocking(self.txn_at_pace(txn, Pace::Blocking))
     }
 
     /// Like [`Store::txn_read_only`], but returns `None` if a read would first have to complete a postponed deletion.
     ///
     /// # Errors
     /// As [`Store::txn_read_only`].
-    pub fn try_txn_read_only(&self, txn: &Txn) -> Result<Option<TxnOutcome>, Refusal> {
-        self.txn_at_pace(txn, Pace::Prompt)
+    pub fn try_txn_read_only(&self, txn: &Txn) -> Result<Option<TxnOutcome>, Rejection> {
+        self.txn_at_pace(txn, Pace::NonBlocking)
     }
 
-    fn txn_at_pace(&self, txn: &Txn, pace: Pace) -> Result<Option<TxnOutcome>, Refusal> {
+    fn txn_at_pace(&self, txn: &Txn, pace: Pace) -> Result<Option<TxnOutcome>, Rejection> {
         assert!(txn.is_read_only(), "a transaction that writes goes through the log");
         self.again(|| {
             let published = self.inner.published();
-            pace.permits(|| self.is_txn_postponed(txn))?;
+            pace.permits(|| self.is_txn_deferred(txn))?;
             let (current, compact) = (published.revision, published.compact);
             // The compares of single keys need only one view. Others begin under the lock, so that no compaction can come
             // before them.
@@ -280,8 +290,8 @@ impl Store {
         if let Some(compact) = published.compact
             && at < compact
         {
-            let refusal = Refusal::Compacted(compact);
-            return Err(if newest { Retry::Again(refusal) } else { Retry::Never(refusal) });
+            let rejection = Rejection::Compacted(compact);
+            return Err(if newest { Retry::Again(rejection) } else { Retry::Never(rejection) });
         }
         let long_read =
             |reading| LongRead::new(self.clone(), request.clone(), at, current, reading);
@@ -289,12 +299,12 @@ impl Store {
         if long {
             return Ok(later(long_read(self.reading(at))));
         }
-        pace.permits(|| self.is_postponed(&request.range))?;
+        pace.permits(|| self.is_deferred(&request.range))?;
         // A span of few keys may still have large values. Only its first batch shows that.
         let reading = matches!(request.range, KeyRange::Span { .. }).then(|| self.reading(at));
         let stopped = |stop| self.stopped(stop, newest);
-        let gather = Gather::new(request, sorting_bytes());
-        let begun = self.begin(request, at, published, gather).map_err(stopped)?;
+        let scan = Scan::new(request, sorting_bytes());
+        let begun = self.begin(request, at, published, scan).map_err(stopped)?;
         if let Some(reading) = reading.filter(|_| !begun.is_short(at)) {
             allowance.spend_all();
             return Ok(later(long_read(reading).begun(begun)));
@@ -313,9 +323,9 @@ struct StateBefore<'s> {
     at: Revision,
 }
 
-impl Frames for StateBefore<'_> {
-    fn frame(&self) -> Frame<'_, '_> {
-        self.entered.as_ref().expect("there is a view").frame(self.at)
+impl ReadViews for StateBefore<'_> {
+    fn read_view(&self) -> ReadView<'_, '_> {
+        self.entered.as_ref().expect("there is a view").read_view(self.at)
     }
 
     fn rest(&mut self) {

@@ -1,13 +1,13 @@
 //! Collects the changes of one log entry, or of a group of entries (`write/group.rs`), in one change set.
 //!
 //! A [`Writer`] buffers rows, new states of keys, and events. Its operations also read from the buffer, so a
-//! transaction sees its own writes. Nobody else sees anything before the change set is committed. A refused
+//! transaction sees its own writes. Nobody else sees anything before the change set is committed. A rejected
 //! operation removes everything that it had buffered.
 //!
 //! Invariants
 //! - All changes of one entry have the same revision, which is the current one plus one. Their sub numbers
 //!   begin with 0.
-//! - A refused operation leaves the writer unchanged.
+//! - A rejected operation leaves the writer unchanged.
 //! - An entry that changes no key does not increase the revision.
 //! - Damage is not an outcome. If an entry cannot be applied because of damage, the member panics. Otherwise,
 //!   its state would differ from that of the other members.
@@ -21,25 +21,25 @@ use std::collections::btree_map::Entry;
 
 use bytes::{Bytes, BytesMut};
 use group::Group;
-pub use lazy_delete::Erased;
-use lazy_delete::Erasure;
+use lazy_delete::LazyDelete;
+pub use lazy_delete::LazyDeleted;
 use mainstay_types::{LeaseId, LogPosition, Revision};
 
 use super::codec::{self, KeyState};
 use super::counts::{self, Counts};
 use super::long_read::Allowance;
 use super::read_view::{
-    ALL_ROWS, Before, Copier, Damage, Flow, Frame, Pending, PendingKey, Way, span,
+    ALL_ROWS, Before, Copier, Corruption, Direction, Flow, Pending, PendingKey, ReadView, span,
 };
 use super::recent;
 use super::scan::BATCH_KEYS;
 use super::store::{
     META_COMPACT, META_REVISION, Publish, Store, count_writes, empty_set, revision_write,
 };
-use super::txn::{Frames, Path, branch, check_path, check_range, decide};
+use super::txn::{Path, ReadViews, branch, check_path, check_range, decide};
 use crate::command::{
-    DeleteRange, Event, KeyRange, KeyValue, OpOutcome, Outcome, Put, RangeEnd, Refusal, RowId, Txn,
-    TxnOp, TxnOutcome,
+    DeleteRange, Event, KeyRange, KeyValue, OpOutcome, Outcome, Put, RangeEnd, Rejection, RowId,
+    Txn, TxnOp, TxnOutcome,
 };
 use crate::storage::{ChangeSet, Table, View, Write};
 
@@ -78,7 +78,7 @@ pub struct Finished {
     /// The events of the last entry, unless [`Writer::pause`] has returned them. Empty if no key changed.
     pub events: Vec<Event>,
     /// An erased range, whose events are not listed.
-    pub erased: Option<Erased>,
+    pub lazily_deleted: Option<LazyDeleted>,
     /// The current revision after the commit.
     pub revision: Revision,
     /// The changes of leases.
@@ -88,12 +88,12 @@ pub struct Finished {
 }
 
 /// Returns the leases of a deletion's keys if the work for each key is to be postponed.
-pub type Postpone<'s> = &'s dyn Fn(&DeleteRange) -> Option<Vec<LeaseChange>>;
+pub type Defer<'s> = &'s dyn Fn(&DeleteRange) -> Option<Vec<LeaseChange>>;
 
 /// The write transaction of one entry or group.
 pub struct Writer<'s> {
     store: &'s Store,
-    postpone: Postpone<'s>,
+    defer: Defer<'s>,
     /// `None` while the writer needs no data from the store. See [`Writer::rest`].
     view: Option<View<'s>>,
     position: LogPosition,
@@ -105,7 +105,7 @@ pub struct Writer<'s> {
     events: Vec<Event>,
     lease_changes: Vec<LeaseChange>,
     compaction: Option<(Revision, Option<Revision>)>,
-    erasure: Option<Erasure>,
+    lazy_delete: Option<LazyDelete>,
     /// `None` if no client of this member waits for the outcome of the entry.
     allowance: Option<Allowance>,
     buf: BytesMut,
@@ -115,19 +115,15 @@ impl Store {
     /// Starts the writes of one entry. Only the thread that applies entries may call it, for one entry at a
     /// time.
     pub fn writer(&self, position: LogPosition) -> Writer<'_> {
-        self.postponing_writer(position, &|_| None)
+        self.deferring_writer(position, &|_| None)
     }
 
     /// As [`Store::writer`], but the last change of the entry may be a deletion whose work is postponed.
-    pub fn postponing_writer<'s>(
-        &'s self,
-        position: LogPosition,
-        postpone: Postpone<'s>,
-    ) -> Writer<'s> {
+    pub fn deferring_writer<'s>(&'s self, position: LogPosition, defer: Defer<'s>) -> Writer<'s> {
         let entered = self.enter();
         Writer {
             store: self,
-            postpone,
+            defer,
             base: entered.revision,
             group: Group::new(position, entered.revision),
             compact: entered.compact,
@@ -137,35 +133,35 @@ impl Store {
             events: Vec::new(),
             lease_changes: Vec::new(),
             compaction: None,
-            erasure: None,
+            lazy_delete: None,
             allowance: Some(Allowance::new()),
             buf: BytesMut::new(),
         }
     }
 }
 
-/// A refusal, or damage.
+/// A rejection, or damage.
 enum Failure {
-    Refused(Refusal),
-    Damaged(Damage),
+    Rejected(Rejection),
+    Damaged(Corruption),
 }
 
-impl From<Damage> for Failure {
-    fn from(damage: Damage) -> Self {
+impl From<Corruption> for Failure {
+    fn from(damage: Corruption) -> Self {
         Self::Damaged(damage)
     }
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
+impl From<Rejection> for Failure {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
     }
 }
 
 impl Writer<'_> {
     /// Returns the current revision as this entry sees it. It is one higher after the first change.
     pub fn revision(&self) -> Revision {
-        let unchanged = self.own_rows().is_empty() && self.erasure.is_none();
+        let unchanged = self.own_rows().is_empty() && self.lazy_delete.is_none();
         if unchanged { self.base } else { self.base.next() }
     }
 
@@ -173,11 +169,11 @@ impl Writer<'_> {
     pub fn put(&mut self, put: &Put, leases: &dyn LeaseLookup) -> Outcome {
         let result = match check_lease(put, leases) {
             Ok(()) => self.do_put(put, true),
-            Err(refusal) => Err(refusal.into()),
+            Err(rejection) => Err(rejection.into()),
         };
         match result {
             Ok(prev) => Outcome::Put { revision: self.revision(), prev },
-            Err(failure) => self.refused(failure),
+            Err(failure) => self.rejected(failure),
         }
     }
 
@@ -189,7 +185,7 @@ impl Writer<'_> {
             }
             Ok(OpOutcome::Later(later)) => Outcome::Later(later),
             Ok(other) => unreachable!("a deletion came to {other:?}"),
-            Err(failure) => self.refused(failure),
+            Err(failure) => self.rejected(failure),
         }
     }
 
@@ -204,7 +200,7 @@ impl Writer<'_> {
             match self.do_delete(&KeyRange::One(key.clone())) {
                 Ok(more) => deleted += more,
                 Err(failure) => {
-                    self.refused(failure);
+                    self.rejected(failure);
                 }
             }
         }
@@ -225,7 +221,7 @@ impl Writer<'_> {
             }
             Err(failure) => {
                 self.undo_entry();
-                self.refused(failure)
+                self.rejected(failure)
             }
         }
     }
@@ -234,10 +230,10 @@ impl Writer<'_> {
     pub fn compact(&mut self, revision: i64) -> Outcome {
         let compact = self.compaction.map_or(self.compact, |(now, _)| Some(now));
         if revision <= compact.map_or(-1, |compact| compact.0) {
-            return self.refused(Refusal::Compacted(compact.unwrap_or_default()).into());
+            return self.rejected(Rejection::Compacted(compact.unwrap_or_default()).into());
         }
         if revision > self.revision().0 {
-            return self.refused(Refusal::FutureRevision.into());
+            return self.rejected(Rejection::FutureRevision.into());
         }
         assert!(self.compaction.is_none(), "one entry compacts once");
         self.compaction = Some((Revision(revision), self.compact));
@@ -252,15 +248,16 @@ impl Writer<'_> {
         let mut set = empty_set(self.position);
         let mut publish = Publish::new(self.group.first, self.group.base);
         let mut buf = std::mem::take(&mut self.buf);
-        let mut erased = None;
-        if let Some(mut erasure) = self.erasure.take() {
+        let mut lazily_deleted = None;
+        if let Some(mut lazy_delete) = self.lazy_delete.take() {
             let rows = self.pending.rows.len();
             assert!(rows == 0, "an entry erases a range and writes {rows} other rows");
-            publish.counts = std::mem::take(&mut erasure.counts);
-            publish.recent =
-                recent::Changes::TooMany(-i64::try_from(erasure.erased.keys).expect("counts fit"));
-            erased = Some(erasure.erased.clone());
-            publish.postponed = Some(erasure.postponed(self.store.storage()));
+            publish.counts = std::mem::take(&mut lazy_delete.counts);
+            publish.recent = recent::Changes::TooMany(
+                -i64::try_from(lazy_delete.lazily_deleted.keys).expect("counts fit"),
+            );
+            lazily_deleted = Some(lazy_delete.lazily_deleted.clone());
+            publish.deferred = Some(lazy_delete.deferred(self.store.storage()));
         } else if changed {
             (publish.counts, publish.recent) = self.counted();
         }
@@ -289,7 +286,7 @@ impl Writer<'_> {
             publish.compact = Some((compact, previous));
         }
         let (events, lease_changes) = (self.events, self.lease_changes);
-        Finished { set, events, erased, revision, lease_changes, publish }
+        Finished { set, events, lazily_deleted, revision, lease_changes, publish }
     }
 
     /// Returns the rows of this entry.
@@ -347,7 +344,7 @@ impl Writer<'_> {
         let revision = self.revision();
         let recent = recent::Changes::new(revision, deltas);
         let published = self.store.inner.published();
-        if self.store.inner.scrub().take_sweep() {
+        if self.store.inner.physical_compaction().take_sweep() {
             published.counts.start_sweep();
         }
         let mut changes = published.counts.changes(deltas());
@@ -391,20 +388,20 @@ impl Writer<'_> {
         let range = span(start.clone(), end);
         let (from, to) = range.bounds();
         if let Err(damage) =
-            self.frame().walk(from, to, Way::Up, |key, state| Ok(visit(key, state)))
+            self.read_view().walk(from, to, Direction::Up, |key, state| Ok(visit(key, state)))
         {
-            self.refused(damage.into());
+            self.rejected(damage.into());
         }
     }
 
-    fn frame(&self) -> Frame<'_, '_> {
-        Frame {
+    fn read_view(&self) -> ReadView<'_, '_> {
+        ReadView {
             view: self.view.as_ref().expect("a writer reads with a view"),
             pending: Some(&self.pending),
             at: self.revision(),
             rows: ALL_ROWS,
             compact: self.compact,
-            ledger: None,
+            count_check: None,
         }
     }
 
@@ -416,9 +413,9 @@ impl Writer<'_> {
         self.view = Some(self.store.storage().view());
     }
 
-    fn refused(&self, failure: Failure) -> Outcome {
+    fn rejected(&self, failure: Failure) -> Outcome {
         match failure {
-            Failure::Refused(refusal) => Outcome::Refused(refusal, self.revision()),
+            Failure::Rejected(rejection) => Outcome::Rejected(rejection, self.revision()),
             Failure::Damaged(damage) => {
                 self.store.damaged(damage.clone());
                 panic!("an entry cannot be applied: {damage}");
@@ -430,17 +427,17 @@ impl Writer<'_> {
     fn do_put(&mut self, put: &Put, reads_prev: bool) -> Result<Option<KeyValue>, Failure> {
         let prev_kv = put.prev_kv && reads_prev && self.allowance.is_some();
         if put.key.is_empty() {
-            return Err(Refusal::KeyNotProvided.into());
+            return Err(Rejection::KeyNotProvided.into());
         }
-        let frame = self.frame();
-        let state = frame.state(&put.key)?;
+        let read_view = self.read_view();
+        let state = read_view.state(&put.key)?;
         let alive = state.as_ref().filter(|state| !state.tombstone);
         if alive.is_none() && (put.ignore_value || put.ignore_lease) {
-            return Err(Refusal::KeyNotFound.into());
+            return Err(Rejection::KeyNotFound.into());
         }
         let old = match alive {
             Some(alive) if prev_kv || put.ignore_value => {
-                let data = frame.row_data(alive.id).ok_or(Damage::MissingRow(alive.id))?;
+                let data = read_view.row_data(alive.id).ok_or(Corruption::MissingRow(alive.id))?;
                 Some(Copier::default().key_value(alive.id, data)?)
             }
             _ => None,
@@ -482,10 +479,10 @@ impl Writer<'_> {
 
     fn do_txn(&mut self, txn: &Txn, leases: &dyn LeaseLookup) -> Result<TxnOutcome, Failure> {
         let path = decide(self, txn)?;
-        let frame = self.frame();
+        let read_view = self.read_view();
         let (current, compact) = (self.base, self.compact);
         check_path(txn, &path, &mut |op| match op {
-            TxnOp::Put(put) => check_put(&frame, put, leases),
+            TxnOp::Put(put) => check_put(&read_view, put, leases),
             TxnOp::Range(range) => check_range(range, current, compact).map_err(Failure::from),
             TxnOp::DeleteRange(_) | TxnOp::Txn(_) => Ok(()),
         })?;
@@ -527,7 +524,7 @@ impl Writer<'_> {
         old: Option<KeyState>,
         tombstone: bool,
         kv: KeyValue,
-    ) -> Result<(), Damage> {
+    ) -> Result<(), Corruption> {
         let (key, state) = self.change(old.as_ref(), tombstone, kv)?;
         match self.pending.keys.entry(key) {
             Entry::Occupied(mut known) => {
@@ -554,7 +551,7 @@ impl Writer<'_> {
         old: Option<&KeyState>,
         tombstone: bool,
         kv: KeyValue,
-    ) -> Result<(Bytes, KeyState), Damage> {
+    ) -> Result<(Bytes, KeyState), Corruption> {
         let sub = u32::try_from(self.own_rows().len()).expect("an entry has fewer changes");
         let main = self.base.next();
         let id = RowId::new(main, sub);
@@ -580,16 +577,16 @@ fn next_row(
     tombstone: bool,
     kv: &KeyValue,
     buf: &mut BytesMut,
-) -> Result<(Bytes, codec::Fields, KeyState), Damage> {
+) -> Result<(Bytes, codec::Fields, KeyState), Corruption> {
     if let Some(row) = old.map(|old| old.id).filter(|row| *row >= id) {
-        return Err(Damage::RowTooNew { key: kv.key.clone(), row, next: id });
+        return Err(Corruption::RowTooNew { key: kv.key.clone(), row, next: id });
     }
     Ok(codec::encode_next_row(id, old, tombstone, kv, buf))
 }
 
-impl Frames for Writer<'_> {
-    fn frame(&self) -> Frame<'_, '_> {
-        Writer::frame(self)
+impl ReadViews for Writer<'_> {
+    fn read_view(&self) -> ReadView<'_, '_> {
+        Writer::read_view(self)
     }
 
     fn rest(&mut self) {
@@ -625,21 +622,25 @@ fn may_change(op: &TxnOp, range: &KeyRange) -> bool {
     }
 }
 
-fn check_lease(put: &Put, leases: &dyn LeaseLookup) -> Result<(), Refusal> {
+fn check_lease(put: &Put, leases: &dyn LeaseLookup) -> Result<(), Rejection> {
     if put.lease != LeaseId(0) && !leases.lease_exists(put.lease) {
-        return Err(Refusal::LeaseNotFound);
+        return Err(Rejection::LeaseNotFound);
     }
     Ok(())
 }
 
 /// Checks a put before its transaction runs. In a transaction, the missing key is reported before the missing
 /// lease.
-fn check_put(frame: &Frame<'_, '_>, put: &Put, leases: &dyn LeaseLookup) -> Result<(), Failure> {
+fn check_put(
+    read_view: &ReadView<'_, '_>,
+    put: &Put,
+    leases: &dyn LeaseLookup,
+) -> Result<(), Failure> {
     if put.key.is_empty() {
-        return Err(Refusal::KeyNotProvided.into());
+        return Err(Rejection::KeyNotProvided.into());
     }
-    if (put.ignore_value || put.ignore_lease) && frame.find(&put.key)?.is_none() {
-        return Err(Refusal::KeyNotFound.into());
+    if (put.ignore_value || put.ignore_lease) && read_view.find(&put.key)?.is_none() {
+        return Err(Rejection::KeyNotFound.into());
     }
     Ok(check_lease(put, leases)?)
 }

@@ -15,7 +15,7 @@ use mainstay_types::LogPosition;
 
 use super::error::StorageError;
 use super::flush::{encode_positions, write_applied, write_batch};
-use super::overlay::{Generation, Write, check_write};
+use super::overlay::{Memtable, Write, check_write};
 use super::schema::{META_LOADED, META_LOADING, Table};
 use super::{Data, Storage, StorageOptions};
 
@@ -24,7 +24,7 @@ use super::{Data, Storage, StorageOptions};
 pub struct BulkLoader {
     storage: Storage,
     /// The data that is not written yet.
-    pub(super) batch: Generation,
+    pub(super) batch: Memtable,
     batch_bytes_max: usize,
     /// Whether even the last transaction is left to the kernel.
     unsynced: bool,
@@ -39,7 +39,7 @@ impl BulkLoader {
         let unsynced = options.unsynced;
         let storage = Storage::create_with(dir, options, true)?;
         storage.shared.read().lmdb.sync_commits(false)?;
-        let (batch, batch_bytes_max) = (Generation::default(), BATCH_BYTES_MAX);
+        let (batch, batch_bytes_max) = (Memtable::default(), BATCH_BYTES_MAX);
         Ok(Self { storage, batch, batch_bytes_max, unsynced })
     }
 
@@ -129,7 +129,7 @@ impl BulkLoader {
         })?;
         if !self.unsynced {
             let lmdb = self.storage.shared.read().lmdb.clone();
-            lmdb.write_out();
+            lmdb.writeback();
         }
         Ok(self.storage.used_bytes())
     }

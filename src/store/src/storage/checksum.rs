@@ -38,14 +38,14 @@ pub(super) fn seal<'b>(table: Table, key: &[u8], value: &[u8], buf: &'b mut Vec<
 }
 
 /// Verifies the seal of a stored value and returns the value.
-pub(super) fn unseal<'t>(
+pub(super) fn strip_checksum<'t>(
     table: Table,
     key: &[u8],
     stored: &'t [u8],
 ) -> Result<&'t [u8], StorageError> {
     match stored.split_last_chunk::<LEN>() {
         Some((value, found)) if *found == checksum(table, key, value) => Ok(value),
-        _ => Err(StorageError::Rot(format!(
+        _ => Err(StorageError::Corruption(format!(
             "row \"{}\" of table {} does not fit its checksum",
             key.escape_ascii(),
             table.name()

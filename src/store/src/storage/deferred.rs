@@ -16,7 +16,7 @@
 //! - The writes depend only on the state before the change set. So it does not matter who computes them, and when.
 //! - All writes are within the stated parts. So a read of anything else does not wait.
 //!
-//! NB: A thread on which others depend must not read such a part. It asks [`Storage::is_postponed`](super::Storage) at the
+//! NB: A thread on which others depend must not read such a part. It asks [`Storage::is_deferred`](super::Storage) at the
 //! moment of its view.
 
 use std::fmt;
@@ -27,7 +27,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use bytes::Bytes;
 use mainstay_types::LogPosition;
 
-use super::overlay::{ChangeSet, Generation, Write};
+use super::overlay::{ChangeSet, Memtable, Write};
 use super::schema::Table;
 
 /// A part of a table.
@@ -83,15 +83,15 @@ impl Drop for Counted {
 type Compute = Box<dyn FnOnce() -> Vec<Write> + Send>;
 
 /// The postponed part of a change set. See the documentation of the module.
-pub struct Postponed {
+pub struct Deferred {
     parts: Vec<Part>,
     /// The estimated memory of the writes.
     pub(super) bytes: usize,
     compute: Mutex<Option<(Compute, Counted)>>,
-    computed: OnceLock<Generation>,
+    computed: OnceLock<Memtable>,
 }
 
-impl Postponed {
+impl Deferred {
     pub(super) fn new(
         unfinished: &Unfinished,
         parts: Vec<Part>,
@@ -113,7 +113,7 @@ impl Postponed {
     }
 
     /// Returns the writes. The first call computes them, and others wait for it.
-    pub(super) fn writes(&self) -> &Generation {
+    pub(super) fn writes(&self) -> &Memtable {
         self.computed.get_or_init(|| {
             let compute = self.compute.lock().unwrap_or_else(PoisonError::into_inner).take();
             let (compute, _counted) = compute.expect("an earlier call did not fail");
@@ -126,14 +126,14 @@ impl Postponed {
                 "a write is not in {:?}",
                 self.parts
             );
-            let mut generation = Generation::default();
+            let mut generation = Memtable::default();
             generation.add(ChangeSet { position: LogPosition::default(), writes });
             generation
         })
     }
 }
 
-impl fmt::Debug for Postponed {
+impl fmt::Debug for Deferred {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Postponed({:?})", self.parts)
     }

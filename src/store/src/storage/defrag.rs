@@ -42,7 +42,7 @@ use mainstay_runtime::Disk;
 use super::bulk::BulkLoader;
 use super::error::StorageError;
 use super::lmdb::{Closing, Lmdb, Order};
-use super::overlay::Generation;
+use super::overlay::Memtable;
 use super::schema::{RESERVED, Table};
 use super::{OpenStore, Storage, StorageOptions, generations};
 
@@ -51,7 +51,7 @@ const ALONE_BYTES: usize = 16 << 20;
 
 /// Whether a copy is being made.
 #[derive(Default)]
-pub(super) enum Copying {
+pub(super) enum Defrag {
     #[default]
     No,
     Yes(Box<StoreCopy>),
@@ -59,7 +59,7 @@ pub(super) enum Copying {
     Barred,
 }
 
-impl Copying {
+impl Defrag {
     /// Takes the copy, if there is one.
     fn take(&mut self) -> Option<Box<StoreCopy>> {
         match std::mem::take(self) {
@@ -80,7 +80,7 @@ pub(super) struct StoreCopy {
     /// The last copied key of that table.
     last: Option<Vec<u8>>,
     /// The changes that the store has committed since the last piece.
-    changes: Vec<Arc<Generation>>,
+    changes: Vec<Arc<Memtable>>,
 }
 
 /// The result of [`Storage::copy_piece`].
@@ -152,8 +152,8 @@ impl Storage {
     /// Returns [`StorageError::Replaced`] while a snapshot is being installed.
     pub fn begin_copy(&self, dir: &Path, options: StorageOptions) -> Result<(), StorageError> {
         self.shared.check_poison()?;
-        let mut copying = self.shared.copying();
-        if matches!(*copying, Copying::Barred) {
+        let mut defrag = self.shared.defrag();
+        if matches!(*defrag, Defrag::Barred) {
             return Err(StorageError::Replaced);
         }
         let data_bytes = self.used_bytes();
@@ -161,7 +161,7 @@ impl Storage {
         let loader =
             BulkLoader::create(dir, StorageOptions { data_bytes, opaque_rows, ..options })?;
         let (tables, last, changes) = (&Table::ALL[..], None, Vec::new());
-        *copying = Copying::Yes(Box::new(StoreCopy { loader, tables, last, changes }));
+        *defrag = Defrag::Yes(Box::new(StoreCopy { loader, tables, last, changes }));
         Ok(())
     }
 
@@ -169,15 +169,15 @@ impl Storage {
     /// any more.
     pub fn copy_piece(&self, bytes_max: usize) -> Result<Copied, StorageError> {
         self.shared.check_poison()?;
-        let mut copying = self.shared.copying();
-        let Some(mut copy) = copying.take() else { return Ok(Copied::Ended) };
+        let mut defrag = self.shared.defrag();
+        let Some(mut copy) = defrag.take() else { return Ok(Copied::Ended) };
         let lmdb = self.shared.read().lmdb.clone();
         let changed = copy.add_changes();
         copy.add_rows(&lmdb, bytes_max.max(2 * changed))
             .inspect_err(|error| self.shared.poison_if_damaged(error))?;
         copy.loader.write(|_| ())?;
         let all = copy.tables.is_empty();
-        *copying = Copying::Yes(copy);
+        *defrag = Defrag::Yes(copy);
         Ok(if all { Copied::All } else { Copied::Piece })
     }
 
@@ -194,7 +194,7 @@ impl Storage {
         switch: impl FnOnce() -> io::Result<()>,
     ) -> Result<Closing, StorageError> {
         self.shared.check_poison()?;
-        let mut copy = self.shared.copying().take().ok_or(StorageError::Replaced)?;
+        let mut copy = self.shared.defrag().take().ok_or(StorageError::Replaced)?;
         assert!(copy.tables.is_empty(), "the copy lacks {:?}", copy.tables);
         copy.add_changes();
         let (lmdb, durable, before, loaded) = {
@@ -217,12 +217,12 @@ impl Storage {
 
     /// Gives up an unfinished copy, if there is one. The caller deletes its directory when it is closed.
     pub fn abandon_copy(&self) {
-        drop(self.shared.copying().take());
+        drop(self.shared.defrag().take());
     }
 
     /// Ends the copy, because another store will replace this one. There is no new copy before [`Storage::install`].
     pub fn end_copy(&self) {
-        *self.shared.copying() = Copying::Barred;
+        *self.shared.defrag() = Defrag::Barred;
     }
 
     /// Exchanges the environment and keeps the overlay. Open views keep the old one.
@@ -278,32 +278,32 @@ fn check_rows(store: &Lmdb, copy: &Lmdb) -> Result<(), StorageError> {
         if rows != copied {
             let text =
                 format!("table {} has {rows} rows, and {copied} of them are found", table.name());
-            return Err(StorageError::Rot(text));
+            return Err(StorageError::Corruption(text));
         }
     }
     Ok(())
 }
 
 impl OpenStore {
-    pub(super) fn copying(&self) -> MutexGuard<'_, Copying> {
-        self.copying.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn defrag(&self) -> MutexGuard<'_, Defrag> {
+        self.defrag.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Damage that a copy finds stops the member, as when a client's read finds it.
     fn poison_if_damaged(&self, error: &StorageError) {
-        if let StorageError::Rot(_) = error {
+        if let StorageError::Corruption(_) = error {
             self.poison(error);
         }
     }
 
     /// Tells whether a copy needs the changes of the next commit.
     pub(super) fn is_copied(&self) -> bool {
-        matches!(*self.copying(), Copying::Yes(_))
+        matches!(*self.defrag(), Defrag::Yes(_))
     }
 
     /// Remembers committed changes for the copy, if there is one.
-    pub(super) fn committed(&self, changes: &Arc<Generation>) {
-        if let Copying::Yes(copy) = &mut *self.copying() {
+    pub(super) fn committed(&self, changes: &Arc<Memtable>) {
+        if let Defrag::Yes(copy) = &mut *self.defrag() {
             copy.changes.push(changes.clone());
         }
     }

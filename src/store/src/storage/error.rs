@@ -72,7 +72,7 @@ pub enum StorageError {
     BadWrite(&'static str),
     /// A structure inside the store is damaged.
     #[error("the store is damaged: {0}")]
-    Rot(String),
+    Corruption(String),
     /// The store has used its whole reserved address space.
     #[error(
         "the store has used all addresses that were reserved for it; start again without a limit on the \
@@ -94,7 +94,7 @@ pub enum StorageError {
     /// Another error of LMDB.
     #[error("LMDB: {0}")]
     Engine(String),
-    /// An earlier write failed. Only a restart can find out what is on disk, so the store refuses all writes
+    /// An earlier write failed. Only a restart can find out what is on disk, so the store rejects all writes
     /// until then.
     #[error("the store refuses all writes after an earlier failure: {0}")]
     Poisoned(String),

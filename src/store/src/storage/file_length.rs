@@ -42,7 +42,7 @@ pub(super) const LARGE: u16 = 1;
 /// The root of a tree without pages.
 pub(super) const NO_PAGE: u64 = u64::MAX;
 
-/// Refuses a file that was cut off. It says nothing about a file that is not from LMDB.
+/// Rejects a file that was cut off. It says nothing about a file that is not from LMDB.
 ///
 /// # Errors
 /// - [`StorageError::CutOff`] if a page in use is missing
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_cut_off_is_refused() {
+    fn a_file_that_was_cut_off_is_rejected() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("data.mdb");
         let storage = Storage::create(dir.path(), options()).expect("created");
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn an_impossible_page_size_is_refused() {
+    fn an_impossible_page_size_is_rejected() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("data.mdb");
         Storage::create(dir.path(), options()).expect("created").close().wait();

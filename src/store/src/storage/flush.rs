@@ -7,7 +7,7 @@ use mainstay_types::{Index, LogPosition, Term};
 use super::OpenStore;
 use super::error::StorageError;
 use super::lmdb::{Lmdb, WriteTxn};
-use super::overlay::{Generation, Layers};
+use super::overlay::{Layers, Memtable};
 use super::schema::{META_APPLIED, Table};
 use super::view::outlive_views;
 use super::writeback::in_steps;
@@ -38,7 +38,7 @@ impl FlushJob {
     }
 
     /// Writes the batch and its applied position in one synced transaction. Then it removes the batch from the
-    /// overlay. After an error, nothing of the batch is stored, and the store refuses all further writes.
+    /// overlay. After an error, nothing of the batch is stored, and the store rejects all further writes.
     pub fn run(self) -> Result<LogPosition, StorageError> {
         self.shared.check_poison()?;
         let (lmdb, previous) = {
@@ -86,7 +86,7 @@ impl FlushJob {
 }
 
 /// Writes a batch table by table. Within a table, the keys are in ascending order.
-pub(super) fn write_batch(txn: &mut WriteTxn<'_>, batch: &Generation) {
+pub(super) fn write_batch(txn: &mut WriteTxn<'_>, batch: &Memtable) {
     for table in Table::ALL {
         if !batch.table(table).is_empty() {
             txn.write_sorted(table, batch.table(table).iter());

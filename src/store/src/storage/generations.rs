@@ -17,7 +17,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mainstay_runtime::{Disk, OpenHow};
+use mainstay_runtime::{Disk, OpenMode};
 
 /// The file with the name of the current generation.
 const CURRENT: &str = "CURRENT";
@@ -77,7 +77,7 @@ pub fn prepare(disk: &dyn Disk, dir: &Path, to: &Path) -> io::Result<()> {
     let number = number.ok_or_else(|| io::Error::other("not the directory of a generation"))?;
     disk.sync_dir(to)?;
     disk.sync_dir(dir)?;
-    let file = disk.open(&dir.join(NEXT), OpenHow::Create)?;
+    let file = disk.open(&dir.join(NEXT), OpenMode::Create)?;
     file.write_at(encode(number).as_bytes(), 0)?;
     file.sync_data()
 }
@@ -123,7 +123,7 @@ fn read_current(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>> {
     if !disk.exists(&path) {
         return Ok(None);
     }
-    let file = disk.open(&path, OpenHow::Read)?;
+    let file = disk.open(&path, OpenMode::Read)?;
     let mut text = [0; 128];
     let len = file.read_at(&mut text, 0)?;
     let text = std::str::from_utf8(&text[..len]).unwrap_or_default();
@@ -155,7 +155,7 @@ mod tests {
     fn advance(disk: &MemDisk) -> io::Result<()> {
         let built = fresh(disk, dir())?;
         let number = parse_name(built.file_name().and_then(|n| n.to_str()).expect("named"));
-        let file = disk.open(&built.join("data.mdb"), OpenHow::Create)?;
+        let file = disk.open(&built.join("data.mdb"), OpenMode::Create)?;
         file.write_at(&number.expect("a number").to_le_bytes(), 0)?;
         file.sync_data()?;
         switch(disk, dir(), &built)?;

@@ -54,16 +54,16 @@ use heed::{
 };
 
 use super::StorageOptions;
-use super::checksum::{seal, unseal};
+use super::checksum::{seal, strip_checksum};
 use super::error::StorageError;
 use super::long_key_list::Bucket;
 use super::long_keys::{self, Node, Place, ROW_KEY_MAX};
 use super::map_size::map_bytes;
 use super::neighbours::Tree;
-use super::overlay::Generation;
+use super::overlay::Memtable;
 use super::schema::Table;
 use super::view::outlive_views;
-use super::writeback::write_out;
+use super::writeback::writeback;
 
 /// The longest logical key that is its own physical key. LMDB's longest physical key has one byte more.
 const PLAIN_KEY_MAX: usize = ROW_KEY_MAX - 1;
@@ -226,11 +226,11 @@ impl Lmdb {
         let hidden = layers.is_none() && env.unnamed_database_stat().entries > Table::COUNT;
         let most_exist = tables.iter().flatten().count() > Table::COUNT / 2;
         match tables.into_iter().collect::<Option<Vec<Db>>>() {
-            Some(_) if hidden => Err(rot_in(LAYERS, "is missing")),
+            Some(_) if hidden => Err(corruption_in(LAYERS, "is missing")),
             Some(tables) => {
                 Ok(Found::Tables(Box::new(Self::new(env, tables, layers, asked.opaque_rows)?)))
             }
-            None if most_exist => Err(StorageError::Rot("a table is missing".into())),
+            None if most_exist => Err(StorageError::Corruption("a table is missing".into())),
             None => Ok(Found::Foreign),
         }
     }
@@ -339,7 +339,9 @@ impl Lmdb {
             return long_keys::find(key, |place| self.long_row(table, txn, place));
         }
         match self.db(table).get(txn, key)? {
-            Some(stored) if is_sealed(table, key) => unseal(table, key, stored).map(Some),
+            Some(stored) if has_checksum(table, key) => {
+                strip_checksum(table, key, stored).map(Some)
+            }
             Some(plain) => Ok(Some(plain)),
             None => self.tree(Some(table), txn)?.check_place(key).map(|()| None),
         }
@@ -354,13 +356,13 @@ impl Lmdb {
     ) -> Result<Option<&'t [u8]>, StorageError> {
         let tree = self.tree(place.table(table), txn)?;
         match tree.db.get(txn, &place.key)? {
-            Some(stored) => unseal(table, &place.key, stored).map(Some),
+            Some(stored) => strip_checksum(table, &place.key, stored).map(Some),
             None => tree.check_place(&place.key).map(|()| None),
         }
     }
 
     /// Returns the stored value of a short key, including its seal, if it has one.
-    pub(super) fn get_sealed<'t>(
+    pub(super) fn get_verified<'t>(
         &self,
         txn: &'t ReadTxn,
         table: Table,
@@ -445,10 +447,10 @@ impl Lmdb {
         Ok(unsafe { self.env.set_flags(EnvFlags::NO_SYNC, mode) }?)
     }
 
-    /// Writes the changed pages to the disk, in small steps. See `write_out.rs`.
-    pub(super) fn write_out(&self) {
+    /// Writes the changed pages to the disk, in small steps. See `writeback.rs`.
+    pub(super) fn writeback(&self) {
         if let Ok(file) = std::fs::File::open(super::data_file(self.dir())) {
-            write_out(&file);
+            writeback(&file);
         }
     }
 
@@ -543,7 +545,7 @@ pub struct WriteTxn<'e> {
     /// A buffer for a value with its seal.
     sealed: Vec<u8>,
     /// All changes through [`WriteTxn::put`] and [`WriteTxn::delete`], if somebody needs them.
-    changes: Option<Generation>,
+    changes: Option<Memtable>,
     /// The pages of the last commit from which rows were deleted.
     deleted_in: BTreeSet<u64>,
 }
@@ -618,11 +620,11 @@ impl WriteTxn<'_> {
 
     /// Begins to remember all changes.
     pub(super) fn remember_changes(&mut self) {
-        self.changes = Some(Generation::default());
+        self.changes = Some(Memtable::default());
     }
 
     /// Returns the changes that this transaction remembers.
-    pub(super) fn changes(&mut self) -> Option<Arc<Generation>> {
+    pub(super) fn changes(&mut self) -> Option<Arc<Memtable>> {
         self.changes.take().map(Arc::new)
     }
 
@@ -718,7 +720,7 @@ impl WriteTxn<'_> {
 
 /// Returns the stored form of the value of a short key.
 fn stored<'b>(table: Table, key: &[u8], value: &'b [u8], buf: &'b mut Vec<u8>) -> &'b [u8] {
-    if is_sealed(table, key) { seal(table, key, value, buf) } else { value }
+    if has_checksum(table, key) { seal(table, key, value, buf) } else { value }
 }
 
 /// The rows of long keys of one table in a write transaction.
@@ -746,7 +748,7 @@ impl long_keys::Rows for LongRows<'_, '_> {
         let last = self.txn.lmdb.tree(None, &self.txn.txn)?.last()?;
         let Some((key, _)) = last else { return Ok(0) };
         let number =
-            key.first_chunk().ok_or_else(|| rot_in(LAYERS, "has a key without a layer"))?;
+            key.first_chunk().ok_or_else(|| corruption_in(LAYERS, "has a key without a layer"))?;
         Ok(u64::from_be_bytes(*number))
     }
 }
@@ -864,8 +866,8 @@ impl<'t> Cursor<'t> {
             };
             if key.len() > PLAIN_KEY_MAX {
                 self.open_row(key, stored)?;
-            } else if is_sealed(self.table, key) {
-                return Ok(Some((key, unseal(self.table, key, stored)?)));
+            } else if has_checksum(self.table, key) {
+                return Ok(Some((key, strip_checksum(self.table, key, stored)?)));
             } else {
                 self.top.unchecked = Some((key, stored));
                 return Ok(Some((key, stored)));
@@ -887,7 +889,7 @@ impl<'t> Cursor<'t> {
 
     /// Opens the content of a row of long keys.
     fn open_row(&mut self, key: &'t [u8], stored: &'t [u8]) -> Result<(), StorageError> {
-        let layer = match Node::parse(unseal(self.table, key, stored)?)? {
+        let layer = match Node::parse(strip_checksum(self.table, key, stored)?)? {
             Node::List(list) => {
                 self.open = Some((list, 0..list.len()));
                 return Ok(());
@@ -992,7 +994,7 @@ impl<'t> Level<'t> {
         if self.missing.is_none_or(|missing| missing == 0) {
             Ok(None)
         } else {
-            Err(self.tree.rot("has fewer rows than its count"))
+            Err(self.tree.corruption("has fewer rows than its count"))
         }
     }
 
@@ -1004,13 +1006,13 @@ impl<'t> Level<'t> {
             Order::Descending => before > key,
         });
         if !ordered {
-            return Err(self.tree.rot("is out of order"));
+            return Err(self.tree.corruption("is out of order"));
         }
         self.before = Some(key);
         if let Some(missing) = &mut self.missing {
             match missing.checked_sub(1) {
                 Some(rest) => *missing = rest,
-                None => return Err(self.tree.rot("has more rows than its count")),
+                None => return Err(self.tree.corruption("has more rows than its count")),
             }
         }
         Ok(())
@@ -1018,13 +1020,13 @@ impl<'t> Level<'t> {
 }
 
 #[cold]
-pub(super) fn rot_in(table: &str, what: &str) -> StorageError {
-    StorageError::Rot(format!("table {table} {what}"))
+pub(super) fn corruption_in(table: &str, what: &str) -> StorageError {
+    StorageError::Corruption(format!("table {table} {what}"))
 }
 
 /// Returns the database of the layers. It must exist, because a row refers to it.
 fn layers(db: Option<Db>) -> Result<Db, StorageError> {
-    db.ok_or_else(|| rot_in(LAYERS, "is missing"))
+    db.ok_or_else(|| corruption_in(LAYERS, "is missing"))
 }
 
 /// Returns the bound for physical keys. For a long key, the bound includes the row of the key.
@@ -1055,7 +1057,7 @@ fn key_of(bound: &Bound<Vec<u8>>) -> Option<&[u8]> {
 
 /// Tells whether the row of a physical key has a seal.
 #[inline]
-pub(super) fn is_sealed(table: Table, key: &[u8]) -> bool {
+pub(super) fn has_checksum(table: Table, key: &[u8]) -> bool {
     key.len() > PLAIN_KEY_MAX || !matches!(table, Table::Rows | Table::Keys | Table::Counts)
 }
 
@@ -1082,7 +1084,7 @@ impl From<heed::Error> for StorageError {
             heed::Error::Io(e) => Self::Io(e),
             heed::Error::Mdb(MdbError::MapFull) => Self::MapFull,
             heed::Error::Mdb(e @ (MdbError::Corrupted | MdbError::PageNotFound)) => {
-                Self::Rot(e.to_string())
+                Self::Corruption(e.to_string())
             }
             other => Self::Engine(other.to_string()),
         }

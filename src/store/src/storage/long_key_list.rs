@@ -8,7 +8,7 @@
 //! - An entry contains the whole key, although all keys of a row have the same beginning. So a scan can return
 //!   the key without copying it out of LMDB's map.
 //! - The list is sealed as a whole (`seal.rs`). Every read still checks its bounds. So a damaged list is
-//!   [`StorageError::Rot`], and never a panic or a wrong slice of memory.
+//!   [`StorageError::Corruption`], and never a panic or a wrong slice of memory.
 
 use std::ops::Range;
 
@@ -27,9 +27,9 @@ impl<'t> Bucket<'t> {
 
     /// Decodes the outer structure of a stored list.
     pub(super) fn parse(stored: &'t [u8]) -> Result<Self, StorageError> {
-        let (count, rest) = stored.split_first_chunk::<4>().ok_or_else(rot)?;
-        let table = to_usize(*count).checked_mul(4).ok_or_else(rot)?;
-        let (ends, entries) = rest.split_at_checked(table).ok_or_else(rot)?;
+        let (count, rest) = stored.split_first_chunk::<4>().ok_or_else(corruption)?;
+        let table = to_usize(*count).checked_mul(4).ok_or_else(corruption)?;
+        let (ends, entries) = rest.split_at_checked(table).ok_or_else(corruption)?;
         Ok(Self { ends, entries })
     }
 
@@ -40,22 +40,22 @@ impl<'t> Bucket<'t> {
 
     fn end(&self, at: usize) -> Result<usize, StorageError> {
         let bytes = self.ends.get(at * 4..).and_then(|ends| ends.first_chunk::<4>());
-        bytes.copied().map(to_usize).ok_or_else(rot)
+        bytes.copied().map(to_usize).ok_or_else(corruption)
     }
 
     /// Returns the size of the entries of a part.
     pub(super) fn bytes(&self, part: &Range<usize>) -> Result<usize, StorageError> {
         let start = if part.start == 0 { 0 } else { self.end(part.start - 1)? };
         let end = if part.end == 0 { 0 } else { self.end(part.end - 1)? };
-        end.checked_sub(start).ok_or_else(rot)
+        end.checked_sub(start).ok_or_else(corruption)
     }
 
     /// Returns the key and value at a place below [`Bucket::len`].
     pub(super) fn entry(&self, at: usize) -> Result<(&'t [u8], &'t [u8]), StorageError> {
         let start = if at == 0 { 0 } else { self.end(at - 1)? };
-        let entry = self.entries.get(start..self.end(at)?).ok_or_else(rot)?;
-        let (key_len, rest) = entry.split_first_chunk::<4>().ok_or_else(rot)?;
-        rest.split_at_checked(to_usize(*key_len)).ok_or_else(rot)
+        let entry = self.entries.get(start..self.end(at)?).ok_or_else(corruption)?;
+        let (key_len, rest) = entry.split_first_chunk::<4>().ok_or_else(corruption)?;
+        rest.split_at_checked(to_usize(*key_len)).ok_or_else(corruption)
     }
 
     /// Looks up a key.
@@ -143,6 +143,6 @@ fn to_u32(n: usize) -> Result<[u8; 4], StorageError> {
     Ok(n.to_le_bytes())
 }
 
-pub(super) fn rot() -> StorageError {
-    StorageError::Rot("a row of long keys cannot be decoded".into())
+pub(super) fn corruption() -> StorageError {
+    StorageError::Corruption("a row of long keys cannot be decoded".into())
 }

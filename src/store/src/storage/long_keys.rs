@@ -37,7 +37,7 @@
 //! reports a layer as damage ([`Layer::MARK`]), so it never overlooks the keys.
 
 use super::error::StorageError;
-use super::long_key_list::{self, Bucket, rot};
+use super::long_key_list::{self, Bucket, corruption};
 use super::schema::Table;
 
 /// The longest key that LMDB takes. A logical key of this length is a long key already.
@@ -75,7 +75,7 @@ impl Place {
 
     /// Returns the place of a long key in the layer that this place names.
     pub(super) fn below(&self, layer: Layer, key: &[u8]) -> Result<Self, StorageError> {
-        let rest = key.get(self.depth..).ok_or_else(rot)?;
+        let rest = key.get(self.depth..).ok_or_else(corruption)?;
         let next = &rest[..rest.len().min(NEXT_MAX)];
         let row_key = [&layer.number.to_be_bytes()[..], next].concat();
         Ok(Self { in_layer: true, key: row_key, depth: self.depth + NEXT_MAX })
@@ -110,8 +110,8 @@ impl<'t> Node<'t> {
         let Some(layer) = stored.strip_prefix(&Layer::MARK) else {
             return Bucket::parse(stored).map(Self::List);
         };
-        let (number, rows) = layer.split_first_chunk().ok_or_else(rot)?;
-        let rows = rows.try_into().map_err(|_| rot())?;
+        let (number, rows) = layer.split_first_chunk().ok_or_else(corruption)?;
+        let rows = rows.try_into().map_err(|_| corruption())?;
         let (number, rows) = (u64::from_le_bytes(*number), u64::from_le_bytes(rows));
         Ok(Self::Layer(Layer { number, rows }))
     }
@@ -181,7 +181,7 @@ pub(super) fn set(
     while change != 0
         && let Some((place, layer)) = above.pop()
     {
-        let count = layer.rows.checked_add_signed(change).ok_or_else(rot)?;
+        let count = layer.rows.checked_add_signed(change).ok_or_else(corruption)?;
         if count > 0 {
             return rows.put(&place, &Layer { rows: count, ..layer }.store());
         }

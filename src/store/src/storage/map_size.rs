@@ -10,7 +10,7 @@
 //!   The last quarter is for everything else.
 //! - All stores get the same size, so the copy of a store has the same space.
 //! - A store whose data needs more than that gets the size of its data and a quarter more.
-//! - A member treats the end of the map like a quota ([`Storage::bytes_max`](super::Storage::bytes_max)), so it refuses writes
+//! - A member treats the end of the map like a quota ([`Storage::bytes_max`](super::Storage::bytes_max)), so it rejects writes
 //!   before a commit fails. After a restart or a defragmentation, the store has a new map.
 
 use mainstay_runtime::address_bytes_max;

@@ -68,9 +68,9 @@ use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard}
 
 pub use bulk::BulkLoader;
 use deferred::Unfinished;
-pub use deferred::{Part, Postponed};
+pub use deferred::{Deferred, Part};
 pub use defrag::Copied;
-use defrag::Copying;
+use defrag::Defrag;
 pub use error::StorageError;
 use file_length::check_length;
 pub use flush::FlushJob;
@@ -79,7 +79,7 @@ use lmdb::{Found, Lmdb, Order};
 use mainstay_runtime::buggify;
 use mainstay_types::{Index, LogPosition};
 pub use overlay::{ChangeSet, Write};
-use overlay::{Generation, Layers, Overlay};
+use overlay::{Layers, Memtable, Overlay};
 pub use schema::Table;
 use schema::{FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING};
 pub use view::{Data, KeptView, View};
@@ -135,7 +135,7 @@ struct OpenStore {
     damage: OnceLock<String>,
     crash_point: Option<CrashPoint>,
     /// NB: Never take this lock while you hold the one of the state.
-    copying: Mutex<Copying>,
+    defrag: Mutex<Defrag>,
     unfinished: Unfinished,
 }
 
@@ -172,7 +172,7 @@ pub enum Prepared {
     /// The change set without a change.
     Small(ChangeSet),
     /// A generation with only this change set.
-    Large(Box<Generation>),
+    Large(Box<Memtable>),
 }
 
 impl Storage {
@@ -236,7 +236,7 @@ impl Storage {
         loading: bool,
     ) -> Result<Self, StorageError> {
         let reader = lmdb.reader()?;
-        match lmdb.get_sealed(&reader, Table::Meta, META_FORMAT)?.map(version_of).transpose()? {
+        match lmdb.get_verified(&reader, Table::Meta, META_FORMAT)?.map(version_of).transpose()? {
             Some(Some(FORMAT_VERSION)) => {}
             Some(Some(found)) => return Err(StorageError::Version { dir: dir.to_owned(), found }),
             _ => return Err(StorageError::NotMainstay(dir.to_owned())),
@@ -253,7 +253,7 @@ impl Storage {
         let positions = |key| match meta(key)?.map(flush::parse_positions) {
             None => Ok(None),
             Some(Some(positions)) => Ok(Some(positions)),
-            Some(None) => Err(StorageError::Rot("a position cannot be decoded".into())),
+            Some(None) => Err(StorageError::Corruption("a position cannot be decoded".into())),
         };
         let (durable, before) = positions(META_APPLIED)?.unwrap_or_default();
         let loaded = positions(META_LOADED)?.map(|(position, _)| position);
@@ -273,7 +273,7 @@ impl Storage {
             poisoned: OnceLock::new(),
             damage: OnceLock::new(),
             crash_point: options.crash_point,
-            copying: Mutex::default(),
+            defrag: Mutex::default(),
             unfinished: Unfinished::default(),
         };
         Ok(Self { shared: Arc::new(shared) })
@@ -325,20 +325,20 @@ impl Storage {
         if set.writes.len() < buggify!("store_merges_before", 0, LARGE_SET) {
             return Prepared::Small(set);
         }
-        let mut generation = Box::<Generation>::default();
+        let mut generation = Box::<Memtable>::default();
         generation.add(set);
         Prepared::Large(generation)
     }
 
     /// Returns the postponed part of the next change set. `compute` returns its writes, which must be within the parts of the
     /// tables. `bytes` is about their size in memory.
-    pub fn postpone(
+    pub fn defer(
         &self,
         parts: Vec<Part>,
         bytes: usize,
         compute: impl FnOnce() -> Vec<Write> + Send + 'static,
-    ) -> Postponed {
-        Postponed::new(&self.shared.unfinished, parts, bytes, Box::new(compute))
+    ) -> Deferred {
+        Deferred::new(&self.shared.unfinished, parts, bytes, Box::new(compute))
     }
 
     /// Returns the number of postponed parts that nobody has computed yet.
@@ -349,8 +349,8 @@ impl Storage {
 
     /// Tells whether a read between two keys would first have to compute a postponed part. This may take seconds.
     #[inline]
-    pub fn is_postponed(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
-        self.unfinished() > 0 && self.shared.read().overlay.is_postponed(table, from, to)
+    pub fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
+        self.unfinished() > 0 && self.shared.read().overlay.is_deferred(table, from, to)
     }
 
     /// Keeps the current state for a later view. It keeps old data in memory and in LMDB's file until then.
@@ -363,12 +363,7 @@ impl Storage {
     ///
     /// # Panics
     /// If `first` does not follow the previous change set, or if a key is empty.
-    pub fn put_in_force(
-        &self,
-        first: LogPosition,
-        prepared: Prepared,
-        postponed: Option<Postponed>,
-    ) {
+    pub fn put_in_force(&self, first: LogPosition, prepared: Prepared, deferred: Option<Deferred>) {
         let position = match &prepared {
             Prepared::Small(set) => set.position,
             Prepared::Large(generation) => generation.last().expect("it has a change set"),
@@ -377,8 +372,8 @@ impl Storage {
         state.check_next(first);
         assert!(first <= position, "the change set {position} begins with {first}");
         state.applied = position;
-        if let Some(postponed) = postponed {
-            state.overlay.postpone(position, postponed);
+        if let Some(deferred) = deferred {
+            state.overlay.defer(position, deferred);
         }
         match prepared {
             Prepared::Small(set) => state.overlay.add(set),
@@ -476,7 +471,7 @@ impl Storage {
         let old = std::mem::replace(&mut *state, State { keep: kept, ..new });
         drop(state);
         old.lmdb.close();
-        *self.shared.copying() = Copying::No;
+        *self.shared.defrag() = Defrag::No;
         closing
     }
 
@@ -585,10 +580,10 @@ impl OpenStore {
         }
     }
 
-    /// Stores the first error. After this, the store refuses all writes.
+    /// Stores the first error. After this, the store rejects all writes.
     fn poison(&self, error: &StorageError) {
         let _ = self.poisoned.set(error.to_string());
-        if let StorageError::Rot(damage) = error {
+        if let StorageError::Corruption(damage) = error {
             let _ = self.damage.set(damage.clone());
         }
     }
@@ -621,11 +616,11 @@ fn version_of(stored: &[u8]) -> Result<Option<u32>, StorageError> {
         let version = format.strip_prefix(FORMAT_MAGIC)?;
         Some(u32::from_be_bytes(version.try_into().ok()?))
     };
-    match checksum::unseal(Table::Meta, META_FORMAT, stored) {
+    match checksum::strip_checksum(Table::Meta, META_FORMAT, stored) {
         Ok(format) => Ok(version(format)),
         // Version 1 had no seals. Any other row without a valid seal is damaged.
         Err(_) if version(stored) == Some(1) => Ok(Some(1)),
-        Err(rot) => Err(rot),
+        Err(corruption) => Err(corruption),
     }
 }
 

@@ -15,9 +15,9 @@ use std::ops::Bound;
 
 use heed::RoTxn;
 
-use super::checksum::{has_own_checksum, unseal};
+use super::checksum::{has_own_checksum, strip_checksum};
 use super::error::StorageError;
-use super::lmdb::{Db, Entry, LAYERS, Map, Order, is_sealed, rot_in};
+use super::lmdb::{Db, Entry, LAYERS, Map, Order, corruption_in, has_checksum};
 use super::pages::Page;
 use super::schema::Table;
 
@@ -47,7 +47,7 @@ impl<'t> Tree<'t> {
                 .db
                 .get(self.txn, key)?
                 .map(drop)
-                .ok_or_else(|| self.rot("is out of order"));
+                .ok_or_else(|| self.corruption("is out of order"));
         }
         let previous = match next {
             Some(_) => self.db.get_lower_than(self.txn, key)?,
@@ -73,7 +73,7 @@ impl<'t> Tree<'t> {
     pub(super) fn last(&self) -> Result<Option<Entry<'t>>, StorageError> {
         let last = self.db.last(self.txn)?;
         if last.is_none() && !self.db.is_empty(self.txn)? {
-            return Err(self.rot("has fewer rows than its count"));
+            return Err(self.corruption("has fewer rows than its count"));
         }
         self.check_neighbour(last, |_| true)?;
         Ok(last)
@@ -105,7 +105,7 @@ impl<'t> Tree<'t> {
         let Some((key, stored)) = row else { return Ok(()) };
         self.check_page(key)?;
         self.check_row(key, stored)?;
-        if is_in_order(key) { Ok(()) } else { Err(self.rot("is out of order")) }
+        if is_in_order(key) { Ok(()) } else { Err(self.corruption("is out of order")) }
     }
 
     /// Verifies the page that contains a key from LMDB. A page that this transaction has changed was verified before.
@@ -114,7 +114,7 @@ impl<'t> Tree<'t> {
         match self.map.page_of(key) {
             Some((number, page)) if number != self.verified.get() => {
                 if !Page(page).is_intact_leaf(number) {
-                    return Err(self.rot(&format!("has a damaged page {number}")));
+                    return Err(self.corruption(&format!("has a damaged page {number}")));
                 }
                 self.verified.set(number);
                 Ok(())
@@ -126,18 +126,18 @@ impl<'t> Tree<'t> {
     /// Verifies the checksum of a physical row.
     pub(super) fn check_row(&self, key: &[u8], stored: &[u8]) -> Result<(), StorageError> {
         let is_valid = match self.table {
-            Some(table) if is_sealed(table, key) => unseal(table, key, stored).is_ok(),
+            Some(table) if has_checksum(table, key) => strip_checksum(table, key, stored).is_ok(),
             Some(_) => self.map.opaque_rows || has_own_checksum(key, stored),
-            None => Table::ALL.into_iter().any(|table| unseal(table, key, stored).is_ok()),
+            None => Table::ALL.into_iter().any(|table| strip_checksum(table, key, stored).is_ok()),
         };
         if is_valid {
             return Ok(());
         }
-        Err(self.rot(&format!("has a row \"{}\" with a wrong checksum", key.escape_ascii())))
+        Err(self.corruption(&format!("has a row \"{}\" with a wrong checksum", key.escape_ascii())))
     }
 
     #[cold]
-    pub(super) fn rot(&self, what: &str) -> StorageError {
-        rot_in(self.table.map_or(LAYERS, Table::name), what)
+    pub(super) fn corruption(&self, what: &str) -> StorageError {
+        corruption_in(self.table.map_or(LAYERS, Table::name), what)
     }
 }

@@ -1,6 +1,6 @@
 //! The applied changes that are not in LMDB yet. They are merged in memory, with the newest value for each key.
 //!
-//! A [`Generation`] collects change sets. It stores `None` for a removed key, because LMDB or an older
+//! A [`Memtable`] collects change sets. It stores `None` for a removed key, because LMDB or an older
 //! generation may have a value for the key.
 //!
 //! The [`Overlay`] has a few generations in layers, and the newest one with a key is right. Views share the layers, so no
@@ -15,7 +15,7 @@
 //! - A layer that somebody shares never changes.
 //! - The oldest layers may be *frozen*. LMDB gets them in one transaction, and they leave the overlay together.
 //! - There are few layers, because small neighbours are merged.
-//! - The postponed part of a change set (`postponed.rs`) is a layer of its own, directly below the rest of the set.
+//! - The postponed part of a change set (`deferred.rs`) is a layer of its own, directly below the rest of the set.
 
 use std::collections::{BTreeMap, btree_map};
 use std::ops::Bound;
@@ -26,7 +26,7 @@ use mainstay_runtime::buggify;
 use mainstay_types::LogPosition;
 
 use super::LARGE_SET;
-use super::deferred::Postponed;
+use super::deferred::Deferred;
 use super::schema::{RESERVED, Table};
 
 /// One write to one table.
@@ -76,31 +76,31 @@ const ENTRY_OVERHEAD: usize = 96;
 
 /// A merged run of change sets.
 #[derive(Clone, Default)]
-pub struct Generation {
+pub struct Memtable {
     tables: [BTreeMap<Bytes, Option<Bytes>>; Table::COUNT],
     bytes: usize,
     last: Option<LogPosition>,
     /// If there is a postponed part, the generation has nothing else.
-    postponed: Option<Arc<Postponed>>,
+    deferred: Option<Arc<Deferred>>,
 }
 
-impl Generation {
-    fn postponed(position: LogPosition, postponed: Postponed) -> Self {
-        let (bytes, postponed) = (postponed.bytes, Some(Arc::new(postponed)));
-        Self { bytes, last: Some(position), postponed, ..Self::default() }
+impl Memtable {
+    fn deferred(position: LogPosition, deferred: Deferred) -> Self {
+        let (bytes, deferred) = (deferred.bytes, Some(Arc::new(deferred)));
+        Self { bytes, last: Some(position), deferred, ..Self::default() }
     }
 
     /// Computes a postponed part, if nobody has done that.
     pub(super) fn complete(&self) {
-        if let Some(postponed) = &self.postponed {
-            postponed.writes();
+        if let Some(deferred) = &self.deferred {
+            deferred.writes();
         }
     }
 
     /// Tells whether a read between two keys would have to compute a postponed part.
-    pub(super) fn is_postponed(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
-        let postponed = self.postponed.as_ref();
-        postponed.is_some_and(|it| !it.is_computed() && it.meets(table, from, to))
+    pub(super) fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
+        let deferred = self.deferred.as_ref();
+        deferred.is_some_and(|it| !it.is_computed() && it.meets(table, from, to))
     }
 
     /// Merges the next change set. The caller checks its position.
@@ -179,7 +179,7 @@ impl Generation {
     /// Returns the value that this generation has for a key. `Some(None)` means that the key was removed.
     #[inline]
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<&Option<Bytes>> {
-        if self.postponed.is_some() {
+        if self.deferred.is_some() {
             let at = Bound::Included(key);
             return self.range(table, at, at).next().map(|(_, value)| value);
         }
@@ -188,9 +188,9 @@ impl Generation {
 
     /// Returns the entries of a table between two bounds. The lower bound must not be above the upper one.
     pub(super) fn range(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Entries<'_> {
-        match &self.postponed {
-            Some(postponed) if postponed.meets(table, from, to) => {
-                postponed.writes().range(table, from, to)
+        match &self.deferred {
+            Some(deferred) if deferred.meets(table, from, to) => {
+                deferred.writes().range(table, from, to)
             }
             _ => self.tables[table.slot()].range::<[u8], _>((from, to)),
         }
@@ -198,8 +198,8 @@ impl Generation {
 
     /// Returns all entries of a table in ascending order.
     pub(super) fn table(&self, table: Table) -> &BTreeMap<Bytes, Option<Bytes>> {
-        match &self.postponed {
-            Some(postponed) => postponed.writes().table(table),
+        match &self.deferred {
+            Some(deferred) => deferred.writes().table(table),
             None => &self.tables[table.slot()],
         }
     }
@@ -216,13 +216,13 @@ impl Generation {
 }
 
 /// The layers of an overlay, the oldest first.
-pub(super) type Layers = Arc<Vec<Arc<Generation>>>;
+pub(super) type Layers = Arc<Vec<Arc<Memtable>>>;
 
 /// Two layers are merged only if both together have at most this size, or a sixteenth of the overlay. Merging may have to
 /// copy the older one, which takes about a millisecond.
 const MERGED_BYTES_MAX: usize = 1 << 20;
 
-/// How often a change set looks whether the views have ended. A pause takes 10 to 50 ns, depending on the processor.
+/// How often a change set looks whether the views have ended. A pause takes 10 to 50 ns, depending on the CPU.
 const SHORT_VIEW_SPINS: u32 = 256;
 
 /// All changes that are not in LMDB. See the documentation of the module.
@@ -261,11 +261,11 @@ impl Overlay {
         // If a view shares the layers, this copies their list, and the newest layer remains shared.
         let layers = Arc::make_mut(&mut self.layers);
         let newest = layers[self.frozen..].last_mut().and_then(Arc::get_mut);
-        let newest = newest.filter(|newest| newest.postponed.is_none());
+        let newest = newest.filter(|newest| newest.deferred.is_none());
         match newest.filter(|_| !buggify!("overlay_starts_a_layer")) {
             Some(newest) => newest.add(set),
             None => {
-                let mut layer = Generation::default();
+                let mut layer = Memtable::default();
                 layer.add(set);
                 self.push(layer);
             }
@@ -286,24 +286,24 @@ impl Overlay {
     }
 
     /// Adds the postponed part of the next change set. The rest of the set has to follow at once.
-    pub(super) fn postpone(&mut self, position: LogPosition, postponed: Postponed) {
-        self.push(Generation::postponed(position, postponed));
+    pub(super) fn defer(&mut self, position: LogPosition, deferred: Deferred) {
+        self.push(Memtable::deferred(position, deferred));
     }
 
     /// Tells whether a read between two keys would have to compute a postponed part.
-    pub(super) fn is_postponed(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
-        self.layers.iter().any(|layer| layer.is_postponed(table, from, to))
+    pub(super) fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
+        self.layers.iter().any(|layer| layer.is_deferred(table, from, to))
     }
 
     /// Adds the next change sets as a layer.
-    pub(super) fn push(&mut self, layer: Generation) {
-        let entries = self.layers.iter().filter(|layer| layer.postponed.is_none());
+    pub(super) fn push(&mut self, layer: Memtable) {
+        let entries = self.layers.iter().filter(|layer| layer.deferred.is_none());
         let bytes = entries.map(|layer| layer.bytes()).sum::<usize>();
         let bytes_max = MERGED_BYTES_MAX.max(bytes / 16);
         let layers = Arc::make_mut(&mut self.layers);
         while let [.., older, newer] = &layers[self.frozen..]
-            && older.postponed.is_none()
-            && newer.postponed.is_none()
+            && older.deferred.is_none()
+            && newer.deferred.is_none()
             && older.bytes() <= 2 * newer.bytes()
             && older.bytes() + newer.bytes() <= bytes_max
         {

@@ -118,7 +118,7 @@ pub(crate) enum PageUse {
 /// Call it after `check_length`.
 ///
 /// # Errors
-/// [`StorageError::Rot`], and errors of the file system.
+/// [`StorageError::Corruption`], and errors of the file system.
 pub(crate) fn check_trees(path: &Path) -> Result<Vec<PageUse>, StorageError> {
     let file = File::open(path)?;
     let Some((meta, page)) = current_meta(&file) else { return Ok(Vec::new()) };
@@ -130,7 +130,7 @@ pub(crate) fn check_trees(path: &Path) -> Result<Vec<PageUse>, StorageError> {
         walk.tree(&page[TABLES_AT..], Content::Tables)
     });
     let damaged = || format!("page {} of {} does not fit its tree", walk.at, path.display());
-    intact.ok_or_else(|| StorageError::Rot(damaged()))?;
+    intact.ok_or_else(|| StorageError::Corruption(damaged()))?;
     Ok(walk.uses)
 }
 

@@ -9,7 +9,7 @@
 //! a view for more than some microseconds (`overlay.rs`).
 //!
 //! Reads return no errors. If LMDB cannot read one of its pages, the store is damaged, and no answer would be
-//! reliable. The store then refuses all further writes, and the reading thread panics.
+//! reliable. The store then rejects all further writes, and the reading thread panics.
 
 use std::fmt;
 use std::marker::PhantomData;

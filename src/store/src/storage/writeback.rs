@@ -35,14 +35,14 @@ pub(super) fn in_steps<T>(file: &Path, commit: impl FnOnce() -> T) -> T {
 
 /// Writes the pages of a large commit, if this thread makes one. The program's `fdatasync` calls this.
 pub fn before_sync() {
-    CHANGED.with_borrow(|file| file.iter().for_each(write_out));
+    CHANGED.with_borrow(|file| file.iter().for_each(writeback));
 }
 
 /// Writes the changed pages of a file in small steps. Other users of the disk then wait for one step at most. Nobody may need the
 /// errors of this handle.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
-pub(super) fn write_out(file: &File) {
+pub(super) fn writeback(file: &File) {
     use std::os::fd::AsRawFd;
     const FLAGS: libc::c_uint = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
@@ -58,4 +58,4 @@ pub(super) fn write_out(file: &File) {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn write_out(_: &File) {}
+pub(super) fn writeback(_: &File) {}

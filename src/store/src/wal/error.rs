@@ -7,7 +7,7 @@ use mainstay_types::{Index, LogPosition};
 
 /// Why the log could not be opened or written.
 #[derive(Debug, thiserror::Error)]
-pub enum LogError {
+pub enum WalError {
     /// There is no log in the directory.
     #[error("no log in {}", .0.display())]
     Missing(PathBuf),
@@ -29,7 +29,7 @@ pub enum LogError {
     /// Durable data is damaged or missing. The log never repairs this by cutting off its end, because this
     /// member may have promised the later entries to others. The member has to be rebuilt from its peers.
     #[error("the log is damaged in {} at byte {offset}: {what}", segment.display())]
-    Rot {
+    Corruption {
         /// The file.
         segment: PathBuf,
         /// The offset of the damage.
@@ -81,7 +81,7 @@ pub enum LogError {
         /// The error.
         source: io::Error,
     },
-    /// An earlier write or sync failed. Only a restart can find out what is on disk, so the log refuses all
+    /// An earlier write or sync failed. Only a restart can find out what is on disk, so the log rejects all
     /// writes until then.
     #[error("the log refuses all writes after an earlier failure: {0}")]
     Poisoned(String),
@@ -89,11 +89,11 @@ pub enum LogError {
 
 /// Attaches a path to an I/O error.
 pub(super) trait At<T> {
-    fn at(self, path: &std::path::Path) -> Result<T, LogError>;
+    fn at(self, path: &std::path::Path) -> Result<T, WalError>;
 }
 
 impl<T> At<T> for io::Result<T> {
-    fn at(self, path: &std::path::Path) -> Result<T, LogError> {
-        self.map_err(|source| LogError::Io { path: path.to_owned(), source })
+    fn at(self, path: &std::path::Path) -> Result<T, WalError> {
+        self.map_err(|source| WalError::Io { path: path.to_owned(), source })
     }
 }

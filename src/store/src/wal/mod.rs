@@ -25,7 +25,7 @@
 //! - Opening the log makes everything durable that it has read, before it writes anything else. If a process
 //!   was killed, its last batch may only be in the page cache, and no durable batch may follow such a batch.
 //! - A batch counts as durable only if its segment still has its name after the sync. This costs one `statx` per batch.
-//! - After a failed write or sync, nothing more is written ([`LogError::Poisoned`]). After a failed sync, the
+//! - After a failed write or sync, nothing more is written ([`WalError::Poisoned`]). After a failed sync, the
 //!   kernel may have dropped the pages, and the next sync may report success nevertheless.
 //!
 //! **Incomplete write or damage?** A crash can keep any subset of the sectors of the last batch. The member has
@@ -78,19 +78,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use error::At;
-pub use error::LogError;
-use mainstay_runtime::{Disk, DiskFile, FileId, Lock, OpenHow, buggify};
+pub use error::WalError;
+use mainstay_runtime::{Disk, DiskFile, FileId, Lock, OpenMode, buggify};
 use mainstay_types::{Index, LogPosition};
-pub use preallocate::SpareJob;
+pub use preallocate::PreallocateJob;
 use preallocate::Spares;
 use record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, SegmentHeader, TERMINATOR};
-pub use record::{HardState, LogRecord, Mark, Metadata};
+pub use record::{HardState, Mark, Metadata, WalRecord};
 use recover::Tail;
 pub use recover::{Recovered, salvage};
 
 /// The settings of the log.
 #[derive(Clone, Copy, Debug)]
-pub struct LogOptions {
+pub struct WalOptions {
     /// The size of a segment. A batch that is larger gets a larger segment.
     pub segment_bytes: u64,
     /// Whether the kernel decides when a batch reaches the disk. A power loss may then lose data that was
@@ -98,7 +98,7 @@ pub struct LogOptions {
     pub unsynced: bool,
 }
 
-impl Default for LogOptions {
+impl Default for WalOptions {
     fn default() -> Self {
         Self { segment_bytes: 64 << 20, unsynced: false }
     }
@@ -106,13 +106,13 @@ impl Default for LogOptions {
 
 /// The data to append. The truncation comes before the entries. The hard state may be written in any order.
 #[derive(Clone, Debug, Default)]
-pub struct LogBatch<'a> {
+pub struct WalBatch<'a> {
     /// The new hard state.
     pub hard_state: Option<HardState>,
     /// Drops the entry at this index and all later ones.
     pub truncate_from: Option<Index>,
     /// The entries that follow the last one.
-    pub entries: &'a [LogRecord],
+    pub entries: &'a [WalRecord],
 }
 
 /// A log that is open for writing. One worker owns it. It also owns the lock file and the files of the
@@ -120,7 +120,7 @@ pub struct LogBatch<'a> {
 pub struct Log {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    options: LogOptions,
+    options: WalOptions,
     salt: u64,
     metadata: Metadata,
     /// The state of the durable log, and the state after the pending batch.
@@ -189,11 +189,11 @@ impl Log {
     pub fn create(
         disk: &dyn Disk,
         dir: &Path,
-        options: LogOptions,
+        options: WalOptions,
         (cluster, member): (u64, u64),
         salt: u64,
         begin: Option<(LogPosition, HardState)>,
-    ) -> Result<Self, LogError> {
+    ) -> Result<Self, WalError> {
         // NB: An existing directory can be the root of a volume, and this process may lack the permission for its parent.
         if !disk.exists(dir) {
             disk.create_dir_all(dir).at(dir)?;
@@ -204,7 +204,7 @@ impl Log {
         let lock = lock(disk, dir)?;
         upgrade_names(disk, dir)?;
         if !segment_numbers(disk, dir)?.is_empty() {
-            return Err(LogError::Exists(dir.to_owned()));
+            return Err(WalError::Exists(dir.to_owned()));
         }
         let metadata = Metadata { cluster, member, boot: 1 };
         let spares = Spares::adopt(disk, dir, options.segment_bytes)?;
@@ -242,16 +242,16 @@ impl Log {
     pub fn open(
         disk: &dyn Disk,
         dir: &Path,
-        options: LogOptions,
-    ) -> Result<(Self, Recovered), LogError> {
+        options: WalOptions,
+    ) -> Result<(Self, Recovered), WalError> {
         if !disk.exists(dir) {
-            return Err(LogError::Missing(dir.to_owned()));
+            return Err(WalError::Missing(dir.to_owned()));
         }
         let lock = lock(disk, dir)?;
         upgrade_names(disk, dir)?;
         let numbers = segment_numbers(disk, dir)?;
         if numbers.is_empty() {
-            return Err(LogError::Missing(dir.to_owned()));
+            return Err(WalError::Missing(dir.to_owned()));
         }
         let (replay, tail) = recover::read_all(disk, dir, &numbers)?;
         let spares = Spares::adopt(disk, dir, options.segment_bytes)?;
@@ -318,7 +318,7 @@ impl Log {
     /// # Panics
     /// If the entries do not follow the log, or if the truncation is outside the log. Both are bugs of the
     /// caller.
-    pub fn append(&mut self, batch: LogBatch<'_>) -> Result<(), LogError> {
+    pub fn append(&mut self, batch: WalBatch<'_>) -> Result<(), WalError> {
         self.check_poison()?;
         if let Some(from) = batch.truncate_from.filter(|&from| from <= self.next.last) {
             assert!(from > self.next.marked(), "a truncation from {from}, at or below the mark");
@@ -353,7 +353,7 @@ impl Log {
     /// # Panics
     /// If the new mark is before the old one. Also if it is after the end of the log, unless it belongs to an
     /// installed snapshot.
-    pub fn mark(&mut self, mark: Mark) -> Result<(), LogError> {
+    pub fn mark(&mut self, mark: Mark) -> Result<(), WalError> {
         self.check_poison()?;
         let (at, end) = (mark.position.index, self.next.last);
         assert!(at >= self.next.marked(), "the mark goes back to {at}");
@@ -372,7 +372,7 @@ impl Log {
     }
 
     /// Makes all appended data durable with one write and one sync. Does nothing if there is no pending data.
-    pub fn sync(&mut self) -> Result<(), LogError> {
+    pub fn sync(&mut self) -> Result<(), WalError> {
         self.check_poison()?;
         if self.records == 0 {
             return Ok(());
@@ -386,7 +386,7 @@ impl Log {
 
     /// Writes a seal after the last batch, without a sync. The seal proves that the last batch was durable
     /// (rule 2 above). The next batch overwrites it. Call this when no data is waiting.
-    pub fn seal(&mut self) -> Result<(), LogError> {
+    pub fn seal(&mut self) -> Result<(), WalError> {
         self.check_poison()?;
         if self.records > 0 || self.current.tail + SEAL_BYTES > self.current.end {
             return Ok(());
@@ -396,7 +396,7 @@ impl Log {
 
     /// Closes the log. It writes and syncs two seals, one after the last batch and one at the very end of the
     /// file. If sectors around the end of the log are damaged, the second seal is still there.
-    pub fn close(mut self) -> Result<(), LogError> {
+    pub fn close(mut self) -> Result<(), WalError> {
         self.sync()?;
         self.seal()?;
         let Current { tail, end, .. } = self.current;
@@ -406,7 +406,7 @@ impl Log {
         self.current.file.sync_data().at(&self.current.path)
     }
 
-    fn seal_at(&mut self, offset: u64) -> Result<(), LogError> {
+    fn seal_at(&mut self, offset: u64) -> Result<(), WalError> {
         let mut seal = [0; BATCH_HEADER + TERMINATOR.len()];
         let header = &mut seal[..BATCH_HEADER];
         BatchHeader::fill(header, self.current.seed, self.seq + 1, offset, self.chain, 0);
@@ -417,7 +417,7 @@ impl Log {
     /// Drops the entries up to `upto`, which the store must have durably. It adds a mark to the pending batch.
     /// It also recycles the segments without entries after the *durable* mark, which is usually an earlier one.
     /// Returns the number of recycled segments. Each of them costs a rename and a sync of the directory.
-    pub fn trim(&mut self, upto: Index) -> Result<usize, LogError> {
+    pub fn trim(&mut self, upto: Index) -> Result<usize, WalError> {
         self.check_poison()?;
         let upto = upto.min(self.next.last);
         if upto > self.next.marked() {
@@ -440,17 +440,17 @@ impl Log {
 
     /// Returns the job that prepares the next segment, or `None` if one is ready. The caller must run it on a
     /// different worker than the log.
-    pub fn spare_job(&self) -> Option<SpareJob> {
+    pub fn preallocate_job(&self) -> Option<PreallocateJob> {
         self.spares.job(&*self.disk, &self.dir, self.options.segment_bytes)
     }
 
-    /// Checks that the next start would find all segments. After an error, the log refuses all writes.
-    pub fn check_files(&mut self) -> Result<(), LogError> {
+    /// Checks that the next start would find all segments. After an error, the log rejects all writes.
+    pub fn check_files(&mut self) -> Result<(), WalError> {
         self.check_poison()?;
         let found = self.check_current().and_then(|()| self.check_header()).and_then(|()| {
             self.segments.iter().try_for_each(|&SegmentInfo { number, .. }| {
                 let exists = self.disk.exists(&segment_path(&self.dir, number));
-                let missing = || LogError::MissingSegment { dir: self.dir.clone(), number };
+                let missing = || WalError::MissingSegment { dir: self.dir.clone(), number };
                 exists.then_some(()).ok_or_else(missing)
             })
         });
@@ -458,7 +458,7 @@ impl Log {
     }
 
     /// Notices that the current segment was emptied in place, as log rotation does. A failed read proves nothing.
-    fn check_header(&self) -> Result<(), LogError> {
+    fn check_header(&self) -> Result<(), WalError> {
         let mut magic = [0; 8];
         if self.current.file.read_at(&mut magic, 0).is_ok() && magic == [0; 8] {
             let text = "the file was emptied while the member was running; replace this member";
@@ -467,7 +467,7 @@ impl Log {
         Ok(())
     }
 
-    fn check_current(&self) -> Result<(), LogError> {
+    fn check_current(&self) -> Result<(), WalError> {
         let Current { id, path, .. } = &self.current;
         id.check(&*self.disk, path).at(path)
     }
@@ -486,7 +486,7 @@ impl Log {
         }
     }
 
-    fn write_pending(&mut self) -> Result<(), LogError> {
+    fn write_pending(&mut self) -> Result<(), WalError> {
         let end = self.current.tail + u64::try_from(self.pending.len()).expect("fits");
         if end <= self.current.end && !buggify!("log_begins_a_segment_early") {
             let Current { seed, tail, .. } = self.current;
@@ -548,18 +548,18 @@ impl Log {
         Ok(())
     }
 
-    /// Stores an error. After this, the log refuses all writes.
-    fn keep<T>(&mut self, result: Result<T, LogError>) -> Result<T, LogError> {
+    /// Stores an error. After this, the log rejects all writes.
+    fn keep<T>(&mut self, result: Result<T, WalError>) -> Result<T, WalError> {
         if let Err(error) = &result {
             self.poisoned = Some(error.to_string());
         }
         result
     }
 
-    fn check_poison(&self) -> Result<(), LogError> {
+    fn check_poison(&self) -> Result<(), WalError> {
         match &self.poisoned {
             None => Ok(()),
-            Some(cause) => Err(LogError::Poisoned(cause.clone())),
+            Some(cause) => Err(WalError::Poisoned(cause.clone())),
         }
     }
 }
@@ -585,12 +585,12 @@ struct Begun {
 fn begin_segment(
     disk: &dyn Disk,
     dir: &Path,
-    options: LogOptions,
+    options: WalOptions,
     spares: &Spares,
     begin: Begin<'_>,
     pending: &[u8],
     pending_records: u32,
-) -> Result<Begun, LogError> {
+) -> Result<Begun, WalError> {
     // Encode the header after the records. It contains the length of the file, and all checksums depend on it.
     let mut bytes = vec![0; SEGMENT_HEADER + BATCH_HEADER];
     let mut records = pending_records + 1;
@@ -625,7 +625,7 @@ fn begin_segment(
         Some(spare) => (spare, false),
         None => (spares.new_name(dir), true),
     };
-    let how = if fresh { OpenHow::Create } else { OpenHow::Write };
+    let how = if fresh { OpenMode::Create } else { OpenMode::Write };
     let file = disk.open(&from, how).at(&from)?;
     file.write_at(&bytes, 0).at(&from)?;
     if fresh {
@@ -651,11 +651,11 @@ fn begin_segment(
 fn reopen(
     disk: &dyn Disk,
     dir: &Path,
-    options: LogOptions,
+    options: WalOptions,
     tail: &Tail,
-) -> Result<Current, LogError> {
+) -> Result<Current, WalError> {
     let path = segment_path(dir, tail.number);
-    let file = disk.open(&path, OpenHow::Write).at(&path)?;
+    let file = disk.open(&path, OpenMode::Write).at(&path)?;
     file.write_at(&tail.batch, tail.offset - tail.batch.len() as u64).at(&path)?;
     file.sync_data().at(&path)?;
     disk.sync_dir(dir).at(dir)?;
@@ -665,7 +665,7 @@ fn reopen(
 }
 
 /// Adds an entry to the list of the first positions of each term.
-fn note_term(terms: &mut VecDeque<LogPosition>, entry: &LogRecord) {
+fn note_term(terms: &mut VecDeque<LogPosition>, entry: &WalRecord) {
     if terms.back().is_none_or(|run| run.term != entry.term) {
         terms.push_back(LogPosition::new(entry.index, entry.term));
     }
@@ -675,11 +675,11 @@ fn new_pending() -> Vec<u8> {
     vec![0; BATCH_HEADER]
 }
 
-fn lock(disk: &dyn Disk, dir: &Path) -> Result<Lock, LogError> {
+fn lock(disk: &dyn Disk, dir: &Path) -> Result<Lock, WalError> {
     let path = dir.join("lock");
     disk.lock(&path).map_err(|source| match source.kind() {
-        io::ErrorKind::WouldBlock => LogError::Locked(dir.to_owned()),
-        _ => LogError::Io { path, source },
+        io::ErrorKind::WouldBlock => WalError::Locked(dir.to_owned()),
+        _ => WalError::Io { path, source },
     })
 }
 
@@ -713,7 +713,7 @@ fn any_segment_number(name: &str) -> Option<u64> {
 
 /// Renames the segments of an older release. After a crash, the next start renames the rest. The oldest goes first, so an
 /// older release never finds a log without its end.
-fn upgrade_names(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
+fn upgrade_names(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     for name in disk.list(dir).at(dir)? {
         let Some(number) = segment_number(&name, OLD_SUFFIX) else { continue };
         let path = segment_path(dir, number);
@@ -729,7 +729,7 @@ fn upgrade_names(disk: &dyn Disk, dir: &Path) -> Result<(), LogError> {
 }
 
 /// Returns the numbers of the segments in a directory in ascending order.
-fn segment_numbers(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, LogError> {
+fn segment_numbers(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalError> {
     let mut numbers: Vec<u64> =
         disk.list(dir).at(dir)?.iter().filter_map(|name| segment_number(name, SUFFIX)).collect();
     numbers.sort_unstable();

@@ -7,9 +7,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use mainstay_runtime::{Disk, OpenHow, buggify};
+use mainstay_runtime::{Disk, OpenMode, buggify};
 
-use super::error::{At, LogError};
+use super::error::{At, WalError};
 
 /// The most spares that are kept. Further recycled files are deleted.
 const SPARES_MAX: usize = 2;
@@ -43,13 +43,13 @@ struct Pool {
 impl Spares {
     /// Takes over the files that an earlier process left in the directory. Spares of the right size are kept.
     /// Files that were still being filled are deleted.
-    pub(super) fn adopt(disk: &dyn Disk, dir: &Path, bytes: u64) -> Result<Self, LogError> {
+    pub(super) fn adopt(disk: &dyn Disk, dir: &Path, bytes: u64) -> Result<Self, WalError> {
         let mut pool = Pool { ready: Vec::new(), making: false, passed_over: 0, next: 1 };
         for name in disk.list(dir).at(dir)? {
             let path = dir.join(&name);
             if let Some(n) = name.strip_prefix("spare.").and_then(|n| n.parse::<u64>().ok()) {
                 pool.next = pool.next.max(n.saturating_add(1));
-                let len = disk.open(&path, OpenHow::Read).and_then(|file| file.len()).at(&path)?;
+                let len = disk.open(&path, OpenMode::Read).and_then(|file| file.len()).at(&path)?;
                 if len == bytes && pool.ready.len() < SPARES_MAX {
                     pool.ready.push(path);
                 } else {
@@ -79,8 +79,8 @@ impl Spares {
         dir: &Path,
         segment: &Path,
         bytes: u64,
-    ) -> Result<(), LogError> {
-        let len = disk.open(segment, OpenHow::Read).and_then(|file| file.len()).at(segment)?;
+    ) -> Result<(), WalError> {
+        let len = disk.open(segment, OpenMode::Read).and_then(|file| file.len()).at(segment)?;
         let mut pool = self.pool();
         let kept = len == bytes && pool.ready.len() < SPARES_MAX;
         if kept && !buggify!("spare_is_not_kept") {
@@ -104,7 +104,7 @@ impl Spares {
     }
 
     /// Returns the job that makes a spare. Returns `None` if there is a spare or a running job.
-    pub(super) fn job(&self, disk: &dyn Disk, dir: &Path, bytes: u64) -> Option<SpareJob> {
+    pub(super) fn job(&self, disk: &dyn Disk, dir: &Path, bytes: u64) -> Option<PreallocateJob> {
         let mut pool = self.pool();
         if pool.making || !pool.ready.is_empty() {
             return None;
@@ -118,13 +118,13 @@ impl Spares {
         let n = pool.next - 1;
         drop(pool);
         let spares = self.clone();
-        Some(SpareJob { spares, disk: disk.share(), dir: dir.to_owned(), n, bytes })
+        Some(PreallocateJob { spares, disk: disk.share(), dir: dir.to_owned(), n, bytes })
     }
 }
 
 /// Writes one spare. This takes as long as writing a whole segment, so run it on a different worker than the
 /// log.
-pub struct SpareJob {
+pub struct PreallocateJob {
     spares: Spares,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -132,11 +132,11 @@ pub struct SpareJob {
     bytes: u64,
 }
 
-impl SpareJob {
+impl PreallocateJob {
     /// Makes the spare, if there is enough free space, and tells whether it did. An error does not harm the
     /// log, which continues without the spare. A failed attempt deletes its file, because it would take space
     /// that is needed.
-    pub fn run(self) -> Result<bool, LogError> {
+    pub fn run(self) -> Result<bool, WalError> {
         let path = self.dir.join(format!("new.{}", self.n));
         let made = self.make(&path);
         if !matches!(made, Ok(true)) {
@@ -149,13 +149,13 @@ impl SpareJob {
         made
     }
 
-    fn make(&self, path: &Path) -> Result<bool, LogError> {
+    fn make(&self, path: &Path) -> Result<bool, WalError> {
         let free = self.disk.free_bytes(&self.dir).at(&self.dir)?;
         if free < self.bytes + LEAVES_FREE || buggify!("spare_finds_no_room") {
             return Ok(false);
         }
         let path = path.to_path_buf();
-        let file = self.disk.open(&path, OpenHow::Create).at(&path)?;
+        let file = self.disk.open(&path, OpenMode::Create).at(&path)?;
         let zeros = vec![0; ZEROS];
         let mut offset = 0;
         while offset < self.bytes {
@@ -172,7 +172,7 @@ impl SpareJob {
     }
 }
 
-impl Drop for SpareJob {
+impl Drop for PreallocateJob {
     fn drop(&mut self) {
         self.spares.pool().making = false;
     }

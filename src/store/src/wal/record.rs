@@ -32,7 +32,7 @@ pub const LOG_VERSION: u32 = 1;
 
 /// An entry as the log stores it. Only the caller knows what its data means.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogRecord {
+pub struct WalRecord {
     /// The index of the entry.
     pub index: Index,
     /// The term of the leader that created the entry.
@@ -80,7 +80,7 @@ pub struct Metadata {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Record {
     Metadata(Metadata),
-    Entry(LogRecord),
+    Entry(WalRecord),
     HardState(HardState),
     Mark(Mark),
     /// Drops the entry at this index and all later ones.
@@ -234,7 +234,7 @@ pub(super) fn put_metadata(out: &mut Vec<u8>, m: &Metadata) {
     put(out, METADATA, 0, &[m.cluster, m.member, m.boot], &[]);
 }
 
-pub(super) fn put_entry(out: &mut Vec<u8>, e: &LogRecord) {
+pub(super) fn put_entry(out: &mut Vec<u8>, e: &WalRecord) {
     put(out, ENTRY, e.kind, &[e.index.0, e.term.0], &e.data);
 }
 
@@ -282,7 +282,7 @@ pub(super) fn take(payload: &mut &[u8]) -> Option<Record> {
         METADATA => {
             Record::Metadata(Metadata { cluster: number(0), member: number(1), boot: number(2) })
         }
-        ENTRY => Record::Entry(LogRecord {
+        ENTRY => Record::Entry(WalRecord {
             index: Index(number(0)),
             term: Term(number(1)),
             kind: sub,
@@ -325,7 +325,7 @@ mod tests {
                 Record::Metadata(Metadata { cluster, member, boot })
             }),
             (any::<[u64; 2]>(), any::<u8>(), data.clone()).prop_map(|([i, t], kind, data)| {
-                Record::Entry(LogRecord { index: Index(i), term: Term(t), kind, data })
+                Record::Entry(WalRecord { index: Index(i), term: Term(t), kind, data })
             }),
             (any::<[u64; 2]>(), prop::option::of(1u64..)).prop_map(|([t, c], vote)| {
                 let vote = vote.map(NodeId);

@@ -4,13 +4,13 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
-use mainstay_runtime::{Disk, DiskFile, OpenHow};
+use mainstay_runtime::{Disk, DiskFile, OpenMode};
 use mainstay_types::{Index, LogPosition, Term};
 
-use super::error::{At, LogError};
+use super::error::{At, WalError};
 use super::record::{
-    ALIGN, BATCH_HEADER, BATCH_MAGIC, BatchHeader, HardState, LogRecord, Mark, Metadata, Record,
-    SEGMENT_HEADER, SegmentHeader, TERMINATOR, take,
+    ALIGN, BATCH_HEADER, BATCH_MAGIC, BatchHeader, HardState, Mark, Metadata, Record,
+    SEGMENT_HEADER, SegmentHeader, TERMINATOR, WalRecord, take,
 };
 use super::{any_segment_number, segment_path};
 
@@ -24,7 +24,7 @@ pub struct Recovered {
     /// The beginning of the log, or `None` if it begins with its first entry.
     pub mark: Option<Mark>,
     /// The entries after the mark, without a gap.
-    pub entries: Vec<LogRecord>,
+    pub entries: Vec<WalRecord>,
     /// The incomplete last write that was cut off, if there was one.
     pub repaired: Option<TornTail>,
 }
@@ -54,7 +54,7 @@ pub(super) struct Replay {
     pub(super) mark: Option<Mark>,
     /// The index of the first of `entries`, or of the next entry.
     first: u64,
-    pub(super) entries: VecDeque<LogRecord>,
+    pub(super) entries: VecDeque<WalRecord>,
     /// For each segment that was read: its number and the highest index in it.
     pub(super) segments: VecDeque<(u64, Index)>,
 }
@@ -157,7 +157,7 @@ pub(super) fn read_all(
     disk: &dyn Disk,
     dir: &Path,
     numbers: &[u64],
-) -> Result<(Replay, Tail), LogError> {
+) -> Result<(Replay, Tail), WalError> {
     let mut replay = Replay { first: 1, ..Replay::default() };
     let mut tail: Option<Tail> = None;
     let mut following = numbers.iter().skip(1);
@@ -170,7 +170,7 @@ pub(super) fn read_all(
                 // The previous segment was complete when this one was created, but now it is not.
                 let what = "the next segment proves that more was durable here";
                 let (segment, offset) = (segment_path(dir, before.number), before.offset);
-                return Err(LogError::Rot { segment, offset, what });
+                return Err(WalError::Corruption { segment, offset, what });
             }
             Some(_) => {}
         }
@@ -178,7 +178,7 @@ pub(super) fn read_all(
             && next.header.number != segment.header.number + 1
         {
             let number = segment.header.number + 1;
-            return Err(LogError::MissingSegment { dir: dir.into(), number });
+            return Err(WalError::MissingSegment { dir: dir.into(), number });
         }
         replay.segments.push_back((segment.header.number, Index(0)));
         let until = next.as_ref().map(|next| next.header.first_seq);
@@ -195,7 +195,7 @@ pub(super) fn read_all(
     };
     if mark_end != replay.marked() {
         let (from, upto) = (Index(replay.marked() + 1), Index(mark_end));
-        return Err(LogError::MissingEntries { dir: dir.into(), from, upto });
+        return Err(WalError::MissingEntries { dir: dir.into(), from, upto });
     }
     if replay.metadata.is_none() {
         return Err(segment_contradiction(
@@ -208,7 +208,7 @@ pub(super) fn read_all(
     if commit > replay.last() {
         let last = replay.entries.back().map_or(Term(0), |entry| entry.term);
         let last = LogPosition::new(replay.last(), last);
-        return Err(LogError::TooShort { last, known: LogPosition::new(commit, Term(0)) });
+        return Err(WalError::TooShort { last, known: LogPosition::new(commit, Term(0)) });
     }
     Ok((replay, tail))
 }
@@ -223,18 +223,18 @@ pub fn salvage(
     dir: &Path,
     cluster: u64,
     after: LogPosition,
-) -> Result<Vec<LogRecord>, LogError> {
+) -> Result<Vec<WalRecord>, WalError> {
     let mut segments = VecDeque::new();
     for name in disk.list(dir).at(dir)? {
         let Some(number) = any_segment_number(&name) else { continue };
         let path = dir.join(name);
-        let mut window = Window::new(disk.open(&path, OpenHow::Read).at(&path)?).at(&path)?;
+        let mut window = Window::new(disk.open(&path, OpenMode::Read).at(&path)?).at(&path)?;
         let header = SegmentHeader::decode(window.bytes(0, SEGMENT_HEADER).at(&path)?);
         if let Some((header, seed)) = header.ok().filter(|(header, _)| header.number == number) {
             segments.push_back(Segment { path, window, header, seed });
         }
     }
-    let mut entries: Vec<LogRecord> = Vec::new();
+    let mut entries: Vec<WalRecord> = Vec::new();
     let mut tail: Option<Tail> = None;
     while let Some(mut segment) = segments.pop_front() {
         if !tail.as_ref().is_some_and(|before| segment.follows(before)) {
@@ -264,7 +264,7 @@ pub fn salvage(
         tail = segment.replay(add, segments.front().map(|next| next.header.first_seq)).ok();
     }
     let mut last = after;
-    let position = |entry: &LogRecord| LogPosition::new(entry.index, entry.term);
+    let position = |entry: &WalRecord| LogPosition::new(entry.index, entry.term);
     // If the log has another entry at the index of `after`, this entry ends the result before it begins.
     let later = entries.into_iter().skip_while(|entry| position(entry) == after);
     let connected = later.take_while(|entry| {
@@ -275,8 +275,8 @@ pub fn salvage(
     Ok(connected.collect())
 }
 
-fn segment_contradiction(dir: &Path, number: u64, what: &'static str) -> LogError {
-    LogError::Contradiction { segment: segment_path(dir, number), offset: 0, what }
+fn segment_contradiction(dir: &Path, number: u64, what: &'static str) -> WalError {
+    WalError::Contradiction { segment: segment_path(dir, number), offset: 0, what }
 }
 
 /// A segment that is being read.
@@ -288,26 +288,26 @@ struct Segment {
 }
 
 impl Segment {
-    fn open(disk: &dyn Disk, dir: &Path, number: u64) -> Result<Self, LogError> {
+    fn open(disk: &dyn Disk, dir: &Path, number: u64) -> Result<Self, WalError> {
         let path = segment_path(dir, number);
-        let file = disk.open(&path, OpenHow::Read).at(&path)?;
+        let file = disk.open(&path, OpenMode::Read).at(&path)?;
         let mut window = Window::new(file).at(&path)?;
         // A segment gets its name only after its header is durable, so the header cannot be incomplete.
         match SegmentHeader::decode(window.bytes(0, SEGMENT_HEADER).at(&path)?) {
             Ok((header, _)) if header.number == number && window.len < header.len() => {
                 let what = "the file ends here, and once was longer";
-                Err(LogError::Rot { segment: path, offset: window.len, what })
+                Err(WalError::Corruption { segment: path, offset: window.len, what })
             }
             Ok((header, seed)) if header.number == number => {
                 Ok(Self { path, window, header, seed })
             }
-            Err(Some(found)) => Err(LogError::Version { segment: path, found }),
-            _ => Err(LogError::Rot { segment: path, offset: 0, what: "no segment header" }),
+            Err(Some(found)) => Err(WalError::Version { segment: path, found }),
+            _ => Err(WalError::Corruption { segment: path, offset: 0, what: "no segment header" }),
         }
     }
 
-    fn rot(&self, offset: u64, what: &'static str) -> LogError {
-        LogError::Rot { segment: self.path.clone(), offset, what }
+    fn rot(&self, offset: u64, what: &'static str) -> WalError {
+        WalError::Corruption { segment: self.path.clone(), offset, what }
     }
 
     /// Tells whether this segment continues the log exactly where the previous one ends.
@@ -322,7 +322,7 @@ impl Segment {
         &mut self,
         mut add: impl FnMut(Record) -> Result<(), &'static str>,
         until: Option<u64>,
-    ) -> Result<Tail, LogError> {
+    ) -> Result<Tail, WalError> {
         let mut tail = Tail {
             number: self.header.number,
             salt: self.header.salt,
@@ -360,7 +360,7 @@ impl Segment {
             }
             if let Some(what) = contradiction {
                 let (segment, offset) = (self.path.clone(), tail.offset);
-                return Err(LogError::Contradiction { segment, offset, what });
+                return Err(WalError::Contradiction { segment, offset, what });
             }
             tail.last = tail.offset;
             tail.offset += BATCH_HEADER as u64 + u64::from(header.payload_len);
@@ -369,13 +369,13 @@ impl Segment {
         Ok(tail)
     }
 
-    fn batch_header(&mut self, offset: u64) -> Result<Option<BatchHeader>, LogError> {
+    fn batch_header(&mut self, offset: u64) -> Result<Option<BatchHeader>, WalError> {
         let bytes = self.window.bytes(offset, BATCH_HEADER).at(&self.path)?;
         Ok(BatchHeader::decode(bytes, self.seed, offset))
     }
 
     /// Returns the records of a batch, or `None` if they are not valid.
-    fn payload(&mut self, offset: u64, header: &BatchHeader) -> Result<Option<&[u8]>, LogError> {
+    fn payload(&mut self, offset: u64, header: &BatchHeader) -> Result<Option<&[u8]>, WalError> {
         let at = offset + BATCH_HEADER as u64;
         let len = header.payload_len;
         let fits = u64::from(len) <= self.window.len.saturating_sub(at);
@@ -390,7 +390,7 @@ impl Segment {
     }
 
     /// Decides for the last segment whether the data after `tail` may be cut off.
-    fn judge(&mut self, tail: &mut Tail) -> Result<(), LogError> {
+    fn judge(&mut self, tail: &mut Tail) -> Result<(), WalError> {
         if tail.offset == SEGMENT_HEADER as u64 {
             // The first batch was durable before the segment got its name.
             return Err(self.rot(tail.offset, "the first batch of a segment"));
@@ -406,7 +406,7 @@ impl Segment {
     }
 
     /// Returns the bytes of the last batch, which will be written again. It verifies them once more.
-    fn read_again(&mut self, tail: &Tail) -> Result<Vec<u8>, LogError> {
+    fn read_again(&mut self, tail: &Tail) -> Result<Vec<u8>, WalError> {
         let len = usize::try_from(tail.offset - tail.last).expect("a batch fits the address space");
         let bytes = self.window.bytes(tail.last, len).at(&self.path)?.to_vec();
         let sound = bytes.len() == len
@@ -420,7 +420,7 @@ impl Segment {
     }
 
     /// Tells whether the segment has a batch that was written later than the one that is missing at `tail`.
-    fn has_later_batch(&mut self, tail: &Tail) -> Result<bool, LogError> {
+    fn has_later_batch(&mut self, tail: &Tail) -> Result<bool, WalError> {
         let mut from = tail.offset;
         while from < self.window.len {
             let bytes = self.window.bytes(from, WINDOW).at(&self.path)?;

@@ -42,7 +42,7 @@ pub(super) fn is_many(events: &[Event]) -> bool {
 
 /// A part of the history. It contains all changes from the requested revision up to but not including `next`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Past {
+pub struct CatchUpBatch {
     /// The revisions with changes. They are complete and ascending.
     revisions: Vec<(Revision, Changes)>,
     /// The first revision that is not covered.
@@ -58,7 +58,7 @@ enum Changes {
     Many(Arc<Bulk>),
 }
 
-impl Past {
+impl CatchUpBatch {
     /// Encodes the events of a part of the history. The caller does not hold the hub's lock, because this may take
     /// long.
     pub fn new(revisions: Vec<(Revision, Vec<Event>)>, next: Revision) -> Self {
@@ -119,7 +119,7 @@ impl Hub {
 
     /// Distributes the history that was read from `from` on. If that history was compacted, the error contains
     /// the compact revision.
-    pub fn supply(&mut self, from: Revision, past: Result<Past, Revision>) {
+    pub fn supply(&mut self, from: Revision, past: Result<CatchUpBatch, Revision>) {
         match past {
             Ok(past) => {
                 if from < past.compact {
@@ -131,7 +131,7 @@ impl Hub {
         }
     }
 
-    fn hand_out(&mut self, from: Revision, past: &Past) {
+    fn hand_out(&mut self, from: Revision, past: &CatchUpBatch) {
         assert!(past.next > from, "history from {from} covers nothing");
         let known = self.revision.max(Revision(past.next.0 - 1));
         // The streams whose queue is full, each with the last revision that it got.
@@ -191,7 +191,7 @@ impl Hub {
     ) -> Vec<(WatcherKey, Item)> {
         let mut matched: Vec<(WatcherKey, usize)> = Vec::new();
         for (at, event) in events.iter().map(|event| event.event()).enumerate() {
-            self.behind.matching(event.key(), &mut |key| {
+            self.unsynced.matching(event.key(), &mut |key| {
                 let watcher = get(&self.watchers, key);
                 let lacks = (from..=revision).contains(&watcher.next);
                 let room =
@@ -202,7 +202,8 @@ impl Hub {
             });
         }
         matched.sort_unstable();
-        let item = |key, at: usize| Item::Past { watcher: key, event: events[at].clone(), known };
+        let item =
+            |key, at: usize| Item::CatchUpBatch { watcher: key, event: events[at].clone(), known };
         matched.into_iter().map(|(key, at)| (key, item(key, at))).collect()
     }
 
@@ -217,7 +218,7 @@ impl Hub {
             let reached = filled.get(&watcher.stream).map_or(next, |full| old.max(full.next()));
             self.waiting.remove(&entry);
             if reached > self.revision {
-                self.become_level(key, reached);
+                self.become_synced(key, reached);
             } else {
                 self.watcher_mut(key).next = reached;
                 self.waiting.insert((reached, key));
@@ -247,21 +248,21 @@ impl Hub {
             let watcher = self.watcher_mut(key);
             watcher.state = State::Compacted;
             let (stream, id, range) = (watcher.stream, watcher.id, watcher.range.clone());
-            self.behind.remove(&range, key);
+            self.unsynced.remove(&range, key);
             // Later progress reports come after the cancellation, so they promise nothing to this watcher.
             self.stream(stream).unsure.remove(&id);
             self.push(stream, Item::Compacted { watcher: key, compact });
         }
     }
 
-    fn become_level(&mut self, key: WatcherKey, next: Revision) {
+    fn become_synced(&mut self, key: WatcherKey, next: Revision) {
         self.guards.remove(&key);
         let watcher = self.watcher_mut(key);
-        watcher.state = State::Level;
+        watcher.state = State::Synced;
         watcher.next = next;
         let range = watcher.range.clone();
-        self.behind.remove(&range, key);
-        self.level.insert(&range, key);
+        self.unsynced.remove(&range, key);
+        self.synced.insert(&range, key);
     }
 }
 
@@ -270,7 +271,10 @@ impl Hub {
 ///
 /// `read` gets a revision and returns at least one whole revision of history from there on. If the compact
 /// revision is higher, it returns that instead.
-pub fn catch_up(hub: &Mutex<Hub>, read: impl FnOnce(Revision) -> Result<Past, Revision>) -> bool {
+pub fn catch_up(
+    hub: &Mutex<Hub>,
+    read: impl FnOnce(Revision) -> Result<CatchUpBatch, Revision>,
+) -> bool {
     let lock = || hub.lock().expect("nobody panicked while holding the hub");
     let Some(from) = lock().plan() else { return false };
     let past = read(from);

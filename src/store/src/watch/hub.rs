@@ -60,7 +60,7 @@ pub struct HubCounts {
     /// Watchers in any state.
     pub watchers: usize,
     /// Watchers that are behind.
-    pub behind: usize,
+    pub unsynced: usize,
     /// Events that wait until a stream takes them.
     pub queued_events: usize,
     /// Events in the ring.
@@ -71,8 +71,8 @@ pub struct HubCounts {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    Level,
-    Behind,
+    Synced,
+    Unsynced,
     /// The history that the watcher needs was compacted, and it was told about that.
     Compacted,
 }
@@ -81,7 +81,7 @@ pub(super) struct Watcher {
     pub stream: StreamId,
     pub id: i64,
     pub range: KeyRange,
-    pub spec: Wants,
+    pub spec: WatchOptions,
     /// The requested start revision, or 0 for none.
     pub start: Revision,
     /// The hub queues no more events before this revision.
@@ -95,7 +95,7 @@ pub(super) struct Watcher {
 
 /// The options of a watcher in addition to its range.
 #[derive(Clone, Copy)]
-pub(super) struct Wants {
+pub(super) struct WatchOptions {
     no_put: bool,
     no_delete: bool,
     progress_notify: bool,
@@ -117,7 +117,7 @@ impl Watcher {
 
     /// Tells whether a progress report up to `revision` would be correct and useful.
     pub fn may_report(&self, revision: Revision) -> bool {
-        self.state == State::Level && revision >= self.start && revision.next() >= self.next
+        self.state == State::Synced && revision >= self.start && revision.next() >= self.next
     }
 }
 
@@ -152,8 +152,8 @@ pub struct Hub {
     free: Vec<WatcherKey>,
     pub(super) streams: BTreeMap<StreamId, Stream>,
     next_stream: u64,
-    pub(super) level: Index,
-    pub(super) behind: Index,
+    pub(super) synced: Index,
+    pub(super) unsynced: Index,
     /// The watchers that are behind and can get history now, ordered by the first revision that they need.
     pub(super) waiting: BTreeSet<(Revision, WatcherKey)>,
     /// The guards of watchers that are behind.
@@ -182,8 +182,8 @@ impl Hub {
             free: Vec::new(),
             streams: BTreeMap::new(),
             next_stream: 0,
-            level: Index::default(),
-            behind: Index::default(),
+            synced: Index::default(),
+            unsynced: Index::default(),
             waiting: BTreeSet::new(),
             guards: BTreeMap::new(),
             guard_history: Box::new(|_| None),
@@ -281,7 +281,7 @@ impl Hub {
             stream,
             id: watch_id,
             range: spec.range,
-            spec: Wants {
+            spec: WatchOptions {
                 no_put: spec.no_put,
                 no_delete: spec.no_delete,
                 progress_notify: spec.progress_notify,
@@ -290,7 +290,7 @@ impl Hub {
             },
             start,
             next,
-            state: State::Level,
+            state: State::Synced,
             quiet: true,
             reporting: false,
         };
@@ -298,9 +298,9 @@ impl Hub {
         self.stream(stream).watchers.insert(watch_id, key);
         self.stream(stream).unsure.insert(watch_id);
         let range = self.watcher(key).range.clone();
-        self.level.insert(&range, key);
+        self.synced.insert(&range, key);
         if next <= self.revision {
-            self.fall_behind(key, next);
+            self.become_unsynced(key, next);
         }
         // NB: A queued progress report only covers the watchers that existed when it was made. But clients
         // apply it to all watchers of the stream. So handle its request again.
@@ -345,9 +345,9 @@ impl Hub {
         let watcher = self.watchers[slot].take().expect("a stream's watcher exists");
         self.free.push(key);
         match watcher.state {
-            State::Level => self.level.remove(&watcher.range, key),
-            State::Behind => {
-                self.behind.remove(&watcher.range, key);
+            State::Synced => self.synced.remove(&watcher.range, key),
+            State::Unsynced => {
+                self.unsynced.remove(&watcher.range, key);
                 self.waiting.remove(&(watcher.next, key));
                 self.guards.remove(&key);
             }
@@ -357,21 +357,21 @@ impl Hub {
 
     /// Publishes the changes of one revision. Every revision must be published, in order.
     pub fn publish(&mut self, revision: Revision, events: &[Event]) {
-        if !self.level.is_empty()
+        if !self.synced.is_empty()
             && is_many(events)
             && let Some(range) = span(events)
         {
             return self.publish_many(revision, &range);
         }
         self.reach(revision);
-        if self.level.is_empty() {
+        if self.synced.is_empty() {
             return self.answer_progress_requests();
         }
         let mut matched: Vec<(WatcherKey, u64)> = Vec::new();
         for event in events {
             let found = matched.len();
             let watchers = &self.watchers;
-            self.level.matching(event.key(), &mut |key| {
+            self.synced.matching(event.key(), &mut |key| {
                 let watcher = get(watchers, key);
                 if revision >= watcher.next && watcher.wants(event) {
                     matched.push((key, 0));
@@ -400,12 +400,12 @@ impl Hub {
     pub fn publish_many(&mut self, revision: Revision, range: &KeyRange) {
         self.reach(revision);
         let concerned = |watcher: &Watcher| {
-            watcher.state == State::Level && watcher.next <= revision && watcher.range.meets(range)
+            watcher.state == State::Synced && watcher.next <= revision && watcher.range.meets(range)
         };
         for slot in 0..self.watchers.len() {
             if self.watchers[slot].as_ref().is_some_and(concerned) {
                 let key = WatcherKey::try_from(slot).expect("keys fit 32 bits");
-                self.fall_behind(key, revision);
+                self.become_unsynced(key, revision);
                 self.guard(key, revision);
             }
         }
@@ -437,7 +437,7 @@ impl Hub {
                     let revision = event.event().revision();
                     (watcher, event, revision)
                 }
-                Item::Past { watcher, event, known } => (watcher, event, known),
+                Item::CatchUpBatch { watcher, event, known } => (watcher, event, known),
                 Item::Bulk { watcher, part, known } => {
                     // Later events of this watcher need a new delivery.
                     begun.remove(&watcher);
@@ -516,10 +516,10 @@ impl Hub {
         {
             stream.unsure.pop_first();
         }
-        let level = stream.unsure.is_empty();
+        let synced = stream.unsure.is_empty();
         let room = stream.queue.stream_reports() < self.options.stream_reports_max
             && !buggify!("hub_drops_a_report");
-        if level && room && !stream.watchers.is_empty() {
+        if synced && room && !stream.watchers.is_empty() {
             self.push(id, Item::StreamProgress { revision });
         }
     }
@@ -547,7 +547,7 @@ impl Hub {
         self.guards.clear();
         for slot in 0..self.watchers.len() {
             let Some(watcher) = &mut self.watchers[slot] else { continue };
-            if watcher.state != State::Level {
+            if watcher.state != State::Synced {
                 continue;
             }
             // NB: A watcher with a start revision in the future keeps it, because it must not get earlier
@@ -555,7 +555,7 @@ impl Hub {
             let next = watcher.next.max(first_missing);
             watcher.next = next;
             if next <= revision {
-                self.fall_behind(WatcherKey::try_from(slot).expect("keys fit 32 bits"), next);
+                self.become_unsynced(WatcherKey::try_from(slot).expect("keys fit 32 bits"), next);
             }
         }
         self.answer_progress_requests();
@@ -567,7 +567,7 @@ impl Hub {
         HubCounts {
             streams: self.streams.len(),
             watchers: self.streams.values().map(|stream| stream.watchers.len()).sum(),
-            behind: self.behind.len(),
+            unsynced: self.unsynced.len(),
             queued_events: self.streams.values().map(|stream| stream.queue.events()).sum(),
             ring_events,
             ring_bytes,
@@ -595,7 +595,7 @@ impl Hub {
         );
         let mut references = BTreeMap::new();
         let mut filed = [BTreeSet::new(), BTreeSet::new()];
-        for (index, filed) in [&self.level, &self.behind].into_iter().zip(&mut filed) {
+        for (index, filed) in [&self.synced, &self.unsynced].into_iter().zip(&mut filed) {
             index.check(&mut |range, key| {
                 assert!(filed.insert(key), "watcher {key} is filed twice");
                 assert_eq!(range, get(&self.watchers, key).range, "watcher {key}: wrong range");
@@ -615,7 +615,7 @@ impl Hub {
                 let watcher = get(&self.watchers, key);
                 assert!(watcher.stream == *id, "watcher {key} is queued on another stream");
                 assert!(
-                    watcher.state != State::Behind || revision < watcher.next,
+                    watcher.state != State::Unsynced || revision < watcher.next,
                     "watcher {key} lacks {} and has {revision} queued",
                     watcher.next
                 );
@@ -627,7 +627,7 @@ impl Hub {
         assert_eq!(self.heads.len(), self.streams.values().filter(|s| s.head.is_some()).count());
         self.ring.check(&references);
         for key in self.guards.keys() {
-            assert_eq!(self.watcher(*key).state, State::Behind, "watcher {key} needs no guard");
+            assert_eq!(self.watcher(*key).state, State::Unsynced, "watcher {key} needs no guard");
         }
         let watchers = self.watchers.iter().flatten().count();
         assert_eq!(watchers, self.counts().watchers, "a watcher has no stream");
@@ -638,18 +638,18 @@ impl Hub {
         stream: StreamId,
         id: i64,
         key: WatcherKey,
-        [level, behind]: &[BTreeSet<WatcherKey>; 2],
+        [synced, unsynced]: &[BTreeSet<WatcherKey>; 2],
     ) {
         let watcher = get(&self.watchers, key);
         assert_eq!((watcher.stream, watcher.id), (stream, id), "watcher {key} is misfiled");
         assert_eq!(
-            level.contains(&key),
-            watcher.state == State::Level,
+            synced.contains(&key),
+            watcher.state == State::Synced,
             "watcher {key}: level index"
         );
         assert_eq!(
-            behind.contains(&key),
-            watcher.state == State::Behind,
+            unsynced.contains(&key),
+            watcher.state == State::Unsynced,
             "watcher {key}: behind index"
         );
         assert!(
@@ -659,24 +659,24 @@ impl Hub {
             "watcher {key} would get a wrong progress report"
         );
         let waits = self.waiting.contains(&(watcher.next, key));
-        let expected = watcher.state == State::Behind && !self.streams[&stream].full;
+        let expected = watcher.state == State::Unsynced && !self.streams[&stream].full;
         assert_eq!(waits, expected, "watcher {key}: the waiting set is wrong");
-        if watcher.state == State::Behind {
+        if watcher.state == State::Unsynced {
             assert!(watcher.next <= self.revision, "watcher {key} is behind what never was");
         }
     }
 
     /// Changes a watcher from level to behind, with `next` as the first revision that it needs. The caller has
     /// to remove queued events from there on.
-    pub(super) fn fall_behind(&mut self, key: WatcherKey, next: Revision) {
+    pub(super) fn become_unsynced(&mut self, key: WatcherKey, next: Revision) {
         let watcher = self.watchers[usize::try_from(key).expect("32 bits fit")]
             .as_mut()
             .expect("the watcher exists");
-        debug_assert!(watcher.state == State::Level, "only a level watcher falls behind");
-        watcher.state = State::Behind;
+        debug_assert!(watcher.state == State::Synced, "only a level watcher falls behind");
+        watcher.state = State::Unsynced;
         watcher.next = next;
-        self.level.remove(&watcher.range, key);
-        self.behind.insert(&watcher.range, key);
+        self.synced.remove(&watcher.range, key);
+        self.unsynced.insert(&watcher.range, key);
         let stream = self.streams.get_mut(&watcher.stream).expect("the stream is open");
         stream.unsure.insert(watcher.id);
         if !stream.full {
@@ -691,8 +691,8 @@ impl Hub {
         let watcher = self.watcher_mut(key);
         watcher.reporting = false;
         match watcher.state {
-            State::Level => self.fall_behind(key, first),
-            State::Behind => {
+            State::Synced => self.become_unsynced(key, first),
+            State::Unsynced => {
                 let old = std::mem::replace(&mut watcher.next, first);
                 if self.waiting.remove(&(old, key)) {
                     self.waiting.insert((first, key));
@@ -731,7 +731,7 @@ impl Hub {
         // The ring has the events, but with thousands of streams, their queues alone need much memory.
         let most = self.options.stream_events_max.min(self.share() / size_of::<Item>());
         if queued > most || buggify!("hub_lets_fall_behind") {
-            self.fall_behind(key, revision);
+            self.become_unsynced(key, revision);
             self.guard(key, revision);
             return;
         }
@@ -760,7 +760,7 @@ impl Hub {
                 Item::Progress { watcher, .. } => !lost.contains_key(watcher),
                 // Events from history that come after the lost ones will be read again together with them.
                 Item::Live { watcher, .. }
-                | Item::Past { watcher, .. }
+                | Item::CatchUpBatch { watcher, .. }
                 | Item::Bulk { watcher, .. } => {
                     lost.get(watcher).is_none_or(|first| item.revision(ring) < Some(*first))
                 }
@@ -783,7 +783,7 @@ impl Hub {
                 watch_id: self.watcher(*watcher).id,
                 compact_revision: *compact,
             },
-            Item::Live { .. } | Item::Past { .. } | Item::Bulk { .. } => {
+            Item::Live { .. } | Item::CatchUpBatch { .. } | Item::Bulk { .. } => {
                 unreachable!("events are delivered as such")
             }
         }
@@ -800,7 +800,7 @@ impl Hub {
             let keys: Vec<WatcherKey> = stream.watchers.values().copied().collect();
             for key in keys {
                 let watcher = self.watcher(key);
-                if watcher.state == State::Behind {
+                if watcher.state == State::Unsynced {
                     self.waiting.insert((watcher.next, key));
                 }
             }

@@ -69,7 +69,7 @@ mod spec;
 #[cfg(test)]
 mod tests;
 
-pub use catch_up::{GuardHistory, Past, catch_up};
+pub use catch_up::{CatchUpBatch, GuardHistory, catch_up};
 pub use event::Encoded;
 pub use hub::{Hub, HubOptions, StreamId};
 pub use spec::{Delivery, RegisterError, Registered, Taken, Wake, WatchSpec};

@@ -15,7 +15,7 @@ use proptest::prelude::*;
 
 use super::spec::Wake;
 use super::tests::Store;
-use super::{Delivery, Hub, HubOptions, Past, StreamId, WatchSpec};
+use super::{CatchUpBatch, Delivery, Hub, HubOptions, StreamId, WatchSpec};
 use crate::command::{Event, KeyRange};
 
 #[derive(Clone, Debug)]
@@ -145,7 +145,7 @@ struct World {
     /// Whether the task that catches up has found nothing to do and sleeps.
     asleep: bool,
     planned: Option<Revision>,
-    read: Option<Result<Past, Revision>>,
+    read: Option<Result<CatchUpBatch, Revision>>,
 }
 
 impl World {
@@ -319,7 +319,7 @@ impl World {
                 );
             }
         }
-        assert_eq!(self.hub.counts().behind, 0, "somebody is behind and nothing is left to do");
+        assert_eq!(self.hub.counts().unsynced, 0, "somebody is behind and nothing is left to do");
         assert_eq!(self.hub.counts().ring_events, 0, "the ring keeps what everybody has");
     }
 }

@@ -22,7 +22,7 @@ pub(super) enum Item {
     /// An event in the ring.
     Live { watcher: WatcherKey, place: u64 },
     /// An event from history. `known` is the revision of the store when it was read.
-    Past { watcher: WatcherKey, event: Arc<Encoded>, known: Revision },
+    CatchUpBatch { watcher: WatcherKey, event: Arc<Encoded>, known: Revision },
     /// Many deletes of one revision from history.
     Bulk { watcher: WatcherKey, part: Part, known: Revision },
     /// A progress report for one watcher.
@@ -37,7 +37,7 @@ impl Item {
     pub fn watcher(&self) -> Option<WatcherKey> {
         match self {
             Self::Live { watcher, .. }
-            | Self::Past { watcher, .. }
+            | Self::CatchUpBatch { watcher, .. }
             | Self::Bulk { watcher, .. }
             | Self::Progress { watcher, .. }
             | Self::Compacted { watcher, .. } => Some(*watcher),
@@ -49,7 +49,7 @@ impl Item {
     pub fn revision(&self, ring: &Ring) -> Option<Revision> {
         match self {
             Self::Live { place, .. } => Some(ring.revision(*place)),
-            Self::Past { event, .. } => Some(event.event().revision()),
+            Self::CatchUpBatch { event, .. } => Some(event.event().revision()),
             Self::Bulk { part, .. } => Some(part.revision()),
             Self::Progress { .. } | Self::StreamProgress { .. } | Self::Compacted { .. } => None,
         }
@@ -58,7 +58,7 @@ impl Item {
     /// Returns the number and the size of the events, if they are from history.
     fn past(&self) -> (usize, usize) {
         match self {
-            Self::Past { event, .. } => (1, event.cost()),
+            Self::CatchUpBatch { event, .. } => (1, event.cost()),
             Self::Bulk { part, .. } => (part.len(), part.cost()),
             _ => (0, 0),
         }

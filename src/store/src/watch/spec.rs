@@ -55,7 +55,7 @@ pub struct Registered {
     pub revision: Revision,
 }
 
-/// Why a watcher was refused. In all of these cases, etcd answers "created and canceled" with watch id −1.
+/// Why a watcher was rejected. In all of these cases, etcd answers "created and canceled" with watch id −1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {
     /// The range cannot contain a key.

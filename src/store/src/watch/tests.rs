@@ -17,7 +17,7 @@ use prost::Message as _;
 
 use super::event::Encoded;
 use super::spec::Wake;
-use super::{Delivery, Hub, HubOptions, Past, StreamId, Taken, WatchSpec};
+use super::{CatchUpBatch, Delivery, Hub, HubOptions, StreamId, Taken, WatchSpec};
 use crate::command::{Event, KeyRange, KeyValue, RangeEnd};
 use crate::lease::golden::{self, Interpreter, Line};
 
@@ -61,14 +61,14 @@ impl Store {
         self.history.push(events.collect());
     }
 
-    pub fn read(&self, from: Revision, revisions_max: usize) -> Result<Past, Revision> {
+    pub fn read(&self, from: Revision, revisions_max: usize) -> Result<CatchUpBatch, Revision> {
         if from < self.compact {
             return Err(self.compact);
         }
         let end = self.revision().next();
         let next = Revision(from.0 + i64::try_from(revisions_max).expect("few")).min(end);
         let revisions = (from.0..next.0).map(|r| (Revision(r), self.events(Revision(r)).to_vec()));
-        Ok(Past::new(revisions.filter(|(_, events)| !events.is_empty()).collect(), next))
+        Ok(CatchUpBatch::new(revisions.filter(|(_, events)| !events.is_empty()).collect(), next))
     }
 }
 
@@ -89,7 +89,7 @@ struct World {
     streams: BTreeMap<String, StreamId>,
     rung: Arc<Mutex<Vec<String>>>,
     planned: Option<Revision>,
-    read: Option<Result<Past, Revision>>,
+    read: Option<Result<CatchUpBatch, Revision>>,
 }
 
 impl World {
@@ -282,7 +282,7 @@ impl Interpreter for World {
                 let _ = writeln!(
                     out,
                     "{} streams, {} watchers, {} behind, {} events in the ring",
-                    counts.streams, counts.watchers, counts.behind, counts.ring_events
+                    counts.streams, counts.watchers, counts.unsynced, counts.ring_events
                 );
             }
             other => panic!("no command {other}"),
@@ -385,7 +385,7 @@ fn a_revision_with_many_deletes_is_encoded_once() {
     while let Some(from) = hub.plan() {
         let revisions = (from.0..=store.revision().0).map(Revision);
         let revisions = revisions.map(|at| (at, store.events(at).to_vec())).collect();
-        hub.supply(from, Ok(Past::new(revisions, store.revision().next())));
+        hub.supply(from, Ok(CatchUpBatch::new(revisions, store.revision().next())));
         hub.check();
     }
     let mut deletes = Vec::new();
@@ -428,7 +428,7 @@ fn streams_that_nobody_reads_share_one_budget() {
     while let Some(from) = hub.plan() {
         let revisions = (from.0..=store.revision().0).map(Revision);
         let revisions = revisions.map(|at| (at, store.events(at).to_vec())).collect();
-        hub.supply(from, Ok(Past::new(revisions, store.revision().next())));
+        hub.supply(from, Ok(CatchUpBatch::new(revisions, store.revision().next())));
     }
     let queued: usize = hub.streams.values().map(|stream| stream.queue.past_bytes()).sum();
     // Each stream may exceed its share by less than one event.
@@ -468,9 +468,9 @@ fn a_compaction_cancels_a_level_watcher_only_after_its_guard_has_expired() {
             let mut hub = Hub::new(store.revision(), options, Arc::new(Silent));
             let counted = Arc::downgrade(&guards);
             hub.guard_history_with(Box::new(move |_| Some(Box::new(counted.upgrade()))));
-            let [level, late] = [(); 2].map(|()| hub.open_stream(Arc::new(Silent)));
+            let [synced, late] = [(); 2].map(|()| hub.open_stream(Arc::new(Silent)));
             let all = WatchSpec::new(KeyRange::all());
-            hub.register(level, all.clone()).expect("a watcher");
+            hub.register(synced, all.clone()).expect("a watcher");
             for keys in [keys, 1, 1] {
                 store.commit((0..keys).map(|at| (format!("k{at:04}").into(), None)).collect());
                 hub.publish(store.revision(), store.events(store.revision()));
@@ -481,12 +481,12 @@ fn a_compaction_cancels_a_level_watcher_only_after_its_guard_has_expired() {
                 hub.supply(from, store.read(from, 10).map(|past| past.compacted_at(Revision(4))));
                 hub.check();
             }
-            let [level, late] = [level, late].map(|stream| print(&hub.take(stream, usize::MAX)));
+            let [synced, late] = [synced, late].map(|stream| print(&hub.take(stream, usize::MAX)));
             assert_eq!(late, "w0 compacted at r4\n");
             if intervals == 1 {
-                assert_eq!(level.matches(" del ").count(), keys + 2, "{level}");
+                assert_eq!(synced.matches(" del ").count(), keys + 2, "{synced}");
             } else {
-                assert_eq!(level, late);
+                assert_eq!(synced, late);
             }
             assert_eq!(Arc::strong_count(&guards), 1, "a guard is left");
         }

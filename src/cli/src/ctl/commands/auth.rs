@@ -7,7 +7,7 @@ use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb::*;
 
 use super::{lossy, prefix_end};
-use crate::ctl::cli::{Given, arguments, command, group, switch, text};
+use crate::ctl::cli::{Args, arguments, command, group, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::printer::auth::{Done, RolePermissions, UserRoles};
 use crate::ctl::{Shell, print, prompt};
@@ -81,7 +81,7 @@ pub(super) fn role() -> Command {
         ))
 }
 
-/// Refuses arguments where there are none.
+/// Rejects arguments where there are none.
 fn nothing(given: &ArgMatches, complaint: &str) -> Outcome {
     if given.arguments().is_empty() { Ok(()) } else { Err(Failure::bad_args(complaint)) }
 }

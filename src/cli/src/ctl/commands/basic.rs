@@ -3,7 +3,7 @@
 use clap::{ArgMatches, Command};
 use mainstay_config::ETCD_VERSION;
 
-use crate::ctl::cli::{Given, arguments, command, root};
+use crate::ctl::cli::{Args, arguments, command, root};
 use crate::ctl::failure::Outcome;
 use crate::ctl::{NAME, globals, print};
 

@@ -1,6 +1,6 @@
 //! `check perf` and `check datascale`: write many keys, judge how the cluster takes them, and delete them again.
 //!
-//! At the end, and after a signal, both delete all keys with their prefix. So they refuse a prefix that already has keys.
+//! At the end, and after a signal, both delete all keys with their prefix. So they reject a prefix that already has keys.
 //!
 //! ```text
 //!   turns (a counter) ──→ client 1 … client n, one connection each ──→ latencies ──→ verdict
@@ -18,11 +18,11 @@ use mainstay_metrics::stats::Scrape;
 use mainstay_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
-use mainstay_runtime::Lane;
+use mainstay_runtime::Executor;
 use tokio::sync::mpsc;
 
 use super::{defrag, prefix_range};
-use crate::ctl::cli::{Given, command, group, switch, text};
+use crate::ctl::cli::{Args, command, group, switch, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::{Shell, print};
 
@@ -180,7 +180,7 @@ pub(super) async fn run_datascale(shell: &Shell, given: &ArgMatches) -> Outcome 
 }
 
 impl<'s> Check<'s> {
-    /// Reads the flags and connects. Refuses a prefix that has keys.
+    /// Reads the flags and connects. Rejects a prefix that has keys.
     async fn new(shell: &'s Shell, given: &ArgMatches) -> Outcome<Self> {
         let wanted = given.string("load");
         let load = LOADS.iter().find(|load| load.names.contains(&wanted));
@@ -223,7 +223,7 @@ impl<'s> Check<'s> {
         for client in &self.clients {
             let (client, turns, tell) = (client.clone(), turns.clone(), tell.clone());
             let (prefix, value) = (self.prefix.clone(), value.clone());
-            tasks.push(runtime.spawn(Lane::Serve, "check", async move {
+            tasks.push(runtime.spawn(Executor::Serve, "check", async move {
                 let runtime = client.runtime().clone();
                 loop {
                     let turn = turns.fetch_add(1, Ordering::Relaxed);

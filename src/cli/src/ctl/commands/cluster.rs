@@ -12,7 +12,7 @@ use mainstay_proto::etcdserverpb::{
 };
 
 use super::{hex_id, lossy};
-use crate::ctl::cli::{Given, arguments, command, group, switch, text};
+use crate::ctl::cli::{Args, arguments, command, group, switch, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::printer::cluster::{Changed, Downgraded, LeaderMoved};
 use crate::ctl::text::quote;

@@ -11,11 +11,11 @@ use clap::{ArgMatches, Command};
 use mainstay_client::{Client, WatchSpec};
 use mainstay_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeResponse};
 use mainstay_proto::mvccpb::event::EventType;
-use mainstay_runtime::Lane;
+use mainstay_runtime::Executor;
 use tokio::sync::oneshot;
 
 use crate::ctl::Shell;
-use crate::ctl::cli::{Given, arguments, command, integer, switch};
+use crate::ctl::cli::{Args, arguments, command, integer, switch};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::text::quote;
 
@@ -49,7 +49,7 @@ impl Session {
         let lease = client.lease_grant(LeaseGrantRequest { ttl, id: 0 }, None).await?.id;
         let mut beats = client.keep_alive(lease);
         let (mut tell, ended) = oneshot::channel();
-        shell.runtime.spawn(Lane::Serve, "keep alive", async move {
+        shell.runtime.spawn(Executor::Serve, "keep alive", async move {
             let renew = async { while beats.next().await.is_ok_and(|answer| answer.ttl > 0) {} };
             tokio::select! {
                 biased;
@@ -179,13 +179,13 @@ fn judge(status: ExitStatus) -> Outcome {
 
 pub(super) async fn run_elect(shell: &Shell, given: &ArgMatches) -> Outcome {
     let args = given.arguments();
-    let refuse = |text| Err(Failure::bad_args(text));
+    let reject = |text| Err(Failure::bad_args(text));
     match (args.as_slice(), given.flag("listen")) {
         ([name], true) => observe(shell, name).await,
-        ([_], false) => refuse("no proposal argument but -l not set"),
-        ([_, _], true) => refuse("proposal given but -l is set"),
+        ([_], false) => reject("no proposal argument but -l not set"),
+        ([_, _], true) => reject("proposal given but -l is set"),
         ([name, proposal], false) => campaign(shell, name, proposal).await,
-        _ => refuse("elect takes one election name argument and an optional proposal argument"),
+        _ => reject("elect takes one election name argument and an optional proposal argument"),
     }
 }
 

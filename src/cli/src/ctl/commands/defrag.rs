@@ -7,7 +7,7 @@ use mainstay_config::goflag::format_duration;
 use mainstay_proto::etcdserverpb::DefragmentRequest;
 
 use super::endpoint::endpoints;
-use crate::ctl::cli::{Given, arguments, command, switch};
+use crate::ctl::cli::{Args, arguments, command, switch};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::{Shell, print};
 

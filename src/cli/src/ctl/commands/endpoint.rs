@@ -4,13 +4,13 @@ use clap::{ArgMatches, Command};
 use mainstay_client::Client;
 use mainstay_config::goflag::format_duration;
 use mainstay_proto::etcdserverpb::{HashKvRequest, MemberListRequest, RangeRequest, StatusRequest};
-use mainstay_runtime::Lane;
+use mainstay_runtime::Executor;
 use tokio::sync::mpsc;
 use tonic::Code;
 
 use super::cluster::alarms;
 use crate::ctl::Shell;
-use crate::ctl::cli::{Given, arguments, command, group as group_of, integer, switch};
+use crate::ctl::cli::{Args, arguments, command, group as group_of, integer, switch};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::printer::cluster::alarm_name;
 use crate::ctl::printer::endpoint::{EndpointHash, EndpointStatus, Health};
@@ -54,7 +54,7 @@ pub(super) async fn run_health(shell: &Shell, all: bool) -> Outcome {
     for endpoint in endpoints(shell, all).await? {
         let client = shell.client_of(vec![endpoint.clone()])?;
         let (tell, limit) = (tell.clone(), shell.limit());
-        shell.runtime.spawn(Lane::Serve, "health", async move {
+        shell.runtime.spawn(Executor::Serve, "health", async move {
             // The receiver waits for all results, so this cannot fail.
             let _ = tell.send(health(&client, endpoint, limit).await);
         });

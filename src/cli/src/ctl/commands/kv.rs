@@ -10,7 +10,7 @@ use mainstay_proto::etcdserverpb::{
 };
 
 use super::{decimal, hex_lease, range};
-use crate::ctl::cli::{Given, arguments, command, integer, switch, text};
+use crate::ctl::cli::{Args, arguments, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::printer::Format;
 use crate::ctl::printer::kv::ValuesOnly;

@@ -7,7 +7,7 @@ use mainstay_proto::etcdserverpb::{
 };
 
 use super::{decimal, hex_lease};
-use crate::ctl::cli::{Given, arguments, command, group as group_of, switch};
+use crate::ctl::cli::{Args, arguments, command, group as group_of, switch};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::printer::lease::{Revoked, TimeToLive};
 use crate::ctl::{Shell, print};

@@ -24,11 +24,11 @@ use mainstay_proto::etcdserverpb::{
 };
 use mainstay_proto::mvccpb::event::EventType;
 use mainstay_proto::mvccpb::{Event, KeyValue};
-use mainstay_runtime::Lane;
+use mainstay_runtime::Executor;
 use tonic::Code;
 
 use super::prefix_range;
-use crate::ctl::cli::{Given, arguments, command, integer, switch, text};
+use crate::ctl::cli::{Args, arguments, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::{Security, Shell, print, prompt};
 
@@ -87,7 +87,7 @@ pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
         written: Arc::default(),
     };
     let (runtime, written) = (shell.runtime.clone(), mirror.written.clone());
-    drop(shell.runtime.spawn(Lane::Serve, "report", async move {
+    drop(shell.runtime.spawn(Executor::Serve, "report", async move {
         loop {
             runtime.sleep(REPORT_INTERVAL).await;
             // If nobody reads the number, the mirror still continues.

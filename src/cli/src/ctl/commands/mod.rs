@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_hex_and_refusals_are_gos() {
+    fn ids_are_hex_and_rejections_are_gos() {
         assert_eq!(hex_id(b"ff"), Ok(255));
         assert_eq!(
             hex_lease(b"xyz"),

@@ -26,7 +26,7 @@ use mainstay_proto::etcdserverpb::{
 
 use super::cluster::settings;
 use super::{hex_id, lossy};
-use crate::ctl::cli::{Given, arguments, command, switch, text};
+use crate::ctl::cli::{Args, arguments, command, switch, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::{Shell, print};
 
@@ -167,8 +167,8 @@ pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
         Failure::from(error).with_context("the cluster does not list its members: ", after)
     })?;
     let alive = alive(shell, &listed.members).await?;
-    let refused = |why| Failure::new(exit::ERROR, why);
-    let step = next_step(&listed.members, &alive, &wanted).map_err(refused)?;
+    let rejected = |why| Failure::new(exit::ERROR, why);
+    let step = next_step(&listed.members, &alive, &wanted).map_err(rejected)?;
     if let Step::Replace { name, urls, .. } = &step {
         (wanted.name, wanted.urls) = (name.clone(), urls.clone());
     }
@@ -317,19 +317,19 @@ mod tests {
     }
 
     #[test]
-    fn a_step_that_could_cost_the_quorum_is_refused() {
+    fn a_step_that_could_cost_the_quorum_is_rejected() {
         let members: Vec<Member> = (1..=5).map(|id| member(id, false)).collect();
-        let refused = |members: &[Member], alive: &[u64], old, urls: &[&str], why: &str| {
+        let rejected = |members: &[Member], alive: &[u64], old, urls: &[&str], why: &str| {
             let said = step(members, alive, old, urls).expect_err("refused");
             assert!(said.contains(why), "{said}");
         };
-        refused(&members, &[1, 2, 3, 4, 5], "5", &[], "it is not dead");
-        refused(&members, &[1, 2], "5", &[], "3 of 4 voters must answer, and only 2 do");
+        rejected(&members, &[1, 2, 3, 4, 5], "5", &[], "it is not dead");
+        rejected(&members, &[1, 2], "5", &[], "3 of 4 voters must answer, and only 2 do");
         assert!(step(&members, &[1, 2, 3], "5", &[]).is_ok());
-        refused(&members, &[1, 2, 3, 4], "5", &["http://m1:2380"], "has one of these peer URLs");
-        refused(&members, &[1, 2, 3, 4], "77", &[], "there is no member 77");
+        rejected(&members, &[1, 2, 3, 4], "5", &["http://m1:2380"], "has one of these peer URLs");
+        rejected(&members, &[1, 2, 3, 4], "77", &[], "there is no member 77");
         let with_learner = [&members[..], &[member(6, true)]].concat();
-        refused(&with_learner, &[1, 2, 3, 4], "5", &[], "promote or remove it first");
-        refused(&members[..1], &[], "1", &[], "1 of 0 voters");
+        rejected(&with_learner, &[1, 2, 3, 4], "5", &[], "promote or remove it first");
+        rejected(&members[..1], &[], "1", &[], "1 of 0 voters");
     }
 }

@@ -9,7 +9,7 @@
 //! | neither | replace the next member at once, because nobody serves |
 //! | all run Mainstay | compare their data; there is no further step |
 //!
-//! Members of etcd and of Mainstay do not understand each other. So a step is refused if it would leave neither of the two
+//! Members of etcd and of Mainstay do not understand each other. So a step is rejected if it would leave neither of the two
 //! sides with a majority, unless no order can avoid this. With four members, for example, two have to be replaced
 //! right after one another.
 //!
@@ -29,7 +29,7 @@ use mainstay_proto::internal::DescribeRequest;
 use tonic::Code;
 
 use super::{hex_id, lossy};
-use crate::ctl::cli::{Given, arguments, command, list, text};
+use crate::ctl::cli::{Args, arguments, command, list, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::{NAME, Shell, print};
 
@@ -229,7 +229,7 @@ pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
     };
     let confirmed: Vec<&String> =
         given.get_many::<String>("replaced").unwrap_or_default().collect();
-    let refused = |why: String| Failure::new(exit::ERROR, why);
+    let rejected = |why: String| Failure::new(exit::ERROR, why);
     let mut seen = Vec::new();
     for member in members(shell).await? {
         let mut one = look_at(shell, member).await?;
@@ -238,7 +238,7 @@ pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
         }
         seen.push(one);
     }
-    let step = next_step(&seen, &wanted).map_err(refused)?;
+    let step = next_step(&seen, &wanted).map_err(rejected)?;
     let is_first = seen.iter().all(|one| one.program == Program::Etcd);
     if is_first || step == Step::Done {
         compare_data(shell, &seen).await?;
@@ -497,34 +497,34 @@ mod tests {
     }
 
     #[test]
-    fn a_step_that_could_cost_the_majority_is_refused() {
-        let refused = |seen: &[Seen], why: &str| {
+    fn a_step_that_could_cost_the_majority_is_rejected() {
+        let rejected = |seen: &[Seen], why: &str| {
             let said = next_step(seen, "").expect_err("refused");
             assert!(said.contains(why), "{said}");
         };
-        refused(&cluster("le?"), "m3 does not answer");
-        refused(&cluster("lw?"), "m3 does not answer");
-        refused(&cluster("lex"), "m3 is not healthy: it knows no leader");
+        rejected(&cluster("le?"), "m3 does not answer");
+        rejected(&cluster("lw?"), "m3 does not answer");
+        rejected(&cluster("lex"), "m3 is not healthy: it knows no leader");
         let mut seen = cluster("lee");
         let status = |seen: &[Seen]| seen[2].status.clone().expect("it answers");
         seen[2].status = Some(StatusResponse { raft_applied_index: 7, ..status(&seen) });
-        refused(&seen, "89993 log entries behind");
+        rejected(&seen, "89993 log entries behind");
         let errors = vec!["memberID:1 alarm:NOSPACE".to_owned()];
         seen[2].status = Some(StatusResponse { errors, ..status(&cluster("lee")) });
-        refused(&seen, "alarm:NOSPACE");
+        rejected(&seen, "alarm:NOSPACE");
         seen[2].status = Some(StatusResponse { leader: 2, ..status(&cluster("lee")) });
-        refused(&seen, "different leaders");
+        rejected(&seen, "different leaders");
         let version = "3.4.9".to_owned();
         seen[2].status = Some(StatusResponse { version, ..status(&cluster("lee")) });
-        refused(&seen, "runs etcd 3.4.9");
+        rejected(&seen, "runs etcd 3.4.9");
         let version = "3.6.1".to_owned();
         seen[2].status = Some(StatusResponse { version, ..status(&cluster("lee")) });
-        refused(&seen, "finish the upgrade first");
+        rejected(&seen, "finish the upgrade first");
         let mut seen = cluster("lee");
         seen[1].member.is_learner = true;
-        refused(&seen, "m2 is a learner");
+        rejected(&seen, "m2 is a learner");
         seen[1].member.name.clear();
-        refused(&seen, "has never started");
+        rejected(&seen, "has never started");
     }
 
     #[test]

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Command};
 use mainstay_proto::etcdserverpb::SnapshotResponse;
-use mainstay_runtime::{Disk, DiskFile, Instant, OpenHow, timeout};
+use mainstay_runtime::{Disk, DiskFile, Instant, OpenMode, timeout};
 use sha2::{Digest, Sha256};
 
-use crate::ctl::cli::{Given, arguments, command};
+use crate::ctl::cli::{Args, arguments, command};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::text::size;
 use crate::ctl::{Shell, print};
@@ -107,7 +107,7 @@ async fn save(shell: &Shell, disk: &dyn Disk, part: &Path) -> Outcome<String> {
     let client =
         shell.client().map_err(|failure| Failure { code: exit::INTERRUPTED, ..failure })?;
     let file = disk
-        .open(part, OpenHow::Create)
+        .open(part, OpenMode::Create)
         .map_err(|error| interrupted(format!("could not open {} ({error})", part.display())))?;
     log("created temporary db file", serde_json::json!({ "path": part.display().to_string() }));
     let mut stream = client.snapshot(shell.globals.command_timeout).await.map_err(interrupted)?;

@@ -19,7 +19,7 @@ use mainstay_proto::etcdserverpb::request_op::Request;
 use mainstay_proto::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
 use super::{decimal, kv, lossy};
-use crate::ctl::cli::{Given, arguments, command};
+use crate::ctl::cli::{Args, arguments, command};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::lines::{quoted, words};
 use crate::ctl::text::quote;

@@ -10,11 +10,11 @@ use std::process::Stdio;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_client::{Client, WatchSpec};
 use mainstay_proto::etcdserverpb::WatchResponse;
-use mainstay_runtime::{Lane, Runtime, Worker};
+use mainstay_runtime::{Executor, Runtime, Worker};
 use tokio::sync::{broadcast, mpsc, oneshot};
 
 use super::range;
-use crate::ctl::cli::{Given, arguments, command, integer, sentence, switch};
+use crate::ctl::cli::{Args, arguments, command, integer, sentence, switch};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::lines::words;
 use crate::ctl::printer::watch::kind;
@@ -163,7 +163,7 @@ fn wanted_by_line(
 fn start(shell: &Shell, client: &Client, wanted: Wanted, progress: broadcast::Receiver<()>) {
     let (client, style) = (client.clone(), shell.style);
     let worker = shell.runtime.worker("exec");
-    shell.runtime.spawn(Lane::Serve, "watch", async move {
+    shell.runtime.spawn(Executor::Serve, "watch", async move {
         if let Err(failure) = watch(&client, wanted, &style, progress, &worker).await {
             eprintln!("Error: {}", failure.text);
             std::process::exit(failure.code.into());

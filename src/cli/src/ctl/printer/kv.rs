@@ -45,7 +45,7 @@ impl Show for ValuesOnly {
         self.0.kvs.iter().flat_map(|kv| plain(&kv.value, style)).collect()
     }
 
-    // NB: The command refuses all other formats in this case.
+    // NB: The command rejects all other formats in this case.
     fn json(&self, style: &Style) -> Value {
         self.0.json(style)
     }

@@ -19,7 +19,7 @@ macro_rules! table {
     };
 }
 
-table! { refusals, Refusal:
+table! { rejections, Rejection:
     Compacted(Revision(3)) => OutOfRange, "etcdserver: mvcc: required revision has been compacted";
     FutureRevision => OutOfRange, "etcdserver: mvcc: required revision is a future revision";
     KeyNotFound => InvalidArgument, "etcdserver: key not found";
@@ -69,7 +69,7 @@ table! { reconfigurations, UnsafeChange:
     LearnerNotReady => FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader";
 }
 
-table! { downgrades, Undowngradable:
+table! { downgrades, DowngradeError:
     Format => InvalidArgument, "etcdserver: wrong downgrade target version format";
     Target => InvalidArgument, "etcdserver: invalid downgrade target version";
     Running => FailedPrecondition, "etcdserver: cluster has a downgrade job in progress";
@@ -78,8 +78,8 @@ table! { downgrades, Undowngradable:
 }
 
 /// An example for the errors that contain another error. The other tables list all inner errors.
-fn example() -> (Refusal, Revision) {
-    (Refusal::NoSpace, Revision(7))
+fn example() -> (Rejection, Revision) {
+    (Rejection::NoSpace, Revision(7))
 }
 
 macro_rules! serve_errors {
@@ -95,7 +95,7 @@ macro_rules! serve_errors {
 }
 
 serve_errors! {
-    Refused(example().0, example().1) => ResourceExhausted, "etcdserver: mvcc: database space exceeded";
+    Rejected(example().0, example().1) => ResourceExhausted, "etcdserver: mvcc: database space exceeded";
     NoBackup("why".to_owned()) => FailedPrecondition, "mainstay: why";
     NoLeader => Unavailable, "etcdserver: no leader";
     Timeout => Unavailable, "etcdserver: request timed out";
@@ -119,21 +119,21 @@ serve_errors! {
     UnsafeChange(UnsafeChange::Unhealthy) => Unavailable, "etcdserver: unhealthy cluster";
     NoSpaceForCopy(9, 8) => ResourceExhausted, "mainstay: a defragmentation needs 9 bytes of free disk space for a copy of the store and for the reserve, and 8 are free";
     NotDefragmented("why".to_owned()) => Unknown, "mainstay: why";
-    Undowngradable(Undowngradable::Target) => InvalidArgument, "etcdserver: invalid downgrade target version";
+    DowngradeError(DowngradeError::Target) => InvalidArgument, "etcdserver: invalid downgrade target version";
 }
 
 #[test]
 fn every_error_leaves_with_the_code_and_the_text_of_etcd() {
-    let refusals =
-        refusals().into_iter().map(|(refusal, code, text)| (refused(&refusal), code, text));
+    let rejections =
+        rejections().into_iter().map(|(rejection, code, text)| (rejected(&rejection), code, text));
     let unsafe_changes = reconfigurations().into_iter();
     let unsafe_changes = unsafe_changes
         .map(|(error, code, text)| (status(&ServeError::UnsafeChange(error)), code, text));
     let downgrades = downgrades()
         .into_iter()
-        .map(|(error, code, text)| (status(&ServeError::Undowngradable(error)), code, text));
+        .map(|(error, code, text)| (status(&ServeError::DowngradeError(error)), code, text));
     let errors = serve_errors().into_iter().map(|(error, code, text)| (status(&error), code, text));
-    for (status, code, text) in refusals.chain(unsafe_changes).chain(downgrades).chain(errors) {
+    for (status, code, text) in rejections.chain(unsafe_changes).chain(downgrades).chain(errors) {
         assert_eq!((status.code(), status.message()), (code, text));
     }
 }

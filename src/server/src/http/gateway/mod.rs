@@ -36,7 +36,7 @@ use tower_service::Service;
 
 use self::request::Requests;
 use self::response::{Messages, Pieces, copy_headers, error, json};
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 
 mod paths;
 pub mod plain;
@@ -66,7 +66,7 @@ struct Gateway<G> {
 }
 
 /// Returns the routes of a gateway to these services. A gRPC message may have `message_bytes_max` bytes.
-pub fn routes<G, B>(grpc: G, internals: &Internals, message_bytes_max: usize) -> Router
+pub fn routes<G, B>(grpc: G, local: &LocalMember, message_bytes_max: usize) -> Router
 where
     G: Service<http::Request<Body>, Response = http::Response<B>, Error = Infallible>,
     G: Clone + Send + Sync + 'static,
@@ -80,16 +80,16 @@ where
     let mut routes = Router::new();
     for prefix in PREFIXES {
         for path in [prefix.to_owned(), format!("{prefix}{{*path}}")] {
-            let (gateway, internals) = (gateway.clone(), internals.clone());
+            let (gateway, local) = (gateway.clone(), local.clone());
             let serve = move |request: Request| {
-                let (gateway, internals) = (gateway.clone(), internals.clone());
+                let (gateway, local) = (gateway.clone(), local.clone());
                 async move {
                     if !websocket::is_upgrade(&request) {
                         return gateway.answer(request).await;
                     }
                     let most = gateway.text_bytes_max;
                     let answer = move |request| Box::pin(gateway.answer(request)) as BoxFuture<_>;
-                    websocket::accept(request, &internals, most, answer)
+                    websocket::accept(request, &local, most, answer)
                 }
             };
             routes = routes.route(&path, any(serve));

@@ -19,12 +19,12 @@ use base64::Engine as _;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use mainstay_proto::TXN_DEPTH_MAX;
-use mainstay_store::command::Refusal;
+use mainstay_store::command::Rejection;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
 use serde::de::IgnoredAny;
 use tonic::Status;
 
-use crate::api::status::refused;
+use crate::api::status::rejected;
 
 /// The maximum depth of messages. Only transactions can be nested so deep. Each one in another needs two messages, and its operations
 /// need another two.
@@ -163,7 +163,7 @@ impl<'a> Reader<'a> {
         depth: usize,
     ) -> Result<DynamicMessage, Status> {
         if depth == 0 {
-            return Err(refused(&Refusal::TooManyOps));
+            return Err(rejected(&Rejection::TooManyOps));
         }
         self.open('{')?;
         let mut message = DynamicMessage::new(kind.clone());

@@ -37,7 +37,7 @@ impl Scanner {
     /// Continues to read. Returns the length of the object if it is complete.
     ///
     /// If the text does not begin with an object, the function treats it as complete, so that the parser can
-    /// refuse it.
+    /// reject it.
     fn end(&mut self, text: &[u8]) -> Option<usize> {
         while let Some(&byte) = text.get(self.at) {
             self.at += 1;

@@ -35,7 +35,7 @@ fn read<M: Message + Default>(name: &str, json: &str) -> M {
     M::decode(&message.encode_to_vec()[..]).expect("both know the same message")
 }
 
-fn refused(name: &str, json: &str) -> Status {
+fn rejected(name: &str, json: &str) -> Status {
     from_json(&kind(name), json.as_bytes()).expect_err(json)
 }
 
@@ -79,7 +79,7 @@ fn requests_are_read_by_the_rules_of_protobuf() {
     let add: pb::MemberAddRequest = read("MemberAddRequest", r#"{"peerURLs":["http://a"]}"#);
     assert_eq!(add.peer_urls, ["http://a"]);
     for wrong in [r#"{"key":7}"#, r#"{"key":"?"}"#, r#"{"prev_kv":"true"}"#, "[]", "{", "x", ""] {
-        assert_eq!(refused("PutRequest", wrong).code(), Code::InvalidArgument, "{wrong}");
+        assert_eq!(rejected("PutRequest", wrong).code(), Code::InvalidArgument, "{wrong}");
     }
 }
 
@@ -144,7 +144,7 @@ fn a_field_comes_once_and_a_oneof_has_one_value() {
         ("RangeRequest", r#"{"sort_order":1.5}"#, "invalid value for enum field sortOrder: 1.5"),
         ("PutRequest", r#"{"x":["\ud800"]}"#, "invalid escape code in string"),
     ] {
-        let status = refused(name, json);
+        let status = rejected(name, json);
         assert!(status.message().contains(reason), "{json}: {}", status.message());
     }
     let op: pb::RequestOp = read("RequestOp", r#"{"request_put":null,"request_range":{}}"#);
@@ -171,7 +171,7 @@ fn responses_have_the_names_of_the_proto_files_and_no_zeros() {
 }
 
 #[test]
-fn deep_nesting_is_refused() {
+fn deep_nesting_is_rejected() {
     let deep = |levels: usize| {
         let open = r#"{"success":[{"request_txn":"#.repeat(levels);
         format!("{open}{{}}{}", "}]}".repeat(levels))
@@ -180,11 +180,11 @@ fn deep_nesting_is_refused() {
     assert_eq!(pb::TxnRequest::decode(&deepest.encode_to_vec()[..]), Ok(deepest));
     let unknown = format!("{{\"x\":{}", "[".repeat(100_000));
     for json in [deep(10_000), unknown] {
-        assert_eq!(refused("TxnRequest", &json).code(), Code::InvalidArgument);
+        assert_eq!(rejected("TxnRequest", &json).code(), Code::InvalidArgument);
     }
-    // This is the error of a transaction that the gateway can read and the service refuses.
+    // This is the error of a transaction that the gateway can read and the service rejects.
     let text = "etcdserver: too many operations in txn request";
-    assert_eq!(refused("TxnRequest", &deep(200)).message(), text);
+    assert_eq!(rejected("TxnRequest", &deep(200)).message(), text);
 }
 
 /// The body of a gRPC response. It counts the pieces that were taken.
@@ -324,12 +324,12 @@ fn passed(path: &str, text: &[u8], piece: usize, most: usize) -> (Vec<Bytes>, Op
 fn an_error_does_not_quote_a_password() {
     let json = r#"{"name":"a","password":7715}"#;
     for kind in ["AuthenticateRequest", "AuthUserAddRequest", "AuthUserChangePasswordRequest"] {
-        let status = refused(kind, json);
+        let status = rejected(kind, json);
         let text = status.message();
         assert!(text.starts_with("the request is not valid at line 1 column "), "{kind}: {text}");
         assert!(!text.contains("7715"), "{kind}: {text}");
     }
-    assert!(refused("PutRequest", r#"{"lease":true}"#).message().contains("true"));
+    assert!(rejected("PutRequest", r#"{"lease":true}"#).message().contains("true"));
 }
 
 #[test]
@@ -447,7 +447,7 @@ proptest! {
     }
 
     #[test]
-    fn nonsense_is_refused_and_panics_nobody(
+    fn nonsense_is_rejected_and_panics_nobody(
         words in proptest::collection::vec(proptest::sample::select(&WORDS[..]), 0..40),
         noise in proptest::collection::vec(any::<u8>(), 0..40),
     ) {
@@ -461,7 +461,7 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_object_is_refused(choices in proptest::collection::vec(any::<u8>(), 100), at in any::<usize>()) {
+    fn a_cut_object_is_rejected(choices in proptest::collection::vec(any::<u8>(), 100), at in any::<usize>()) {
         let kind = kind("TxnRequest");
         let json = written(&message(&kind, &mut choices.iter().copied(), 5));
         prop_assert!(from_json(&kind, &json.as_bytes()[..at % json.len()]).is_err());

@@ -30,7 +30,7 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 use hyper::upgrade::Upgraded;
 use mainstay_net::ConnectionInfo;
-use mainstay_runtime::{BoxFuture, Lane};
+use mainstay_runtime::{BoxFuture, Executor};
 use sha1::{Digest, Sha1};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
@@ -40,7 +40,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 
 /// RFC 6455 defines this text. A server adds it to the client's key, to show that it knows the protocol.
 const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -78,7 +78,7 @@ fn inner(request: &Request, messages: mpsc::Receiver<Bytes>) -> Request {
 /// Accepts a WebSocket connection, and serves it with `answer`, which is the gateway.
 pub(super) fn accept(
     mut request: Request,
-    internals: &Internals,
+    local: &LocalMember,
     message_bytes_max: usize,
     answer: impl FnOnce(Request) -> BoxFuture<'static, Response> + Send + 'static,
 ) -> Response {
@@ -90,7 +90,7 @@ pub(super) fn accept(
     let (send, messages) = mpsc::channel(1);
     let inner = inner(&request, messages);
     let upgrading = hyper::upgrade::on(&mut request);
-    let mut member = internals.watch_status();
+    let mut member = local.watch_status();
     let task = async move {
         // The listener counts this connection as long as its `ConnectionInfo` exists.
         let _caller = request.extensions().get::<Arc<ConnectionInfo>>().cloned();
@@ -140,7 +140,7 @@ pub(super) fn accept(
             _ = member.wait_for(|status| status.stopped.is_some()) => {}
         }
     };
-    internals.runtime().spawn(Lane::Serve, "websocket", task);
+    local.runtime().spawn(Executor::Serve, "websocket", task);
 
     let proof = Sha1::new().chain_update(key.as_bytes()).chain_update(KEY_SUFFIX).finalize();
     let proof = HeaderValue::try_from(BASE64_STANDARD.encode(proof)).expect("base64 is text");

@@ -1,17 +1,17 @@
 //! The metrics of connections with clients and members.
 
-use mainstay_metrics::{CODES, Counter, Method, Metrics, PeerFigures, Transfers};
+use mainstay_metrics::{CODES, Counter, Method, Metrics, PeerMetrics, Transfers};
 use mainstay_types::NodeId;
 
 use super::hex;
 use super::page::Page;
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 
 /// The label for snapshots whose sender is not known. It is etcd's.
 const UNKNOWN_SENDER: &str = "UNKNOWN_SNAPSHOT_SENDER";
 
-pub(super) fn network(page: &mut Page, internals: &Internals) {
-    let metrics = internals.metrics();
+pub(super) fn network(page: &mut Page, local: &LocalMember) {
+    let metrics = local.metrics();
     page.counter(
         "etcd_network_client_grpc_received_bytes_total",
         "Bytes of messages received from clients.",
@@ -43,18 +43,18 @@ pub(super) fn network(page: &mut Page, internals: &Internals) {
         ),
         failed.iter().map(|(api, n)| ([("API", *api), ("Type", "receive")], n.get())),
     );
-    let own = hex(internals.id());
+    let own = hex(local.id());
     pairs(
         page,
         ("etcd_network_known_peers", "gauge", "The members, this one included."),
         &own,
-        internals.reader().members().members().map(|member| (member.id, 1)),
+        local.reader().members().members().map(|member| (member.id, 1)),
     );
     pairs(
         page,
         ("etcd_network_active_peers", "gauge", "Members that this one is connected to."),
         &own,
-        internals.connected().into_keys().map(|id| (id, 1)),
+        local.connected().into_keys().map(|id| (id, 1)),
     );
     let dialled = |id| Some((id, metrics.known_peer(id)?.dialled.get()));
     pairs(
@@ -65,11 +65,11 @@ pub(super) fn network(page: &mut Page, internals: &Internals) {
             "1 if this member reaches the other one at its peer URL.",
         ),
         &own,
-        internals.reader().members().members().filter_map(|member| dialled(member.id)),
+        local.reader().members().members().filter_map(|member| dialled(member.id)),
     );
-    let release = |id| Some((hex(id), internals.release_of(id)?));
+    let release = |id| Some((hex(id), local.release_of(id)?));
     let releases: Vec<_> =
-        internals.reader().members().members().filter_map(|member| release(member.id)).collect();
+        local.reader().members().members().filter_map(|member| release(member.id)).collect();
     page.family(
         (
             "mainstay_member_version",
@@ -88,7 +88,7 @@ pub(super) fn network(page: &mut Page, internals: &Internals) {
         &own,
         broken.filter(|(_, n)| *n > 0),
     );
-    let peers: Vec<(String, &PeerFigures)> =
+    let peers: Vec<(String, &PeerMetrics)> =
         peers.iter().map(|(id, peer)| (hex(*id), &**peer)).collect();
     messages(page, &peers);
     snapshots(page, &peers, metrics.snapshots_of_nobody.get());
@@ -106,14 +106,14 @@ fn pairs(
     page.family(names, samples);
 }
 
-type Peers<'p> = [(String, &'p PeerFigures)];
+type Peers<'p> = [(String, &'p PeerMetrics)];
 
 /// Writes one counter for each member for which it is not 0.
 fn each(
     page: &mut Page,
     (name, label, help): (&str, &str, &str),
     peers: &Peers<'_>,
-    of: impl Fn(&PeerFigures) -> &Counter,
+    of: impl Fn(&PeerMetrics) -> &Counter,
 ) {
     let counts = peers.iter().map(|(id, peer)| ([(label, id.as_str())], of(peer).get()));
     page.family((name, "counter", help), counts.filter(|(_, n)| *n > 0));
@@ -141,11 +141,11 @@ fn messages(page: &mut Page, peers: &Peers<'_>) {
     );
 }
 
-fn sent(peer: &PeerFigures) -> &Transfers {
+fn sent(peer: &PeerMetrics) -> &Transfers {
     &peer.snapshots_sent
 }
 
-fn received(peer: &PeerFigures) -> &Transfers {
+fn received(peer: &PeerMetrics) -> &Transfers {
     &peer.snapshots_received
 }
 
@@ -186,7 +186,7 @@ fn running(
     page: &mut Page,
     (name, label, help): (&str, &str, &str),
     peers: &Peers<'_>,
-    of: fn(&PeerFigures) -> &Transfers,
+    of: fn(&PeerMetrics) -> &Transfers,
 ) {
     let used = peers.iter().map(|(id, peer)| (id, of(peer))).filter(|(_, transfers)| {
         transfers.running.get() + transfers.succeeded.get() + transfers.failed.get() > 0
@@ -199,7 +199,7 @@ fn took(
     page: &mut Page,
     (name, label, help): (&str, &str, &str),
     peers: &Peers<'_>,
-    of: fn(&PeerFigures) -> &Transfers,
+    of: fn(&PeerMetrics) -> &Transfers,
 ) {
     let each = peers.iter().map(|(id, peer)| ([(label, id.as_str())], &of(peer).took));
     page.histograms((name, help), each);
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn snapshots_and_failures_of_members_are_on_the_page() {
-        let peer = PeerFigures::default();
+        let peer = PeerMetrics::default();
         peer.received_failures.inc();
         let sent: &Arc<Transfers> = &peer.snapshots_sent;
         Transfer::begin(sent).succeed(Duration::from_secs(3));

@@ -2,7 +2,7 @@
 
 use std::fmt::{Display, Write};
 
-use mainstay_metrics::{Histogram, Spread};
+use mainstay_metrics::{Histogram, HistogramSnapshot};
 
 /// The text of the page.
 #[derive(Default)]
@@ -59,7 +59,7 @@ impl Page {
 
     /// Writes the samples of one histogram.
     pub(super) fn spread(&mut self, name: &str, labels: Labels<'_>, histogram: &Histogram) {
-        let Spread { below, count, sum } = histogram.read();
+        let HistogramSnapshot { below, count, sum } = histogram.read();
         let mut bucket = |bound: &str, count: u64| {
             let labels = [labels, &[("le", bound)]].concat();
             self.sample(&format!("{name}_bucket"), &labels, count);

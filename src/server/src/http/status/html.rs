@@ -3,25 +3,25 @@
 //! NB: Clients choose keys, and members choose names. So every text goes through [`element`], which escapes it.
 
 use mainstay_config::{ETCD_VERSION, timestamp};
-use mainstay_metrics::stats::{Busy, Figures, WINDOW, units};
+use mainstay_metrics::stats::{Busy, Stats, WINDOW, units};
 use mainstay_store::cluster::Member;
 use mainstay_types::NodeId;
 
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 use crate::http::health::alarm_name;
 
 /// The number of prefixes in each of the two tables.
 const PREFIXES_SHOWN: usize = 8;
 
 /// Makes the whole page. `busiest` is `None` if the page must not show keys.
-pub(super) fn page(internals: &Internals, figures: &Figures, busiest: Option<Vec<Busy>>) -> String {
-    let name = name_of(internals, internals.id());
+pub(super) fn page(local: &LocalMember, figures: &Stats, busiest: Option<Vec<Busy>>) -> String {
+    let name = name_of(local, local.id());
     let facts = format!(
         "cluster {:x} · term {} · revision {} · API {ETCD_VERSION} · {} UTC",
-        internals.cluster_id().0,
-        internals.status().term.0,
-        internals.reader().revision().0,
-        timestamp(internals.runtime().wall())[..19].replace('T', " "),
+        local.cluster_id().0,
+        local.status().term.0,
+        local.reader().revision().0,
+        timestamp(local.runtime().wall())[..19].replace('T', " "),
     );
     let footer = format!(
         "The figures are those of {name}. Rates and latencies cover the last {} seconds. \
@@ -31,8 +31,8 @@ pub(super) fn page(internals: &Internals, figures: &Figures, busiest: Option<Vec
     let content = [
         element("h1", "", &format!("Mainstay · {name}")),
         element("p", "dim", &facts),
-        notices(internals, figures),
-        members(internals),
+        notices(local, figures),
+        members(local),
         format!("<div class=\"cards\">{}</div>", cards(figures)),
         format!("<div class=\"cards wide\">{}</div>", prefixes(busiest)),
         element("p", "dim", &footer),
@@ -41,14 +41,14 @@ pub(super) fn page(internals: &Internals, figures: &Figures, busiest: Option<Vec
 }
 
 /// Says at a glance whether the cluster is well.
-fn notices(internals: &Internals, figures: &Figures) -> String {
-    let (mut text, connected) = (String::new(), internals.connected());
+fn notices(local: &LocalMember, figures: &Stats) -> String {
+    let (mut text, connected) = (String::new(), local.connected());
     let mut say = |class, notice: &str| text += &element("p", class, notice);
-    if internals.status().leader.is_none() {
+    if local.status().leader.is_none() {
         say("notice bad", "This member has no leader. Its writes and consistent reads fail.");
     }
-    for alarm in internals.reader().alarms() {
-        let (kind, member) = (alarm_name(alarm.kind), name_of(internals, NodeId(alarm.member)));
+    for alarm in local.reader().alarms() {
+        let (kind, member) = (alarm_name(alarm.kind), name_of(local, NodeId(alarm.member)));
         say("notice bad", &format!("Alarm {kind} at {member}. The cluster refuses writes."));
     }
     if let Some(seconds) = figures.disk_hangs {
@@ -57,18 +57,18 @@ fn notices(internals: &Internals, figures: &Figures) -> String {
             &format!("The disk has not finished a write for {}.", units::time(seconds)),
         );
     }
-    if internals.disk_space().is_short() {
+    if local.disk_space().is_short() {
         say("notice bad", "The disk is nearly full.");
     }
-    let now = internals.runtime().wall().as_secs();
+    let now = local.runtime().wall().as_secs();
     for (flag, _) in
-        internals.metrics().certificates.all().iter().filter(|(_, ends)| ends[1].get() < now)
+        local.metrics().certificates.all().iter().filter(|(_, ends)| ends[1].get() < now)
     {
         say("notice bad", &format!("The certificate of --{flag} is expired or not usable."));
     }
-    for member in internals.reader().members().members() {
-        if member.id != internals.id() && !connected.contains_key(&member.id) {
-            say("notice warn", &format!("{} is not connected.", name_of(internals, member.id)));
+    for member in local.reader().members().members() {
+        if member.id != local.id() && !connected.contains_key(&member.id) {
+            say("notice warn", &format!("{} is not connected.", name_of(local, member.id)));
         }
     }
     if let Some(store) = figures.store.filter(|store| store.is_nearly_full()) {
@@ -87,9 +87,9 @@ fn notices(internals: &Internals, figures: &Figures) -> String {
     text
 }
 
-fn members(internals: &Internals) -> String {
-    let (leader, connected) = (internals.status().leader, internals.connected());
-    let now = internals.runtime().now();
+fn members(local: &LocalMember) -> String {
+    let (leader, connected) = (local.status().leader, local.connected());
+    let now = local.runtime().now();
     let row = |member: &Member| {
         let role = match leader {
             Some(leader) if leader == member.id => "leader",
@@ -97,26 +97,26 @@ fn members(internals: &Internals) -> String {
             _ => "voter",
         };
         let connection = match connected.get(&member.id) {
-            _ if member.id == internals.id() => "this member".to_owned(),
+            _ if member.id == local.id() => "this member".to_owned(),
             Some(since) => format!("connected for {}", units::time((now - *since).as_secs_f64())),
             None => "not connected".to_owned(),
         };
         let id = format!("{:x}", member.id.0);
         [
-            name_of(internals, member.id),
+            name_of(local, member.id),
             role.to_owned(),
             connection,
-            internals.release_of(member.id).unwrap_or_else(|| "unknown".to_owned()),
+            local.release_of(member.id).unwrap_or_else(|| "unknown".to_owned()),
             id,
             member.client_urls.join(" "),
         ]
     };
-    let mut rows: Vec<_> = internals.reader().members().members().map(row).collect();
+    let mut rows: Vec<_> = local.reader().members().members().map(row).collect();
     rows.sort();
     card("", &table(["Member", "Role", "Connection", "Version", "ID", "Client URLs"], rows))
 }
 
-fn cards(it: &Figures) -> String {
+fn cards(it: &Stats) -> String {
     let numbers = |heads, rows: &[(&str, Option<f64>)]| {
         table(heads, rows.iter().map(|(name, n)| [(*name).to_owned(), units::number(*n)]))
     };
@@ -187,8 +187,8 @@ fn prefixes(busiest: Option<Vec<Busy>>) -> String {
     by_writes + &list("Busiest prefixes by bytes", &rows)
 }
 
-fn name_of(internals: &Internals, id: NodeId) -> String {
-    let members = internals.reader().members();
+fn name_of(local: &LocalMember, id: NodeId) -> String {
+    let members = local.reader().members();
     let named = members.members().find(|member| member.id == id && !member.name.is_empty());
     named.map_or_else(|| format!("{:x}", id.0), |member| member.name.clone())
 }

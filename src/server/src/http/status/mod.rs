@@ -18,13 +18,13 @@ use axum::http::header;
 use axum::response::{Html, Redirect};
 use axum::routing::get;
 use bytes::Bytes;
-use mainstay_metrics::stats::{Figures, Prefixes, Scrape, WINDOW};
-use mainstay_runtime::{Instant, Lane};
+use mainstay_metrics::stats::{Prefixes, Scrape, Stats, WINDOW};
+use mainstay_runtime::{Executor, Instant};
 use mainstay_store::command::Event;
 use mainstay_store::mvcc::{Budget, Store};
 use mainstay_types::Revision;
 
-use crate::frontend::Internals;
+use crate::frontend::LocalMember;
 use crate::maintenance::Periodic;
 
 /// The time between two looks. The page's script asks as often.
@@ -35,15 +35,15 @@ const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 
 
 /// Starts the task that keeps the page current, and returns the routes that serve it. With `hides_keys`, the page never shows
 /// a prefix.
-pub fn routes(internals: &Internals, hides_keys: bool) -> Router {
+pub fn routes(local: &LocalMember, hides_keys: bool) -> Router {
     let mut looks = Looks::default();
-    let page = Arc::new(Mutex::new(looks.next_page(internals, hides_keys)));
-    let (mut member, current) = (Periodic::new(internals), page.clone());
+    let page = Arc::new(Mutex::new(looks.next_page(local, hides_keys)));
+    let (mut member, current) = (Periodic::new(local), page.clone());
     // The page matters most when the workers for clients are overloaded, so it has its own.
-    let worker = internals.runtime().worker("status page");
-    drop(internals.runtime().spawn(Lane::Serve, "status page", async move {
-        while let Some(internals) = member.after(INTERVAL).await {
-            let made = worker.ask(move || (looks.next_page(&internals, hides_keys), looks));
+    let worker = local.runtime().worker("status page");
+    drop(local.runtime().spawn(Executor::Serve, "status page", async move {
+        while let Some(local) = member.after(INTERVAL).await {
+            let made = worker.ask(move || (looks.next_page(&local, hides_keys), looks));
             let Some((text, kept)) = made.await else { return };
             looks = kept;
             *current.lock().unwrap_or_else(PoisonError::into_inner) = text;
@@ -73,11 +73,11 @@ struct Look {
 }
 
 impl Looks {
-    fn next_page(&mut self, internals: &Internals, hides_keys: bool) -> Bytes {
-        let (at, store) = (internals.runtime().now(), internals.reader().store());
+    fn next_page(&mut self, local: &LocalMember, hides_keys: bool) -> Bytes {
+        let (at, store) = (local.runtime().now(), local.reader().store());
         let revision = store.revision();
-        let shows_keys = !hides_keys && !internals.reader().auth().is_enabled();
-        let metrics = Scrape::parse(&super::metrics::text(internals));
+        let shows_keys = !hides_keys && !local.reader().auth().is_enabled();
+        let metrics = Scrape::parse(&super::metrics::text(local));
         let writes = match self.0.back() {
             Some(last) if shows_keys => sample(&store, last.revision, revision),
             _ => Prefixes::default(),
@@ -88,8 +88,7 @@ impl Looks {
         let elapsed = at - first.at;
         let samples = self.0.iter().skip(1).map(|look| &look.writes);
         let busiest = shows_keys.then(|| Prefixes::busiest(samples, elapsed.as_secs_f64()));
-        html::page(internals, &Figures::between(&first.metrics, &last.metrics, elapsed), busiest)
-            .into()
+        html::page(local, &Stats::between(&first.metrics, &last.metrics, elapsed), busiest).into()
     }
 }
 

@@ -41,11 +41,11 @@ fn who() -> Identity {
 }
 
 #[test]
-fn a_private_key_that_cannot_sign_is_refused() {
+fn a_private_key_that_cannot_sign_is_rejected() {
     // A few bytes of this key are wrong, and it can still be read.
     let damaged = include_bytes!("../fixtures/rsa-damaged.pem");
-    let refused = Jwt::new("RS256", None, Some(damaged), TTL, provider());
-    assert_eq!(refused.err(), Some(JwtError::BadKey));
+    let rejected = Jwt::new("RS256", None, Some(damaged), TTL, provider());
+    assert_eq!(rejected.err(), Some(JwtError::BadKey));
 }
 
 #[test]
@@ -167,16 +167,16 @@ fn a_public_key_verifies_and_does_not_sign() {
     assert_eq!(verifier.verify(&token, NOW), Some(who()));
     assert_eq!(verifier.sign(&who(), 0, NOW), Err(JwtError::VerifyOnly));
 
-    let refused = |method: &str, public: Option<&[u8]>, private: Option<&[u8]>| {
+    let rejected = |method: &str, public: Option<&[u8]>, private: Option<&[u8]>| {
         Jwt::new(method, public, private, TTL, provider.clone()).err()
     };
     let (other, _) = keys("ES256");
-    assert_eq!(refused("ES256", Some(&public), Some(&other)), Some(JwtError::KeyMismatch));
-    assert_eq!(refused("ES384", None, Some(&private)), Some(JwtError::BadKey));
-    assert_eq!(refused("ES256", None, Some(b"no key")), Some(JwtError::BadKey));
-    assert_eq!(refused("ES256", None, None), Some(JwtError::MissingKey));
-    assert_eq!(refused("HS256", Some(&public), None), Some(JwtError::MissingKey));
-    assert_eq!(refused("none", None, None), Some(JwtError::Method));
+    assert_eq!(rejected("ES256", Some(&public), Some(&other)), Some(JwtError::KeyMismatch));
+    assert_eq!(rejected("ES384", None, Some(&private)), Some(JwtError::BadKey));
+    assert_eq!(rejected("ES256", None, Some(b"no key")), Some(JwtError::BadKey));
+    assert_eq!(rejected("ES256", None, None), Some(JwtError::MissingKey));
+    assert_eq!(rejected("HS256", Some(&public), None), Some(JwtError::MissingKey));
+    assert_eq!(rejected("none", None, None), Some(JwtError::Method));
 }
 
 #[test]

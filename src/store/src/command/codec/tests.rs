@@ -213,7 +213,7 @@ fn a_put_is_stored_as_etcd_stores_it() {
 }
 
 #[test]
-fn what_is_not_one_known_command_is_refused() {
+fn what_is_not_one_known_command_is_rejected() {
     let decode =
         |request: pb::InternalRaftRequest| Command::decode(&request.encode_to_vec().into());
     let empty = pb::InternalRaftRequest::default();

@@ -35,7 +35,7 @@ fn small() -> Vec<u8> {
 }
 
 #[test]
-fn a_backup_with_any_flipped_bit_is_refused_by_its_hash() {
+fn a_backup_with_any_flipped_bit_is_rejected_by_its_hash() {
     let sound = sealed(small());
     let check = |bytes: Vec<u8>| {
         Image::open(Box::new(Memory(bytes)), "test.db").and_then(|image| image.check_hash())
@@ -52,7 +52,7 @@ fn a_backup_with_any_flipped_bit_is_refused_by_its_hash() {
 fn a_flipped_bit_in_the_tree_is_found_or_changes_one_row() {
     let sound = small();
     let content = try_all(&sound).expect("sound");
-    let (mut refused, mut changed) = (0, 0);
+    let (mut rejected, mut changed) = (0, 0);
     for at in 0..sound.len() {
         // Keys and values are the largest part of the file, and their bytes are all alike. So try only some of
         // them.
@@ -66,7 +66,7 @@ fn a_flipped_bit_in_the_tree_is_found_or_changes_one_row() {
             Err(error) => {
                 let text = error.to_string();
                 assert!(text.starts_with("test.db: damaged at byte "), "{text}");
-                refused += 1;
+                rejected += 1;
             }
             Ok(found) if found == content => {}
             Ok(found) => {
@@ -90,11 +90,11 @@ fn a_flipped_bit_in_the_tree_is_found_or_changes_one_row() {
             }
         }
     }
-    assert!(refused > 500 && changed > 100, "{refused} refused, {changed} changed");
+    assert!(rejected > 500 && changed > 100, "{rejected} refused, {changed} changed");
 }
 
 #[test]
-fn a_file_that_is_cut_off_is_refused() {
+fn a_file_that_is_cut_off_is_rejected() {
     let sound = small();
     for len in (0..sound.len()).step_by(101).chain([sound.len() - 1, sound.len() - 4096]) {
         let error = try_all(&sound[..len]).expect_err("it is incomplete").to_string();
@@ -104,7 +104,7 @@ fn a_file_that_is_cut_off_is_refused() {
 }
 
 #[test]
-fn a_list_of_buckets_that_lost_its_count_is_refused() {
+fn a_list_of_buckets_that_lost_its_count_is_rejected() {
     let mut bytes = small();
     let root = u64::from_le_bytes(bytes[32..40].try_into().expect("eight"));
     let header = usize::try_from(root).expect("a small file") * 4096;

@@ -26,7 +26,7 @@ fn long_keys_make_high_trees_of_few_children() {
 }
 
 #[test]
-fn a_second_pass_over_other_rows_is_refused() {
+fn a_second_pass_over_other_rows_is_rejected() {
     let mut first = Writer::measure();
     first.bucket(b"key");
     first.row(b"a", &[0; 5_000]);

@@ -78,7 +78,7 @@ impl MemberLog {
 
     /// Returns the configuration after an entry. Returns `None` if the log does not tell it.
     ///
-    /// etcd checks a change when it applies the entry, and may refuse it. An addition was accepted if the database lists the
+    /// etcd checks a change when it applies the entry, and may reject it. An addition was accepted if the database lists the
     /// member now. The configuration itself tells everything about the other changes.
     pub fn at(&self, applied: Index, is_listed: impl Fn(NodeId) -> bool) -> Option<RaftMembers> {
         let (begin, mut members) = self.snapshot.clone()?;
@@ -154,7 +154,7 @@ mod tests {
         log.entry(Index(8), Some(&change(ConfChangeAddLearnerNode, 6, r#"{"id":6}"#)[..]));
         log.entry(Index(9), Some(&change(ConfChangeRemoveNode, 2, "")[..]));
         log.entry(Index(10), None);
-        // etcd refused the addition of 5, so its database does not list it.
+        // etcd rejected the addition of 5, so its database does not list it.
         let members = log.at(Index(9), |id| id.0 != 5).expect("known");
         assert_eq!((ids(&members.voters), ids(&members.learners)), (vec![1, 3, 4], vec![6]));
         let before = log.at(Index(5), |_| true).expect("known");

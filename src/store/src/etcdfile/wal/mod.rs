@@ -29,7 +29,7 @@ pub(crate) mod tests;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use mainstay_runtime::{Disk, DiskFile, OpenHow};
+use mainstay_runtime::{Disk, DiskFile, OpenMode};
 use mainstay_types::{ClusterId, Index, LogPosition, NodeId, Term};
 
 use self::fields::{Fields, number, put_bytes, put_number};
@@ -237,7 +237,7 @@ struct Reading {
     began: bool,
 }
 
-/// Why a record is refused.
+/// Why a record is rejected.
 type Why = &'static str;
 
 const FORM: Why = "a record that etcd does not write";
@@ -246,7 +246,7 @@ impl Reading {
     fn segment(&mut self, disk: &dyn Disk, path: PathBuf) -> Result<(), FileError> {
         let shown = path.display().to_string();
         let io = |error| FileError::Io { path: shown.clone(), error };
-        let file = disk.open(&path, OpenHow::Read).map_err(io)?;
+        let file = disk.open(&path, OpenMode::Read).map_err(io)?;
         let len = file.len().map_err(io)?;
         let mut window = Window { file, len, start: 0, bytes: Vec::new() };
         let (mut offset, mut place) = (0, 0);

@@ -87,7 +87,7 @@ impl Writer {
 
     /// Writes the current segment. etcd reserves space at its end.
     pub(crate) fn save(&self, spare: usize) {
-        let file = self.disk.open(&self.dir.join(self.name.text()), OpenHow::Create);
+        let file = self.disk.open(&self.dir.join(self.name.text()), OpenMode::Create);
         let file = file.expect("made");
         file.write_at(&self.bytes, 0).expect("written");
         file.set_len((self.bytes.len() + spare) as u64).expect("longer");
@@ -189,7 +189,7 @@ fn a_barrier_continues_the_log_and_stops_every_reader() {
     let wal = read(&disk, 3).expect("it is sound");
     let (name, bytes) = wal.barrier(Index(3));
     assert_eq!(name, "0000000000000002-0000000000000007.wal");
-    let file = disk.open(&Path::new(DIR).join(name), OpenHow::Create).expect("made");
+    let file = disk.open(&Path::new(DIR).join(name), OpenMode::Create).expect("made");
     file.write_at(&bytes, 0).expect("written");
     let error = read(&disk, 3).expect_err("it is no etcd log any more").to_string();
     assert!(error.contains("wrong place") || error.contains("taken over"), "{error}");
@@ -229,7 +229,7 @@ fn a_log_that_is_cut_off_gives_an_error_or_an_earlier_state() {
     let mut sound = 0;
     for cut in 0..len {
         let shorter = disk.copy();
-        let file = shorter.open(&path, OpenHow::Write).expect("it is there");
+        let file = shorter.open(&path, OpenMode::Write).expect("it is there");
         file.set_len(cut as u64).expect("cut");
         if let Ok(found) = read(&shorter, 3) {
             let known = found
@@ -251,7 +251,7 @@ proptest! {
     ) {
         let disk = sample(false);
         let names = disk.list(Path::new(DIR)).expect("listed");
-        let file = disk.open(&Path::new(DIR).join(&names[1]), OpenHow::Write).expect("it is there");
+        let file = disk.open(&Path::new(DIR).join(&names[1]), OpenMode::Write).expect("it is there");
         file.write_at(&bytes, at as u64).expect("written");
         // The result does not matter.
         let _ = read(&disk, 3);
@@ -265,7 +265,7 @@ fn a_log_of_etcd_is_read() {
     let disk = MemDisk::default();
     disk.create_dir_all(Path::new(DIR)).expect("made");
     let name = SegmentName { number: 0, index: 0 }.text();
-    let file = disk.open(&Path::new(DIR).join(name), OpenHow::Create).expect("made");
+    let file = disk.open(&Path::new(DIR).join(name), OpenMode::Create).expect("made");
     file.write_at(bytes, 0).expect("written");
     let wal = read(&disk, 0).expect("it is sound");
     assert_eq!((wal.term, wal.commit, wal.snapshot), (Term(2), Index(18), Index(11)));

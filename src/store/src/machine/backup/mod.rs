@@ -33,7 +33,7 @@ mod take_over;
 pub use hash::FullHash;
 pub use receive::{RestoreError, RestoreOptions, Restored, restore};
 pub use send::{Backup, BackupError, Piece};
-pub use take_over::{EtcdMember, Unfit, take_over};
+pub use take_over::{EtcdMember, TakeoverError, take_over};
 
 /// The storage version in the files. etcd 3.6 and later versions accept it. Earlier versions ignore it.
 const STORAGE_VERSION: &str = "3.6.0";

@@ -14,7 +14,7 @@ use crate::etcdfile::rows::{self, Facts, RowKey};
 use crate::etcdfile::{FileError, Image};
 use crate::lease::{self, Leases};
 use crate::machine::snapshot::count_keys;
-use crate::mvcc::{Adopter, Damage, ForeignError, Unbroken, foreign_facts};
+use crate::mvcc::{Corruption, EtcdRowError, GapCheck, RowImporter, etcd_facts};
 use crate::storage::{BulkLoader, Storage, StorageError, StorageOptions, Table, Write};
 
 /// Why a file cannot be restored. The caller must delete the directory.
@@ -31,11 +31,11 @@ pub enum RestoreError {
         /// The offset of the row's value.
         offset: u64,
         /// The reason.
-        error: ForeignError,
+        error: EtcdRowError,
     },
     /// Revisions are missing.
     #[error("the backup is incomplete: {0}")]
-    Damage(#[from] Damage),
+    Corruption(#[from] Corruption),
     /// The new revision would be too large.
     #[error("--bump-revision {0} leads beyond the last revision that there can be")]
     TooFar(u64),
@@ -86,7 +86,7 @@ pub fn restore(
             (bumped, Some(bumped), Some(bumped))
         }
     };
-    for write in foreign_facts(revision, compact, keyless) {
+    for write in etcd_facts(revision, compact, keyless) {
         loader.add(write)?;
     }
     count_keys::<RestoreError>(&mut loader)?;
@@ -109,8 +109,9 @@ pub(super) fn take_rows(
 ) -> Result<(Revision, Option<Revision>), RestoreError> {
     let compact = facts.compact();
     let mut newest = compact.unwrap_or_default().max(Revision(1));
-    let mut unbroken = Unbroken::above(compact.unwrap_or_default());
-    let mut adopter = Adopter::new(if compacts_all { Some(Revision(i64::MAX)) } else { compact });
+    let mut unbroken = GapCheck::above(compact.unwrap_or_default());
+    let mut adopter =
+        RowImporter::new(if compacts_all { Some(Revision(i64::MAX)) } else { compact });
     // If a lease does not exist, etcd keeps the key without it.
     let known = |lease: LeaseId| if leases.contains(&lease) { lease } else { LeaseId(0) };
     let mut keyless = None;
@@ -121,7 +122,7 @@ pub(super) fn take_rows(
         }
         let (key, value, offset) = found?;
         let damaged = |error| RestoreError::Row { path: image.path().to_owned(), offset, error };
-        let row = RowKey::decode(&key).ok_or_else(|| damaged(ForeignError::Form))?;
+        let row = RowKey::decode(&key).ok_or_else(|| damaged(EtcdRowError::Form))?;
         let RowKey { main, sub, tombstone } = row;
         // `--bump-revision` of etcd's tool adds an empty row, which has no key. A later one replaces it.
         if value.is_empty() && !tombstone && Some(main) <= compact {
@@ -130,7 +131,7 @@ pub(super) fn take_rows(
         }
         let id = RowId::new(main, sub);
         unbroken.see(id)?;
-        let key = Adopter::key_of(&value).map_err(damaged)?;
+        let key = RowImporter::key_of(&value).map_err(damaged)?;
         let before = loader.get(Table::Keys, key);
         let adopted = adopter.adopt(id, tombstone, &value, before.as_deref()).map_err(damaged)?;
         let (was, is) = (known(adopted.lease_before), known(adopted.lease));

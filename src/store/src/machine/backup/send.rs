@@ -16,7 +16,7 @@ use crate::etcdfile::{Changed, HASH_BYTES, Layout, Writer, rows};
 use crate::lease::Leases;
 use crate::machine::Reader;
 use crate::machine::tables::ROW_CONF_STATE;
-use crate::mvcc::{self, Damage, EtcdRow, Hold, Store, StoredFacts, Unbroken};
+use crate::mvcc::{self, CompactionGuard, Corruption, EtcdRow, GapCheck, Store, StoredFacts};
 use crate::storage::{Table, View};
 
 /// The most rows in one view. The machine applies nothing while a view is open.
@@ -33,7 +33,7 @@ const ROW_VERSION: &[u8] = b"clusterVersion";
 pub enum BackupError {
     /// The store is damaged.
     #[error(transparent)]
-    Damage(#[from] Damage),
+    Corruption(#[from] Corruption),
     /// A row of a small table is damaged.
     #[error("a row of table {} is damaged", .0.name())]
     Table(Table),
@@ -67,7 +67,7 @@ pub enum Piece {
 /// A backup in progress.
 pub struct Backup {
     store: Store,
-    _hold: Hold,
+    _hold: CompactionGuard,
     revision: Revision,
     /// All buckets except `key`.
     small: Vec<(&'static [u8], BTreeMap<Bytes, Bytes>)>,
@@ -81,7 +81,7 @@ pub struct Backup {
     /// Where the next view starts.
     next: Bound<Bytes>,
     /// Finds missing revisions in the pass that verifies the rows. A restore would reject such a file.
-    unbroken: Unbroken,
+    unbroken: GapCheck,
     layout: Option<Layout>,
     hasher: Sha256,
 }
@@ -94,7 +94,7 @@ impl Backup {
     pub fn new(reader: &Reader) -> Result<Self, BackupError> {
         let store = reader.store();
         // NB: Take the hold before the view. Otherwise, rows could be removed between the two.
-        let hold = store.hold_scrub();
+        let hold = store.hold_compaction();
         let view = store.storage().view();
         let mut facts = StoredFacts::default();
         for (key, value) in scan(&view, Table::Meta) {
@@ -113,7 +113,7 @@ impl Backup {
             keyless_ahead: facts.keyless.is_some(),
             writer: Some(begin(Writer::measure())),
             next: Bound::Unbounded,
-            unbroken: Unbroken::above(facts.compact.unwrap_or_default()),
+            unbroken: GapCheck::above(facts.compact.unwrap_or_default()),
             layout: None,
             hasher: Sha256::new(),
         })
@@ -184,7 +184,7 @@ impl Backup {
         &mut self,
         measures: bool,
         each: impl FnMut(EtcdRow<'_>),
-    ) -> Result<bool, Damage> {
+    ) -> Result<bool, Corruption> {
         self.read_rows(measures, each).inspect_err(|damage| {
             // The member must stop, as after every read that finds damage.
             self.store.damaged(damage.clone());
@@ -195,7 +195,7 @@ impl Backup {
         &mut self,
         measures: bool,
         mut each: impl FnMut(EtcdRow<'_>),
-    ) -> Result<bool, Damage> {
+    ) -> Result<bool, Corruption> {
         let from = self.next.as_ref().map(|key| &key[..]);
         // Rows never change, so it does not matter that the view has later entries.
         let storage = self.store.storage();
@@ -295,8 +295,8 @@ fn meta(view: &View<'_>, facts: &StoredFacts) -> BTreeMap<Bytes, Bytes> {
     if let Some(compact) = facts.compact {
         put(rows::SCHEDULED_COMPACTION, &rows::revision_fact(compact));
     }
-    if let Some(scrubbed) = facts.scrubbed {
-        put(rows::FINISHED_COMPACTION, &rows::revision_fact(scrubbed));
+    if let Some(finished_compaction) = facts.finished_compaction {
+        put(rows::FINISHED_COMPACTION, &rows::revision_fact(finished_compaction));
     }
     meta
 }

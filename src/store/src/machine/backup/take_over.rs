@@ -16,7 +16,7 @@ use crate::etcdfile::rows::{self, Facts};
 use crate::etcdfile::{FileError, Image, MemberLog};
 use crate::machine::snapshot::count_keys;
 use crate::machine::tables;
-use crate::mvcc::foreign_facts;
+use crate::mvcc::etcd_facts;
 use crate::storage::{BulkLoader, StorageOptions, Table, Write};
 
 /// The versions of a cluster whose data was tried. Data of other versions may contain something that this program
@@ -29,7 +29,7 @@ const MEMBERS_IN_DATABASE: Version = Version::new(3, 7, 0);
 
 /// Why the state of an etcd member cannot be taken over.
 #[derive(Debug, thiserror::Error)]
-pub enum Unfit {
+pub enum TakeoverError {
     /// The file is damaged.
     #[error(transparent)]
     File(#[from] FileError),
@@ -81,10 +81,10 @@ impl EtcdMember {
     ///
     /// # Errors
     /// If it cannot.
-    pub fn read(image: &Image, own: NodeId, cluster_id: ClusterId) -> Result<Self, Unfit> {
+    pub fn read(image: &Image, own: NodeId, cluster_id: ClusterId) -> Result<Self, TakeoverError> {
         let facts = Facts::read(image)?;
         let Some(term) = facts.term.filter(|term| term.0 > 0 && facts.index.0 > 0) else {
-            return Err(Unfit::NoPosition);
+            return Err(TakeoverError::NoPosition);
         };
         let mut found = Vec::new();
         let mut walk = image.walk()?;
@@ -95,7 +95,7 @@ impl EtcdMember {
                     let json: Value = serde_json::from_slice(&value)
                         .map_err(|_| image.damaged(offset, "unreadable facts about a downgrade"))?;
                     if json.get("enabled").and_then(Value::as_bool).unwrap_or(false) {
-                        return Err(Unfit::Downgrade);
+                        return Err(TakeoverError::Downgrade);
                     }
                 }
                 found.push((table, key, value));
@@ -106,7 +106,7 @@ impl EtcdMember {
             let alarm = etcdserverpb::AlarmMember::decode(key);
             let alarm = alarm.map_err(|_| image.damaged(offset, "an unreadable alarm"))?;
             if alarm.alarm == alarms::CORRUPT {
-                return Err(Unfit::Corrupt);
+                return Err(TakeoverError::Corrupt);
             }
         }
         let mut membership = Membership::load(found.into_iter())
@@ -115,9 +115,9 @@ impl EtcdMember {
         let version = membership.version();
         if !version.is_some_and(|version| VERSIONS.contains(&version)) {
             let version = version.map_or_else(|| "3.4 or older".to_owned(), |v| v.to_string());
-            return Err(Unfit::Version(version));
+            return Err(TakeoverError::Version(version));
         }
-        let member = membership.member(own).ok_or(Unfit::NotMember(own.0))?;
+        let member = membership.member(own).ok_or(TakeoverError::NotMember(own.0))?;
         Ok(Self {
             id: own,
             applied: LogPosition::new(facts.index, term),
@@ -131,13 +131,15 @@ impl EtcdMember {
     ///
     /// # Errors
     /// If a member differs. It would then count for the wrong majority.
-    pub fn check_members(&self, log: &MemberLog) -> Result<(), Unfit> {
+    pub fn check_members(&self, log: &MemberLog) -> Result<(), TakeoverError> {
         if self.membership.version().is_some_and(|version| version >= MEMBERS_IN_DATABASE) {
             return Ok(());
         }
         let is_listed = |id| self.membership.member(id).is_some();
         let Some(known) = log.at(self.applied.index, is_listed) else {
-            return Err(Unfit::OtherMembers("the log does not tell the members".to_owned()));
+            return Err(TakeoverError::OtherMembers(
+                "the log does not tell the members".to_owned(),
+            ));
         };
         let role = |votes: bool, learns: bool| match (votes, learns) {
             (true, _) => "a voter",
@@ -152,7 +154,7 @@ impl EtcdMember {
             let real = role(known.voters.contains(&id), known.learners.contains(&id));
             if listed != real {
                 let text = format!("{:x} is {real} in the log, and {listed} in the database", id.0);
-                return Err(Unfit::OtherMembers(text));
+                return Err(TakeoverError::OtherMembers(text));
             }
         }
         Ok(())
@@ -206,7 +208,7 @@ pub fn take_over(
     loader.add(tables::imported(member.id))?;
     loader.add(member.membership.cluster_row())?;
     let (revision, keyless) = take_rows(image, &mut loader, &facts, &leases, false, report)?;
-    for write in foreign_facts(revision, facts.compact(), keyless) {
+    for write in etcd_facts(revision, facts.compact(), keyless) {
         loader.add(write)?;
     }
     count_keys::<RestoreError>(&mut loader)?;

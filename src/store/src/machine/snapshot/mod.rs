@@ -21,8 +21,8 @@
 //! # Invariants
 //! - Memory is limited on both sides. It depends on the small tables and the size of a batch, not on the number
 //!   of keys.
-//! - If a part is missing, repeated, in the wrong place or damaged, the whole snapshot is refused.
-//! - A refused or unfinished snapshot only leaves a directory that must be deleted.
+//! - If a part is missing, repeated, in the wrong place or damaged, the whole snapshot is rejected.
+//! - A rejected or unfinished snapshot only leaves a directory that must be deleted.
 //!
 //! Left out: the transfer of the parts (`transport` does it), and continuing an interrupted transfer. It starts
 //! again from the beginning.

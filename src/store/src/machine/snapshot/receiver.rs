@@ -10,13 +10,13 @@ use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, Trailer, stays
 use crate::lease;
 use crate::machine::MachineError;
 use crate::machine::tables::State;
-use crate::mvcc::{CountsBuilder, Damage, ForeignRow, Unbroken};
+use crate::mvcc::{Corruption, CountsBuilder, GapCheck, ImportedRow};
 use crate::storage::{BulkLoader, Storage, StorageError, StorageOptions, Table};
 
 /// The maximum number of keys that are read in one view while they are counted.
 const VIEW_KEYS_MAX: usize = 1000;
 
-/// Why a snapshot was refused. Nothing of it is used, and the caller has to delete the directory.
+/// Why a snapshot was rejected. Nothing of it is used, and the caller has to delete the directory.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
     /// A part came in the wrong order.
@@ -35,7 +35,7 @@ pub enum ReceiveError {
     },
     /// A row in it is damaged.
     #[error("the snapshot is damaged: {0}")]
-    Row(#[from] Damage),
+    Row(#[from] Corruption),
     /// The snapshot has another format version.
     #[error("the snapshot has format {0}, which this program does not know")]
     Format(u32),
@@ -54,14 +54,14 @@ pub enum ReceiveError {
     /// The store could not be written.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// An earlier part was refused.
+    /// An earlier part was rejected.
     #[error("an earlier part of the snapshot was refused")]
-    Refused,
+    Rejected,
 }
 
 /// A snapshot that is being received.
 pub struct Receiver {
-    /// `None` after a part was refused.
+    /// `None` after a part was rejected.
     loader: Option<BulkLoader>,
     cluster_id: ClusterId,
     begun: Option<Begun>,
@@ -73,7 +73,7 @@ struct Begun {
     stage: Stage,
     /// The key of the last row in the history.
     last: Bytes,
-    unbroken: Unbroken,
+    unbroken: GapCheck,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,7 +94,7 @@ impl Receiver {
         Ok(Self { loader: Some(loader), cluster_id, begun: None })
     }
 
-    /// Adds the next part. After an error, it refuses all further parts.
+    /// Adds the next part. After an error, it rejects all further parts.
     ///
     /// This sometimes writes to the disk, so do not call it on a thread that must not wait.
     pub fn take(&mut self, chunk: Chunk) -> Result<(), ReceiveError> {
@@ -107,7 +107,7 @@ impl Receiver {
 
     /// Completes the store and checks it. The result is durable and can be installed.
     pub fn finish(mut self) -> Result<Storage, ReceiveError> {
-        let mut loader = self.loader.take().ok_or(ReceiveError::Refused)?;
+        let mut loader = self.loader.take().ok_or(ReceiveError::Rejected)?;
         let begun = self.begun.filter(|begun| begun.stage == Stage::Complete);
         let header = begun.ok_or(ReceiveError::Incomplete)?.header;
         count_keys::<ReceiveError>(&mut loader)?;
@@ -117,7 +117,7 @@ impl Receiver {
     }
 
     fn try_take(&mut self, chunk: Chunk) -> Result<(), ReceiveError> {
-        let loader = self.loader.as_mut().ok_or(ReceiveError::Refused)?;
+        let loader = self.loader.as_mut().ok_or(ReceiveError::Rejected)?;
         let Some(begun) = &mut self.begun else {
             let Chunk::Header(header) = chunk else {
                 return Err(ReceiveError::OutOfOrder("it does not begin with its header"));
@@ -129,7 +129,7 @@ impl Receiver {
                 return Err(ReceiveError::OtherCluster(header.cluster_id));
             }
             let tally = Tally::begin(&header);
-            let unbroken = Unbroken::above(header.compact_revision.unwrap_or_default());
+            let unbroken = GapCheck::above(header.compact_revision.unwrap_or_default());
             let (stage, last) = (Stage::Tables, Bytes::new());
             self.begun = Some(Begun { header, tally, stage, last, unbroken });
             return Ok(());
@@ -176,7 +176,7 @@ impl Begun {
                 return Err(ReceiveError::OutOfOrder("rows that do not ascend"));
             }
             self.tally.add(&row_key, &value);
-            let row = ForeignRow::read(&row_key, &value)?;
+            let row = ImportedRow::read(&row_key, &value)?;
             self.unbroken.see(row.id())?;
             let key = Bytes::copy_from_slice(row.key());
             let before = loader.get(Table::Keys, &key);
@@ -207,7 +207,7 @@ impl Begun {
 
 /// Counts the keys of the finished store. It uses short views, although nobody waits for them. A long view
 /// would prevent LMDB from using pages again that the writes of the counts free.
-pub(in crate::machine) fn count_keys<E: From<Damage> + From<StorageError>>(
+pub(in crate::machine) fn count_keys<E: From<Corruption> + From<StorageError>>(
     loader: &mut BulkLoader,
 ) -> Result<(), E> {
     let mut counts = CountsBuilder::default();

@@ -8,7 +8,7 @@ use mainstay_runtime::buggify;
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, stays};
 use crate::machine::Machine;
-use crate::mvcc::{self, Damage, ForeignRow, Hold, Store, Unbroken};
+use crate::mvcc::{self, CompactionGuard, Corruption, GapCheck, ImportedRow, Store};
 use crate::storage::Table;
 
 /// The approximate size of a part in bytes. A part with one large row may be larger.
@@ -24,7 +24,7 @@ const ROW_OVERHEAD: usize = 32;
 /// if the receiver takes too long.
 pub struct Sender {
     store: Store,
-    _hold: Hold,
+    _hold: CompactionGuard,
     header: Header,
     tally: Tally,
     stage: Stage,
@@ -32,7 +32,7 @@ pub struct Sender {
     /// Where the next rows begin, and the last possible key of a row of the snapshot.
     next: Bound<Bytes>,
     last: Bytes,
-    unbroken: Unbroken,
+    unbroken: GapCheck,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ impl Sender {
         drop(state);
         // NB: Take the hold before the view. Otherwise, the scrub could delete some rows of a compaction in
         // between.
-        let hold = store.hold_scrub();
+        let hold = store.hold_compaction();
         let header = Header {
             format: FORMAT,
             position: machine.applied(),
@@ -77,7 +77,7 @@ impl Sender {
         let last = mvcc::last_row_key(header.revision);
         let tally = Tally::begin(&header);
         let next = Bound::Unbounded;
-        let unbroken = Unbroken::above(header.compact_revision.unwrap_or_default());
+        let unbroken = GapCheck::above(header.compact_revision.unwrap_or_default());
         Self {
             store,
             _hold: hold,
@@ -137,7 +137,7 @@ impl Sender {
         {
             bytes += row.key.len() + row.value.len() + ROW_OVERHEAD;
             self.tally.add(&row.key, &row.value);
-            // The receiver must refuse this snapshot, as if it had been damaged on its way.
+            // The receiver must reject this snapshot, as if it had been damaged on its way.
             if buggify!("snapshot_loses_a_table_row") {
                 continue;
             }
@@ -146,7 +146,7 @@ impl Sender {
         rows
     }
 
-    fn next_rows(&mut self) -> Result<Vec<(Bytes, Bytes)>, Damage> {
+    fn next_rows(&mut self) -> Result<Vec<(Bytes, Bytes)>, Corruption> {
         let from = self.next.as_ref().map(|key| &key[..]);
         // Rows never change, so it does not matter that the view has later entries.
         let storage = self.store.storage();
@@ -155,7 +155,7 @@ impl Sender {
         let mut bytes = 0;
         let most = buggify!("snapshot_reads_each_row", 1, VIEW_ROWS_MAX);
         for (key, value) in view.scan(Table::Rows, from, Bound::Included(&self.last)).take(most) {
-            self.unbroken.see(ForeignRow::read(&key, &value)?.id())?;
+            self.unbroken.see(ImportedRow::read(&key, &value)?.id())?;
             let (key, value) = (Bytes::copy_from_slice(&key), value.to_bytes());
             bytes += key.len() + value.len() + ROW_OVERHEAD;
             self.tally.add(&key, &value);

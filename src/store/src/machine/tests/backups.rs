@@ -8,10 +8,10 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::super::backup::{
-    Backup, EtcdMember, Piece, RestoreError, RestoreOptions, Unfit, restore, take_over,
+    Backup, EtcdMember, Piece, RestoreError, RestoreOptions, TakeoverError, restore, take_over,
 };
 use super::super::{Machine, MachineOptions};
-use super::properties::{any_log, scrub};
+use super::properties::{any_log, physical_compaction};
 use super::{CLUSTER, World, bytes, command};
 use crate::command::{DeleteRange, KeyRange, Op, Put, Range, Txn, TxnOp};
 use crate::etcdfile::rows::MEMBERS;
@@ -120,7 +120,7 @@ fn a_backup_is_of_one_moment_whatever_is_written_and_removed_meanwhile() {
         world.flush();
         let (store, storage) = (world.machine().reader().store(), world.machine().storage());
         for _ in 0..10 {
-            let _ = storage.maintenance(|txn| store.scrub_step(txn, 1000)).unwrap().unwrap();
+            let _ = storage.maintenance(|txn| store.compaction_step(txn, 1000)).unwrap().unwrap();
         }
     });
     assert!(n > 5, "{n} pieces");
@@ -148,9 +148,9 @@ fn a_backup_is_right_at_every_step_of_a_compaction() {
         world.apply_op(Op::Compact { revision: store.revision().0, physical: false });
         world.apply_op(Op::DeleteRange(delete("d")));
         world.flush();
-        assert!(store.scrub_pending());
-        while store.scrub_pending() {
-            scrub(&mut world, 1);
+        assert!(store.compaction_pending());
+        while store.compaction_pending() {
+            physical_compaction(&mut world, 1);
             let (copy, _dir) = made_of(&checked_backup(&mut world), 0);
             assert_eq!(told(&copy), told(world.machine()));
         }
@@ -222,9 +222,9 @@ fn a_bumped_revision_has_the_hashes_of_etcd() {
     assert_eq!(hash(&mut world, 0), 3_324_257_727);
 
     // Its backups have the row without a key, too. A member that is restored from one agrees with the others.
-    for scrubs in [0, 100] {
-        for _ in 0..scrubs {
-            scrub(&mut world, 7);
+    for compaction_steps in [0, 100] {
+        for _ in 0..compaction_steps {
+            physical_compaction(&mut world, 7);
         }
         world.flush();
         let file = save(&mut world, |_| ());
@@ -243,10 +243,10 @@ fn a_member_of_etcd_goes_on_where_it_stood_after_the_cluster_has_chosen_its_stat
     let id = NodeId(u64::from_str_radix(std::str::from_utf8(&key).unwrap(), 16).unwrap());
     let member = EtcdMember::read(&image, id, CLUSTER).unwrap();
     let error = EtcdMember::read(&image, NodeId(1), CLUSTER).unwrap_err();
-    assert!(matches!(error, Unfit::NotMember(1)), "{error}");
+    assert!(matches!(error, TakeoverError::NotMember(1)), "{error}");
     let old = Image::open(Box::new(Memory(ETCD_3_4.to_vec())), "old").unwrap();
     let version = EtcdMember::read(&old, id, CLUSTER).unwrap_err();
-    assert!(!matches!(version, Unfit::File(_)), "{version}");
+    assert!(!matches!(version, TakeoverError::File(_)), "{version}");
 
     let dir = TempDir::new().unwrap();
     let taken = take_over(&image, &dir.path().join("1"), &member, &mut |_| ()).unwrap();
@@ -278,12 +278,12 @@ proptest! {
         world.term = log.last().unwrap().term;
         world.log = log;
         // Most compactions of a random log name a revision that does not exist.
-        for (back, scrubs) in compactions {
+        for (back, compaction_steps) in compactions {
             let revision = world.machine().reader().revision().0 - back;
             world.apply_op(Op::Compact { revision, physical: false });
             world.flush();
-            for _ in 0..scrubs {
-                scrub(&mut world, 2);
+            for _ in 0..compaction_steps {
+                physical_compaction(&mut world, 2);
                 checked_backup(&mut world);
             }
         }
@@ -308,7 +308,7 @@ proptest! {
             }
             let store = copy.reader().store();
             for _ in 0..50 {
-                storage.maintenance(|txn| store.scrub_step(txn, 10)).unwrap().unwrap();
+                storage.maintenance(|txn| store.compaction_step(txn, 10)).unwrap().unwrap();
             }
             copy.check();
             store.hash_kv(0).unwrap();

@@ -32,7 +32,7 @@ use crate::command::{
 use crate::machine::backup::{Backup, Piece};
 use crate::machine::snapshot::Sender;
 use crate::machine::{Machine, MachineOptions};
-use crate::mvcc::{Budget, ScrubProgress};
+use crate::mvcc::{Budget, CompactionProgress};
 use crate::storage::pages::{PageUse, check_trees};
 use crate::storage::{Copied, Storage};
 
@@ -301,7 +301,8 @@ fn go_on(machine: &mut Machine, entries: &[Entry]) -> Option<Answers> {
 fn settle(machine: &Machine) -> Option<()> {
     let (storage, store) = (machine.storage(), machine.reader().store());
     storage.begin_flush()?.run().ok()?;
-    while storage.maintenance(|txn| store.scrub_step(txn, 200)).ok()?.ok()? != ScrubProgress::Idle {
-    }
+    while storage.maintenance(|txn| store.compaction_step(txn, 200)).ok()?.ok()?
+        != CompactionProgress::Idle
+    {}
     Some(())
 }

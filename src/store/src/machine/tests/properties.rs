@@ -15,7 +15,7 @@ use crate::command::{
     AlarmAction, Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, LeaseMark,
     LeaseRemaining, Op, Operand, Put, Range, Txn, TxnOp,
 };
-use crate::mvcc::ScrubProgress;
+use crate::mvcc::CompactionProgress;
 
 /// An entry before its index is known.
 #[derive(Clone, Debug)]
@@ -134,7 +134,7 @@ fn any_draft() -> impl Strategy<Value = Draft> {
 }
 
 /// Mostly operations that may share a commit. Their transactions read what earlier entries have written, also at older
-/// revisions, and some of them are refused after their first changes.
+/// revisions, and some of them are rejected after their first changes.
 fn any_draft_of_a_group() -> impl Strategy<Value = Draft> {
     let key = || "[a-c]".prop_map(|key| bytes(&key));
     let put = || {
@@ -226,7 +226,9 @@ pub(super) fn told(applied: &[Applied]) -> Vec<String> {
     let mut lines = Vec::new();
     for part in applied {
         lines.extend(part.events.iter().map(|(revision, changes)| match changes {
-            Changes::Erased(erased) => format!("{revision}: {} deletions", erased.keys),
+            Changes::LazyDeleted(lazily_deleted) => {
+                format!("{revision}: {} deletions", lazily_deleted.keys)
+            }
             // An erased range has the same text.
             Changes::Listed(events) if events.iter().all(|e| matches!(e, Event::Delete { .. })) => {
                 format!("{revision}: {} deletions", events.len())
@@ -271,11 +273,14 @@ pub(super) fn settled(mut applied: Applied) -> Applied {
     applied
 }
 
-pub(super) fn scrub(world: &mut World, rows: usize) {
+pub(super) fn physical_compaction(world: &mut World, rows: usize) {
     let machine = world.machine();
     let store = machine.reader().store();
-    let progress = machine.storage().maintenance(|txn| store.scrub_step(txn, rows)).unwrap();
-    assert!(matches!(progress, Ok(ScrubProgress::Idle | ScrubProgress::More)), "{progress:?}");
+    let progress = machine.storage().maintenance(|txn| store.compaction_step(txn, rows)).unwrap();
+    assert!(
+        matches!(progress, Ok(CompactionProgress::Idle | CompactionProgress::More)),
+        "{progress:?}"
+    );
 }
 
 proptest! {
@@ -295,7 +300,7 @@ proptest! {
         calm.machine().check();
 
         let mut busy = World::new();
-        busy.machine().erased_keys_min = 0;
+        busy.machine().lazy_delete_keys_min = 0;
         busy.log = log.clone();
         let mut busy_told = Vec::new();
         let mut rest = &log[..];
@@ -309,9 +314,9 @@ proptest! {
                 }
                 1 => {
                     busy.flush();
-                    scrub(&mut busy, 3);
+                    physical_compaction(&mut busy, 3);
                 }
-                2 => scrub(&mut busy, 100),
+                2 => physical_compaction(&mut busy, 100),
                 3 => {
                     // The results of replayed entries were already reported before the restart, so drop them
                     // here.
@@ -330,7 +335,7 @@ proptest! {
         // Compare again after the scrub is complete.
         busy.flush();
         for _ in 0..20 {
-            scrub(&mut busy, 50);
+            physical_compaction(&mut busy, 50);
         }
         prop_assert_eq!(picture(busy.machine()), picture(calm.machine()));
     }

@@ -7,22 +7,22 @@ use super::{World, bytes};
 use crate::auth::Principal;
 use crate::cluster::{Change, Member};
 use crate::command::{
-    AlarmAction, AuthOp, Command, Op, Outcome, Refusal, RequestId, Secret, Sender,
+    AlarmAction, AuthOp, Command, Op, Outcome, Rejection, RequestId, Secret, Sender,
 };
 use crate::machine::{conf_change, conf_change_by};
 
 const ID: RequestId = RequestId { member: NodeId(1), boot: 1, sequence: 1 };
 
-fn refusal(world: &mut World, payload: Payload) -> Option<Refusal> {
+fn rejection(world: &mut World, payload: Payload) -> Option<Rejection> {
     match world.apply(payload).outcomes.pop().expect("an outcome").1 {
-        Outcome::Refused(refusal, _) => Some(refusal),
+        Outcome::Rejected(rejection, _) => Some(rejection),
         _ => None,
     }
 }
 
 fn by_root(world: &mut World, op: AuthOp) {
     let command = Command { user: "root".into(), ..Command::unmarked(ID, Op::Auth(op)) };
-    assert_eq!(refusal(world, Payload::Command(command.encode())), None);
+    assert_eq!(rejection(world, Payload::Command(command.encode())), None);
 }
 
 fn add_admin(world: &mut World, user: &str, hash: &str) -> Principal {
@@ -58,11 +58,11 @@ fn a_client_needs_its_rights_when_its_entry_is_applied() {
     by_root(world, AuthOp::UserChangePassword { user: "changed".into(), password });
     by_root(world, AuthOp::UserRevokeRole { user: "demoted".into(), role: "root".into() });
     for (client, due) in [
-        (Principal::default(), Some(Refusal::UserEmpty)),
-        (deleted, Some(Refusal::AuthOldRevision)),
-        (replaced, Some(Refusal::AuthOldRevision)),
-        (changed, Some(Refusal::AuthOldRevision)),
-        (demoted, Some(Refusal::PermissionDenied)),
+        (Principal::default(), Some(Rejection::UserEmpty)),
+        (deleted, Some(Rejection::AuthOldRevision)),
+        (replaced, Some(Rejection::AuthOldRevision)),
+        (changed, Some(Rejection::AuthOldRevision)),
+        (demoted, Some(Rejection::PermissionDenied)),
         (root, None),
     ] {
         let mut ops = Vec::from(privileged());
@@ -72,10 +72,10 @@ fn a_client_needs_its_rights_when_its_entry_is_applied() {
         for op in ops {
             let (sender, user) = (Sender::Client { credential: client.credential }, &client.user);
             let command = Command { id: ID, sender, user: user.clone(), auth_revision: 1, op };
-            assert_eq!(refusal(world, Payload::Command(command.encode())), due, "{command:?}");
+            assert_eq!(rejection(world, Payload::Command(command.encode())), due, "{command:?}");
         }
         let change = Payload::ConfChange(conf_change_by(&add_member(1), ID, &client));
-        assert_eq!(refusal(world, change), due, "{client:?}");
+        assert_eq!(rejection(world, change), due, "{client:?}");
     }
 }
 
@@ -86,9 +86,9 @@ fn entries_of_members_and_of_old_logs_need_no_user() {
         add_admin(world, "root", "hash");
         by_root(world, AuthOp::Enable);
         for op in privileged() {
-            assert_eq!(refusal(world, Payload::Command(make(ID, op).encode())), None);
+            assert_eq!(rejection(world, Payload::Command(make(ID, op).encode())), None);
         }
         let change = conf_change(&add_member(1), Some(ID));
-        assert_eq!(refusal(world, Payload::ConfChange(change)), None);
+        assert_eq!(rejection(world, Payload::ConfChange(change)), None);
     }
 }

@@ -1,4 +1,4 @@
-//! A received snapshot must be equal to the sent one, or it must be refused.
+//! A received snapshot must be equal to the sent one, or it must be rejected.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -12,10 +12,10 @@ use tempfile::TempDir;
 
 use super::super::snapshot::{Chunk, ReceiveError, Receiver, Sender};
 use super::super::{Machine, MachineError, MachineOptions};
-use super::properties::{any_log, picture, scrub, told};
+use super::properties::{any_log, physical_compaction, picture, told};
 use super::{CLUSTER, World, bytes};
 use crate::command::{DeleteRange, KeyRange, Op, Put};
-use crate::mvcc::Damage;
+use crate::mvcc::Corruption;
 use crate::storage::{CrashPoint, Storage, StorageOptions, Table};
 
 pub(super) fn options() -> StorageOptions {
@@ -125,7 +125,7 @@ fn what_is_written_and_removed_meanwhile_does_not_show() {
         let storage = world.machine().storage();
         // The scrub deletes nothing as long as the sender exists.
         for _ in 0..10 {
-            let _ = storage.maintenance(|txn| store.scrub_step(txn, 1000)).unwrap().unwrap();
+            let _ = storage.maintenance(|txn| store.compaction_step(txn, 1000)).unwrap().unwrap();
         }
     }
     let storage = receiver.finish().unwrap();
@@ -178,7 +178,7 @@ fn small_chunks(world: &mut World) -> Vec<Chunk> {
 }
 
 #[test]
-fn pieces_that_are_missing_doubled_or_out_of_order_are_refused() {
+fn pieces_that_are_missing_doubled_or_out_of_order_are_rejected() {
     let mut world = sample();
     let sent = small_chunks(&mut world);
     assert!(sent.len() > 12, "there are {} pieces", sent.len());
@@ -214,7 +214,7 @@ fn flip(bytes: &Bytes, at: usize) -> Bytes {
 }
 
 #[test]
-fn a_flipped_bit_anywhere_is_refused() {
+fn a_flipped_bit_anywhere_is_rejected() {
     let mut world = sample();
     let sent = small_chunks(&mut world);
     let mut places = 0;
@@ -286,7 +286,7 @@ fn a_flipped_bit_anywhere_is_refused() {
 }
 
 #[test]
-fn a_snapshot_of_a_store_that_has_lost_a_row_is_refused() {
+fn a_snapshot_of_a_store_that_has_lost_a_row_is_rejected() {
     let mut world = sample();
     world.flush();
     let lost = world.machine().storage().maintenance(|txn| {
@@ -297,12 +297,12 @@ fn a_snapshot_of_a_store_that_has_lost_a_row_is_refused() {
     lost.expect("it is deleted");
     let sent = chunks(&mut Sender::new(world.machine()));
     let dir = TempDir::new().unwrap();
-    let refused = receive(dir.path(), sent).map(drop);
-    assert!(matches!(refused, Err(ReceiveError::Incomplete)), "{refused:?}");
+    let rejected = receive(dir.path(), sent).map(drop);
+    assert!(matches!(rejected, Err(ReceiveError::Incomplete)), "{rejected:?}");
     let (reader, sender) = (world.machine().reader(), world.machine().reader().store());
     let damage = sender.damage();
     assert!(
-        matches!(damage, Some(Damage::MissingRevision(_) | Damage::MissingRow(_))),
+        matches!(damage, Some(Corruption::MissingRevision(_) | Corruption::MissingRow(_))),
         "{damage:?}"
     );
     let mut backup = crate::machine::backup::Backup::new(&reader).unwrap();
@@ -310,15 +310,15 @@ fn a_snapshot_of_a_store_that_has_lost_a_row_is_refused() {
 }
 
 #[test]
-fn another_clusters_snapshot_is_refused() {
+fn another_clusters_snapshot_is_rejected() {
     let mut world = sample();
     let sent = chunks(&mut Sender::new(world.machine()));
     let dir = TempDir::new().unwrap();
     let mut receiver = Receiver::create(dir.path(), options(), ClusterId(5)).unwrap();
-    let refused = receiver.take(sent[0].clone());
-    assert!(matches!(refused, Err(ReceiveError::OtherCluster(CLUSTER))));
-    assert!(matches!(receiver.take(sent[1].clone()), Err(ReceiveError::Refused)));
-    assert!(matches!(receiver.finish(), Err(ReceiveError::Refused)));
+    let rejected = receiver.take(sent[0].clone());
+    assert!(matches!(rejected, Err(ReceiveError::OtherCluster(CLUSTER))));
+    assert!(matches!(receiver.take(sent[1].clone()), Err(ReceiveError::Rejected)));
+    assert!(matches!(receiver.finish(), Err(ReceiveError::Rejected)));
 }
 
 proptest! {
@@ -330,16 +330,16 @@ proptest! {
     fn a_snapshot_of_any_state_is_that_state(
         log in any_log(60),
         at in any::<prop::sample::Index>(),
-        scrubs in 0..6usize,
-        scrub_rows in 1..20usize,
+        compaction_steps in 0..6usize,
+        compaction_rows in 1..20usize,
     ) {
         let mut world = World::new();
         let (before, after) = log.split_at(at.index(log.len() + 1));
         prop_assume!(!before.is_empty());
         world.machine().apply(before);
         world.flush();
-        for _ in 0..scrubs {
-            scrub(&mut world, scrub_rows);
+        for _ in 0..compaction_steps {
+            physical_compaction(&mut world, compaction_rows);
         }
         let dir = TempDir::new().unwrap();
         let storage = receive(dir.path(), chunks(&mut Sender::new(world.machine()))).unwrap();

@@ -3,8 +3,8 @@
 use mainstay_types::{LeaseId, Revision};
 
 use super::{Member, bytes};
-use crate::command::{DeleteRange, KeyRange, Op, Outcome, Put, Range, Refusal, RowId};
-use crate::mvcc::{Budget, Damage, StoreError};
+use crate::command::{DeleteRange, KeyRange, Op, Outcome, Put, Range, Rejection, RowId};
+use crate::mvcc::{Budget, Corruption, StoreError};
 use crate::storage::{Storage, Table};
 
 fn put(key: &str, value: &str) -> Op {
@@ -47,29 +47,29 @@ fn everything() -> Range {
 }
 
 #[test]
-fn a_rotten_row_is_refused_by_every_read_and_told_once() {
+fn a_rotten_row_is_rejected_by_every_read_and_told_once() {
     let member = harmed(Table::Rows, 1, flip);
     let store = member.store();
     assert!(store.range(&Range::newest(KeyRange::One(bytes("a")))).is_ok());
     assert_eq!(store.damage(), None);
-    assert_eq!(store.range(&everything()), Err(Refusal::Damaged));
-    assert_eq!(store.get(b"b"), Err(Refusal::Damaged));
-    assert_eq!(store.history(Revision(2), Budget::default()), Err(Refusal::Damaged));
-    assert_eq!(store.hash_kv(0), Err(Refusal::Damaged));
-    assert!(matches!(store.damage(), Some(Damage::Row(id)) if id.main == Revision(3)));
+    assert_eq!(store.range(&everything()), Err(Rejection::Damaged));
+    assert_eq!(store.get(b"b"), Err(Rejection::Damaged));
+    assert_eq!(store.history(Revision(2), Budget::default()), Err(Rejection::Damaged));
+    assert_eq!(store.hash_kv(0), Err(Rejection::Damaged));
+    assert!(matches!(store.damage(), Some(Corruption::Row(id)) if id.main == Revision(3)));
 }
 
 #[test]
 fn a_missing_row_is_noticed() {
     let member = harmed(Table::Rows, 1, Vec::clear);
     let store = member.store();
-    assert_eq!(store.range(&everything()), Err(Refusal::Damaged));
-    assert!(matches!(store.damage(), Some(Damage::MissingRow(_))));
+    assert_eq!(store.range(&everything()), Err(Rejection::Damaged));
+    assert!(matches!(store.damage(), Some(Corruption::MissingRow(_))));
     let member = harmed(Table::Rows, 1, Vec::clear);
-    assert_eq!(member.store().history(Revision(2), Budget::default()), Err(Refusal::Damaged));
-    assert_eq!(member.store().damage(), Some(&Damage::MissingRevision(Revision(3))));
+    assert_eq!(member.store().history(Revision(2), Budget::default()), Err(Rejection::Damaged));
+    assert_eq!(member.store().damage(), Some(&Corruption::MissingRevision(Revision(3))));
     let member = harmed(Table::Rows, 3, Vec::clear);
-    assert_eq!(member.store().history(Revision(2), Budget::default()), Err(Refusal::Damaged));
+    assert_eq!(member.store().history(Revision(2), Budget::default()), Err(Rejection::Damaged));
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn a_missing_row_in_the_past_of_a_key_is_noticed() {
     let store = member.store();
     assert!(store.range(&everything()).is_ok(), "nothing of the present is missing");
     let past = Range { revision: 2, ..everything() };
-    assert_eq!(store.range(&past), Err(Refusal::Damaged));
+    assert_eq!(store.range(&past), Err(Rejection::Damaged));
 }
 
 /// Compacts the store, deletes one row, and reads at the compact revision.
@@ -92,7 +92,7 @@ fn a_row_that_compaction_keeps_is_missed() {
         member.apply(Op::DeleteRange(DeleteRange { range: one("b"), prev_kv: false }));
         member.apply(Op::Compact { revision: 5, physical: false });
         member.flush();
-        member.scrub(100, 10);
+        member.physical_compaction(100, 10);
         // A second compaction removes the tombstone of `b`.
         member.apply(put("d", "4"));
         member.apply(Op::Compact { revision: 6, physical: false });
@@ -101,7 +101,7 @@ fn a_row_that_compaction_keeps_is_missed() {
             member.apply(put(key, "5"));
         }
         member.flush();
-        member.scrub(100, 10);
+        member.physical_compaction(100, 10);
         if let Some((main, table)) = harm {
             let row = crate::mvcc::codec::row_key(RowId::new(Revision(main), 0));
             let storage = member.store().storage();
@@ -119,12 +119,12 @@ fn a_row_that_compaction_keeps_is_missed() {
     // index names.
     let member = compacted(Some((2, Table::Rows)));
     assert!(member.store().range(&everything()).is_ok(), "nothing of the present is missing");
-    assert_eq!(member.store().range(&past), Err(Refusal::Damaged));
-    assert!(matches!(member.store().damage(), Some(Damage::MissingRow(id)) if id.main.0 == 2));
+    assert_eq!(member.store().range(&past), Err(Rejection::Damaged));
+    assert!(matches!(member.store().damage(), Some(Corruption::MissingRow(id)) if id.main.0 == 2));
     for (main, revision) in [(2, 0), (2, 7), (4, 0), (4, 7), (6, 0)] {
         let member = compacted(Some((main, Table::Rows)));
-        assert_eq!(member.store().hash_kv(revision), Err(Refusal::Damaged), "{main}, {revision}");
-        assert!(matches!(member.store().damage(), Some(Damage::Live { counted: 4, .. })));
+        assert_eq!(member.store().hash_kv(revision), Err(Rejection::Damaged), "{main}, {revision}");
+        assert!(matches!(member.store().damage(), Some(Corruption::Live { counted: 4, .. })));
     }
 }
 
@@ -133,22 +133,22 @@ fn a_hash_misses_a_revision() {
     for nth in 0..4 {
         let member = harmed(Table::Rows, nth, Vec::clear);
         let missing = Revision(2 + i64::try_from(nth).expect("few"));
-        assert_eq!(member.store().hash_kv(0), Err(Refusal::Damaged));
-        assert_eq!(member.store().damage(), Some(&Damage::MissingRevision(missing)));
+        assert_eq!(member.store().hash_kv(0), Err(Rejection::Damaged));
+        assert_eq!(member.store().damage(), Some(&Corruption::MissingRevision(missing)));
     }
 }
 
 #[test]
 fn a_walk_misses_a_key_of_the_index() {
     for nth in 0..3 {
-        let missed = Some(&Damage::Live { found: 2, counted: 3 });
+        let missed = Some(&Corruption::Live { found: 2, counted: 3 });
         let member = harmed(Table::Keys, nth, Vec::clear);
-        assert_eq!(member.store().range(&everything()), Err(Refusal::Damaged));
+        assert_eq!(member.store().range(&everything()), Err(Rejection::Damaged));
         assert_eq!(member.store().damage(), missed);
         for revision in [2, 3, 4] {
             let member = harmed(Table::Keys, nth, Vec::clear);
             let past = Range { revision, ..everything() };
-            assert_eq!(member.store().range(&past), Err(Refusal::Damaged));
+            assert_eq!(member.store().range(&past), Err(Rejection::Damaged));
         }
     }
 }
@@ -159,15 +159,15 @@ fn a_store_without_its_newest_row_does_not_open() {
     member.stop();
     let storage = Storage::open(member.dir(), super::options()).expect("the tables open");
     let opened = crate::mvcc::Store::open(storage);
-    let missing = Damage::MissingRevision(Revision(5));
-    assert!(matches!(opened, Err(StoreError::Damage(damage)) if damage == missing));
+    let missing = Corruption::MissingRevision(Revision(5));
+    assert!(matches!(opened, Err(StoreError::Corruption(damage)) if damage == missing));
 }
 
 #[test]
 fn a_rotten_index_entry_is_noticed() {
     let member = harmed(Table::Keys, 0, flip);
-    assert_eq!(member.store().get(b"a"), Err(Refusal::Damaged));
-    assert!(matches!(member.store().damage(), Some(Damage::Key(key)) if key[..] == *b"a"));
+    assert_eq!(member.store().get(b"a"), Err(Rejection::Damaged));
+    assert!(matches!(member.store().damage(), Some(Corruption::Key(key)) if key[..] == *b"a"));
 }
 
 #[test]
@@ -189,20 +189,24 @@ fn a_store_with_rotten_facts_does_not_open() {
         let storage = Storage::open(member.dir(), super::options()).expect("the tables open");
         let opened = crate::mvcc::Store::open(storage);
         let error = opened.map(drop).expect_err("it is damaged");
-        let is_rot = matches!(error, StoreError::Storage(crate::storage::StorageError::Rot(_)));
-        assert!(is_rot || matches!(error, StoreError::Damage(_)), "{table:?}: {error:?}");
+        let is_corruption =
+            matches!(error, StoreError::Storage(crate::storage::StorageError::Corruption(_)));
+        assert!(
+            is_corruption || matches!(error, StoreError::Corruption(_)),
+            "{table:?}: {error:?}"
+        );
     }
 }
 
 #[test]
-fn an_empty_key_is_refused_at_apply() {
+fn an_empty_key_is_rejected_at_apply() {
     let mut member = Member::new();
     let (outcome, events) = member.apply(put("", "v"));
-    assert_eq!(outcome, Outcome::Refused(Refusal::KeyNotProvided, Revision(1)));
+    assert_eq!(outcome, Outcome::Rejected(Rejection::KeyNotProvided, Revision(1)));
     assert!(events.is_empty());
     let unknown = Put { key: bytes("k"), lease: LeaseId(-7), ..Put::default() };
     let (outcome, _) = member.apply(Op::Put(unknown));
-    assert_eq!(outcome, Outcome::Refused(Refusal::LeaseNotFound, Revision(1)));
+    assert_eq!(outcome, Outcome::Rejected(Rejection::LeaseNotFound, Revision(1)));
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Hashes that a real etcd (3.4.23) returned for these operations. This version does not remember hashes of
-//! compactions, and it refuses the compact revision itself. So the tests only use later revisions, for which
+//! compactions, and it rejects the compact revision itself. So the tests only use later revisions, for which
 //! all versions agree.
 
 use mainstay_types::Revision;
@@ -9,7 +9,7 @@ use crate::command::{
     Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, Op, Operand, Outcome, Put, Txn,
     TxnOp,
 };
-use crate::mvcc::ScrubProgress;
+use crate::mvcc::CompactionProgress;
 
 fn put(key: &str, value: &str) -> Put {
     Put { key: bytes(key), value: bytes(value), ..Put::default() }
@@ -62,10 +62,10 @@ fn hashes_are_those_of_a_real_etcd() {
         member.apply(Op::Compact { revision: compact, physical: false });
         check(member, compact, hashes);
         member.flush();
-        member.scrub(2, 3);
+        member.physical_compaction(2, 3);
         check(member, compact, hashes);
-        member.scrub(1000, 1000);
-        assert_eq!(member.store().scrubbed().map(|done| done.0), Some(compact));
+        member.physical_compaction(1000, 1000);
+        assert_eq!(member.store().finished_compaction().map(|done| done.0), Some(compact));
         check(member, compact, hashes);
     };
     let hashes = [
@@ -89,7 +89,7 @@ fn hashes_are_those_of_a_real_etcd() {
 /// Issue: right after a compaction, HashKV returned the hash of a state that never existed. The scrub counted
 /// as complete before its transaction was committed, so rows that still existed were hashed.
 #[test]
-fn the_hash_is_the_same_at_every_moment_of_the_scrub() {
+fn the_hash_is_the_same_at_every_moment_of_the_compaction() {
     let mut member = Member::new();
     for round in 0..4 {
         for key in ["a", "b", "c"] {
@@ -110,15 +110,15 @@ fn the_hash_is_the_same_at_every_moment_of_the_scrub() {
             let step = store.storage().maintenance(|txn| {
                 // Two steps in one transaction. Others see their effect on the scrub before the commit.
                 for _ in 0..2 {
-                    let progress = store.scrub_step(txn, 3).expect("nothing is damaged");
+                    let progress = store.compaction_step(txn, 3).expect("nothing is damaged");
                     assert_eq!(hashes(), wanted, "while r{compact} is scrubbed");
-                    more = progress == ScrubProgress::More;
+                    more = progress == CompactionProgress::More;
                 }
             });
             step.expect("the transaction commits");
             assert_eq!(hashes(), wanted, "between steps of r{compact}");
         }
-        assert_eq!(store.scrubbed().map(|done| done.0), Some(compact));
+        assert_eq!(store.finished_compaction().map(|done| done.0), Some(compact));
     }
 }
 
@@ -139,10 +139,10 @@ fn a_compaction_is_forgotten_only_when_ten_later_ones_are_durable() {
     compact(&mut member, 14);
     // Enough steps to reach the rows of the first compaction, if it counted as forgotten, but not enough to
     // delete all of them.
-    assert_eq!(member.scrub(1, 3), ScrubProgress::More);
+    assert_eq!(member.physical_compaction(1, 3), CompactionProgress::More);
     // The data that was not durable is gone, and the scrub may run before it is applied again.
     member.stop();
     member.open();
-    assert_eq!(member.scrub(1000, 1000), ScrubProgress::Idle);
-    assert_eq!(member.store().scrubbed(), Some(Revision(13)));
+    assert_eq!(member.physical_compaction(1000, 1000), CompactionProgress::Idle);
+    assert_eq!(member.store().finished_compaction(), Some(Revision(13)));
 }

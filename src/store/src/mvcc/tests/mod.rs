@@ -14,7 +14,7 @@ use mainstay_types::{Index, LeaseId, LogPosition, Term};
 use tempfile::TempDir;
 
 use crate::command::{Event, Op, Outcome};
-use crate::mvcc::{ScrubProgress, Store};
+use crate::mvcc::{CompactionProgress, Store};
 use crate::storage::{Storage, StorageOptions};
 
 /// A store in its own directory and the log that it applies. After a restart, the entries that were not durable
@@ -81,12 +81,13 @@ impl Member {
     }
 
     /// Runs some steps of the scrub. Returns whether there is more to do.
-    pub fn scrub(&self, rows: usize, steps: usize) -> ScrubProgress {
-        let mut progress = ScrubProgress::Idle;
+    pub fn physical_compaction(&self, rows: usize, steps: usize) -> CompactionProgress {
+        let mut progress = CompactionProgress::Idle;
         for _ in 0..steps {
-            let step = self.store().storage().maintenance(|txn| self.store().scrub_step(txn, rows));
+            let step =
+                self.store().storage().maintenance(|txn| self.store().compaction_step(txn, rows));
             progress = step.expect("the transaction commits").expect("nothing is damaged");
-            if progress != ScrubProgress::More {
+            if progress != CompactionProgress::More {
                 break;
             }
         }

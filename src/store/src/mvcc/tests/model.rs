@@ -10,7 +10,7 @@ use mainstay_types::Revision;
 
 use crate::command::{
     Compare, CompareResult, CompareTarget, DeleteRange, KeyValue, Op, OpOutcome, Operand, Outcome,
-    Put, Range, RangeOutcome, Refusal, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
+    Put, Range, RangeOutcome, Rejection, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
 };
 use crate::mvcc::HashKv;
 
@@ -81,17 +81,17 @@ impl Model {
                 self.live = live;
                 outcome
             }
-            Err(refusal) => Outcome::Refused(refusal, Revision(self.revision)),
+            Err(rejection) => Outcome::Rejected(rejection, Revision(self.revision)),
         }
     }
 
     fn compact(&mut self, revision: i64) -> Outcome {
         let current = Revision(self.revision);
         if revision <= self.compact {
-            return Outcome::Refused(Refusal::Compacted(Revision(self.compact.max(0))), current);
+            return Outcome::Rejected(Rejection::Compacted(Revision(self.compact.max(0))), current);
         }
         if revision > self.revision {
-            return Outcome::Refused(Refusal::FutureRevision, current);
+            return Outcome::Rejected(Rejection::FutureRevision, current);
         }
         let tombstone = self.rows.iter().any(|row| row.main == revision && row.tombstone);
         let hash = self.hash_under(self.compact, revision, tombstone);
@@ -116,33 +116,33 @@ impl Model {
         keys
     }
 
-    pub fn range(&self, request: &Range) -> Result<RangeOutcome, Refusal> {
+    pub fn range(&self, request: &Range) -> Result<RangeOutcome, Rejection> {
         let at = self.readable(request.revision)?;
         Ok(select(&self.at(at), request, self.revision))
     }
 
-    fn readable(&self, asked: i64) -> Result<i64, Refusal> {
+    fn readable(&self, asked: i64) -> Result<i64, Rejection> {
         if asked <= 0 {
             return Ok(self.revision);
         }
         if asked > self.revision {
-            return Err(Refusal::FutureRevision);
+            return Err(Rejection::FutureRevision);
         }
         if asked < self.compact {
-            return Err(Refusal::Compacted(Revision(self.compact)));
+            return Err(Rejection::Compacted(Revision(self.compact)));
         }
         Ok(asked)
     }
 
-    pub fn txn_read_only(&self, txn: &Txn) -> Result<TxnOutcome, Refusal> {
+    pub fn txn_read_only(&self, txn: &Txn) -> Result<TxnOutcome, Rejection> {
         let mut run = Run { model: self, rows: vec![], live: self.live.clone() };
         run.outer(txn, &BTreeSet::new())
     }
 
     /// Returns all rows from a revision on.
-    pub fn history(&self, from: i64) -> Result<Vec<ModelRow>, Refusal> {
+    pub fn history(&self, from: i64) -> Result<Vec<ModelRow>, Rejection> {
         if from < self.compact {
-            return Err(Refusal::Compacted(Revision(self.compact)));
+            return Err(Rejection::Compacted(Revision(self.compact)));
         }
         Ok(self.rows.iter().filter(|row| row.main >= from).cloned().collect())
     }
@@ -156,7 +156,7 @@ impl Model {
         self.at(row.main - 1).remove(&row.kv.key)
     }
 
-    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Refusal> {
+    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, Rejection> {
         if let Some(hash) =
             self.hashes.iter().find(|hash| revision != 0 && hash.hash_revision == revision)
         {
@@ -229,11 +229,11 @@ impl Model {
     }
 }
 
-fn check_lease(put: &Put, leases: &BTreeSet<i64>) -> Result<(), Refusal> {
+fn check_lease(put: &Put, leases: &BTreeSet<i64>) -> Result<(), Rejection> {
     if put.lease.0 == 0 || leases.contains(&put.lease.0) {
         Ok(())
     } else {
-        Err(Refusal::LeaseNotFound)
+        Err(Rejection::LeaseNotFound)
     }
 }
 
@@ -248,10 +248,10 @@ impl Run<'_> {
         self.rows.push(ModelRow { main, sub, tombstone, kv });
     }
 
-    fn put(&mut self, put: &Put) -> Result<Option<KeyValue>, Refusal> {
+    fn put(&mut self, put: &Put) -> Result<Option<KeyValue>, Rejection> {
         let old = self.live.get(&put.key).cloned();
         if old.is_none() && (put.ignore_value || put.ignore_lease) {
-            return Err(Refusal::KeyNotFound);
+            return Err(Rejection::KeyNotFound);
         }
         let main = Revision(self.model.revision + 1);
         let mut kv = KeyValue {
@@ -288,20 +288,20 @@ impl Run<'_> {
         (deleted, if delete.prev_kv { doomed } else { vec![] })
     }
 
-    fn outer(&mut self, txn: &Txn, leases: &BTreeSet<i64>) -> Result<TxnOutcome, Refusal> {
+    fn outer(&mut self, txn: &Txn, leases: &BTreeSet<i64>) -> Result<TxnOutcome, Rejection> {
         let before = self.model.live.clone();
         let (revision, compact) = (self.model.revision, self.model.compact);
         self.check(&before, txn, &mut |op| match op {
             TxnOp::Put(put) => {
                 if (put.ignore_value || put.ignore_lease) && !before.contains_key(&put.key) {
-                    return Err(Refusal::KeyNotFound);
+                    return Err(Rejection::KeyNotFound);
                 }
                 check_lease(put, leases)
             }
             TxnOp::Range(range) if range.revision == 0 => Ok(()),
-            TxnOp::Range(range) if range.revision > revision => Err(Refusal::FutureRevision),
+            TxnOp::Range(range) if range.revision > revision => Err(Rejection::FutureRevision),
             TxnOp::Range(range) if range.revision < compact => {
-                Err(Refusal::Compacted(Revision(compact.max(0))))
+                Err(Rejection::Compacted(Revision(compact.max(0))))
             }
             _ => Ok(()),
         })?;
@@ -314,8 +314,8 @@ impl Run<'_> {
         &self,
         before: &Keys,
         txn: &Txn,
-        check: &mut dyn FnMut(&TxnOp) -> Result<(), Refusal>,
-    ) -> Result<(), Refusal> {
+        check: &mut dyn FnMut(&TxnOp) -> Result<(), Rejection>,
+    ) -> Result<(), Rejection> {
         let succeeded = txn.compares.iter().all(|compare| holds(before, compare));
         for op in if succeeded { &txn.success } else { &txn.failure } {
             match op {
@@ -326,7 +326,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn run(&mut self, before: &Keys, txn: &Txn) -> Result<TxnOutcome, Refusal> {
+    fn run(&mut self, before: &Keys, txn: &Txn) -> Result<TxnOutcome, Rejection> {
         let held = txn.compares.iter().take_while(|compare| holds(before, compare)).count();
         let succeeded = held == txn.compares.len();
         let compared = held as u64 + u64::from(!succeeded);

@@ -10,11 +10,11 @@ use super::model::Model;
 use super::{Member, bytes};
 use crate::command::{
     Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, KeyValue, LongRange, Op,
-    OpOutcome, Operand, Outcome, Put, Range, RangeEnd, RangeOutcome, Refusal, Slice, SortOrder,
-    SortTarget, Txn, TxnOp,
+    OpOutcome, Operand, Outcome, Put, Range, RangeChunk, RangeEnd, RangeOutcome, Rejection,
+    SortOrder, SortTarget, Txn, TxnOp,
 };
 use crate::mvcc::history::HistoryBatch;
-use crate::mvcc::{Budget, Read, ScrubProgress, Store};
+use crate::mvcc::{Budget, CompactionProgress, Read, Store};
 
 /// One step. Its revision is relative to the current one, so that it is often near it.
 #[derive(Clone, Debug)]
@@ -28,7 +28,7 @@ enum Step {
     Hash(Place),
     Flush,
     Restart,
-    Scrub(usize, usize),
+    PhysicalCompaction(usize, usize),
 }
 
 /// A revision relative to the current one.
@@ -194,7 +194,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => Just(Step::Flush),
         1 => Just(Step::Restart),
         2 => (select(vec![1usize, 3, 1000]), 1..30usize)
-            .prop_map(|(rows, steps)| Step::Scrub(rows, steps)),
+            .prop_map(|(rows, steps)| Step::PhysicalCompaction(rows, steps)),
     ]
 }
 
@@ -237,8 +237,8 @@ impl World {
             Step::Hash(place) => self.hash(place.of(current)),
             Step::Flush => self.member.flush(),
             Step::Restart => self.member.restart(),
-            Step::Scrub(rows, steps) => {
-                self.member.scrub(rows, steps);
+            Step::PhysicalCompaction(rows, steps) => {
+                self.member.physical_compaction(rows, steps);
             }
         }
         assert_eq!(self.member.store().revision().0, self.model.revision);
@@ -264,9 +264,9 @@ impl World {
     fn history(&self, from: i64, budget: Budget) {
         let store = self.member.store();
         let expected = match (self.model.history(from), store.history(Revision(from), budget)) {
-            (Err(refusal), got) => return assert_eq!(got.map(|_| ()), Err(refusal)),
+            (Err(rejection), got) => return assert_eq!(got.map(|_| ()), Err(rejection)),
             (Ok(rows), Ok(_)) => rows,
-            (Ok(_), Err(refusal)) => panic!("history from {from}: {refusal:?}"),
+            (Ok(_), Err(rejection)) => panic!("history from {from}: {rejection:?}"),
         };
         let mut got = Vec::new();
         let mut next = Revision(from);
@@ -346,7 +346,7 @@ fn run(steps: Vec<Step>) {
     }
     world.check_all();
     world.member.flush();
-    world.member.scrub(7, 10_000);
+    world.member.physical_compaction(7, 10_000);
     world.check_all();
     world.member.restart();
     world.check_all();
@@ -401,7 +401,7 @@ fn counts_and_lists_are_right_over_many_keys() {
     }
     world.apply(Op::Compact { revision: 3100, physical: false });
     world.member.flush();
-    world.member.scrub(100, 7);
+    world.member.physical_compaction(100, 7);
     let check = |world: &World| {
         world.member.store().check();
         for (from, to) in [("n", "o"), ("n00100", "n02222"), ("n01", "n02"), ("a", "b")] {
@@ -414,17 +414,17 @@ fn counts_and_lists_are_right_over_many_keys() {
                     };
                     let expected = world.model.range(&range);
                     assert_eq!(world.member.store().range(&range), expected, "{range:?}");
-                    assert_eq!(in_slices(world.member.store(), &range), expected, "{range:?}");
+                    assert_eq!(in_chunks(world.member.store(), &range), expected, "{range:?}");
                     let range = Range { sort: (SortOrder::Descend, SortTarget::Key), ..range };
                     let expected = world.model.range(&range);
                     assert_eq!(world.member.store().range(&range), expected, "{range:?}");
-                    assert_eq!(in_slices(world.member.store(), &range), expected, "{range:?}");
+                    assert_eq!(in_chunks(world.member.store(), &range), expected, "{range:?}");
                 }
             }
         }
     };
     check(&world);
-    world.member.scrub(1000, 100);
+    world.member.physical_compaction(1000, 100);
     world.member.restart();
     check(&world);
     let all = DeleteRange { range: KeyRange::all(), prev_kv: false };
@@ -438,12 +438,12 @@ fn counts_and_lists_are_right_over_many_keys() {
 }
 
 /// Reads like a server, which may pause a long read between its slices.
-fn in_slices(store: &Store, request: &Range) -> Result<RangeOutcome, Refusal> {
+fn in_chunks(store: &Store, request: &Range) -> Result<RangeOutcome, Rejection> {
     let mut read = match store.read(request)? {
         Read::Done(outcome) => return Ok(outcome),
         Read::Long(read) => read,
     };
-    RangeOutcome::from_slices(read.revision(), || read.slice())
+    RangeOutcome::from_chunks(read.revision(), || read.next_chunk())
 }
 
 #[test]
@@ -475,7 +475,11 @@ fn a_long_read_keeps_its_revision_while_the_store_is_changed_and_compacted() {
     member.apply(Op::DeleteRange(DeleteRange { range: KeyRange::all(), prev_kv: false }));
     member.apply(Op::Compact { revision: 6002, physical: false });
     member.flush();
-    assert_eq!(member.scrub(1000, 100), ScrubProgress::Paused, "the rows are still needed");
+    assert_eq!(
+        member.physical_compaction(1000, 100),
+        CompactionProgress::Paused,
+        "the rows are still needed"
+    );
     for (expected, mut read) in begun {
         let mut fork = None;
         let read_to_end = |range: &mut dyn LongRange, fork: &mut Option<Box<dyn LongRange>>| {
@@ -485,9 +489,9 @@ fn a_long_read_keeps_its_revision_while_the_store_is_changed_and_compacted() {
                     *fork = Some(range.fork());
                     kvs.clear();
                 }
-                match range.slice().expect("a compaction does not disturb the read") {
-                    Slice::Keys(more) => kvs.extend(more),
-                    Slice::End { count, more } => return (kvs, count, more),
+                match range.next_chunk().expect("a compaction does not disturb the read") {
+                    RangeChunk::Keys(more) => kvs.extend(more),
+                    RangeChunk::End { count, more } => return (kvs, count, more),
                 }
             }
         };
@@ -497,7 +501,7 @@ fn a_long_read_keeps_its_revision_while_the_store_is_changed_and_compacted() {
         let mut fork = fork.expect("the result has more than two keys");
         assert_eq!(read_to_end(&mut *fork, &mut Some(read)), (kvs, count, more));
     }
-    assert_eq!(member.scrub(1000, 100), ScrubProgress::Idle);
+    assert_eq!(member.physical_compaction(1000, 100), CompactionProgress::Idle);
 }
 
 #[test]
@@ -514,7 +518,11 @@ fn a_long_range_after_the_writes_of_its_transaction_sees_none_that_follow() {
     assert!(matches!(outcome.responses[1], OpOutcome::Later(_)));
     member.apply(Op::Compact { revision: 3002, physical: true });
     member.flush();
-    assert_eq!(member.scrub(1000, 100), ScrubProgress::Paused, "the rows are still needed");
+    assert_eq!(
+        member.physical_compaction(1000, 100),
+        CompactionProgress::Paused,
+        "the rows are still needed"
+    );
     member.apply(Op::Put(Put { key: bytes("c"), ..Put::default() }));
     let settled = outcome.settled().expect("nothing is damaged");
     let counts = settled.responses.iter().filter_map(|response| match response {
@@ -540,12 +548,16 @@ fn a_long_range_within_a_transaction_is_read_later_and_finds_what_was_there() {
     assert!(outcome.has_later());
     member.apply(Op::Compact { revision: 3002, physical: true });
     member.flush();
-    assert_eq!(member.scrub(1000, 100), ScrubProgress::Paused, "the rows are still needed");
+    assert_eq!(
+        member.physical_compaction(1000, 100),
+        CompactionProgress::Paused,
+        "the rows are still needed"
+    );
     let settled = outcome.settled().expect("nothing is damaged");
     assert_eq!(settled.responses[0], OpOutcome::Range(expected));
     let OpOutcome::Range(after) = &settled.responses[2] else { panic!("it sees the deletion") };
     assert_eq!((after.count, after.revision), (0, Revision(3002)));
-    assert_eq!(member.scrub(1000, 100), ScrubProgress::Idle);
+    assert_eq!(member.physical_compaction(1000, 100), CompactionProgress::Idle);
 }
 
 #[test]
@@ -605,7 +617,7 @@ fn a_read_below_the_compaction_is_told_so() {
     }
     member.apply(Op::Compact { revision: 4, physical: false });
     let at = |revision| Range { revision, ..Range::newest(KeyRange::all()) };
-    assert_eq!(member.store().range(&at(3)), Err(Refusal::Compacted(Revision(4))));
+    assert_eq!(member.store().range(&at(3)), Err(Rejection::Compacted(Revision(4))));
     assert!(member.store().range(&at(4)).is_ok());
-    assert_eq!(member.store().range(&at(7)), Err(Refusal::FutureRevision));
+    assert_eq!(member.store().range(&at(7)), Err(Rejection::FutureRevision));
 }

@@ -9,7 +9,7 @@
 //! | `range K [END] [rev=] [limit=] [sort=desc:mod] [keys] [count] [min_mod=] …` | reads |
 //! | `reads …` | runs a transaction as a read-only one |
 //! | `compact N`, `flush`, `restart` | compacts; writes everything to the disk; crashes and starts again |
-//! | `scrub [rows=N] [steps=N]`, `hold`, `release` | runs the scrub; stops its deletions; allows them again |
+//! | `physical_compaction [rows=N] [steps=N]`, `hold`, `release` | runs the scrub; stops its deletions; allows them again |
 //! | `history N [revisions=N]`, `hash N…` | reads the history; computes hashes |
 //! | `rows`, `keys`, `counts` | shows what is stored |
 //! | `times N put K V` | repeats a put; `#` is the number of the repetition |
@@ -30,7 +30,7 @@ use crate::command::{
     Operand, Outcome, Put, Range, RangeOutcome, SortOrder, SortTarget, Txn, TxnOp, TxnOutcome,
 };
 use crate::mvcc::codec::{KeyState, Row, parse_row_key};
-use crate::mvcc::{Budget, HistoryGuard, Hold};
+use crate::mvcc::{Budget, CompactionGuard, HistoryGuard};
 use crate::storage::Table;
 
 #[test]
@@ -95,7 +95,7 @@ fn play(script: &str) -> String {
 
 struct World {
     member: Member,
-    hold: Option<Hold>,
+    hold: Option<CompactionGuard>,
     guard: Option<HistoryGuard>,
 }
 
@@ -141,14 +141,14 @@ impl World {
                 let txn = parse_txn(&mut words.0.iter().copied());
                 match self.member.store().txn_read_only(&txn) {
                     Ok(outcome) => print_txn(&outcome, 0, &mut out),
-                    Err(refusal) => writeln!(out, "{refusal}").expect("a string"),
+                    Err(rejection) => writeln!(out, "{rejection}").expect("a string"),
                 }
             }
             "range" => {
                 let request = parse_range(&words);
                 match self.member.store().range(&request) {
                     Ok(outcome) => print_range(&outcome, "", &mut out),
-                    Err(refusal) => writeln!(out, "{refusal}").expect("a string"),
+                    Err(rejection) => writeln!(out, "{rejection}").expect("a string"),
                 }
             }
             "compact" => {
@@ -165,19 +165,19 @@ impl World {
             "scrub" => {
                 let steps = words.value("steps").map_or(1000, |n| n.parse().expect("a number"));
                 let rows = words.value("rows").map_or(1000, |n| n.parse().expect("a number"));
-                let progress = self.member.scrub(rows, steps);
-                let done = self.member.store().scrubbed();
+                let progress = self.member.physical_compaction(rows, steps);
+                let done = self.member.store().finished_compaction();
                 let done = done.map_or("nothing".into(), |done| done.to_string());
                 let _ = writeln!(out, "scrub: {progress:?}, {done} done");
             }
-            "hold" => self.hold = Some(self.member.store().hold_scrub()),
+            "hold" => self.hold = Some(self.member.store().hold_compaction()),
             "release" => (self.hold, self.guard) = (None, None),
             "guard" => {
                 let from = mainstay_types::Revision(words.0[0].parse().expect("a revision"));
                 self.guard = self.member.store().guard_history(from);
                 let _ = match self.member.store().retained_history(from, Budget::default()) {
                     Ok(batch) => writeln!(out, "{} revisions", batch.revisions.len()),
-                    Err(refusal) => writeln!(out, "{refusal:?}"),
+                    Err(rejection) => writeln!(out, "{rejection:?}"),
                 };
             }
             "history" => self.history(&words, &mut out),
@@ -190,7 +190,7 @@ impl World {
                             "hash {:08x} of r{} under r{}",
                             hash.hash, hash.hash_revision, hash.compact_revision
                         ),
-                        Err(refusal) => writeln!(out, "{refusal}"),
+                        Err(rejection) => writeln!(out, "{rejection}"),
                     };
                 }
             }
@@ -233,8 +233,8 @@ impl World {
             Outcome::Compact { revision } => {
                 let _ = writeln!(out, "compacted at {revision}");
             }
-            Outcome::Refused(refusal, revision) => {
-                let _ = writeln!(out, "{refusal} at {revision}");
+            Outcome::Rejected(rejection, revision) => {
+                let _ = writeln!(out, "{rejection} at {revision}");
             }
             other => panic!("unexpected {other:?}"),
         }
@@ -249,8 +249,8 @@ impl World {
         let mut next = Revision(words.0[0].parse().expect("a revision"));
         loop {
             match self.member.store().history(next, budget) {
-                Err(refusal) => {
-                    let _ = writeln!(out, "{refusal}");
+                Err(rejection) => {
+                    let _ = writeln!(out, "{rejection}");
                     return;
                 }
                 Ok(batch) => {

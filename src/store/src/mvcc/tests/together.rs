@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use mainstay_types::Revision;
 
 use super::{Member, bytes};
-use crate::command::{DeleteRange, KeyRange, Op, Put, Range, Refusal, RowId, Txn, TxnOp};
+use crate::command::{DeleteRange, KeyRange, Op, Put, Range, Rejection, RowId, Txn, TxnOp};
 use crate::mvcc::{Budget, Store};
 
 const KEYS: u32 = 1500;
@@ -31,7 +31,9 @@ fn round(number: u32) -> Op {
 fn check_list(store: &Store, revision: i64) {
     let outcome = match store.range(&Range { revision, ..Range::newest(KeyRange::all()) }) {
         Ok(outcome) => outcome,
-        Err(refusal) => return assert!(matches!(refusal, Refusal::Compacted(_)) && revision > 0),
+        Err(rejection) => {
+            return assert!(matches!(rejection, Rejection::Compacted(_)) && revision > 0);
+        }
     };
     assert_eq!(outcome.count, u64::try_from(outcome.kvs.len()).expect("few"));
     let (first, last) = (&outcome.kvs[0], &outcome.kvs[outcome.kvs.len() - 1]);
@@ -41,7 +43,7 @@ fn check_list(store: &Store, revision: i64) {
     assert!(outcome.kvs.iter().all(|kv| kv.mod_revision <= at));
     match store.count(&KeyRange::all(), at) {
         Ok(count) => assert_eq!(count, outcome.count, "counted at {at}"),
-        Err(refusal) => assert!(matches!(refusal, Refusal::Compacted(_))),
+        Err(rejection) => assert!(matches!(rejection, Rejection::Compacted(_))),
     }
 }
 
@@ -54,7 +56,7 @@ fn follow(store: &Store, stop: &AtomicBool) {
         let last_round = stop.load(Ordering::Acquire);
         let batch = match store.history(next, Budget { revisions: 50, bytes: 10_000 }) {
             Ok(batch) => batch,
-            Err(Refusal::Compacted(compact)) => {
+            Err(Rejection::Compacted(compact)) => {
                 // A compaction went beyond this revision. Start again from a list, as a client does.
                 let outcome = store.range(&Range { revision: compact.0, ..everything() });
                 let Ok(outcome) = outcome else { continue };
@@ -62,7 +64,7 @@ fn follow(store: &Store, stop: &AtomicBool) {
                 next = compact.next();
                 continue;
             }
-            Err(refusal) => panic!("{refusal}"),
+            Err(rejection) => panic!("{rejection}"),
         };
         for (revision, events) in batch.revisions {
             assert_eq!(revision, next.max(Revision(2)), "history leaves nothing out");
@@ -112,7 +114,7 @@ fn readers_see_one_revision_while_it_is_written_compacted_and_scrubbed() {
                 if let Some(job) = store.storage().begin_flush() {
                     job.run().expect("the flush succeeds");
                 }
-                let step = store.storage().maintenance(|txn| store.scrub_step(txn, 50));
+                let step = store.storage().maintenance(|txn| store.compaction_step(txn, 50));
                 step.expect("the transaction commits").expect("nothing is damaged");
             }
         });
@@ -129,7 +131,7 @@ fn readers_see_one_revision_while_it_is_written_compacted_and_scrubbed() {
                     let revision = store.revision();
                     match store.hash_kv(revision.0) {
                         Ok(hash) => assert_eq!(hash.hash_revision, revision.0),
-                        Err(refusal) => assert!(matches!(refusal, Refusal::Compacted(_))),
+                        Err(rejection) => assert!(matches!(rejection, Rejection::Compacted(_))),
                     }
                 }
             }),

@@ -10,7 +10,9 @@ use bytes::{Bytes, BytesMut};
 use super::{Failure, Writer};
 use crate::command::{KeyRange, KeyValue};
 use crate::mvcc::codec::KeyState;
-use crate::mvcc::read_view::{Before, Copier, Damage, Flow, PendingKey, Way, bounds_after};
+use crate::mvcc::read_view::{
+    Before, Copier, Corruption, Direction, Flow, PendingKey, bounds_after,
+};
 use crate::mvcc::scan::BATCH_KEYS;
 
 /// The size of the buffers for the rows of a long deletion.
@@ -21,7 +23,7 @@ impl Writer<'_> {
     pub(super) fn do_delete(&mut self, range: &KeyRange) -> Result<u64, Failure> {
         let mut deleted = 0;
         if let KeyRange::One(key) = range {
-            if let Some(state) = self.frame().state(key)?.filter(|state| !state.tombstone) {
+            if let Some(state) = self.read_view().state(key)?.filter(|state| !state.tombstone) {
                 self.detach(key, &state);
                 self.write(
                     Some(state),
@@ -74,12 +76,12 @@ impl Writer<'_> {
         range: &KeyRange,
         after: Option<&[u8]>,
         doomed: &mut Vec<(Bytes, KeyState)>,
-    ) -> Result<Option<Bytes>, Damage> {
-        let (from, to) = bounds_after(range, after, Way::Up);
+    ) -> Result<Option<Bytes>, Corruption> {
+        let (from, to) = bounds_after(range, after, Direction::Up);
         let (mut passed, mut last) = (0, None);
         // The row of each deletion has a copy of its key, so these copies are freed after the batch.
         let mut copier = Copier::default();
-        self.frame().walk(from, to, Way::Up, |key, state| {
+        self.read_view().walk(from, to, Direction::Up, |key, state| {
             if !state.tombstone {
                 doomed.push((copier.keep(key), state));
             }

@@ -1,7 +1,7 @@
 //! Deletes the many keys of a range without a look at each of them.
 //!
 //! The counts say how many keys there are, so the outcome is known at once. The rows and the new states of the keys follow
-//! from the state before, so their computation is postponed (see `storage/postponed.rs`). Everybody else goes on meanwhile.
+//! from the state before, so their computation is postponed (see `storage/deferred.rs`). Everybody else goes on meanwhile.
 //!
 //! Invariants:
 //! - The rows and states are those of an ordinary deletion ([`Writer::delete_range`]).
@@ -15,17 +15,17 @@ use mainstay_types::Revision;
 use super::deleting::ROWS_BUFFER;
 use super::{Failure, LeaseChange, Writer, next_row};
 use crate::command::{DeleteRange, KeyRange, KeyValue, RangeEnd, RowId};
-use crate::mvcc::read_view::{ALL_ROWS, Copier, Damage, Flow, Frame, Way, span};
+use crate::mvcc::read_view::{ALL_ROWS, Copier, Corruption, Direction, Flow, ReadView, span};
 use crate::mvcc::store::Inner;
 use crate::mvcc::{codec, counts};
-use crate::storage::{KeptView, Part, Postponed, Storage, Table, View, Write};
+use crate::storage::{Deferred, KeptView, Part, Storage, Table, View, Write};
 
 /// The estimated memory for the row and the new state of one key.
 const KEY_BYTES: usize = 400;
 
 /// The deletion of all existing keys of a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Erased {
+pub struct LazyDeleted {
     /// The range.
     pub range: KeyRange,
     /// The number of keys.
@@ -33,8 +33,8 @@ pub struct Erased {
 }
 
 /// A deletion whose rows are not computed.
-pub(super) struct Erasure {
-    pub(super) erased: Erased,
+pub(super) struct LazyDelete {
+    pub(super) lazily_deleted: LazyDeleted,
     pub(super) counts: Vec<counts::Change>,
     /// The revision of the deletion.
     main: Revision,
@@ -45,16 +45,16 @@ pub(super) struct Erasure {
 impl Writer<'_> {
     /// Deletes a range of keys. Postpones the work for each key if this is the only change of the entry, and the machine
     /// wants it.
-    pub(super) fn delete_or_erase(
+    pub(super) fn delete_now_or_lazily(
         &mut self,
         delete: &DeleteRange,
         is_last: bool,
     ) -> Result<u64, Failure> {
         if is_last
             && self.revision() == self.base
-            && let Some(leased) = (self.postpone)(delete)
+            && let Some(leased) = (self.defer)(delete)
         {
-            return Ok(self.erase(&delete.range, leased)?);
+            return Ok(self.delete_lazily(&delete.range, leased)?);
         }
         self.do_delete(&delete.range)
     }
@@ -63,7 +63,11 @@ impl Writer<'_> {
     /// change of the entry.
     ///
     /// `leased` must contain the lease of each key in the range that has one.
-    fn erase(&mut self, range: &KeyRange, leased: Vec<LeaseChange>) -> Result<u64, Damage> {
+    fn delete_lazily(
+        &mut self,
+        range: &KeyRange,
+        leased: Vec<LeaseChange>,
+    ) -> Result<u64, Corruption> {
         let (counts, keys) = match range {
             KeyRange::Span { start, end } if !range.is_empty() => self.count_out(start, end)?,
             _ => (Vec::new(), 0),
@@ -72,8 +76,8 @@ impl Writer<'_> {
             let main = self.base.next();
             let before = self.store.storage().keep_view();
             let store = std::sync::Arc::downgrade(&self.store.inner);
-            let erased = Erased { range: range.clone(), keys };
-            self.erasure = Some(Erasure { erased, counts, main, before, store });
+            let lazily_deleted = LazyDeleted { range: range.clone(), keys };
+            self.lazy_delete = Some(LazyDelete { lazily_deleted, counts, main, before, store });
             self.lease_changes = leased;
         }
         Ok(keys)
@@ -84,21 +88,21 @@ impl Writer<'_> {
         &self,
         start: &Bytes,
         end: &RangeEnd,
-    ) -> Result<(Vec<counts::Change>, u64), Damage> {
-        let frame = self.frame();
-        let count = |from: &Bytes, to: &RangeEnd| frame.count(&span(from.clone(), to.clone()));
+    ) -> Result<(Vec<counts::Change>, u64), Corruption> {
+        let read_view = self.read_view();
+        let count = |from: &Bytes, to: &RangeEnd| read_view.count(&span(from.clone(), to.clone()));
         self.store.inner.published().counts.without(start, end, count)
     }
 }
 
-impl Erasure {
+impl LazyDelete {
     /// Returns the part of the change set that is computed later.
-    pub(super) fn postponed(self, storage: &Storage) -> Postponed {
+    pub(super) fn deferred(self, storage: &Storage) -> Deferred {
         let rows = [self.main, self.main.next()]
             .map(|main| Bytes::copy_from_slice(&codec::row_key(RowId::new(main, 0))));
         let [from, to] = rows;
         let rows = Part { table: Table::Rows, from, to: Some(to) };
-        let KeyRange::Span { start, end } = &self.erased.range else {
+        let KeyRange::Span { start, end } = &self.lazily_deleted.range else {
             unreachable!("only a span of keys is erased")
         };
         let to = match end {
@@ -106,13 +110,13 @@ impl Erasure {
             RangeEnd::Open => None,
         };
         let keys = Part { table: Table::Keys, from: start.clone(), to };
-        let count = usize::try_from(self.erased.keys).expect("the keys fit in memory");
-        storage.postpone(vec![rows, keys], count * KEY_BYTES, move || self.writes(count))
+        let count = usize::try_from(self.lazily_deleted.keys).expect("the keys fit in memory");
+        storage.defer(vec![rows, keys], count * KEY_BYTES, move || self.writes(count))
     }
 
     fn writes(self, count: usize) -> Vec<Write> {
-        let Self { erased, main, before, store, .. } = self;
-        let writes = before.read(|view| writes(view, &erased.range, main, count));
+        let Self { lazily_deleted, main, before, store, .. } = self;
+        let writes = before.read(|view| writes(view, &lazily_deleted.range, main, count));
         writes.unwrap_or_else(|damage| {
             if let Some(store) = store.upgrade() {
                 store.damaged(damage.clone());
@@ -128,14 +132,20 @@ fn writes(
     range: &KeyRange,
     main: Revision,
     count: usize,
-) -> Result<Vec<Write>, Damage> {
-    let frame =
-        Frame { view, pending: None, at: main, rows: ALL_ROWS, compact: None, ledger: None };
+) -> Result<Vec<Write>, Corruption> {
+    let read_view = ReadView {
+        view,
+        pending: None,
+        at: main,
+        rows: ALL_ROWS,
+        compact: None,
+        count_check: None,
+    };
     let mut writes = Vec::with_capacity(2 * count);
     let mut states = Vec::with_capacity(count);
     let (mut buf, mut copier) = (BytesMut::with_capacity(ROWS_BUFFER), Copier::default());
     let (from, to) = range.bounds();
-    frame.walk(from, to, Way::Up, |key, state| {
+    read_view.walk(from, to, Direction::Up, |key, state| {
         if state.tombstone {
             return Ok(Flow::Go);
         }
@@ -152,7 +162,7 @@ fn writes(
     })?;
     if states.len() != count {
         let found = i64::try_from(states.len()).unwrap_or(i64::MAX);
-        return Err(Damage::Live { found, counted: count as u64 });
+        return Err(Corruption::Live { found, counted: count as u64 });
     }
     writes.append(&mut states);
     Ok(writes)

@@ -14,8 +14,8 @@ use mainstay_types::Revision;
 use super::{Failure, Rest, Writer};
 use crate::command::{DeleteRange, KeyRange, Later, LaterOf, OpOutcome, Put, Range, RangeOutcome};
 use crate::mvcc::long_read::{Allowance, LongRead};
-use crate::mvcc::read_view::{ALL_ROWS, Frame};
-use crate::mvcc::scan::{BATCH_BYTES, BATCH_KEYS, Gather};
+use crate::mvcc::read_view::{ALL_ROWS, ReadView};
+use crate::mvcc::scan::{BATCH_BYTES, BATCH_KEYS, Scan};
 
 /// A state between two operations of an entry: a revision, and the number of its rows so far.
 type Moment = (Revision, u32);
@@ -77,7 +77,7 @@ impl Writer<'_> {
         let request = || Range::newest(delete.range.clone());
         let prevs =
             if wanted && !is_later { self.read_key(&request(), before.0)?.kvs } else { Vec::new() };
-        let deleted = self.delete_or_erase(delete, is_last)?;
+        let deleted = self.delete_now_or_lazily(delete, is_last)?;
         if is_later && deleted > 0 {
             return Ok(self.later(request(), before, LaterOf::DeleteRange(deleted)));
         }
@@ -104,17 +104,17 @@ impl Writer<'_> {
 
     /// Reads a single key as this entry sees it.
     fn read_key(&mut self, request: &Range, at: Revision) -> Result<RangeOutcome, Failure> {
-        let frame = Frame { at, ..self.frame() };
-        let mut gather = Gather::new(request, usize::MAX);
-        gather.step(request, &frame, BATCH_KEYS, BATCH_BYTES)?;
-        let kvs = if gather.is_sorted() {
-            gather.read_sorted(request, &frame, BATCH_KEYS, BATCH_BYTES)?
+        let read_view = ReadView { at, ..self.read_view() };
+        let mut scan = Scan::new(request, usize::MAX);
+        scan.step(request, &read_view, BATCH_KEYS, BATCH_BYTES)?;
+        let kvs = if scan.is_sorted() {
+            scan.read_sorted(request, &read_view, BATCH_KEYS, BATCH_BYTES)?
         } else {
-            gather.take(request)
+            scan.take(request)
         };
         if let Some(allowance) = &mut self.allowance {
             allowance.spend(&kvs);
         }
-        Ok(RangeOutcome { kvs, count: gather.seen, more: false, revision: self.revision() })
+        Ok(RangeOutcome { kvs, count: scan.seen, more: false, revision: self.revision() })
     }
 }

@@ -58,8 +58,8 @@ fn find(file: &[u8], bytes: &[u8]) -> usize {
     at
 }
 
-fn is_rot<T>(result: &Result<T, StorageError>) -> bool {
-    matches!(result, Err(StorageError::Rot(_)))
+fn is_corruption<T>(result: &Result<T, StorageError>) -> bool {
+    matches!(result, Err(StorageError::Corruption(_)))
 }
 
 /// Returns the results of a lookup and of a scan in each direction.
@@ -80,7 +80,7 @@ fn has_own_checksums(table: Table) -> bool {
 }
 
 #[test]
-fn a_flipped_bit_in_a_row_is_refused_by_lookup_and_by_walk() {
+fn a_flipped_bit_in_a_row_is_rejected_by_lookup_and_by_walk() {
     for (keys, long) in [(key_of as fn(Table) -> Vec<u8>, false), (long_key_of, true)] {
         let file = stored(keys);
         for table in Table::ALL {
@@ -98,7 +98,7 @@ fn a_flipped_bit_in_a_row_is_refused_by_lookup_and_by_walk() {
                 if has_own_checksums(table) && !long {
                     assert!(seen.iter().all(Result::is_ok), "they are `mvcc`'s to look at");
                 } else {
-                    assert!(seen.iter().all(is_rot), "{table:?} {long}: {seen:?}");
+                    assert!(seen.iter().all(is_corruption), "{table:?} {long}: {seen:?}");
                 }
             }
         }
@@ -106,7 +106,7 @@ fn a_flipped_bit_in_a_row_is_refused_by_lookup_and_by_walk() {
 }
 
 #[test]
-fn a_row_under_another_key_or_in_another_table_is_refused() {
+fn a_row_under_another_key_or_in_another_table_is_rejected() {
     let file = stored(key_of);
     for table in Table::ALL.into_iter().filter(|table| !has_own_checksums(*table)) {
         let key = key_of(table);
@@ -115,12 +115,12 @@ fn a_row_under_another_key_or_in_another_table_is_refused() {
         // The new key is still between its neighbours.
         other_key[at] ^= 1;
         let [_, up, down] = reads(&other_key, table, &key);
-        assert!(is_rot(&up) && is_rot(&down), "{table:?}: {up:?}, {down:?}");
+        assert!(is_corruption(&up) && is_corruption(&down), "{table:?}: {up:?}, {down:?}");
     }
     let sealed = checksum::seal(Table::Members, b"k", b"v", &mut Vec::new()).to_vec();
-    assert!(checksum::unseal(Table::Members, b"k", &sealed).is_ok());
-    assert!(checksum::unseal(Table::Alarms, b"k", &sealed).is_err());
-    assert!(checksum::unseal(Table::Members, b"", &sealed[..3]).is_err());
+    assert!(checksum::strip_checksum(Table::Members, b"k", &sealed).is_ok());
+    assert!(checksum::strip_checksum(Table::Alarms, b"k", &sealed).is_err());
+    assert!(checksum::strip_checksum(Table::Members, b"", &sealed[..3]).is_err());
 }
 
 #[test]
@@ -137,14 +137,14 @@ fn a_row_that_is_gone_is_missed_by_a_walk_over_the_table() {
         let mut shorter = file.clone();
         shorter[page + LOWER..page + LOWER + 2].copy_from_slice(&(lower - 2).to_le_bytes());
         let [_, up, down] = reads(&shorter, table, b"a");
-        assert!(is_rot(&up) && is_rot(&down), "{table:?}: {up:?}, {down:?}");
+        assert!(is_corruption(&up) && is_corruption(&down), "{table:?}: {up:?}, {down:?}");
 
         let last = HEADER + 2 * (rows - 1);
         let mut twice = file.clone();
         let place = number(last - 2).to_le_bytes();
         twice[page + last..page + last + 2].copy_from_slice(&place);
         let [_, up, down] = reads(&twice, table, b"a");
-        assert!(is_rot(&up) && is_rot(&down), "{table:?}: {up:?}, {down:?}");
+        assert!(is_corruption(&up) && is_corruption(&down), "{table:?}: {up:?}, {down:?}");
     }
 }
 
@@ -165,11 +165,11 @@ fn a_long_key_that_is_gone_is_missed_by_a_walk_over_the_table() {
     let lower = u16::from_le_bytes([file[page + LOWER], file[page + LOWER + 1]]);
     shorter[page + LOWER..page + LOWER + 2].copy_from_slice(&(lower - 2).to_le_bytes());
     let [_, up, down] = reads(&shorter, Table::Keys, &key(0));
-    assert!(is_rot(&up) && is_rot(&down), "{up:?}, {down:?}");
+    assert!(is_corruption(&up) && is_corruption(&down), "{up:?}, {down:?}");
 }
 
 #[test]
-fn a_start_refuses_rot_in_any_of_its_own_facts() {
+fn a_start_rejects_rot_in_any_of_its_own_facts() {
     let file = stored(key_of);
     let applied = flush::encode_positions(at(1), LogPosition::default());
     let format = [schema::FORMAT_MAGIC, &schema::FORMAT_VERSION.to_be_bytes()].concat();
@@ -180,7 +180,7 @@ fn a_start_refuses_rot_in_any_of_its_own_facts() {
                 file[place + byte] ^= 2;
             }
             let (_dir, opened) = store(&file);
-            assert!(is_rot(&opened.map(drop)), "byte {byte} of {bytes:?}");
+            assert!(is_corruption(&opened.map(drop)), "byte {byte} of {bytes:?}");
         }
     }
 }
@@ -210,7 +210,7 @@ fn assert_never_misled(file: &[u8], at: usize, byte: u8, near: std::ops::Range<u
     let data = std::fs::File::options().write(true).open(dir.path().join("data.mdb"));
     data.expect("opened").write_all_at(&[byte], at as u64).expect("written");
     let (table, txn) = (Table::LeaseKeys, lmdb.reader().expect("a reader"));
-    let mut writes_refused = 0;
+    let mut writes_rejected = 0;
     for n in near {
         let key = format!("key {n:03}").into_bytes();
         let (exists, only) = (n % 2 == 0, Bound::Included(&key[..]));
@@ -227,12 +227,12 @@ fn assert_never_misled(file: &[u8], at: usize, byte: u8, near: std::ops::Range<u
                     Some(value) => writer.put(table, &key, value),
                     None => writer.delete(table, &key),
                 }
-                assert!(is_rot(&writer.commit()), "write of {n}, byte {at}");
+                assert!(is_corruption(&writer.commit()), "write of {n}, byte {at}");
             }
-            writes_refused += 1;
+            writes_rejected += 1;
         }
     }
-    assert!(writes_refused > 0, "byte {at} misleads nothing");
+    assert!(writes_rejected > 0, "byte {at} misleads nothing");
 }
 
 #[test]
@@ -264,11 +264,11 @@ fn branch_node(file: &[u8], key: &[u8]) -> usize {
 }
 
 #[test]
-fn a_start_refuses_a_link_to_an_old_copy_of_a_page() {
+fn a_start_rejects_a_link_to_an_old_copy_of_a_page() {
     let mut file = many_rows();
     let page = &file[find(&file, b"key 400new") / PAGE * PAGE..];
     let first = &page[usize::from(u16::from_le_bytes([page[HEADER], page[HEADER + 1]])) + 8..][..7];
     let node = branch_node(&file, first);
     file[node] = u8::try_from(places(&file, b"key 400old")[0] / PAGE).expect("a small file");
-    assert!(is_rot(&store(&file).1));
+    assert!(is_corruption(&store(&file).1));
 }

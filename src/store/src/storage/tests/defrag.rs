@@ -35,19 +35,19 @@ fn a_defragmented_store_is_small_and_goes_on_under_the_overlay() {
     flush(&storage);
     apply(&storage, vec![put(Table::Keys, "a", "1"), put(Table::Keys, "b", "1")]);
     flush(&storage);
-    let scrub = |range: std::ops::Range<usize>| {
+    let physical_compaction = |range: std::ops::Range<usize>| {
         storage
             .maintenance(|txn| {
                 range.for_each(|n| txn.delete(Table::Rows, format!("{n:05}").as_bytes()));
             })
             .expect("deleted");
     };
-    scrub(0..1_900);
+    physical_compaction(0..1_900);
     let size = storage.file_bytes();
     storage.begin_copy(&new_dir, options()).expect("begun");
     assert_eq!(storage.copy_piece(20_000).expect("copied"), Copied::Piece);
     // Rows before and behind the cursor are deleted and written.
-    scrub(1_900..1_990);
+    physical_compaction(1_900..1_990);
     apply(&storage, vec![row(1_905), row(2_001), put(Table::Keys, "b", "2")]);
     flush(&storage);
     while storage.copy_piece(20_000).expect("copied") == Copied::Piece {}
@@ -121,8 +121,8 @@ fn a_copy_that_fails_leaves_the_store_and_no_directory() {
     let full = MemDisk::default();
     full.create_dir_all(&stores).expect("made");
     full.set_room(10, 10);
-    let refused = storage.defragment(&full, &stores).expect_err("refused");
-    assert!(refused.to_string().contains("bytes of disk space, and 10 are free"), "{refused}");
+    let rejected = storage.defragment(&full, &stores).expect_err("refused");
+    assert!(rejected.to_string().contains("bytes of disk space, and 10 are free"), "{rejected}");
     assert_eq!(storage.poisoned(), None);
     let copy = |name| {
         storage.begin_copy(&dir.path().join(name), options()).expect("begun");
@@ -150,8 +150,8 @@ fn a_row_that_a_scan_does_not_find_is_reported() {
     while storage.copy_piece(1_000).expect("copied") == Copied::Piece {}
     {
         // The copy loses a row, as if a scan had not found it.
-        let mut copying = storage.shared.copying();
-        let super::super::defrag::Copying::Yes(copy) = &mut *copying else {
+        let mut defrag = storage.shared.defrag();
+        let super::super::defrag::Defrag::Yes(copy) = &mut *defrag else {
             panic!("there is a copy")
         };
         copy.lose(Table::Keys, b"5");
@@ -186,7 +186,7 @@ proptest! {
         let dir = tempfile::tempdir().expect("a directory");
         let storage = open(&dir.path().join("old"));
         let mut begun = false;
-        for (writes, scrubbed, piece) in rounds {
+        for (writes, finished_compaction, piece) in rounds {
             let write = |(table, key, value): (usize, Bytes, Option<u8>)| Write {
                 table: TABLES[table],
                 key,
@@ -195,7 +195,7 @@ proptest! {
             apply(&storage, writes.into_iter().map(write).collect());
             flush(&storage);
             let delete = |txn: &mut WriteTxn<'_>| {
-                scrubbed.iter().for_each(|(table, key)| txn.delete(TABLES[*table], key));
+                finished_compaction.iter().for_each(|(table, key)| txn.delete(TABLES[*table], key));
             };
             storage.maintenance(delete).expect("deleted");
             if !begun {

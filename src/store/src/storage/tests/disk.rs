@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use mainstay_runtime::{Disk, DiskFile, Lock, OpenHow};
+use mainstay_runtime::{Disk, DiskFile, Lock, OpenMode};
 
 pub(crate) const SECTOR: usize = 512;
 
@@ -246,14 +246,14 @@ impl Disk for MemDisk {
         Arc::new(self.clone())
     }
 
-    fn open(&self, path: &Path, how: OpenHow) -> io::Result<Box<dyn DiskFile>> {
+    fn open(&self, path: &Path, how: OpenMode) -> io::Result<Box<dyn DiskFile>> {
         let mut world = self.world();
         let inode = match how {
-            OpenHow::Read | OpenHow::Write => world.find(path)?,
-            OpenHow::CreateNew if world.find(path).is_ok() => {
+            OpenMode::Read | OpenMode::Write => world.find(path)?,
+            OpenMode::CreateNew if world.find(path).is_ok() => {
                 return Err(io::ErrorKind::AlreadyExists.into());
             }
-            OpenHow::Create | OpenHow::CreateNew => {
+            OpenMode::Create | OpenMode::CreateNew => {
                 world.find(path.parent().expect("no file is the root"))?;
                 world.operate()?;
                 world.inodes.push(Inode::default());

@@ -34,7 +34,7 @@ enum Step {
     BeginFlush,
     FinishFlush,
     Reopen,
-    Scrub(usize, Bytes),
+    PhysicalCompaction(usize, Bytes),
     Read(usize, Bytes),
     Scan(usize, Bound<Bytes>, Bound<Bytes>),
 }
@@ -63,8 +63,8 @@ fn step() -> impl Strategy<Value = Step> {
         2 => Just(Step::BeginFlush),
         2 => Just(Step::FinishFlush),
         1 => Just(Step::Reopen),
-        1 => (table.clone(), key()).prop_map(|(t, k)| Step::Scrub(t, k)),
-        1 => (0..1usize, crowded_key()).prop_map(|(t, k)| Step::Scrub(t, k)),
+        1 => (table.clone(), key()).prop_map(|(t, k)| Step::PhysicalCompaction(t, k)),
+        1 => (0..1usize, crowded_key()).prop_map(|(t, k)| Step::PhysicalCompaction(t, k)),
         3 => (table.clone(), key()).prop_map(|(t, k)| Step::Read(t, k)),
         4 => (table, bound(), bound()).prop_map(|(t, from, to)| Step::Scan(t, from, to)),
     ]
@@ -170,7 +170,7 @@ fn run(steps: Vec<Step>) {
                 assert_eq!(storage.durable(), position);
                 mirror = durable.clone();
             }
-            Step::Scrub(table, key) => {
+            Step::PhysicalCompaction(table, key) => {
                 // Maintenance only sees LMDB, and the overlay still wins afterwards.
                 let was = storage
                     .maintenance(|txn| {

@@ -6,7 +6,7 @@
 //!   than `keys`. `~n` in a key repeats its last letter n times.
 //! - `begin` and `commit` are the two halves of a flush. `abandon` drops the job instead.
 //! - `get k`, `scan from to` and `rev from to` read. `-` means no bound.
-//! - `scrub k` deletes a key from LMDB only. `layers k` shows which layer has which value for a key.
+//! - `physical_compaction k` deletes a key from LMDB only. `layers k` shows which layer has which value for a key.
 //! - `state` shows the positions, and `reopen` restarts the store.
 
 use std::fmt::Write as _;

@@ -46,7 +46,7 @@ fn the_lock_file_has_disk_space_for_every_reader() {
 }
 
 #[test]
-fn opening_refuses_what_is_not_a_store_of_this_version() {
+fn opening_rejects_what_is_not_a_store_of_this_version() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name);
     let open = |name: &str| Storage::open(&path(name), options()).map(drop);
@@ -214,7 +214,7 @@ fn the_trim_floor_is_the_commit_before_the_last() {
 
 #[test]
 #[should_panic(expected = "change set i3@t1 after i1@t1: not the next")]
-fn a_gap_between_change_sets_is_refused() {
+fn a_gap_between_change_sets_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     let storage = open(dir.path());
     apply(&storage, vec![]);

@@ -6,7 +6,7 @@ use super::*;
 /// Makes a log of several segments with every kind of record. Returns its content, its content before the last
 /// batch, and the offset of the last batch in the last segment.
 fn sample(disk: &MemDisk, sealed: bool) -> (Model, Model, usize) {
-    let options = LogOptions { segment_bytes: 1152, unsynced: false };
+    let options = WalOptions { segment_bytes: 1152, unsynced: false };
     let mut s = Session::create(disk, options).expect("created");
     for index in 1..=9 {
         s.append(&[entry(index, index / 4 + 1, 150)]).expect("pending");
@@ -43,7 +43,7 @@ fn files(disk: &MemDisk) -> Vec<PathBuf> {
 fn sweep(sealed: bool) -> (usize, usize) {
     let disk = MemDisk::default();
     let (whole, before, start) = sample(&disk, sealed);
-    let (mut refused, mut shortened) = (0, 0);
+    let (mut rejected, mut shortened) = (0, 0);
     let last = files(&disk).pop().expect("there are segments");
     for path in files(&disk) {
         for at in 0..disk.read(&path).len() {
@@ -51,11 +51,11 @@ fn sweep(sealed: bool) -> (usize, usize) {
                 let damaged = disk.copy();
                 damaged.flip(&path, at, bit);
                 match reopen(&damaged) {
-                    Err(LogError::Rot { segment, offset, .. }) => {
+                    Err(WalError::Corruption { segment, offset, .. }) => {
                         assert!(segment == path || offset > 0, "{segment:?} for {path:?}");
-                        refused += 1;
+                        rejected += 1;
                     }
-                    Err(LogError::Version { .. }) => panic!("a flipped version is damage"),
+                    Err(WalError::Version { .. }) => panic!("a flipped version is damage"),
                     Err(other) => panic!("{path:?} byte {at} bit {bit}: {other}"),
                     Ok(found) if Model::of(&found) == whole => {}
                     Ok(found) => {
@@ -69,25 +69,25 @@ fn sweep(sealed: bool) -> (usize, usize) {
             }
         }
     }
-    (refused, shortened)
+    (rejected, shortened)
 }
 
 #[test]
 fn every_flipped_bit_of_a_closed_log_is_found_or_harmless() {
-    let (refused, shortened) = sweep(true);
-    assert!(refused > 10_000, "{refused}");
+    let (rejected, shortened) = sweep(true);
+    assert!(rejected > 10_000, "{rejected}");
     assert_eq!(shortened, 0);
 }
 
 #[test]
 fn flipped_bits_shorten_a_log_that_was_not_closed_by_its_last_batch_at_most() {
-    let (refused, shortened) = sweep(false);
-    assert!(refused > 10_000, "{refused}");
+    let (rejected, shortened) = sweep(false);
+    assert!(rejected > 10_000, "{rejected}");
     assert!(shortened > 0, "the undecidable case exists: see the module's argument");
 }
 
 #[test]
-fn a_zeroed_sector_under_later_batches_is_refused() {
+fn a_zeroed_sector_under_later_batches_is_rejected() {
     let disk = MemDisk::default();
     let (whole, ..) = sample(&disk, true);
     let paths = files(&disk);
@@ -101,7 +101,9 @@ fn a_zeroed_sector_under_later_batches_is_refused() {
             damaged.put(path, bytes);
             match reopen(&damaged) {
                 Ok(found) => assert_eq!(Model::of(&found), whole),
-                Err(error) => assert!(!blank && matches!(error, LogError::Rot { .. }), "{error}"),
+                Err(error) => {
+                    assert!(!blank && matches!(error, WalError::Corruption { .. }), "{error}")
+                }
             }
         }
     }
@@ -109,7 +111,7 @@ fn a_zeroed_sector_under_later_batches_is_refused() {
 
 /// If the file ends exactly after a batch, its content looks like the normal end of the log.
 #[test]
-fn a_segment_that_was_cut_off_is_refused_wherever_the_cut_is() {
+fn a_segment_that_was_cut_off_is_rejected_wherever_the_cut_is() {
     for closed in [true, false] {
         let disk = MemDisk::default();
         sample(&disk, closed);
@@ -119,7 +121,9 @@ fn a_segment_that_was_cut_off_is_refused_wherever_the_cut_is() {
                 let damaged = disk.copy();
                 damaged.put(path, bytes[..len].to_vec());
                 match reopen(&damaged) {
-                    Err(LogError::Rot { segment, .. }) => assert_eq!(segment, *path, "at {len}"),
+                    Err(WalError::Corruption { segment, .. }) => {
+                        assert_eq!(segment, *path, "at {len}")
+                    }
                     other => panic!("cut at {len}: {other:?}"),
                 }
             }
@@ -134,7 +138,7 @@ fn a_write_that_the_disk_lost_is_found_once_the_log_is_closed() {
     for sealed in [false, true] {
         for later in 0..3 {
             let disk = MemDisk::default();
-            let options = LogOptions { segment_bytes: 8192, unsynced: false };
+            let options = WalOptions { segment_bytes: 8192, unsynced: false };
             let mut s = Session::create(&disk, options).expect("created");
             s.append(&[entry(1, 1, 50)]).expect("pending");
             s.sync().expect("synced");
@@ -158,7 +162,7 @@ fn a_write_that_the_disk_lost_is_found_once_the_log_is_closed() {
             disk.put(&path, bytes);
             let found = reopen(&disk);
             assert!(
-                matches!(found, Err(LogError::Rot { .. })),
+                matches!(found, Err(WalError::Corruption { .. })),
                 "sealed {sealed}, {later} later: {:?}",
                 found.map(|found| Model::of(&found))
             );
@@ -167,7 +171,7 @@ fn a_write_that_the_disk_lost_is_found_once_the_log_is_closed() {
 }
 
 #[test]
-fn a_lost_segment_is_refused() {
+fn a_lost_segment_is_rejected() {
     let disk = MemDisk::default();
     sample(&disk, false);
     let paths = files(&disk);
@@ -177,8 +181,8 @@ fn a_lost_segment_is_refused() {
             let damaged = disk.copy();
             damaged.lose(path);
             match reopen(&damaged) {
-                Err(LogError::MissingSegment { number, .. }) => format!("segment {number}"),
-                Err(LogError::MissingEntries { from, upto, .. }) => format!("{from} to {upto}"),
+                Err(WalError::MissingSegment { number, .. }) => format!("segment {number}"),
+                Err(WalError::MissingEntries { from, upto, .. }) => format!("{from} to {upto}"),
                 Err(other) => panic!("{other}"),
                 Ok(recovered) => format!("ends at {}", recovered.last()),
             }
@@ -191,19 +195,19 @@ fn a_lost_segment_is_refused() {
 }
 
 #[test]
-fn a_commit_index_beyond_the_end_is_refused() {
+fn a_commit_index_beyond_the_end_is_rejected() {
     let disk = MemDisk::default();
     let mut s = Session::create(&disk, OPTIONS).expect("created");
     s.append(&[entry(1, 1, 5)]).expect("pending");
     s.hard_state(HardState { term: Term(1), vote: None, commit: Index(2) }).expect("pending");
     s.sync().expect("synced");
     s.log = None;
-    let Err(LogError::TooShort { known, .. }) = reopen(&disk) else { panic!("opened") };
+    let Err(WalError::TooShort { known, .. }) = reopen(&disk) else { panic!("opened") };
     assert_eq!(known.index, Index(2));
 }
 
 #[test]
-fn arbitrary_bytes_are_refused_without_a_panic() {
+fn arbitrary_bytes_are_rejected_without_a_panic() {
     let mut dice = Dice(5);
     let disk = MemDisk::default();
     sample(&disk, true);

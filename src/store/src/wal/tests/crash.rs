@@ -74,7 +74,7 @@ fn storm(seed: u64, steps: u32, samples: u64) -> u64 {
             // The log was not created, or its creation was not acknowledged.
             losses(&disk, &mut dice, samples, |lost| match reopen(&lost) {
                 Ok(recovered) => assert_eq!(Model::of(&recovered), Model::default()),
-                Err(error) => assert!(matches!(error, LogError::Missing(_)), "{error}"),
+                Err(error) => assert!(matches!(error, WalError::Missing(_)), "{error}"),
             });
             continue;
         };

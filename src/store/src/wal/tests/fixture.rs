@@ -7,7 +7,7 @@ const FIXTURE: &str = include_str!("../fixtures/log_v1.hex");
 
 fn example() -> MemDisk {
     let disk = MemDisk::default();
-    let options = LogOptions { segment_bytes: 512, unsynced: false };
+    let options = WalOptions { segment_bytes: 512, unsynced: false };
     let mut s = Session::create(&disk, options).expect("created");
     s.append(&[entry(1, 1, 3), entry(2, 1, 8)]).expect("pending");
     s.hard_state(HardState { term: Term(1), vote: Some(NodeId(5)), commit: Index(1) }).expect("ok");

@@ -12,7 +12,7 @@ use mainstay_types::{NodeId, Term};
 use super::*;
 use crate::storage::tests::disk::{self, MemDisk};
 
-const OPTIONS: LogOptions = LogOptions { segment_bytes: 4096, unsynced: false };
+const OPTIONS: WalOptions = WalOptions { segment_bytes: 4096, unsynced: false };
 
 fn dir() -> &'static Path {
     Path::new("/log")
@@ -22,10 +22,10 @@ fn segment(number: u64) -> PathBuf {
     segment_path(dir(), number)
 }
 
-fn entry(index: u64, term: u64, len: usize) -> LogRecord {
+fn entry(index: u64, term: u64, len: usize) -> WalRecord {
     let byte = u8::try_from((index * 7 + term) % 251).expect("below 251");
     let data = Bytes::from(vec![byte; len]);
-    LogRecord { index: Index(index), term: Term(term), kind: byte % 3, data }
+    WalRecord { index: Index(index), term: Term(term), kind: byte % 3, data }
 }
 
 /// The expected content of the log.
@@ -33,7 +33,7 @@ fn entry(index: u64, term: u64, len: usize) -> LogRecord {
 struct Model {
     hard_state: HardState,
     mark: Option<Mark>,
-    entries: Vec<LogRecord>,
+    entries: Vec<WalRecord>,
 }
 
 impl Model {
@@ -79,7 +79,7 @@ impl Dice {
 /// An open log, with the data that it was given and the data that it has acknowledged.
 struct Session {
     disk: MemDisk,
-    options: LogOptions,
+    options: WalOptions,
     log: Option<Log>,
     /// The acknowledged data.
     synced: Model,
@@ -91,7 +91,7 @@ struct Session {
 }
 
 impl Session {
-    fn create(disk: &MemDisk, options: LogOptions) -> Result<Self, LogError> {
+    fn create(disk: &MemDisk, options: WalOptions) -> Result<Self, WalError> {
         let log = Log::create(disk, dir(), options, (11, 22), 33, None)?;
         Ok(Self {
             disk: disk.clone(),
@@ -108,28 +108,28 @@ impl Session {
         self.log.as_mut().expect("the log is open")
     }
 
-    fn append(&mut self, entries: &[LogRecord]) -> Result<(), LogError> {
+    fn append(&mut self, entries: &[WalRecord]) -> Result<(), WalError> {
         let truncate_from = entries.first().map(|e| e.index).filter(|i| i.0 <= self.next.last());
         if let Some(from) = truncate_from {
             self.next.entries.retain(|entry| entry.index < from);
         }
         self.next.entries.extend_from_slice(entries);
-        self.log().append(LogBatch { truncate_from, entries, ..LogBatch::default() })
+        self.log().append(WalBatch { truncate_from, entries, ..WalBatch::default() })
     }
 
-    fn hard_state(&mut self, hard_state: HardState) -> Result<(), LogError> {
+    fn hard_state(&mut self, hard_state: HardState) -> Result<(), WalError> {
         self.next.hard_state = hard_state;
-        self.log().append(LogBatch { hard_state: Some(hard_state), ..LogBatch::default() })
+        self.log().append(WalBatch { hard_state: Some(hard_state), ..WalBatch::default() })
     }
 
-    fn install(&mut self, index: u64, term: u64) -> Result<(), LogError> {
+    fn install(&mut self, index: u64, term: u64) -> Result<(), WalError> {
         let position = LogPosition::new(Index(index), Term(term));
         let mark = Mark { position, conf: Bytes::from(vec![9; 21]), installed: true };
         self.next.cut_beginning(mark.clone());
         self.log().mark(mark)
     }
 
-    fn trim(&mut self, index: u64) -> Result<(), LogError> {
+    fn trim(&mut self, index: u64) -> Result<(), WalError> {
         if let Some(entry) = self.next.entries.iter().find(|entry| entry.index.0 == index) {
             let position = LogPosition::new(entry.index, entry.term);
             self.next.cut_beginning(Mark { position, conf: Bytes::new(), installed: false });
@@ -137,7 +137,7 @@ impl Session {
         self.log().trim(Index(index)).map(drop)
     }
 
-    fn sync(&mut self) -> Result<(), LogError> {
+    fn sync(&mut self) -> Result<(), WalError> {
         self.in_flight = true;
         self.log().sync()?;
         self.in_flight = false;
@@ -148,7 +148,7 @@ impl Session {
     }
 
     /// Ends the process, orderly or not, and opens the log again. The page cache survives.
-    fn restart(&mut self, orderly: bool) -> Result<(), LogError> {
+    fn restart(&mut self, orderly: bool) -> Result<(), WalError> {
         let log = self.log.take().expect("the log is open");
         if orderly {
             self.in_flight = true;
@@ -169,7 +169,7 @@ impl Session {
     }
 
     /// Does a random operation.
-    fn step(&mut self, dice: &mut Dice) -> Result<(), LogError> {
+    fn step(&mut self, dice: &mut Dice) -> Result<(), WalError> {
         let term = self.next.hard_state.term.0.max(1);
         let (marked, last) = (self.next.marked(), self.next.last());
         match dice.roll(20) {
@@ -192,7 +192,7 @@ impl Session {
             10..=14 => self.sync(),
             15 => self.log().seal(),
             16 if last > marked => self.trim(marked + 1 + dice.roll(last - marked)),
-            17 => match self.log().spare_job() {
+            17 => match self.log().preallocate_job() {
                 Some(job) => job.run().map(drop),
                 None => Ok(()),
             },
@@ -203,7 +203,7 @@ impl Session {
     }
 }
 
-fn reopen(disk: &MemDisk) -> Result<Recovered, LogError> {
+fn reopen(disk: &MemDisk) -> Result<Recovered, WalError> {
     Log::open(disk, dir(), OPTIONS).map(|(_, recovered)| recovered)
 }
 
@@ -259,7 +259,7 @@ fn what_was_not_synced_does_not_come_back() {
 fn an_unsynced_log_leaves_its_batches_to_the_kernel() {
     for unsynced in [false, true] {
         let disk = MemDisk::default();
-        let options = LogOptions { unsynced, ..OPTIONS };
+        let options = WalOptions { unsynced, ..OPTIONS };
         let mut s = Session::create(&disk, options).expect("created");
         s.append(&[entry(1, 1, 5)]).expect("pending");
         s.sync().expect("written");
@@ -272,11 +272,11 @@ fn an_unsynced_log_leaves_its_batches_to_the_kernel() {
 #[test]
 fn a_log_is_opened_once_and_created_once() {
     let disk = MemDisk::default();
-    assert!(matches!(reopen(&disk), Err(LogError::Missing(_))));
+    assert!(matches!(reopen(&disk), Err(WalError::Missing(_))));
     let s = Session::create(&disk, OPTIONS).expect("created");
-    assert!(matches!(reopen(&disk), Err(LogError::Locked(_))));
+    assert!(matches!(reopen(&disk), Err(WalError::Locked(_))));
     drop(s);
-    assert!(matches!(Session::create(&disk, OPTIONS), Err(LogError::Exists(_))));
+    assert!(matches!(Session::create(&disk, OPTIONS), Err(WalError::Exists(_))));
     reopen(&disk).expect("opens");
 }
 
@@ -284,7 +284,7 @@ fn a_log_is_opened_once_and_created_once() {
 fn trimmed_segments_are_recycled_and_their_old_bytes_never_parse() {
     let disk = MemDisk::default();
     let mut s = Session::create(&disk, OPTIONS).expect("created");
-    if let Some(job) = s.log().spare_job() {
+    if let Some(job) = s.log().preallocate_job() {
         job.run().expect("made");
     }
     // All batches have the same size. So old data from an earlier use of the file is exactly where the next
@@ -339,19 +339,19 @@ fn nothing_is_written_after_a_failed_sync() {
     let mut s = Session::create(&disk, OPTIONS).expect("created");
     s.append(&[entry(1, 1, 5)]).expect("pending");
     disk.set_fuse(Some(1)); // The write succeeds, the sync fails.
-    assert!(matches!(s.log().sync(), Err(LogError::Io { .. })));
+    assert!(matches!(s.log().sync(), Err(WalError::Io { .. })));
     disk.set_fuse(None);
     let before = disk.operations();
-    assert!(matches!(s.log().sync(), Err(LogError::Poisoned(_))));
-    assert!(matches!(s.append(&[entry(2, 1, 5)]), Err(LogError::Poisoned(_))));
-    assert!(matches!(s.log().trim(Index(1)), Err(LogError::Poisoned(_))));
-    assert!(matches!(s.log().seal(), Err(LogError::Poisoned(_))));
+    assert!(matches!(s.log().sync(), Err(WalError::Poisoned(_))));
+    assert!(matches!(s.append(&[entry(2, 1, 5)]), Err(WalError::Poisoned(_))));
+    assert!(matches!(s.log().trim(Index(1)), Err(WalError::Poisoned(_))));
+    assert!(matches!(s.log().seal(), Err(WalError::Poisoned(_))));
     assert_eq!(disk.operations(), before);
 }
 
 #[test]
 #[should_panic(expected = "the entry i3 where i2 is next")]
-fn a_gap_between_entries_is_refused() {
+fn a_gap_between_entries_is_rejected() {
     let mut s = Session::create(&MemDisk::default(), OPTIONS).expect("created");
     let _ = s.append(&[entry(1, 1, 5), entry(3, 1, 5)]);
 }
@@ -363,22 +363,22 @@ fn a_spare_takes_no_room_that_is_needed() {
     let mut s = Session::create(&disk, OPTIONS).expect("created");
     let before = names(&disk);
     disk.set_room(usize::MAX, (64 << 20) + OPTIONS.segment_bytes - 1);
-    let job = s.log().spare_job().expect("there is none");
+    let job = s.log().preallocate_job().expect("there is none");
     assert!(!job.run().expect("it only looks"), "too little would be left");
     assert_eq!(names(&disk), before);
     // The log asks for a spare after each batch. After a failure, many of these requests are ignored.
-    assert!((0..1000).all(|_| s.log().spare_job().is_none()));
+    assert!((0..1000).all(|_| s.log().preallocate_job().is_none()));
     // The disk reports free space but has none. The incomplete spare must be deleted.
     disk.set_room(1000, u64::MAX);
-    let job = s.log().spare_job().expect("the while is over");
-    assert!(matches!(job.run(), Err(LogError::Io { .. })));
+    let job = s.log().preallocate_job().expect("the while is over");
+    assert!(matches!(job.run(), Err(WalError::Io { .. })));
     assert_eq!(names(&disk), before);
-    assert!(s.log().spare_job().is_none());
+    assert!(s.log().preallocate_job().is_none());
     // The log works without a spare, and it gets one when there is space again.
     disk.set_room(usize::MAX, u64::MAX);
     s.append(&[entry(1, 1, 100)]).expect("pending");
     s.sync().expect("synced");
-    let job = (0..1000).find_map(|_| s.log().spare_job()).expect("in the end");
+    let job = (0..1000).find_map(|_| s.log().preallocate_job()).expect("in the end");
     assert!(job.run().expect("there is room"));
     assert_eq!(names(&disk).len(), before.len() + 1);
 }
@@ -403,7 +403,7 @@ fn nothing_is_durable_in_a_segment_that_was_deleted_moved_or_replaced() {
         log.check_files().expect("all files are there");
         accident(&dir).expect("done");
         let entries = [entry(1, 1, len)];
-        log.append(LogBatch { entries: &entries, ..LogBatch::default() }).expect("appended");
+        log.append(WalBatch { entries: &entries, ..WalBatch::default() }).expect("appended");
         let error = log.sync().expect_err("no start would find the entry").to_string();
         assert!(error.contains("while the member was running"), "{error}");
         assert_eq!(log.last(), Index(0));
@@ -425,12 +425,12 @@ fn an_idle_log_notices_that_an_older_segment_is_gone() {
     let disk = MemDisk::default();
     let mut log = Log::create(&disk, dir(), OPTIONS, (1, 2), 3, None).expect("created");
     let entries = [entry(1, 1, 5000)];
-    log.append(LogBatch { entries: &entries, ..LogBatch::default() }).expect("appended");
+    log.append(WalBatch { entries: &entries, ..WalBatch::default() }).expect("appended");
     log.sync().expect("synced");
     log.check_files().expect("all files are there");
     disk.remove_file(&segment(1)).expect("it was there");
-    assert!(matches!(log.check_files(), Err(LogError::MissingSegment { number: 1, .. })));
-    assert!(matches!(log.sync(), Err(LogError::Poisoned(_))));
+    assert!(matches!(log.check_files(), Err(WalError::MissingSegment { number: 1, .. })));
+    assert!(matches!(log.sync(), Err(WalError::Poisoned(_))));
 }
 
 #[test]
@@ -439,7 +439,7 @@ fn segments_with_old_names_are_renamed_in_spite_of_a_power_loss() {
     let mut log = Log::create(&old, dir(), OPTIONS, (1, 2), 3, None).expect("created");
     let entries = [entry(1, 1, 5000), entry(2, 1, 5000)];
     for entries in entries.chunks(1) {
-        log.append(LogBatch { entries, ..LogBatch::default() }).expect("appended");
+        log.append(WalBatch { entries, ..WalBatch::default() }).expect("appended");
         log.sync().expect("synced");
     }
     log.close().expect("closed");

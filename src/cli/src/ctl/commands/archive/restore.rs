@@ -8,12 +8,12 @@ use std::fs::File;
 use std::path::Path;
 
 use clap::{ArgMatches, Command};
-use mainstay_archive::{Moment, Spool, State, Written, date};
+use mainstay_archive::{RestorePoint, Spool, State, Written, date};
 use mainstay_store::etcdfile::Image;
 
 use super::url;
 use crate::ctl::archives::{self, MOMENT};
-use crate::ctl::cli::{Given, command, integer, switch, text};
+use crate::ctl::cli::{Args, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::restore::{Overrides, Restore, with_flags};
 use crate::ctl::text::hex;
@@ -46,8 +46,8 @@ pub(in crate::ctl) async fn restore(shell: &Shell, given: &ArgMatches) -> Outcom
     let moment =
         match (archives::given_moment(shell, given, "at")?, given.get_one::<i64>("revision")) {
             (Some(_), Some(_)) => return Err(Failure::bad_args("use either --at or --revision")),
-            (_, Some(revision)) => Moment::Revision(*revision),
-            (moment, None) => moment.unwrap_or(Moment::Latest),
+            (_, Some(revision)) => RestorePoint::Revision(*revision),
+            (moment, None) => moment.unwrap_or(RestorePoint::Latest),
         };
     // The download can take minutes, so the checks come first.
     let output = output(given)?;

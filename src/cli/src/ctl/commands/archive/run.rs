@@ -14,7 +14,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 use super::{period, prometheus, url};
-use crate::ctl::cli::{Given, command, integer, switch, text};
+use crate::ctl::cli::{Args, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::probe::Silence;
 use crate::ctl::{Shell, archives, buckets};

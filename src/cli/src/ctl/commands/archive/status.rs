@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::{period, prometheus, url};
 use crate::ctl::archives::present;
-use crate::ctl::cli::{Given, OPTIONS_HINT, command, switch};
+use crate::ctl::cli::{Args, OPTIONS_HINT, command, switch};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::{Shell, archives, print};
 

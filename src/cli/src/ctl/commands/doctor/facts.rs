@@ -12,16 +12,16 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use futures_util::future::join_all;
 use mainstay_client::Endpoint;
-use mainstay_metrics::stats::Figures;
+use mainstay_metrics::stats::Stats;
 use mainstay_net::tls::Validity;
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_runtime::timeout;
 
 use super::quoted;
-use crate::ctl::cli::Given;
+use crate::ctl::cli::Args;
 use crate::ctl::commands::cluster::alarms;
 use crate::ctl::failure::Outcome;
-use crate::ctl::probe::{Seen, Silence, Survey, Surveyor};
+use crate::ctl::probe::{Probe, Prober, Seen, Silence};
 use crate::ctl::{NAME, Shell, archives};
 
 /// The time between the two surveys.
@@ -35,8 +35,8 @@ const PROBE_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Facts {
     /// The wall time of this machine.
     pub time: Duration,
-    pub before: Survey,
-    pub now: Survey,
+    pub before: Probe,
+    pub now: Probe,
     /// Why a consistent read has failed, by the id of the member.
     pub failed_reads: BTreeMap<u64, String>,
     /// Why a request through the log has failed.
@@ -63,12 +63,12 @@ impl Facts {
         environment: &BTreeMap<String, String>,
     ) -> Outcome<Self> {
         let globals = &shell.globals;
-        let mut surveyor = Surveyor::new(shell, given, globals.dial_timeout)?;
-        let before = surveyor.survey().await;
+        let mut prober = Prober::new(shell, given, globals.dial_timeout)?;
+        let before = prober.probe().await;
         let (failed_reads, failed_write, shown) = tokio::join!(
             biased;
-            read_everywhere(shell, &surveyor, &before),
-            write_for_a_while(shell, &surveyor, &before),
+            read_everywhere(shell, &prober, &before),
+            write_for_a_while(shell, &prober, &before),
             certificates(shell, &before),
         );
         let own = [
@@ -77,7 +77,7 @@ impl Facts {
         ];
         let duration = |name| given.get_one::<Duration>(name).copied().unwrap_or_default();
         Ok(Self {
-            now: surveyor.survey().await,
+            now: prober.probe().await,
             time: shell.runtime.wall(),
             before,
             failed_reads,
@@ -100,7 +100,7 @@ impl Facts {
     }
 
     /// Returns what a member has done between the two surveys.
-    pub fn figures(&self, seen: &Seen) -> Figures {
+    pub fn figures(&self, seen: &Seen) -> Stats {
         seen.figures([&self.before])
     }
 
@@ -151,14 +151,14 @@ fn access_flags(given: &ArgMatches) -> String {
 
 async fn read_everywhere(
     shell: &Shell,
-    surveyor: &Surveyor<'_>,
-    survey: &Survey,
+    prober: &Prober<'_>,
+    probe: &Probe,
 ) -> BTreeMap<u64, String> {
-    let voters = survey.responding().filter(|(_, status)| !status.is_learner && status.leader != 0);
+    let voters = probe.responding().filter(|(_, status)| !status.is_learner && status.leader != 0);
     let reads = voters.map(|(seen, _)| async move {
         let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
         let failed = Silence::from(
-            surveyor.client(&seen.endpoint)?.range(request, shell.limit()).await.err()?,
+            prober.client(&seen.endpoint)?.range(request, shell.limit()).await.err()?,
         );
         (!failed.is_denied).then_some((seen.member.id, failed.reason))
     });
@@ -166,13 +166,9 @@ async fn read_everywhere(
 }
 
 /// Returns the reason if a request through the log fails.
-async fn write_for_a_while(
-    shell: &Shell,
-    surveyor: &Surveyor<'_>,
-    survey: &Survey,
-) -> Option<String> {
-    let (runtime, (seen, status)) = (&shell.runtime, survey.newest()?);
-    let (client, end) = (surveyor.client(&seen.endpoint)?, runtime.now() + OBSERVATION);
+async fn write_for_a_while(shell: &Shell, prober: &Prober<'_>, probe: &Probe) -> Option<String> {
+    let (runtime, (seen, status)) = (&shell.runtime, probe.newest()?);
+    let (client, end) = (prober.client(&seen.endpoint)?, runtime.now() + OBSERVATION);
     let mut can_write = status.leader != 0 && !status.is_learner;
     while runtime.now() < end {
         if can_write && let Err(failed) = alarms(client, shell.limit()).await.map_err(Silence::from)
@@ -190,14 +186,14 @@ async fn write_for_a_while(
 /// Asks for the certificates of the members that do not report them in their metrics.
 async fn certificates(
     shell: &Shell,
-    survey: &Survey,
+    probe: &Probe,
 ) -> BTreeMap<(String, &'static str), Result<Validity, String>> {
     let it = &shell.globals;
     let tls_by_default = it.cacert.is_some()
         || it.cert.is_some()
         || it.insecure_skip_tls_verify
         || !it.insecure_transport;
-    let asked = survey
+    let asked = probe
         .members
         .iter()
         .filter(|seen| seen.metric("mainstay_certificate_not_after_seconds").is_none());

@@ -175,9 +175,9 @@ fn move_leader(facts: &Facts, finding: &mut Finding, slow: &Seen) {
     let mut followers = facts.now.responding().filter(|(seen, it)| {
         it.leader == slow.member.id && it.leader != seen.member.id && !it.is_learner
     });
-    if let Some((heir, _)) = followers.find(|(seen, _)| is_fast(seen)) {
-        let command = facts.command_at(&slow.endpoint, &format!("move-leader {}", heir.id()));
-        finding.step(format!("Let {} lead", heir.name()), command);
+    if let Some((transferee, _)) = followers.find(|(seen, _)| is_fast(seen)) {
+        let command = facts.command_at(&slow.endpoint, &format!("move-leader {}", transferee.id()));
+        finding.step(format!("Let {} lead", transferee.name()), command);
     }
 }
 

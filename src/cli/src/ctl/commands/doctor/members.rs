@@ -6,14 +6,14 @@ use mainstay_metrics::stats::units;
 
 use super::Severity::{Error, Warning};
 use super::{Facts, Report, quoted};
-use crate::ctl::probe::{Seen, Silence, Survey};
+use crate::ctl::probe::{Probe, Seen, Silence};
 
 /// A member lags if it has applied this many entries fewer than another one had at the first survey.
 const LAG_ENTRIES: u64 = 1000;
 
 pub(super) fn health(facts: &Facts, report: &mut Report) {
-    let (survey, log) = (&facts.now, format!("journalctl -u {} -n 50", facts.service()));
-    if survey.newest().is_some() && !survey.has_leader() {
+    let (probe, log) = (&facts.now, format!("journalctl -u {} -n 50", facts.service()));
+    if probe.newest().is_some() && !probe.has_leader() {
         no_leader(facts, report);
     } else if let Some(reason) = &facts.failed_write {
         report
@@ -25,7 +25,7 @@ pub(super) fn health(facts: &Facts, report: &mut Report) {
             .step("Read the leader's log", &log);
     }
     let applied_before = facts.before.newest().map_or(0, |(_, status)| status.raft_applied_index);
-    for seen in survey.members.iter().filter(|seen| !seen.endpoint.is_empty()) {
+    for seen in probe.members.iter().filter(|seen| !seen.endpoint.is_empty()) {
         let status = match &seen.status {
             Ok(status) => status,
             Err(silence) => {
@@ -35,7 +35,7 @@ pub(super) fn health(facts: &Facts, report: &mut Report) {
         };
         let (name, lag) = (seen.name(), applied_before.saturating_sub(status.raft_applied_index));
         let state = match facts.failed_reads.get(&seen.member.id) {
-            _ if !survey.has_leader() => None,
+            _ if !probe.has_leader() => None,
             _ if status.leader == 0 => {
                 Some((Error, "has no leader, but the others have one".to_owned()))
             }
@@ -142,8 +142,8 @@ fn silent(facts: &Facts, report: &mut Report, seen: &Seen, silence: &Silence) {
 }
 
 /// Tells whether one member can open connections to another one, if the first one reports that.
-fn reaches(survey: &Survey, from: &Seen, to: &Seen) -> Option<bool> {
-    let scrape = survey.member(from.member.id)?.scrape()?;
+fn reaches(probe: &Probe, from: &Seen, to: &Seen) -> Option<bool> {
+    let scrape = probe.member(from.member.id)?.scrape()?;
     let about = |name| scrape.sum(name, Some(("Remote", &[&to.id()])));
     Some(about("mainstay_peer_dialled").or_else(|| about("etcd_network_active_peers")) > Some(0.0))
 }
@@ -178,8 +178,8 @@ pub(super) fn network(facts: &Facts, report: &mut Report) {
 }
 
 pub(super) fn membership(facts: &Facts, report: &mut Report) {
-    let survey = &facts.now;
-    for url in &survey.strangers {
+    let probe = &facts.now;
+    for url in &probe.strangers {
         report
             .add(Error, format!("{url} belongs to another cluster than the first endpoint."))
             .why("A client with both endpoints sees two different sets of keys.")
@@ -188,8 +188,8 @@ pub(super) fn membership(facts: &Facts, report: &mut Report) {
                 facts.command_at(url, "member list -w table"),
             );
     }
-    if !survey.is_listed {
-        if let Some((seen, _)) = survey.newest() {
+    if !probe.is_listed {
+        if let Some((seen, _)) = probe.newest() {
             report
                 .add(Warning, format!("{} does not list the members.", seen.endpoint))
                 .why("The other members were not examined.")
@@ -197,7 +197,7 @@ pub(super) fn membership(facts: &Facts, report: &mut Report) {
         }
         return;
     }
-    for seen in &survey.members {
+    for seen in &probe.members {
         let (name, id) = (seen.name(), seen.id());
         if seen.endpoint.is_empty() {
             report
@@ -211,12 +211,12 @@ pub(super) fn membership(facts: &Facts, report: &mut Report) {
                 .step("Promote it", facts.command(&format!("member promote {id}")));
         }
     }
-    let is_settled = survey.members.iter().all(|it| !it.member.is_learner && it.status.is_ok());
-    if is_settled && survey.members.len() % 2 == 0 {
+    let is_settled = probe.members.iter().all(|it| !it.member.is_learner && it.status.is_ok());
+    if is_settled && probe.members.len() % 2 == 0 {
         report
             .add(
                 Warning,
-                format!("The cluster has {} voters, an even number.", survey.members.len()),
+                format!("The cluster has {} voters, an even number.", probe.members.len()),
             )
             .why("It survives no more failures than a cluster with one voter less.")
             .step("Add a member", facts.command("member add NAME --learner --peer-urls=URL"));

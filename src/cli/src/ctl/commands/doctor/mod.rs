@@ -20,7 +20,7 @@ use mainstay_metrics::stats::units::printable;
 use serde_json::json;
 
 use self::facts::Facts;
-use crate::ctl::cli::{Given, OPTIONS_HINT, command, duration, list, switch, text};
+use crate::ctl::cli::{Args, OPTIONS_HINT, command, duration, list, switch, text};
 use crate::ctl::failure::Outcome;
 use crate::ctl::probe::metrics_flag;
 use crate::ctl::{Shell, print};

@@ -7,7 +7,7 @@ use mainstay_proto::etcdserverpb::{Member, StatusResponse};
 use mainstay_runtime::Instant;
 
 use super::{Facts, examine, quoted};
-use crate::ctl::probe::{Reading, Seen, Survey};
+use crate::ctl::probe::{Probe, Reading, Seen};
 
 /// Returns the problems of three healthy members after a change to each of them.
 fn problems(change: impl Fn(usize, &mut StatusResponse, &mut Reading)) -> Vec<String> {
@@ -21,7 +21,7 @@ fn problems(change: impl Fn(usize, &mut StatusResponse, &mut Reading)) -> Vec<St
             Member { id: at as u64 + 1, name: format!("m{}", at + 1), ..Member::default() };
         Seen { endpoint: member.name.clone(), member, status: Ok(status), metrics: Some(reading) }
     };
-    let now = Survey { members: (0..3).map(member).collect(), is_listed: true, strangers: vec![] };
+    let now = Probe { members: (0..3).map(member).collect(), is_listed: true, strangers: vec![] };
     let [time, backup_age_max, election_timeout] = [100, 50, 1].map(Duration::from_secs);
     let facts = Facts {
         before: now.clone(),

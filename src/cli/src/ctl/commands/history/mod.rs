@@ -6,7 +6,7 @@ mod undelete;
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgMatches, Command};
-use mainstay_archive::{Change, Moment, date};
+use mainstay_archive::{Change, RestorePoint, date};
 use mainstay_metrics::stats::units::{UNKNOWN, printable};
 use mainstay_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse};
@@ -18,7 +18,7 @@ use self::source::Source;
 pub(super) use self::undelete::{definition as undelete, run as run_undelete};
 use super::{lossy, range};
 use crate::ctl::archives::{MOMENT, given_moment};
-use crate::ctl::cli::{Given, arguments, command, switch, text};
+use crate::ctl::cli::{Args, arguments, command, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{base64, size};
 use crate::ctl::{Shell, print};
@@ -114,7 +114,7 @@ pub(super) async fn run_diff(shell: &Shell, given: &ArgMatches) -> Outcome {
     let (Some(from), 0 | 1) = (given_moment(shell, given, "from")?, prefixes.len()) else {
         return Err(Failure::bad_args("diff needs --from, and takes at most one prefix"));
     };
-    let moments = [from, given_moment(shell, given, "to")?.unwrap_or(Moment::Latest)];
+    let moments = [from, given_moment(shell, given, "to")?.unwrap_or(RestorePoint::Latest)];
     let (source, range) =
         (Source::open(shell, given).await?, key_range(prefixes.pop().unwrap_or_default(), true));
     // The revision and the size of each key at both moments.
@@ -154,8 +154,8 @@ pub(super) async fn get(
     request: RangeRequest,
 ) -> Outcome<RangeResponse> {
     let moment = match (given_moment(shell, given, "at")?, request.revision) {
-        (moment, 0) => moment.unwrap_or(Moment::Latest),
-        (None, revision) => Moment::Revision(revision),
+        (moment, 0) => moment.unwrap_or(RestorePoint::Latest),
+        (None, revision) => RestorePoint::Revision(revision),
         _ => return Err(Failure::bad_args("use either --at or --rev")),
     };
     let source = Source::open(shell, given).await?;

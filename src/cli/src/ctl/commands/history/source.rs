@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::ArgMatches;
-use mainstay_archive::{Archive, Change, Moment, compact_revision, millis};
+use mainstay_archive::{Archive, Change, RestorePoint, compact_revision, millis};
 use mainstay_client::{self as client, Client, WatchSpec};
 use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, StatusRequest};
 use mainstay_proto::mvccpb::KeyValue;
@@ -42,7 +42,7 @@ impl Source {
         &self,
         shell: &Shell,
         range: &KeyRange,
-        moment: Moment,
+        moment: RestorePoint,
     ) -> Outcome<RangeResponse> {
         let (header, kvs) = match self {
             Self::Server(client) => server_keys(shell, client, range, revision_of(moment)?).await?,
@@ -72,7 +72,7 @@ impl Source {
         &self,
         shell: &Shell,
         range: &KeyRange,
-        from: Option<Moment>,
+        from: Option<RestorePoint>,
     ) -> Outcome<Vec<Change>> {
         let archive = match self {
             Self::Server(client) => {
@@ -81,15 +81,15 @@ impl Source {
             }
             Self::Archive(archive) => archive,
         };
-        let start =
-            from.unwrap_or(Moment::Time(millis(shell.runtime.wall().saturating_sub(LOOK_BACK))));
+        let start = from
+            .unwrap_or(RestorePoint::Time(millis(shell.runtime.wall().saturating_sub(LOOK_BACK))));
         let found = archive.history(start, |key| range.contains(key), &archives::scratch()).await;
         let (mut changes, left_out) = found.map_err(failed)?;
         archives::warn_of_problems(archive);
         left_out.iter().for_each(|text| eprintln!("Note: {text}"));
         let is_before = |change: &Change| match from {
-            Some(Moment::Revision(revision)) => change.revision < revision,
-            Some(Moment::Time(time)) => change.seen_ms.is_some_and(|seen| seen < time),
+            Some(RestorePoint::Revision(revision)) => change.revision < revision,
+            Some(RestorePoint::Time(time)) => change.seen_ms.is_some_and(|seen| seen < time),
             _ => false,
         };
         changes.retain(|change| !is_before(change));
@@ -98,11 +98,11 @@ impl Source {
 }
 
 /// Returns the revision for a request to the server.
-pub(super) fn revision_of(moment: Moment) -> Outcome<i64> {
+pub(super) fn revision_of(moment: RestorePoint) -> Outcome<i64> {
     match moment {
-        Moment::Latest => Ok(0),
-        Moment::Revision(revision) => Ok(revision),
-        Moment::Time(_) => Err(Failure::bad_args(
+        RestorePoint::Latest => Ok(0),
+        RestorePoint::Revision(revision) => Ok(revision),
+        RestorePoint::Time(_) => Err(Failure::bad_args(
             "the server knows no times: name a revision, or add --archive=URL",
         )),
     }

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use clap::{ArgMatches, Command};
-use mainstay_archive::Moment;
+use mainstay_archive::RestorePoint;
 use mainstay_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use mainstay_proto::etcdserverpb::request_op::Request;
 use mainstay_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
@@ -17,7 +17,7 @@ use tonic::Code;
 use super::source::Source;
 use super::{given_range, shown, with_moment};
 use crate::ctl::archives::{self, given_moment};
-use crate::ctl::cli::{Given, arguments, command, switch};
+use crate::ctl::cli::{Args, arguments, command, switch};
 use crate::ctl::failure::{Outcome, failed};
 use crate::ctl::{Shell, print};
 
@@ -45,7 +45,8 @@ pub(in crate::ctl) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
         let is_own = archive.cluster_id() == Some(cluster.cluster_id);
         if moment.is_none()
             && !(is_own
-                && archives::wait_for(shell, archive, Moment::Revision(cluster.revision)).await?)
+                && archives::wait_for(shell, archive, RestorePoint::Revision(cluster.revision))
+                    .await?)
         {
             return Err(failed(
                 "the archive lacks this cluster's latest changes, so it may not know the last deletion: name a moment with --at",
@@ -61,7 +62,8 @@ pub(in crate::ctl) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
     if old.is_empty() {
         return Err(failed("no such key existed at that moment"));
     }
-    let present = Source::Server(client.clone()).keys(shell, &range, Moment::Latest).await?.kvs;
+    let present =
+        Source::Server(client.clone()).keys(shell, &range, RestorePoint::Latest).await?.kvs;
     let (mut existing, mut left_out) = (0, 0);
     for kv in old {
         let now = present.binary_search_by_key(&&kv.key, |it| &it.key).ok().map(|at| &present[at]);
@@ -111,7 +113,7 @@ async fn last_deleted(shell: &Shell, source: &Source, range: &KeyRange) -> Outco
             "Note: earlier deletions have removed other keys here. `history --prefix` lists them, and --at puts them back too"
         );
     }
-    let before = source.keys(shell, range, Moment::Revision(revision - 1)).await?;
+    let before = source.keys(shell, range, RestorePoint::Revision(revision - 1)).await?;
     Ok(before.kvs.into_iter().filter(|kv| keys.contains(&kv.key[..])).collect())
 }
 

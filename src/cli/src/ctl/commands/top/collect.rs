@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use mainstay_client::{Client, WatchSpec};
-use mainstay_metrics::stats::{Busy, Figures, Prefixes, WINDOW, units};
+use mainstay_metrics::stats::{Busy, Prefixes, Stats, WINDOW, units};
 use mainstay_proto::etcdserverpb::LeaseLeasesRequest;
 use mainstay_runtime::Instant;
 
 use crate::ctl::Shell;
-use crate::ctl::cli::Given;
+use crate::ctl::cli::Args;
 use crate::ctl::commands::prefix_range;
 use crate::ctl::failure::Outcome;
-use crate::ctl::probe::{Silence, Survey, Surveyor};
+use crate::ctl::probe::{Probe, Prober, Silence};
 
 /// Everything on the screen.
 #[derive(Default)]
@@ -26,9 +26,9 @@ pub(super) struct View {
     pub time: Duration,
     /// The time that the rates cover.
     pub window: Duration,
-    pub survey: Survey,
+    pub probe: Probe,
     /// The figures of each member of the survey, in the same order.
-    pub figures: Vec<Figures>,
+    pub figures: Vec<Stats>,
     pub leases: Option<f64>,
     pub busiest: Vec<Busy>,
     /// Why the writes cannot be watched.
@@ -37,7 +37,7 @@ pub(super) struct View {
 
 pub(super) struct Collector<'s> {
     shell: &'s Shell,
-    surveyor: Surveyor<'s>,
+    prober: Prober<'s>,
     interval: Duration,
     watched: WatchSpec,
     /// The recent rounds, oldest first.
@@ -48,7 +48,7 @@ pub(super) struct Collector<'s> {
 
 struct Round {
     at: Instant,
-    survey: Survey,
+    probe: Probe,
     /// The writes since the round before.
     writes: Prefixes,
 }
@@ -58,7 +58,7 @@ impl<'s> Collector<'s> {
         let (key, range_end) = prefix_range(given.string("prefix"));
         Ok(Self {
             shell,
-            surveyor: Surveyor::new(shell, given, shell.globals.dial_timeout)?,
+            prober: Prober::new(shell, given, shell.globals.dial_timeout)?,
             interval,
             watched: WatchSpec { key, range_end, ..WatchSpec::default() },
             rounds: VecDeque::new(),
@@ -69,42 +69,39 @@ impl<'s> Collector<'s> {
     /// Returns the first view at once, and each further one after the interval.
     pub async fn next(&mut self) -> View {
         let runtime = &self.shell.runtime;
-        let (survey, writes, unwatched) = self.round().await;
+        let (probe, writes, unwatched) = self.round().await;
         let at = runtime.now();
         while self.rounds.get(1).is_some_and(|second| at - second.at >= WINDOW) {
             self.rounds.pop_front();
         }
-        self.rounds.push_back(Round { at, survey: survey.clone(), writes });
+        self.rounds.push_back(Round { at, probe: probe.clone(), writes });
         let window = at - self.rounds[0].at;
-        let earlier = || self.rounds.iter().map(|round| &round.survey);
-        let figures = survey.members.iter().map(|seen| seen.figures(earlier())).collect();
+        let earlier = || self.rounds.iter().map(|round| &round.probe);
+        let figures = probe.members.iter().map(|seen| seen.figures(earlier())).collect();
         let samples = self.rounds.iter().skip(1).map(|round| &round.writes);
         let busiest = Prefixes::busiest(samples, window.as_secs_f64());
-        let leases = self.leases(&survey).await;
-        View { time: runtime.wall(), window, survey, figures, leases, busiest, unwatched }
+        let leases = self.leases(&probe).await;
+        View { time: runtime.wall(), window, probe, figures, leases, busiest, unwatched }
     }
 
     /// Watches the writes until the next survey is complete.
-    async fn round(&mut self) -> (Survey, Prefixes, Option<String>) {
+    async fn round(&mut self) -> (Probe, Prefixes, Option<String>) {
         let (mut writes, mut unwatched) = (Prefixes::default(), None);
         let Some(last) = self.rounds.back() else {
-            return (self.surveyor.survey().await, writes, None);
+            return (self.prober.probe().await, writes, None);
         };
-        let client = last
-            .survey
-            .newest()
-            .and_then(|(seen, _)| self.surveyor.client(&seen.endpoint))
-            .cloned();
-        let mut survey = pin!(async {
+        let client =
+            last.probe.newest().and_then(|(seen, _)| self.prober.client(&seen.endpoint)).cloned();
+        let mut probe = pin!(async {
             self.shell.runtime.sleep(self.interval).await;
-            self.surveyor.survey().await
+            self.prober.probe().await
         });
         let sampled = tokio::select! {
             biased;
-            survey = &mut survey => return (survey, writes, None),
+            probe = &mut probe => return (probe, writes, None),
             sampled = sample(client.as_ref(), &self.watched, &mut writes) => sampled,
         };
-        let survey = survey.await;
+        let probe = probe.await;
         match (sampled, client) {
             (Ok((first, last)), Some(client)) => {
                 // NB: The survey's revision may be seconds old, because the survey waits for dead members.
@@ -115,18 +112,18 @@ impl<'s> Collector<'s> {
             }
             (sampled, _) => unwatched = sampled.err(),
         }
-        (survey, writes, unwatched)
+        (probe, writes, unwatched)
     }
 
     /// Returns the number of leases. etcd has to list them all for that, so it is asked less often.
-    async fn leases(&mut self, survey: &Survey) -> Option<f64> {
-        let ((seen, _), now) = (survey.newest()?, self.shell.runtime.now());
+    async fn leases(&mut self, probe: &Probe) -> Option<f64> {
+        let ((seen, _), now) = (probe.newest()?, self.shell.runtime.now());
         if let Some(leases) = seen.metric("mainstay_leases") {
             return Some(leases);
         }
         if self.listed_leases.is_none_or(|(at, _)| now - at >= WINDOW) {
             let (client, limit) =
-                (self.surveyor.client(&seen.endpoint)?, self.shell.globals.dial_timeout);
+                (self.prober.client(&seen.endpoint)?, self.shell.globals.dial_timeout);
             let listed = client.lease_leases(LeaseLeasesRequest {}, Some(limit)).await;
             self.listed_leases = Some((now, listed.ok().map(|it| it.leases.len() as f64)));
         }

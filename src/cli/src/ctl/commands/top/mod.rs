@@ -16,7 +16,7 @@ use ratatui::DefaultTerminal;
 
 use self::collect::{Collector, View};
 use self::screen::Screen;
-use crate::ctl::cli::{Given, command, duration, switch, text};
+use crate::ctl::cli::{Args, command, duration, switch, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::probe::metrics_flag;
 use crate::ctl::{Shell, print};
@@ -49,7 +49,7 @@ pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
         let view = collector.next().await;
         print(screen::plain(&view).as_bytes())?;
         return view
-            .survey
+            .probe
             .newest()
             .map(drop)
             .ok_or_else(|| Failure::new(exit::ERROR, "no member responds"));

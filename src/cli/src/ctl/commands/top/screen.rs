@@ -1,7 +1,7 @@
 //! Draws a view. It fits into 80 columns, and a wider terminal gets more columns.
 
 use mainstay_config::timestamp;
-use mainstay_metrics::stats::{Figures, units};
+use mainstay_metrics::stats::{Stats, units};
 use ratatui::buffer::Buffer;
 use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::{Layout, Rect};
@@ -52,7 +52,7 @@ impl Widget for Screen<'_> {
 impl Screen<'_> {
     fn content(&self, area: Rect, buffer: &mut Buffer) {
         let view = self.view;
-        if view.survey.members.is_empty() {
+        if view.probe.members.is_empty() {
             return "Asking the cluster…".render(area, buffer);
         }
         let head = [summary(view), notices(view)].concat();
@@ -73,11 +73,11 @@ impl Screen<'_> {
 }
 
 fn summary(view: &View) -> Vec<Line<'static>> {
-    let (survey, time) = (&view.survey, format!("{} UTC", &timestamp(view.time)[11..19]));
-    let Some((newest, status)) = survey.newest() else { return vec![time.into()] };
-    let at = survey.members.iter().position(|seen| std::ptr::eq(seen, newest));
+    let (probe, time) = (&view.probe, format!("{} UTC", &timestamp(view.time)[11..19]));
+    let Some((newest, status)) = probe.newest() else { return vec![time.into()] };
+    let at = probe.members.iter().position(|seen| std::ptr::eq(seen, newest));
     let figures = &view.figures[at.expect("it is one of the members")];
-    let sum = |of: fn(&Figures) -> Option<f64>| {
+    let sum = |of: fn(&Stats) -> Option<f64>| {
         units::number(view.figures.iter().filter_map(of).reduce(|a, b| a + b))
     };
     let line = |pairs: [(&str, String); 4]| {
@@ -88,9 +88,9 @@ fn summary(view: &View) -> Vec<Line<'static>> {
         );
         spans.collect::<Line>()
     };
-    let leader = match survey.leader() {
+    let leader = match probe.leader() {
         Some(leader) => shortened(&leader.name(), 18),
-        None if survey.has_leader() => format!("{:x}", status.leader),
+        None if probe.has_leader() => format!("{:x}", status.leader),
         None => "none".to_owned(),
     };
     let header = status.header.unwrap_or_default();
@@ -101,7 +101,7 @@ fn summary(view: &View) -> Vec<Line<'static>> {
             ("leader", leader),
             ("term", status.raft_term.to_string()),
             ("revision", header.revision.to_string()),
-            ("members", format!("{}/{}", survey.responding().count(), survey.members.len())),
+            ("members", format!("{}/{}", probe.responding().count(), probe.members.len())),
         ]),
         line([
             ("puts/s", units::number(figures.puts)),
@@ -121,22 +121,22 @@ fn summary(view: &View) -> Vec<Line<'static>> {
 
 /// Says at a glance whether the cluster is well. Words carry the meaning, and colours only repeat it.
 fn notices(view: &View) -> Vec<Line<'static>> {
-    let (survey, mut bad, mut doubtful) = (&view.survey, Vec::new(), Vec::new());
-    if survey.newest().is_some() && !survey.has_leader() {
+    let (probe, mut bad, mut doubtful) = (&view.probe, Vec::new(), Vec::new());
+    if probe.newest().is_some() && !probe.has_leader() {
         bad.push("NO LEADER  writes and consistent reads fail".to_owned());
     }
-    for (kind, name) in survey.alarms() {
+    for (kind, name) in probe.alarms() {
         bad.push(format!("ALARM  {kind} at {name}: the cluster refuses writes"));
     }
-    bad.extend(survey.strangers.iter().map(|url| format!("OTHER CLUSTER  at {url}")));
-    for (seen, figures) in survey.members.iter().zip(&view.figures) {
+    bad.extend(probe.strangers.iter().map(|url| format!("OTHER CLUSTER  at {url}")));
+    for (seen, figures) in probe.members.iter().zip(&view.figures) {
         let name = seen.name();
         match &seen.status {
             Err(it) => bad.push(format!("{}  {name}: {}", role(seen), it.reason)),
-            Ok(it) if it.leader == 0 && survey.has_leader() => {
+            Ok(it) if it.leader == 0 && probe.has_leader() => {
                 bad.push(format!("CUT OFF  {name} has no leader"))
             }
-            Ok(_) if !survey.is_listed => {
+            Ok(_) if !probe.is_listed => {
                 doubtful.push(format!("INCOMPLETE  {name} does not list the members"))
             }
             Ok(_) if seen.metrics.is_none() => {
@@ -179,7 +179,7 @@ fn role(seen: &Seen) -> &'static str {
 
 /// A column of the members' table. It has two lines of heading, a width, a rank, and its content. A narrow terminal drops the
 /// highest ranks first.
-struct Column([&'static str; 2], u16, u8, fn(&Seen, &Figures) -> String);
+struct Column([&'static str; 2], u16, u8, fn(&Seen, &Stats) -> String);
 
 const COLUMNS: [Column; 16] = [
     Column(["", "ROLE"], 8, 0, |seen, _| role(seen).to_owned()),
@@ -203,13 +203,13 @@ const COLUMNS: [Column; 16] = [
             .as_ref()
             .map_or(units::UNKNOWN.to_owned(), |it| it.raft_applied_index.to_string())
     }),
-    Column(["", "CPU"], 5, 6, |_, it| units::percent(it.processors)),
+    Column(["", "CPU"], 5, 6, |_, it| units::percent(it.cpus)),
     Column(["", "MEMORY"], 7, 6, |_, it| units::bytes(it.memory_bytes)),
     Column(["", "ID"], 17, 8, |seen, _| seen.id()),
 ];
 
 fn members(view: &View, width: u16) -> Table<'static> {
-    let longest = view.survey.members.iter().map(|seen| seen.name().chars().count()).max();
+    let longest = view.probe.members.iter().map(|seen| seen.name().chars().count()).max();
     let for_names = cells(longest.unwrap_or(0).clamp(6, 24));
     let upto = |rank: u8| COLUMNS.iter().filter(move |column| column.2 <= rank);
     let needed = |rank| upto(rank).map(|column| column.1 + 1).sum::<u16>();
@@ -218,7 +218,7 @@ fn members(view: &View, width: u16) -> Table<'static> {
     let heads = ["", "MEMBER"].into_iter().enumerate().map(|(line, first)| {
         row(first.to_owned(), upto(rank).map(|column| column.0[line].to_owned())).reversed()
     });
-    let rows = view.survey.members.iter().zip(&view.figures).map(|(seen, figures)| {
+    let rows = view.probe.members.iter().zip(&view.figures).map(|(seen, figures)| {
         let row = row(name(seen), upto(rank).map(|column| column.3(seen, figures)));
         if seen.status.is_err() { row.light_red() } else { row }
     });

@@ -1,4 +1,4 @@
-//! Sends bad requests one by one. Clients depend on the codes and texts of the refusals, so this file lists each
+//! Sends bad requests one by one. Clients depend on the codes and texts of the rejections, so this file lists each
 //! of them.
 //!
 //! [`CASES`] holds the answers of etcd 3.7. Our server must give exactly these answers, and so must the reference.

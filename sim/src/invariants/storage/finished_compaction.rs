@@ -1,5 +1,5 @@
 //! After a compaction was scrubbed, its unreachable rows are gone. These are the rows below it that a newer row up
-//! to it replaces, and the tombstones below it. Otherwise, their space would never become free (`mvcc::scrub`).
+//! to it replaces, and the tombstones below it. Otherwise, their space would never become free (`mvcc::physical_compaction`).
 
 use super::picture::Picture;
 use crate::invariants::Violation;
@@ -7,17 +7,18 @@ use crate::invariants::Violation;
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
     let tables = &picture.tables;
-    let scrubbed = tables.facts.scrubbed?;
+    let finished_compaction = tables.facts.finished_compaction?;
     let mut stands: Vec<_> = Vec::new();
-    for row in tables.rows.iter().take_while(|row| row.id.main <= scrubbed) {
+    for row in tables.rows.iter().take_while(|row| row.id.main <= finished_compaction) {
         let goes = |id| stands.binary_search(&id).is_ok();
-        let left = if row.tombstone && row.id.main < scrubbed {
+        let left = if row.tombstone && row.id.main < finished_compaction {
             Some(row.id)
         } else {
-            row.prev.filter(|prev| prev.main < scrubbed && goes(*prev))
+            row.prev.filter(|prev| prev.main < finished_compaction && goes(*prev))
         };
         if let Some(left) = left {
-            let text = format!("{}: row {left} outlives compaction {scrubbed}", picture.name);
+            let text =
+                format!("{}: row {left} outlives compaction {finished_compaction}", picture.name);
             return Some(Violation::new("compacted-is-gone", text));
         }
         stands.push(row.id);
@@ -34,8 +35,8 @@ mod tests {
         // The scrub has not begun. All its rows still exist, and the store says so.
         let begun = fires(|picture| {
             let facts = &mut picture.tables.facts;
-            assert!(facts.scrubbed.is_none(), "the compaction waits");
-            facts.scrubbed = facts.pending.pop();
+            assert!(facts.finished_compaction.is_none(), "the compaction waits");
+            facts.finished_compaction = facts.pending.pop();
         });
         assert_eq!(begun, ["compacted-is-gone"]);
     }
