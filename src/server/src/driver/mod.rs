@@ -732,7 +732,9 @@ impl Driver {
                 imported.state_replaced(at, origin);
             }
             info!(index = at.0, "took over the state of the cluster");
+            self.pending_requests.open_reads(at);
             self.members_changed();
+            self.alarms_changed();
             return;
         }
         // The parked entries are part of the snapshot. If its state is imported, the log after it contains the offer.
