@@ -369,7 +369,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("compaction-batch-limit", UPKEEP, Int(|r| &mut r.compaction_batch_limit), Fills("compaction_batch_limit"), "Number of revisions that one step of a compaction removes; 0 means the default."),
     flag("compaction-sleep-interval", UPKEEP, Duration(|r| &mut r.compaction_sleep_interval), Fills("compaction_sleep_interval"), "Pause between two steps of a compaction; 0 means the default."),
     flag("watch-progress-notify-interval", UPKEEP, Duration(|r| &mut r.watch_progress_notify_interval), Fills("watch_progress_notify_interval"), "Interval between progress reports to watchers without events; 0 means the default."),
-    flag("downgrade-check-time", UPKEEP, Duration(|r| &mut r.downgrade_check_time), NoEffect("the server refuses downgrades, so it has none to check"), "Interval at which the server checks the state of a downgrade."),
+    flag("downgrade-check-time", UPKEEP, Duration(|r| &mut r.downgrade_check_time), NoEffect("a downgrade only changes the version of backups, so there is nothing to check"), "Interval at which the server checks the state of a downgrade."),
     flag("bootstrap-defrag-threshold-megabytes", UPKEEP, Uint(|r| &mut r.bootstrap_defrag_threshold_megabytes), Fills("bootstrap_defrag_threshold_megabytes"), "Number of free megabytes in the store from which it is defragmented at start; 0 means never."),
     flag("max-learners", UPKEEP, Int(|r| &mut r.max_learners), Fills("max_learners"), "Highest number of learners in the cluster."),
     flag("snapshot-catchup-entries", UPKEEP, Uint(|r| &mut r.snapshot_catchup_entries), Fills("snapshot_catchup_entries"), "Number of applied entries that are kept for slow followers."),
