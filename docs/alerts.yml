@@ -1,0 +1,69 @@
+# Alert rules for Prometheus. monitor.md explains the job names that they expect, and alerts.test.yml tests them.
+groups:
+  - name: mainstay
+    rules:
+      - alert: MainstayMemberDown
+        expr: up{job=~"mainstay.*"} == 0
+        for: 3m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} is down.", runbook: "runbooks/lost-member.md"}
+      - alert: MainstayNoQuorum
+        expr: sum by (job) (up{job=~"mainstay.*"}) <= count by (job) (up) / 2
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "Half of the members of {{ $labels.job }} or more are down.", runbook: "runbooks/lost-quorum.md"}
+      - alert: MainstayNoLeader
+        expr: etcd_server_has_leader{job=~"mainstay.*"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} has no leader.", runbook: "runbooks/lost-quorum.md"}
+      - alert: MainstayFrequentElections
+        expr: increase(etcd_server_leader_changes_seen_total{job=~"mainstay.*"}[15m]) > 4
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} sees frequent leader changes.", runbook: "tuning.md#network"}
+      - alert: MainstayNoSpace
+        expr: max by (job) (etcd_debugging_server_alarms{job=~"mainstay.*", alarm_type="NOSPACE"}) == 1
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.job }} rejects writes for lack of space.", runbook: "runbooks/nospace.md"}
+      - alert: MainstayCorrupt
+        expr: max by (job) (etcd_debugging_server_alarms{job=~"mainstay.*", alarm_type="CORRUPT"}) == 1
+        labels: {severity: critical}
+        annotations: {summary: "The members of {{ $labels.job }} have different data.", runbook: "runbooks/corrupt.md"}
+      - alert: MainstayQuotaNearlyFull
+        expr: etcd_mvcc_db_total_size_in_use_in_bytes{job=~"mainstay.*"} / (etcd_server_quota_backend_bytes > 0) > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} uses over 80% of its quota.", runbook: "runbooks/nospace.md"}
+      - alert: MainstayDiskLow
+        expr: mainstay_disk_free_bytes < etcd_mvcc_db_total_size_in_use_in_bytes
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has no room for a second store.", runbook: "runbooks/full-disk.md"}
+      - alert: MainstayDiskFull
+        expr: mainstay_disk_short == 1
+        labels: {severity: critical}
+        annotations: {summary: "The disk of {{ $labels.instance }} is nearly full.", runbook: "runbooks/full-disk.md"}
+      - alert: MainstayDiskSlow
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~"mainstay.*"}[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "The disk of {{ $labels.instance }} is slow.", runbook: "tuning.md#disk"}
+      - alert: MainstayDiskHangs
+        expr: mainstay_disk_wait_seconds > 10
+        labels: {severity: critical}
+        annotations: {summary: "The disk of {{ $labels.instance }} hangs.", runbook: "runbooks/lost-member.md"}
+      - alert: MainstayCertificateExpires
+        expr: mainstay_certificate_not_after_seconds - time() < 14 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "--{{ $labels.flag }} of {{ $labels.instance }} expires within 14 days or is unusable.", runbook: "runbooks/expired-certificate.md"}
+      - alert: MainstayArchiveStopped
+        expr: count by (job) (up{job=~"archiver.*"}) unless on (job) (time() - mainstay_archive_restorable_timestamp_seconds < 120)
+        for: 3m
+        labels: {severity: critical}
+        annotations: {summary: "The archive of {{ $labels.job }} is not being written.", runbook: "archive.md#check-it"}
+      - alert: MainstayArchiveBaseOld
+        expr: time() - max by (job) (mainstay_archive_base_timestamp_seconds) > 13 * 3600
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "The archive of {{ $labels.job }} has no recent base.", runbook: "archive.md#check-it"}
