@@ -1,0 +1,136 @@
+#!/usr/bin/env bash
+# The JSON gateway beside etcd's: both get the same requests by curl, and must give the same status and the same JSON.
+# Use: gateway.sh SERVER DIR [ETCD]
+set -uo pipefail
+here=$(cd "$(dirname "$0")" && pwd)
+. "$here/../../harness/harness.sh"
+server=$(realpath "${1:?use: gateway.sh SERVER DIR [ETCD]}") dir=$(realpath -m "${2:?}") etcd=${3:-etcd} pid=
+mkdir -p "$dir"
+trap '[ -z "$pid" ] || kill -KILL "$pid"; wait' EXIT
+
+# Each line has the path below /v3/ and the body. A stream also has the number of lines to read, after a colon.
+# `! REASON` in the next line: etcd 3.4 answers otherwise, and the JSON is not compared.
+requests='kv/put {"key":"YQ==","value":"Yg=="}
+kv/put {"key":"YQ==","value":"Yw==","prev_kv":true}
+kv/range {"key":"YQ=="}
+kv/range {"key":"AA==","rangeEnd":"AA==","sort_order":"DESCEND","sortTarget":"VALUE"}
+kv/range {"key":"AA==","range_end":"AA==","sortOrder":1,"sort_target":3,"limit":1,"nothing":[{}]}
+kv/txn {"compare":[{"target":"VALUE","key":"YQ==","value":"Yw=="}],"success":[{"request_put":{"key":"Yg==","value":"Yg=="}},{"requestRange":{"key":"YQ=="}}]}
+kv/txn {"compare":[{"target":"MOD","result":"GREATER","key":"YQ==","mod_revision":"99"}],"success":[{"request_put":{"key":"eg=="}}]}
+kv/txn {"success":[{}]}
+kv/deleterange {"key":"YQ==","prev_kv":true}
+kv/deleterange {"key":"YQ=="}
+kv/compaction {"revision":3}
+kv/compaction {"revision":"3"}
+kv/range {"key":"YQ==","revision":"1"}
+kv/range {"key":"YQ==","revision":"99"}
+kv/put
+kv/put {"key":"YQ==","lease":"9"}
+lease/grant {"TTL":"60","ID":"7"}
+lease/grant {"TTL":"60","ID":"7"}
+lease/keepalive:1 {"ID":"7"}
+lease/keepalive:2 {"ID":"7"} {"ID":"8"}
+lease/timetolive {"ID":7,"keys":true}
+kv/lease/timetolive {"ID":7,"keys":true}
+lease/leases {}
+kv/lease/leases {}
+lease/revoke {"ID":7}
+kv/lease/revoke {"ID":7}
+watch:2 {"create_request":{"key":"Yg==","start_revision":4}}
+watch:2 {"create_request":{"key":"Yg==","start_revision":1}}
+cluster/member/list {}
+cluster/member/remove {"ID":5}
+cluster/member/update {"ID":5,"peerURLs":["http://127.0.0.1:1"]}
+cluster/member/add {"peerURLs":[]}
+maintenance/alarm {}
+maintenance/alarm {"action":"ACTIVATE","memberID":"1","alarm":"NOSPACE"}
+maintenance/alarm {"action":"GET"}
+maintenance/alarm {"action":2,"memberID":1,"alarm":1}
+maintenance/transfer-leadership {"targetID":5}
+auth/enable {}
+auth/authenticate {"name":"a","password":"b"}
+auth/user/list {}
+auth/user/get {"name":"a"}
+auth/role/list {}
+auth/role/add {"name":"r"}
+auth/role/grant {"name":"r","perm":{"permType":"READWRITE","key":"YQ=="}}
+auth/role/get {"role":"r"}
+auth/role/revoke {"role":"r","key":"YQ=="}
+auth/user/add {"name":"u","password":"p"}
+auth/user/grant {"user":"u","role":"r"}
+auth/user/get {"name":"u"}
+auth/user/revoke {"name":"u","role":"r"}
+auth/user/changepw {"name":"u","password":"q"}
+auth/user/delete {"name":"u"}
+auth/role/delete {"role":"r"}
+auth/disable {}
+cluster/member/promote {"ID":5}
+maintenance/status {}
+! the sizes and indexes are those of another store
+maintenance/hashkv {}
+! 3.4 has no such path
+auth/status {}
+! 3.4 has no such path
+kv/nothing {}
+! 3.4 answers a text
+kv/put {"key":"YQ
+! the text of the parser is another one
+kv/put {"key":7}
+! the text of the parser is another one
+kv/put {"key":"-_8","value":"+/8"}
+! 3.4 reads bytes only with padding and in the standard alphabet'
+
+# ask NAME: sends all requests, and writes a file for each one.
+ask() {
+    local number=0 path body count
+    mkdir -p "$dir/$1"
+    while read -r path body; do
+        number=$((number + 1))
+        [ "$path" != "!" ] || continue
+        count=${path#*:}
+        [ "$count" != "$path" ] || count=100
+        # A stream that goes on is cut after the lines that were asked for, and the status is then unknown.
+        { curl -sN --max-time 5 -w '\n%{http_code}\n' "$client/v3/${path%:*}" -d "$body" | head -n "$count"; } >"$dir/$1/$number" 2>/dev/null
+    done <<<"$requests"
+}
+# What no two servers have in common, and what etcd 3.4 does otherwise in all errors: it repeats the text, and has another
+# status for a failed precondition.
+normal() {
+    local ids='walk(if type == "object" then del(.cluster_id, .member_id, .raft_term) else . end)'
+    local names='walk(if type == "object" then del(.ID?, .name?, .peerURLs?, .clientURLs?) else . end)'
+    [ "$2" = cluster/member/list ] || names=.
+    # The answers about alarms have a header since etcd 3.5.
+    [ "$2" != maintenance/alarm ] || names='del(.header?)'
+    jq -ScR "fromjson? // . | $ids | $names | if type == \"object\" and (.error | type) == \"string\" then del(.error) else . end" "$1" |
+        sed 's/^412$/400/; s/^"412"$/"400"/; /^""$/d'
+}
+
+start ours
+ask ours
+# post PATH: the first bytes of an answer that no two servers have in common.
+post() { curl -sN --max-time 5 "$client/v3/$1" -d '{}' | head -c 1000 | tr -d '\0'; }
+like "maintenance/status" '"version":"3\.7\.' "$(post maintenance/status)"
+like "maintenance/hashkv" '"hash":[0-9]+' "$(post maintenance/hashkv)"
+like "maintenance/snapshot" '^\{"result":\{.*"blob":"' "$(post maintenance/snapshot)"
+like "auth/status" '"authRevision":"[0-9]+"' "$(post auth/status)"
+stop TERM
+# Without a reference, these answers must be right.
+same "a key that was written" '"Yw=="' "$(head -n 1 "$dir/ours/3" | jq '.kvs[0].value')"
+like "an unknown path" '"code":5' "$(cat "$dir/ours/"*)"
+
+if ! command -v "$etcd" >/dev/null; then skip "a running etcd's gateway" "etcd is not installed"
+else
+    server=$(command -v "$etcd")
+    start theirs
+    ask theirs
+    stop TERM
+    number=0
+    while read -r path body; do
+        number=$((number + 1))
+        [ "$path" != "!" ] || continue
+        reason=$(sed -n "$((number + 1))s/^! //p" <<<"$requests")
+        if [ -n "$reason" ]; then echo "not compared: $path $body ($reason)"; continue; fi
+        same "$path $body" "$(normal "$dir/theirs/$number" "$path")" "$(normal "$dir/ours/$number" "$path")"
+    done <<<"$requests"
+fi
+verdict

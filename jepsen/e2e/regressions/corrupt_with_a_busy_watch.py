@@ -1,0 +1,28 @@
+#!/usr/bin/env python3
+"""The alarm CORRUPT names a member while a watch there waits for its slow client. The watch requires a leader, as those of
+Kubernetes do. It must end with the error, and not go on with the member's data. Use: corrupt_with_a_busy_watch.py SERVER"""
+import http.client
+import json
+
+from harness import Member, check, end, text
+
+PUTS = 300
+member = Member()
+own = member.put("other")["header"]["member_id"]
+connection = http.client.HTTPConnection("127.0.0.1", member.port, timeout=10)
+connection.request("POST", "/v3/watch", json.dumps({"create_request": {"key": text("k")}}), {"Grpc-Metadata-hasleader": "true"})
+watch = connection.getresponse()
+watch.readline()
+for _ in range(PUTS):
+    member.put("k", "v" * 100_000)
+member.post("maintenance/alarm", {"action": "ACTIVATE", "memberID": own, "alarm": "CORRUPT"})
+events, last = 0, {}
+try:
+    while "error" not in last and (line := watch.readline()):
+        last = json.loads(line)
+        events += len(last.get("result", {}).get("events", []))
+except OSError as failure:
+    print(failure)
+check("the watch ends with the error", "corrupt" in json.dumps(last.get("error")), last.get("error"))
+check("the watch gets only the events that were on their way", events < PUTS, f"{events} of {PUTS}")
+end()

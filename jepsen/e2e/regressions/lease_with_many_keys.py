@@ -1,0 +1,65 @@
+#!/usr/bin/env python3
+"""An ordinary user keeps 150,000 keys on one lease. It asks for the list of leases 40 times at once, and sends one
+transaction of 128 puts on the lease. Other clients must wait for at most a second. Use: lease_with_many_keys.py SERVER"""
+import threading
+import time
+
+from harness import Member, check, end, text
+
+KEYS, STEP, LEASE = 150_000, 5_000, 7
+
+
+def puts(first, count):
+    return {"success": [{"request_put": {"key": text(f"k{i:07}"), "lease": LEASE}} for i in range(first, first + count)]}
+
+
+def beside(load, *request):
+    """Four clients repeat a request from a second before `load` until it is done. Returns whether nobody waits for more than
+    a second and nothing fails, and the figures."""
+    waits, errors, stop = [], [], threading.Event()
+
+    def client():
+        while not stop.is_set():
+            took, error = member.timed(*request)
+            waits.append(took)
+            errors.extend([error] if error else [])
+            time.sleep(0.01)
+
+    clients = [threading.Thread(target=client, daemon=True) for _ in range(4)]
+    for each in clients:
+        each.start()
+    time.sleep(1)
+    began = time.time()
+    errors.extend(error for error in load() if error)
+    took = time.time() - began
+    time.sleep(0.3)
+    stop.set()
+    for each in clients:
+        each.join()
+    return max(waits) <= 1 and not errors, f"{max(waits):.2f} s beside {took:.1f} s of load {errors[:1] or ''}"
+
+
+member = Member("--bcrypt-cost", "4", "--max-txn-ops", str(STEP), "--max-request-bytes", "20000000")
+member.post("lease/grant", {"ID": LEASE, "TTL": 5000})
+for first in range(0, KEYS, STEP):
+    member.post("kv/txn", puts(first, STEP))
+member.require_passwords(service=("s", "k"))
+root, service = member.login("root", "root"), member.login("service", "s")
+
+
+def lists():
+    errors, until = [], time.time() + 3
+    while time.time() < until:
+        ask = [threading.Thread(target=lambda: errors.append(member.timed("lease/leases", {}, service)[1])) for _ in range(40)]
+        for each in ask:
+            each.start()
+        for each in ask:
+            each.join()
+    return errors
+
+
+read = "kv/range", {"key": text("other"), "serializable": True}, root
+check("small reads beside 40 lists of leases at once", *beside(lists, *read))
+write = "kv/put", {"key": text("other"), "value": text("1")}, root
+check("puts beside a transaction of 128 puts on the lease", *beside(lambda: [member.timed("kv/txn", puts(0, 128), service)[1]], *write))
+end()

@@ -1,0 +1,41 @@
+#!/usr/bin/env python3
+"""A password has leaked, so the administrator deletes the user and makes it again. The old user's signed token must not
+read keys any more, whichever request it is for. Use: old_token.py SERVER"""
+import os
+import subprocess
+import urllib.error
+
+import harness as this
+from harness import Member, check, end, text
+
+key, public = os.path.join(this.dir, "key"), os.path.join(this.dir, "public")
+subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, stderr=subprocess.DEVNULL)
+subprocess.run(["openssl", "rsa", "-in", key, "-pubout", "-out", public], check=True, stderr=subprocess.DEVNULL)
+member = Member("--bcrypt-cost", "4", "--auth-token", f"jwt,pub-key={public},priv-key={key},sign-method=RS256,ttl=10m")
+
+
+def first_line(path, body, token):
+    """Returns the first line of an answer, or of the error."""
+    try:
+        return member.open(path, body, token, 3).readline().decode()
+    except urllib.error.HTTPError as refusal:
+        return refusal.read().decode()
+    except OSError as failure:
+        return str(failure)
+
+
+member.put("secret/1", "before")
+member.require_passwords(bob=("leaked", "secret/"))
+old, root = member.login("bob", "leaked"), member.login("root", "root")
+check("the token reads while its user exists", text("before") in first_line("kv/range", {"key": text("secret/1")}, old))
+for path, body in ("user/delete", {"name": "bob"}), ("user/add", {"name": "bob", "password": "new"}), ("user/grant", {"user": "bob", "role": "bob"}):
+    member.post(f"auth/{path}", body, member.login("root", "root"))
+member.put("secret/1", "after", member.login("root", "root"))
+reads = [("kv/range", {"key": text("secret/1")}), ("election/leader", {"name": text("secret")}), ("election/observe", {"name": text("secret")}),
+         ("watch", {"create_request": {"key": text("secret/1"), "start_revision": 1}})]
+for path, body in reads:
+    answer = first_line(path, body, old)
+    check(f"the old token reads nothing by {path}", text("after") not in answer and text("before") not in answer, answer.strip()[:150])
+answer = first_line("election/observe", {"name": text("secret")}, member.login("bob", "new"))
+check("a new token reads by election/observe", text("after") in answer)
+end()

@@ -1,0 +1,96 @@
+#!/usr/bin/env python3
+"""The only member of a cluster has lost files, or they were copied at different times. Each refusal to start names a command.
+That command must give back the keys, the leases and the users, and must not change the directory. Use: salvage.py SERVER"""
+import glob
+import json
+import os
+import pathlib
+import re
+import shutil
+import subprocess
+import zlib
+
+from harness import Member, check, dir, end, port, server, text
+
+tools = {**os.environ, "PATH": os.path.dirname(server) + os.pathsep + os.environ["PATH"]}
+original, early = f"{dir}/original", f"{dir}/early"
+
+
+def stop(member):
+    member.process.terminate()
+    member.process.wait()
+
+
+def run(command):
+    return subprocess.run(command, shell=True, env=tools, capture_output=True, text=True)
+
+
+def checksums(top):
+    return {path: zlib.crc32(path.read_bytes()) for path in pathlib.Path(top).rglob("*") if path.is_file()}
+
+
+member = Member("--data-dir", original)
+lease = member.post("lease/grant", {"TTL": 600})["ID"]
+member.post("kv/put", {"key": text("k/early"), "lease": lease})
+member.require_passwords(ann=("secret", "k/"))
+stop(member)
+shutil.copytree(original, early)
+member = Member("--data-dir", original)
+token = member.login("ann", "secret")
+for key in "k/late", "k/later", "k/latest":
+    member.put(key, token=token)
+result = run(f"mainstayutl snapshot restore {original} --data-dir {dir}/refused")
+check("a running member is refused", result.returncode and "in use" in result.stderr, result.stderr)
+stop(member)
+result = run(f"mainstayutl snapshot restore {original} --data-dir {dir}/refused --initial-cluster default=http://localhost:2380,b=http://b:1")
+check("a second founder is refused", result.returncode and "one member" in result.stderr, result.stderr)
+
+
+def salvage(what, keys, harm):
+    """Lets `harm` change a copy of the directory and return more flags. Then follows the advice of the refusal."""
+    data = f"{dir}/{what}"
+    shutil.copytree(original, data)
+    flags = harm(f"{data}/member") or []
+    client, peer = (f"http://127.0.0.1:{port()}" for _ in range(2))
+    flags += ["--name", "a", "--data-dir", data, "--listen-peer-urls", peer, "--listen-client-urls", client, "--advertise-client-urls", client]
+    refusal = subprocess.run([server, *flags], capture_output=True, text=True, timeout=30).stderr.splitlines()[-1]
+    command = re.search("`(mainstayutl snapshot restore .*?)`", json.loads(refusal)["error"])[1]
+    before = checksums(data)
+    result = run(command)
+    check(f"{what}: the command works", result.returncode == 0, result.stderr if result.returncode else "")
+    check(f"{what}: the source is unchanged", checksums(data) == before)
+    member = Member("--data-dir", f"{data}.new")
+    token = member.login("ann", "secret")
+    found = member.post("kv/range", {"key": text("k/"), "range_end": text("k0")}, token)["kvs"]
+    check(f"{what}: the keys", [kv["key"] for kv in found] == [text(f"k/{key}") for key in keys.split()])
+    check(f"{what}: the lease", member.post("lease/timetolive", {"ID": lease, "keys": True}, token)["keys"] == [text("k/early")])
+    check(f"{what}: the permissions", "permission denied" in member.timed("kv/put", {"key": text("other")}, token)[1])
+    stop(member)
+
+
+def older(top, part):
+    shutil.rmtree(f"{top}/{part}")
+    shutil.copytree(f"{early}/member/{part}", f"{top}/{part}")
+
+
+def damaged_log(top):
+    older(top, "store")
+    with open(max(glob.glob(f"{top}/log/*.raft")), "r+b") as segment:
+        segment.seek(segment.read(1 << 20).index(b"k/later"))
+        segment.write(b"?")
+
+
+def log_elsewhere(top):
+    older(top, "store")
+    os.remove(f"{top}/store/CURRENT")
+    return ["--wal-dir", shutil.move(f"{top}/log", f"{dir}/wal")]
+
+
+everything = "early late later latest"
+salvage("no log", everything, lambda top: shutil.rmtree(f"{top}/log"))
+salvage("a log older than the store", everything, lambda top: older(top, "log"))
+salvage("no store id", everything, lambda top: os.remove(f"{top}/store-id"))
+salvage("only a store", everything, lambda top: shutil.rmtree(f"{top}/log") or os.remove(f"{top}/store-id"))
+salvage("a damaged log", "early late", damaged_log)
+salvage("no current store", everything, log_elsewhere)
+end()

@@ -1,0 +1,21 @@
+#!/usr/bin/env python3
+"""A client that reads a backup has stalled half way. A physical compaction, as maintenance jobs run it, must still be
+answered. Use: stalled_backup.py SERVER"""
+import os
+import socket
+import time
+
+from harness import Member, check, end
+
+member = Member()
+for i in range(20):
+    revision = member.put(f"k{i % 5}", os.urandom(900_000))["header"]["revision"]
+backup = socket.socket()
+backup.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+backup.connect(("127.0.0.1", member.port))
+backup.sendall(b"POST /v3/maintenance/snapshot HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{}")
+backup.recv(1000)
+time.sleep(1)
+took, error = member.timed("kv/compaction", {"revision": revision, "physical": True}, "", 10)
+check("a physical compaction beside a stalled backup is answered", not error, f"after {took:.1f} s {error}")
+end()

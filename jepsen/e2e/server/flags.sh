@@ -1,0 +1,178 @@
+#!/usr/bin/env bash
+# Tests what flags do, and not only that the server accepts them. The expected answers are those of etcd 3.7, so the script
+# also passes with an etcd as SERVER. Use: flags.sh SERVER DIR [ETCDCTL]
+set -uo pipefail
+here=$(cd "$(dirname "$0")" && pwd)
+. "$here/../../harness/harness.sh"
+server=$(realpath "${1:?use: flags.sh SERVER DIR [ETCDCTL]}") dir=$(realpath -m "${2:?}") ctl=${3:-etcdctl} pid= second=
+mkdir -p "$dir"
+trap 'kill -KILL $pid $second 2>/dev/null; wait' EXIT
+e() { "$ctl" --command-timeout 5s --endpoints "$client" "$@"; }
+post() { curl -s "$client/v3/$1" -H "Authorization: ${3:-}" -d "$2"; }
+
+echo "-- limits"
+start limits --max-txn-ops 2 --max-request-bytes 1000 --max-learners 2 --max-concurrent-streams 7 --enable-grpc-gateway=false
+puts() { printf '\n'; for ((i = 0; i < $1; i++)); do echo "put many/$i 1"; done; printf '\n\n'; }
+like "--max-txn-ops: 2 of 2" '^SUCCESS' "$(puts 2 | e txn 2>&1)"
+like "--max-txn-ops: 3 of 2" 'too many operations in txn request' "$(puts 3 | e txn 2>&1)"
+like "--max-request-bytes" 'request is too large' "$(head -c 1100 /dev/zero | tr '\0' x | e put big 2>&1)"
+# An HTTP/2 server begins with its settings. Number 3 is the limit on streams.
+settings() {
+    exec 3<>"/dev/tcp/127.0.0.1/${client##*:}"
+    printf 'PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0' >&3
+    timeout 1 cat <&3 | od -An -v -tx1 | tr -d ' \n'
+    exec 3>&-
+}
+like "--max-concurrent-streams" '000300000007' "$(settings)"
+same "--enable-grpc-gateway=false" "404 page not found" "$(post kv/range '{"key":"YQ=="}')"
+for n in 1 2; do like "--max-learners: $n of 2" 'added (as learner )?to cluster' "$(e member add "l$n" --learner --peer-urls "http://127.0.0.1:$n" 2>&1)"; done
+like "--max-learners: 3 of 2" 'too many learner members in cluster' "$(e member add l3 --learner --peer-urls http://127.0.0.1:3 2>&1)"
+stop TERM
+
+start full --quota-backend-bytes $((16 << 20))
+for n in {1..40}; do head -c 1000000 /dev/zero | tr '\0' x | e put "full/$n" >/dev/null 2>&1 || break; done
+like "--quota-backend-bytes" '^1[0-9]$' "$n"
+stop TERM
+
+echo "-- times"
+start times --auth-token-ttl 1 --bcrypt-cost 4 --watch-progress-notify-interval 300ms --warning-unary-request-duration 1ns \
+    --warning-apply-duration 1ns --log-format console
+like "--log-format console" $'^[0-9-]+T[0-9:.]+Z\t[a-z]+\t' "$(tail -1 "$dir/times.log")"
+e put a b >/dev/null
+like "--warning-apply-duration" 'apply request took too long' "$(cat "$dir/times.log")"
+like "--warning-unary-request-duration" 'request stats' "$(cat "$dir/times.log")"
+watched=$(curl -sN --max-time 2 "$client/v3/watch" -d '{"create_request":{"key":"YQ==","progress_notify":true}}' | wc -l)
+like "--watch-progress-notify-interval" '^([3-9]|1[0-9])$' "$watched"
+{ e user add root:pw; e user grant-role root root; e auth enable; } >/dev/null 2>&1
+token=$(post auth/authenticate '{"name":"root","password":"pw"}' | sed 's/.*"token": *"\([^"]*\)".*/\1/')
+like "a fresh token" '"value":' "$(post kv/range '{"key":"YQ=="}' "$token")"
+sleep 4
+like "--auth-token-ttl: an old token" 'invalid auth token' "$(post kv/range '{"key":"YQ=="}' "$token")"
+stop TERM
+
+start gates --feature-gates SetMemberLocalAddr=true,PriorityRequest=true --raft-read-timeout 6s --raft-write-timeout 7s
+same "the server starts with all gates and time limits" OK "$(e put a b)"
+like "SetMemberLocalAddr finds only a loopback address" 'unable to set a member local address' "$(cat "$dir/gates.log")"
+stop TERM
+start locked --memory-mlock
+same "--memory-mlock: the server starts" OK "$(e put a b)"
+locked=$(sed -n 's/^VmLck:[[:space:]]*\([0-9]*\) kB/\1/p' "/proc/$pid/status")
+if grep -q 'the memory cannot be locked' "$dir/locked.log"; then locked="no permission"; fi
+like "--memory-mlock" '^([1-9][0-9]*|no permission)$' "$locked"
+stop TERM
+
+echo "-- TLS"
+# get FLAG…: the answer of a client that does not check the certificate.
+get() { curl -sk "$@" "$client/health"; }
+start modern --auto-tls --tls-min-version TLS1.3 --self-signed-cert-validity 3
+like "--tls-min-version: a new client" '"health":"true"' "$(get)"
+same "--tls-min-version: an old client" "" "$(get --tls-max 1.2)"
+ends=$(openssl s_client -connect "${client#https://}" </dev/null 2>/dev/null | openssl x509 -noout -enddate)
+like "--self-signed-cert-validity" " ($(date -d '3 years' +%Y)|$(date -d '3 years 2 days ago' +%Y)) " "$ends"
+stop TERM
+start old --auto-tls --tls-max-version TLS1.2 --cipher-suites TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256
+like "--cipher-suites: the same one" '"health":"true"' "$(get --ciphers ECDHE-ECDSA-AES128-GCM-SHA256)"
+same "--cipher-suites: another one" "" "$(get --ciphers ECDHE-ECDSA-AES256-GCM-SHA384)"
+same "--tls-max-version: a client that wants more" "" "$(get --tlsv1.3)"
+stop TERM
+
+echo "-- ports, files and members"
+logfile=$dir/elsewhere.log
+start shared --snapshot-count 5 --snapshot-catchup-entries 5 --socket-reuse-port --peer-auto-tls --log-outputs "stderr,$logfile" --listen-peer-urls "https://127.0.0.1:${port:=$(free_port)}" \
+    --initial-advertise-peer-urls "https://127.0.0.1:$port" --initial-cluster "shared=https://127.0.0.1:$port"
+like "--log-outputs with a file" 'ready to serve client requests' "$(cat "$logfile")"
+first=$pid first_client=$client
+start twin --socket-reuse-port --listen-client-urls "$first_client"
+like "--socket-reuse-port" 'ready to serve client requests' "$(cat "$dir/twin.log")"
+stop TERM
+client=$first_client
+for n in {1..20}; do e put kept yes >/dev/null; done
+sleep 6 # connected for as long as a change of members asks for
+other=$(free_port)
+like "member add" 'added to cluster' "$(e member add joined --peer-urls "https://127.0.0.1:$other" 2>&1)"
+join() {
+    start joined --peer-auto-tls --initial-cluster-state existing --listen-peer-urls "https://127.0.0.1:$other" \
+        --initial-advertise-peer-urls "https://127.0.0.1:$other" --initial-cluster "shared=https://127.0.0.1:$port,joined=https://127.0.0.1:$other"
+}
+join
+stop TERM
+like "log: skipped leadership transfer; local server is not leader" 'skipped leadership transfer; local server is not leader' "$(cat "$dir/joined.log")"
+join
+second=$pid pid=$first
+same "--initial-cluster-state existing, over --peer-auto-tls" "$(lines kept yes)" "$(e get kept)"
+voter=$client
+third=$(free_port)
+until_true 15 e member add pupil --learner --peer-urls "https://127.0.0.1:$third"
+start pupil --peer-auto-tls --initial-cluster-state existing --listen-peer-urls "https://127.0.0.1:$third" --initial-advertise-peer-urls "https://127.0.0.1:$third" \
+    --initial-cluster "shared=https://127.0.0.1:$port,joined=https://127.0.0.1:$other,pupil=https://127.0.0.1:$third"
+same "a learner serves local reads" "$(lines kept yes)" "$(e get kept --consistency=s)"
+like "a learner refuses other requests" 'rpc not supported for learner' "$(e put kept no 2>&1)"
+like "a learner is not ready" '\[-\]non_learner failed: not supported for learner' "$(curl -s "$client/readyz")"
+# has URL METRIC: the metric must be on the page soon.
+has() { checks=$((checks + 1)); until_true 15 eval "curl -s $1/metrics | grep '^$2[{_]'" || fail "$2" "on the page" "not there"; }
+for metric in success inflights_total total_duration_seconds; do has "$client" "etcd_network_snapshot_receive_$metric"; done
+learner=$client learner_pid=$pid client=$first_client
+pupil=$(e member list | sed -n 's/,.*pupil.*//p') first_id=$(e member list | sed -n 's/,.*shared.*//p')
+like "a promotion of nobody" 'member not found' "$(e member promote 1234 2>&1)"
+has "$first_client" etcd_server_learner_promote_failures
+like "the reason" '^etcd_server_learner_promote_failures\{Reason="membership: ID not found"\} 1$' "$(curl -s "$first_client/metrics" | grep '^etcd_server_learner_promote_failures')"
+until_true 15 e member promote "$pupil"
+like "log: promote member" "\"promoted-member-id\":\"$pupil\"" "$(grep 'promote member' "$dir/shared.log")"
+like "log: added member" "\"added-peer-id\":\"$pupil\".*\"added-peer-is-learner\":true" "$(grep 'added member' "$dir/shared.log")"
+# The leader stands still, so a write that another member has sent to it is lost. The member sends it to the next leader.
+until_true 15 eval "curl -s $learner/readyz | grep ok"
+client=$learner
+kill -STOP "$first"
+answer=$(post kv/put '{"key":"bG9zdA=="}')
+kill -CONT "$first"
+like "a write that was lost with its leader" '"revision"' "$answer"
+client=$voter
+until_true 15 e put kept yes
+until_true 15 e member remove "$pupil"
+until_true 10 grep 'removed member' "$dir/joined.log"
+like "log: removed member" "\"removed-remote-peer-id\":\"$pupil\"" "$(grep 'removed member' "$dir/joined.log")"
+pid=$learner_pid
+stop TERM
+client=$voter pid=$first
+for metric in success inflights_total total_duration_seconds; do has "$first_client" "etcd_network_snapshot_send_$metric"; done
+# The first member must lead again, because the rest of this part is about its stop.
+until_true 15 eval 'for client in "$voter" "$first_client"; do e move-leader "$first_id" && break; done; client=$voter; curl -s "$first_client/metrics" | grep "^etcd_server_is_leader 1"'
+for metric in active_peers peer_sent_bytes_total peer_received_bytes_total peer_round_trip_time_seconds; do has "$client" "etcd_network_$metric"; done
+stop TERM
+has "$client" etcd_network_disconnected_peers_total
+has "$client" etcd_network_peer_sent_failures_total
+for line in 'leadership transfer starting' 'leadership transfer finished'; do like "log: $line" "$line" "$(cat "$dir/shared.log")"; done
+like "log: the new leader" '"new-leader-member-id":"[0-9a-f]+","took":"' "$(grep 'leadership transfer finished' "$dir/shared.log")"
+pid=$second second=
+until_true 10 eval "curl -s $client/metrics | grep '^etcd_server_has_leader 0'"
+from=$SECONDS
+like "without a quorum, a write ends after 7 s" '"code":4,.*"message":"context deadline exceeded"' "$(post kv/put '{"key":"YQ=="}')"
+like "and not earlier" '^([6-9]|1[0-9])$' "$((SECONDS - from))"
+stop KILL
+
+# A cluster moves to TLS one member at a time.
+"$here/../../../scripts/certs" "$dir/certs" >/dev/null
+c=$dir/certs plain=http://127.0.0.1:$(free_port) secure=https://127.0.0.1:$(free_port)
+half() {
+    local name=$1 url=$2; shift 2
+    client=http://127.0.0.1:$(free_port)
+    "$server" --name "$name" --data-dir "$dir/$name.etcd" --listen-client-urls "$client" --advertise-client-urls "$client" --listen-peer-urls "$url" \
+        --initial-advertise-peer-urls "$url" --initial-cluster "plain=$plain,secure=$secure" \
+        --peer-cert-file "$c/server.crt" --peer-key-file "$c/server.key" --peer-trusted-ca-file "$c/ca.crt" "$@" >"$dir/$name.log" 2>&1 &
+}
+half plain "$plain"
+second=$!
+half secure "$secure"
+pid=$!
+until_true 30 served secure
+same "a member with http and one with https" OK "$(e put both yes)"
+stop KILL
+pid=$second second=
+stop KILL
+half plain "$plain" --force-new-cluster
+pid=$!
+until_true 30 e get both
+same "--force-new-cluster" OK "$(e put alone yes)"
+same "--force-new-cluster removes the others" 1 "$(e member list | wc -l)"
+stop KILL
+verdict

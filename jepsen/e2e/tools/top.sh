@@ -1,0 +1,101 @@
+#!/usr/bin/env bash
+# `mainstayctl top` in a real terminal, and the status page: with one member, three members, a dead member and an alarm.
+# Use: jepsen/e2e/tools/top.sh SERVER MAINSTAYCTL DIR     (SERVER is Mainstay or etcd)
+# With SCREENSHOTS=DIR, it saves the terminal at 80 and 160 columns, and pictures of the page from chromium, light and dark.
+set -uo pipefail
+server=$1 ctl=$(realpath "$2") top_dir=$3
+. "$(dirname "$0")/../../harness/harness.sh"
+. "$(dirname "$0")/members.sh"
+with_page=$(! is_mainstay || echo --enable-status-page)
+
+t() { LC_ALL=C.UTF-8 tmux -f /dev/null -L "top-$net" "$@"; }
+screen() { t capture-pane -p -t "w$1"; }
+open() { local w; for w in 80 160; do t new-session -d -s "w$w" -x $w -y 24 "'$ctl' --endpoints=$(url 1) top --interval=1s; echo exit \$?; stty -a; sleep 60"; done; }
+page() { curl -s "$(url 1 "$metrics_port")/status" "$@"; }
+
+# shows NAME REGEX-FOR-TOP REGEX-FOR-THE-PAGE
+shows() {
+    local width colours
+    for width in 80 160; do soon "$1, $width columns" "$2" screen $width; done
+    [ -z "$with_page" ] || soon "$1, the page" "$3" page
+    [ -n "${SCREENSHOTS:-}" ] || return 0
+    for width in 80 160; do t capture-pane -peN -t "w$width" >"$SCREENSHOTS/$1-$width.txt"; done
+    [ -z "$with_page" ] || for colours in dark:0 light:1; do
+        chromium --headless --disable-gpu --disable-quic --no-first-run --disable-background-networking --disable-component-update \
+            --disable-sync $([ "$(id -u)" != 0 ] || echo --no-sandbox) --user-data-dir="$dir/browser" --window-size=1200,800 \
+            --blink-settings=preferredColorScheme=${colours#*:} --screenshot="$SCREENSHOTS/$1-${colours%:*}.png" \
+            "$(url 1 "$metrics_port")/status" >/dev/null 2>&1
+    done
+}
+
+# One namespace gets the most writes, and another one the most bytes.
+writes() {
+    local i large
+    large=$(printf '%05000d' 0)
+    for i in {1..1000}; do
+        lines "" "put /registry/pods/wild/"{a,b,c,d}" $i" "put /registry/configmaps/large/m $large" "put /<b>/k v" "" "" | c txn
+        c get /registry/pods/wild/a
+        sleep 0.2
+    done >/dev/null 2>&1
+}
+
+one_member() {
+    cluster 1 $with_page --quota-backend-bytes 20000000
+    { c lease grant 600; c lease grant 600; } >/dev/null
+    writes &
+    open
+    shows one 'leader m1.*keys +6 +leases +2 .*HEALTHY.*m1 +leader.*pods/wild/' 'Healthy.*Keys</td><td>6<.*Leases</td><td>2<.*pods/wild/.*/&lt;b&gt;/'
+    t send-keys -t w80 s
+    soon "sorted by bytes" 'by bytes.*configmaps/large/.*pods/wild/' screen 80
+    soon "one view of one prefix" 'pods/wild/' c top --once --prefix=/registry/pods/
+    same "other prefixes are left out" 0 "$(grep -c configmaps <<<"$got")"
+    for _ in {1..100}; do head -c 1000000 /dev/zero | tr '\0' v | c put /blobs/b >/dev/null 2>&1 || break; done
+    shows alarm 'ALARM +NOSPACE at m1.*QUOTA' 'Alarm NOSPACE at m1'
+    t resize-window -t w80 -x 5 -y 3; sleep 0.5; t resize-window -t w80 -x 80 -y 24
+    t send-keys -t w80 q
+    soon "q ends it, and the terminal is as before" 'exit 0.* icanon.* echo ' screen 80
+    t kill-server
+}
+
+three_members() {
+    cluster 3 $with_page
+    writes &
+    open
+    shows three 'members +3/3.*HEALTHY.*m1 .*m2 .*m3 .*pods/wild/' 'Healthy.*m2.*connected for.*m3.*connected for.*pods/wild/'
+    crash 3
+    shows dead 'leader m[12].*members +2/3.*DOWN +m3: .*pods/wild/' 'm3 is not connected'
+    crash 2
+    shows leaderless 'leader none.*NO LEADER' 'has no leader'
+    crash 1
+    soon "nobody responds" 'DOWN +m1' screen 80
+    member 1; member 2; member 3
+    soon "all are back" 'members +3/3.*HEALTHY.*pods/wild/' screen 80
+    t send-keys -t w80 C-c
+    soon "Ctrl-C ends it" 'exit 0' screen 80
+    t kill-server
+}
+
+guarded_page() {
+    [ -n "$with_page" ] || return 0
+    use_tls
+    cluster 1 "${tls[@]}" --bcrypt-cost 4
+    local name trusted=(--cacert "$dir/ca.crt" --cert "$dir/client.crt" --key "$dir/client.key")
+    same "no page without the flag" "404 page not found" "$(page "${trusted[@]}")"
+    crash 1; member 1 --enable-status-page; serves 1
+    writes &
+    soon "the page over TLS" 'pods/wild/' page "${trusted[@]}"
+    like "the root leads to the page" '<h1>Mainstay' "$(curl -sL "${trusted[@]}" "$(url 1 "$metrics_port")/")"
+    same "no page without a certificate" "" "$(page --cacert "$dir/ca.crt")"
+    same "the page is read-only" 405 "$(page "${trusted[@]}" -X POST -w '%{http_code}')"
+    soon "top over TLS" 'HEALTHY' c top --metrics-endpoints="$(url 1 "$metrics_port")"
+    got=$(curl -s "${trusted[@]}" "$(url 1)/metrics")
+    for name in mainstay_version mainstay_leases mainstay_election_timeout_seconds mainstay_disk_wait_seconds mainstay_time_seconds \
+        mainstay_backup_last_timestamp_seconds mainstay_certificate_not_before_seconds mainstay_certificate_not_after_seconds; do
+        like "the metric $name" $'\n'"$name[ {]" "$got"
+    done
+    { c user add root:x; c role add root; c user grant-role root root; c auth enable; } >/dev/null
+    soon "with authentication, the page has no keys" 'prefixes are hidden' page "${trusted[@]}"
+    same "none at all" 0 "$(grep -c registry <<<"$got")"
+}
+
+cases one_member three_members guarded_page
