@@ -35,10 +35,10 @@ atexit.register(_clean)
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))
 
 
-def check(promise, holds, figures=""):
+def check(promise, holds, details=""):
     """Prints whether a promise holds. `end` exits with 1 if one does not."""
     global broken
-    print(("ok: " if holds else "FAILED: ") + promise, figures, flush=True)
+    print(("ok: " if holds else "FAILED: ") + promise, details, flush=True)
     broken |= not holds
 
 
@@ -56,8 +56,8 @@ def port():
                 return found
 
 
-def text(value):
-    """Encodes a text or bytes for a JSON field of the type bytes."""
+def b64(value):
+    """Encodes a string or bytes for a JSON field of the type bytes."""
     return base64.b64encode(value.encode() if isinstance(value, str) else value).decode()
 
 
@@ -76,7 +76,7 @@ class Member:
         _processes.append(self.process)
         for _ in range(200):
             try:
-                self.post("kv/range", {"key": text("a")}, timeout=1)
+                self.post("kv/range", {"key": b64("a")}, timeout=1)
                 return
             except OSError as error:
                 # A member that requires passwords serves, too.
@@ -90,19 +90,19 @@ class Member:
         return urllib.request.urlopen(request, timeout=timeout, context=self.tls)
 
     def post(self, path, body, token="", timeout=30):
-        """Returns the answer to a request. Errors are OSErrors."""
+        """Returns the response to a request. Errors are OSErrors."""
         return json.load(self.open(path, body, token, timeout))
 
     def put(self, key, value="", token="", timeout=30):
-        return self.post("kv/put", {"key": text(key), "value": text(value)}, token, timeout)
+        return self.post("kv/put", {"key": b64(key), "value": b64(value)}, token, timeout)
 
     def timed(self, *request):
         """Returns how long a request took, and its error, which is empty if it succeeded."""
         began, error = time.time(), ""
         try:
             self.post(*request)
-        except urllib.error.HTTPError as refusal:
-            error = refusal.read().decode().strip()
+        except urllib.error.HTTPError as rejection:
+            error = rejection.read().decode().strip()
         except OSError as failure:
             error = str(failure)
         return time.time() - began, error
@@ -114,14 +114,14 @@ class Member:
         for name, (password, prefix) in users.items():
             self.post("auth/role/add", {"name": name})
             after = prefix[:-1] + chr(ord(prefix[-1]) + 1)
-            permission = {"permType": "READWRITE", "key": text(prefix), "range_end": text(after)}
+            permission = {"permType": "READWRITE", "key": b64(prefix), "range_end": b64(after)}
             self.post("auth/role/grant", {"name": name, "perm": permission})
             account = {"password": password} if password else {"options": {"no_password": True}}
             self.post("auth/user/add", {"name": name, **account})
             self.post("auth/user/grant", {"user": name, "role": name})
         self.post("auth/enable", {})
 
-    def login(self, name, password):
+    def authenticate(self, name, password):
         return self.post("auth/authenticate", {"name": name, "password": password})["token"]
 
     def resident_mb(self):

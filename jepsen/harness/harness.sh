@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Functions for the shell scripts here: compare and count answers, start a server, find a port. The scripts source
+# Functions for the shell scripts here: compare and count responses, start a server, find a port. The scripts source
 # this file.
 
 checks=0 failures=0 passes_over=0
@@ -13,7 +13,7 @@ skip() { passes_over=$((passes_over + 1)); printf '!!! SKIPPED: %s because %s\n'
 lines() { printf '%s\n' "$@"; }
 # The last line of a script, and its exit code.
 verdict() {
-    printf '%s of %s answers as expected' $((checks - failures)) "$checks"
+    printf '%s of %s responses as expected' $((checks - failures)) "$checks"
     [ "$passes_over" = 0 ] || printf ', %s passed over' "$passes_over"
     printf '%s\n' "${1:+ ($1)}"
     [ "$failures" = 0 ]
@@ -65,12 +65,12 @@ served() { grep -q 'ready to serve client requests' "$dir/$1.log" || ! kill -0 "
 # ended: waits for the server's end; $code is its exit code (128 + N if a signal N ended it).
 ended() { wait "$pid"; code=$?; pid=; }
 stop() { kill -"${1:-TERM}" "$pid"; ended; } 2>/dev/null
-# refuses WHAT CODE REGEX FLAG…: the server must end by itself, with this exit code and a matching message.
-refuses() {
+# rejects WHAT CODE REGEX FLAG…: the server must end by itself, with this exit code and a matching message.
+rejects() {
     local what=$1 expected=$2 regex=$3; shift 3
-    start refused "$@"
-    if kill -0 "$pid" 2>/dev/null; then fail "$what" "a refusal" "a running server"; stop KILL; return; fi
+    start rejected "$@"
+    if kill -0 "$pid" 2>/dev/null; then fail "$what" "a rejection" "a running server"; stop KILL; return; fi
     ended
     same "$what: exit code" "$expected" "$code"
-    like "$what" "$regex" "$(cat "$dir/refused.log")"
+    like "$what" "$regex" "$(cat "$dir/rejected.log")"
 }

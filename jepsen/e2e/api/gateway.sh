@@ -9,7 +9,7 @@ mkdir -p "$dir"
 trap '[ -z "$pid" ] || kill -KILL "$pid"; wait' EXIT
 
 # Each line has the path below /v3/ and the body. A stream also has the number of lines to read, after a colon.
-# `! REASON` in the next line: etcd 3.4 answers otherwise, and the JSON is not compared.
+# `! REASON` in the next line: etcd 3.4 responds otherwise, and the JSON is not compared.
 requests='kv/put {"key":"YQ==","value":"Yg=="}
 kv/put {"key":"YQ==","value":"Yw==","prev_kv":true}
 kv/range {"key":"YQ=="}
@@ -72,11 +72,11 @@ maintenance/hashkv {}
 auth/status {}
 ! 3.4 has no such path
 kv/nothing {}
-! 3.4 answers a text
+! 3.4 responds in plain text
 kv/put {"key":"YQ
-! the text of the parser is another one
+! the message of the parser is another one
 kv/put {"key":7}
-! the text of the parser is another one
+! the message of the parser is another one
 kv/put {"key":"-_8","value":"+/8"}
 ! 3.4 reads bytes only with padding and in the standard alphabet'
 
@@ -99,7 +99,7 @@ normal() {
     local ids='walk(if type == "object" then del(.cluster_id, .member_id, .raft_term) else . end)'
     local names='walk(if type == "object" then del(.ID?, .name?, .peerURLs?, .clientURLs?) else . end)'
     [ "$2" = cluster/member/list ] || names=.
-    # The answers about alarms have a header since etcd 3.5.
+    # The responses about alarms have a header since etcd 3.5.
     [ "$2" != maintenance/alarm ] || names='del(.header?)'
     jq -ScR "fromjson? // . | $ids | $names | if type == \"object\" and (.error | type) == \"string\" then del(.error) else . end" "$1" |
         sed 's/^412$/400/; s/^"412"$/"400"/; /^""$/d'
@@ -107,14 +107,14 @@ normal() {
 
 start ours
 ask ours
-# post PATH: the first bytes of an answer that no two servers have in common.
+# post PATH: the first bytes of a response that no two servers have in common.
 post() { curl -sN --max-time 5 "$client/v3/$1" -d '{}' | head -c 1000 | tr -d '\0'; }
 like "maintenance/status" '"version":"3\.7\.' "$(post maintenance/status)"
 like "maintenance/hashkv" '"hash":[0-9]+' "$(post maintenance/hashkv)"
 like "maintenance/snapshot" '^\{"result":\{.*"blob":"' "$(post maintenance/snapshot)"
 like "auth/status" '"authRevision":"[0-9]+"' "$(post auth/status)"
 stop TERM
-# Without a reference, these answers must be right.
+# Without a reference, these responses must be right.
 same "a key that was written" '"Yw=="' "$(head -n 1 "$dir/ours/3" | jq '.kvs[0].value')"
 like "an unknown path" '"code":5' "$(cat "$dir/ours/"*)"
 

@@ -70,7 +70,7 @@ use_it() {
     post maintenance/hash '{}' >/dev/null
     post maintenance/alarm '{"action":"ACTIVATE","memberID":"1","alarm":"NOSPACE"}' >/dev/null
 }
-# invalid PATH: begins a stream with a message of one byte that is no valid request. Prints the status of the answer.
+# invalid PATH: begins a stream with a message of one byte that is no valid request. Prints the status of the response.
 invalid() {
     printf '\0\0\0\0\1\377' | curl -sD- --max-time 3 --http2-prior-knowledge -H 'content-type: application/grpc' -H 'te: trailers' \
         --data-binary @- "$client/etcdserverpb.$1" | tr -d '\r' | sed -n 's/^grpc-status: //p'

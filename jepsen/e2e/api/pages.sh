@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the HTTP pages that probes and scripts read, and the log lines that tools wait for. The expected texts are those of
+# Tests the HTTP pages that probes and scripts read, and the log lines that tools wait for. The expected strings are those of
 # etcd 3.7, so the script also passes with an etcd as SERVER. Use: pages.sh SERVER DIR [ETCDCTL]
 set -uo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -8,7 +8,7 @@ server=$(realpath "${1:?use: pages.sh SERVER DIR [ETCDCTL]}") dir=$(realpath -m 
 mkdir -p "$dir"
 trap 'kill -KILL $pid 2>/dev/null; wait' EXIT
 e() { "$ctl" --command-timeout 5s --endpoints "$client" "$@"; }
-# page PATH FLAG…: the status and the text of a page.
+# page PATH FLAG…: the status and the body of a page.
 page() { curl -s -w ' %{http_code}' "${@:2}" "$client$1" | tr '\n\0' '  '; }
 
 soft=$(ulimit -Sn)
@@ -101,5 +101,5 @@ e put a b >/dev/null; e compaction 2 >/dev/null
 until_true 10 grep 'storing new hash' "$dir/debugging.log"
 like "log: storing new hash" 'storing new hash' "$(cat "$dir/debugging.log")"
 stop TERM
-refuses "log: failed to verify flags" 1 'failed to verify flags' --heartbeat-interval 0
+rejects "log: failed to verify flags" 1 'failed to verify flags' --heartbeat-interval 0
 verdict

@@ -1,9 +1,9 @@
-"""Sends the requests of a file to one server, and compares the answers with those of another one.
+"""Sends the requests of a file to one server, and compares the responses with those of another one.
 
-Use: responses.py ask REQUESTS CLIENT-URL PEER-URL         prints the answers as JSON, one line for each request
+Use: responses.py ask REQUESTS CLIENT-URL PEER-URL         prints the responses as JSON, one line for each request
      responses.py compare KNOWN VERSION OURS THEIRS        compares two such files; KNOWN lists the expected differences
 
-The top of `responses.requests` explains its lines. An answer is stored as a table from the place (`status`, `header allow`,
+The top of `responses.requests` explains its lines. A response is stored as a table from the place (`status`, `header allow`,
 `body .message`) to the value. Ids, tokens, ports and sizes have no equal on another server, so only their presence counts.
 """
 
@@ -14,7 +14,7 @@ import re
 import sys
 from urllib.parse import urlsplit
 
-# These differ between any two servers, or between two answers of one server.
+# These differ between any two servers, or between two responses of one server.
 BLANK = {"member_id", "cluster_id", "raft_term", "ID", "leader", "token", "raftIndex", "raftAppliedIndex", "raftTerm",
          "dbSize", "dbSizeInUse", "dbSizeQuota", "hash", "id", "Now", "name", "cmdline", "memstats"}
 IGNORED_HEADERS = {"date", "content-length", "transfer-encoding", "connection"}
@@ -36,7 +36,7 @@ def flat(value, place, out):
 
 
 def plain(text):
-    """A text without ports and ids. The JSON library of etcd varies the kind and the number of blanks."""
+    """A string without ports and ids. The JSON library of etcd varies the kind and the number of blanks."""
     text = re.sub(r"(127\.0\.0\.1|localhost):\d+", r"\1:PORT", text)
     return re.sub(r"[ \u00a0]+", " ", re.sub(r"\b[0-9a-f]{12,16}\b|\b\d{12,}\b", "ID", text)).rstrip(" ")
 
@@ -75,28 +75,28 @@ class Server:
             return {"status": "the connection was closed"}
         finally:
             connection.close()
-        answer = {"status": reply.status}
+        response = {"status": reply.status}
         for name, value in reply.getheaders():
             if name.lower() not in IGNORED_HEADERS:
                 key = f"header {name.lower()}"
-                answer[key] = f"{answer[key]}, {plain(value)}" if key in answer else plain(value)
+                response[key] = f"{response[key]}, {plain(value)}" if key in response else plain(value)
         text = raw.decode(errors="replace")
         if reply.status == 301:
             # Programs of older releases of Go redirect with this status.
-            answer["status"], text = 307, text.replace("Moved Permanently", "Temporary Redirect")
+            response["status"], text = 307, text.replace("Moved Permanently", "Temporary Redirect")
         try:
             values = [json.loads(part) for part in text.splitlines()] if lines else [json.loads(text)]
         except ValueError:
             # The checks of a probe come in any order.
             text = "".join(sorted(text.splitlines(keepends=True))) if "[+]" in text else text
-            answer["body"] = "…" if path.startswith("/metrics") else plain(text)
-            return answer
+            response["body"] = "…" if path.startswith("/metrics") else plain(text)
+            return response
         for number, value in enumerate(values):
             self.remember(value, body)
             leaves = {}
             flat(value, "", leaves)
-            answer.update({f"body{number or ''} {place}": leaf for place, leaf in leaves.items()})
-        return answer
+            response.update({f"body{number or ''} {place}": leaf for place, leaf in leaves.items()})
+        return response
 
     def remember(self, value, body):
         if not isinstance(value, dict):
@@ -142,7 +142,7 @@ def compare(known, version, ours, theirs):
     for request, difference, reason, used in rows:
         if not used:
             bad += 1
-            print(f"FAILED: no answer differs as responses.known says: {request.pattern} {difference.pattern} ({reason})")
+            print(f"FAILED: no response differs as responses.known says: {request.pattern} {difference.pattern} ({reason})")
     print(f"{len(pairs)} requests, {bad} unexpected differences from etcd {version}, {sum(row[3] for row in rows)} known ones")
     return bad == 0 and bool(pairs)
 

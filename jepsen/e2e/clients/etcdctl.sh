@@ -7,9 +7,9 @@ endpoint=${1:?use: etcdctl.sh ENDPOINT [ETCDCTL]}
 ctl=("${2:-etcdctl}" --endpoints "$endpoint")
 
 e() { "${ctl[@]}" "$@"; }
-refused() { # WHAT REGEX command…: exits non-zero and says so
+rejected() { # WHAT REGEX command…: exits non-zero and says so
     local what=$1 regex=$2 out; shift 2
-    if out=$(e "$@" 2>&1); then fail "$what" "a refusal" "$out"; else like "$what" "$regex" "$out"; fi
+    if out=$(e "$@" 2>&1); then fail "$what" "a rejection" "$out"; else like "$what" "$regex" "$out"; fi
 }
 b64() { printf %s "$1" | base64 -w0; }
 revision() { e get / -w json | grep -o '"revision":[0-9]*' | cut -d: -f2; }
@@ -35,10 +35,10 @@ if "${ctl[0]}" get --help | grep -q count-only; then
 fi
 like "get -w json" "^\{\"header\":\{\"cluster_id\":[0-9]+,\"member_id\":[0-9]+,\"revision\":$((first + 4)),\"raft_term\":[0-9]+\},\"kvs\":\[\{\"key\":\"$(b64 $p/a)\",\"create_revision\":$first,\"mod_revision\":$((first + 1)),\"version\":2,\"value\":\"$(b64 2)\"\}\],\"count\":1\}$" \
     "$(e get $p/a -w json)"
-refused "get of a future revision" "required revision is a future revision" get $p/a --rev 999999999
-refused "put without a key" "key is not provided" put "" x
-refused "put --ignore-value on nothing" "key not found" put $p/none --ignore-value
-refused "put with an unknown lease" "requested lease not found" put $p/a 1 --lease=1234567
+rejected "get of a future revision" "required revision is a future revision" get $p/a --rev 999999999
+rejected "put without a key" "key is not provided" put "" x
+rejected "put --ignore-value on nothing" "key not found" put $p/none --ignore-value
+rejected "put with an unknown lease" "requested lease not found" put $p/a 1 --lease=1234567
 
 same "del" 1 "$(e del $p/d)"
 same "del of nothing" 0 "$(e del $p/d)"
@@ -59,7 +59,7 @@ del $p/t
 
 get $p/t
 ")"
-refused "txn with a key twice" "duplicate key given in txn request" txn <<<"
+rejected "txn with a key twice" "duplicate key given in txn request" txn <<<"
 
 put $p/t 2
 put $p/t 3
@@ -98,12 +98,12 @@ like "lease list" "$lease" "$(e lease list)"
 same "lease revoke" "lease $lease revoked" "$(e lease revoke "$lease")"
 same "leased keys go with the lease" "" "$(e get $p/leased)"
 same "lease timetolive of none" "lease $lease already expired" "$(e lease timetolive "$lease")"
-refused "lease revoke of none" "requested lease not found" lease revoke "$lease"
+rejected "lease revoke of none" "requested lease not found" lease revoke "$lease"
 
 at=$(revision)
 same "compaction" "compacted revision $at" "$(e compaction "$at")"
-refused "compaction again" "required revision has been compacted" compaction "$at"
-refused "get below the compaction" "required revision has been compacted" get $p/t --rev "$((at - 1))"
+rejected "compaction again" "required revision has been compacted" compaction "$at"
+rejected "get below the compaction" "required revision has been compacted" get $p/t --rev "$((at - 1))"
 e put $p/t 4 >/dev/null
 same "physical compaction" "compacted revision $((at + 1))" "$(e compaction --physical $((at + 1)))"
 
@@ -122,16 +122,16 @@ if "${ctl[0]}" downgrade --help 2>/dev/null | grep -q validate; then
     status() { e endpoint status -w json | grep -o '"downgradeInfo":.*'; }
     cluster() { curl -sf "$endpoint/version" | grep -o '"etcdcluster":"[0-9.]*"'; }
     same "downgrade validate" "Downgrade validate success, cluster version 3.7" "$(e downgrade validate 3.6)"
-    refused "downgrade by two versions" "invalid downgrade target version" downgrade enable 3.5
-    refused "downgrade to the same version" "invalid downgrade target version" downgrade enable 3.7
-    refused "downgrade to a word" "wrong downgrade target version format" downgrade enable v3.6
+    rejected "downgrade by two versions" "invalid downgrade target version" downgrade enable 3.5
+    rejected "downgrade to the same version" "invalid downgrade target version" downgrade enable 3.7
+    rejected "downgrade to a word" "wrong downgrade target version format" downgrade enable v3.6
     same "downgrade cancel without one" "Downgrade cancel success, cluster version 3.7" "$(e downgrade cancel)"
     same "downgrade enable" "Downgrade enable success, cluster version 3.7" "$(e downgrade enable 3.6.0)"
     is_version() { [ "$(cluster)" = "\"etcdcluster\":\"$1\"" ]; }
     until_true 20 is_version 3.6.0
     same "the cluster's version during a downgrade" '"etcdcluster":"3.6.0"' "$(cluster)"
     like "the status during a downgrade" '"enabled":true,"targetVersion":"3.6.0"' "$(status)"
-    refused "downgrade enable again" "cluster has a downgrade job in progress" downgrade enable 3.5
+    rejected "downgrade enable again" "cluster has a downgrade job in progress" downgrade enable 3.5
     same "downgrade cancel" "Downgrade cancel success, cluster version 3.6" "$(e downgrade cancel)"
     until_true 20 is_version 3.7.0
     same "the cluster's version after a downgrade" '"etcdcluster":"3.7.0"' "$(cluster)"

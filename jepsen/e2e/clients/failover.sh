@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # A client's program beside three members with TLS and authentication. Use: failover.sh SERVER DIR ETCDCTL PROGRAM [ARGUMENT]…
 #
-# The program must sign in, start a watch, keep a lease alive and write, while `$KILL_ALL` kills each member and starts it
+# The program must authenticate, start a watch, keep a lease alive and write, while `$KILL_ALL` kills each member and starts it
 # again, the leader first. So the watch and the lease must change to another member, whichever one they used.
 # Its environment: ENDPOINTS, CA, CERT, KEY; APP_USER and APP_PASSWORD, who may only use keys with the prefix `app/`; KILL_ALL.
 set -uo pipefail
@@ -32,13 +32,13 @@ trap 'kill -KILL $(cat "$dir"/m?.pid) 2>/dev/null; wait 2>/dev/null' EXIT
 "$here/../../../scripts/certs" "$dir/certs" >/dev/null
 (
     cd "$dir/certs" || exit 1
-    # The JSON gateway refuses certificates with a common name while authentication is on. Java reads only keys of the form PKCS 8.
+    # The JSON gateway rejects certificates with a common name while authentication is on. Java reads only keys of the form PKCS 8.
     openssl req -new -key client.key -subj "/O=operators" -out app.csr 2>/dev/null
     # An extension makes it a certificate of version 3, and rustls takes no older ones.
     echo "extendedKeyUsage=clientAuth" >app.ext
     openssl x509 -req -in app.csr -CA ca.crt -CAkey ca.key -CAcreateserial -days 365 -extfile app.ext -out app.crt 2>/dev/null
     openssl pkcs8 -topk8 -nocrypt -in client.key -out app.key
-    # A member forgets its simple tokens when it stops, and not every client signs in again. Signed tokens stay valid.
+    # A member forgets its simple tokens when it stops, and not every client authenticates again. Signed tokens stay valid.
     openssl ecparam -name prime256v1 -genkey -noout -out token.key
     openssl ec -in token.key -pubout -out token.pub 2>/dev/null
 )

@@ -15,16 +15,16 @@ from urllib.parse import urlparse
 OPS = 1000  # the server needs --max-txn-ops=1000
 
 
-def text(value):
+def b64(value):
     return b64encode(value.encode()).decode()
 
 
 def key(number):
-    return text(f"k/{number:08}")
+    return b64(f"k/{number:08}")
 
 
 def put(number, word):
-    return {"request_put": {"key": key(number), "value": text(f"{word} value of key {number}: {'x' * 40}")}}
+    return {"request_put": {"key": key(number), "value": b64(f"{word} value of key {number}: {'x' * 40}")}}
 
 
 def delete(number):
@@ -37,10 +37,10 @@ class Store:
 
     def ask(self, path, request):
         self.connection.request("POST", path, json.dumps(request), {"Content-Type": "application/json"})
-        answer = self.connection.getresponse()
-        body = answer.read()
-        if answer.status != 200:
-            sys.exit(f"{path}: {answer.status} {body[:300]!r}")
+        response = self.connection.getresponse()
+        body = response.read()
+        if response.status != 200:
+            sys.exit(f"{path}: {response.status} {body[:300]!r}")
         return json.loads(body)
 
     def write(self, operations):

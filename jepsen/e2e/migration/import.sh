@@ -21,7 +21,7 @@ run() {
     pid=$!
 }
 serves() { "$ctl" get x "$@" >/dev/null 2>&1; }
-wait_until_it_serves() { until_true 30 serves "$@" || { fail "the server serves" "an answer" "$(tail -5 "$dir/log")"; exit 1; }; }
+wait_until_it_serves() { until_true 30 serves "$@" || { fail "the server serves" "a response" "$(tail -5 "$dir/log")"; exit 1; }; }
 halt() { kill -"${1:-TERM}" "$pid"; wait "$pid"; pid=; } 2>/dev/null
 import() { "$utl" import --data-dir "$dir/data" "$@" 2>&1; }
 fresh() { rm -rf "$dir/data" "$dir/wal"; : >"$dir/log"; }
@@ -51,21 +51,21 @@ old=30
 "$ctl" auth enable >/dev/null
 root=(--user root:secret)
 before=$(facts "${root[@]}")
-like "a running etcd is refused" 'stop etcd first' "$(import)"
+like "a running etcd is rejected" 'stop etcd first' "$(import)"
 halt
 (cd "$dir/data" && find . -type f -exec sha256sum {} + | sort) >"$dir/sums"
-like "Mainstay refuses the directory, and names the import" 'mainstayutl import' "$(timeout 10 "$ours" --data-dir "$dir/data" 2>&1)"
+like "Mainstay rejects the directory, and names the import" 'mainstayutl import' "$(timeout 10 "$ours" --data-dir "$dir/data" 2>&1)"
 same "and changes nothing" "$(cat "$dir/sums")" "$(cd "$dir/data" && find . -type f -exec sha256sum {} + | sort)"
 like "the import" 'belongs to Mainstay now' "$(import)"
 like "a second import has nothing to do" 'belongs to Mainstay now' "$(import)"
 for flag in --force-new-cluster=false --force-new-cluster; do
     run "$etcd" "$flag"; ( sleep 15; kill "$pid" ) 2>/dev/null & guard=$!
     wait "$pid"; code=$?; pid=; kill "$guard" 2>/dev/null
-    like "etcd $flag refuses" '^(1|2)$' "$code"
+    like "etcd $flag rejects" '^(1|2)$' "$code"
 done
 run "$ours"; wait_until_it_serves "${root[@]}"
 same "everything is there" "$before" "$(facts "${root[@]}")"
-like "a user without the right is refused" 'permission denied' "$("$ctl" --user anna:pw put key/1 x 2>&1)"
+like "a user without the right is rejected" 'permission denied' "$("$ctl" --user anna:pw put key/1 x 2>&1)"
 like "and reads with it" 'value' "$("$ctl" --user anna:pw get key/1 2>&1)"
 revision=$("$ctl" "${root[@]}" get x -w json | sed 's/.*"revision":\([0-9]*\).*/\1/')
 "$ctl" "${root[@]}" put new x >/dev/null
@@ -81,13 +81,13 @@ run "$ours"; wait_until_it_serves "${root[@]}"; halt
 like "it is put back when etcd's files are gone" '\.wal' "$(ls "$dir/data/member/wal")"
 run "$etcd"; ( sleep 15; kill "$pid" ) 2>/dev/null & guard=$!
 wait "$pid"; code=$?; pid=; kill "$guard" 2>/dev/null
-like "etcd refuses it alone" '^(1|2)$' "$code"
+like "etcd rejects it alone" '^(1|2)$' "$code"
 rm -rf "$dir/data/member/wal"/* "$dir/data/member/snap"
 run "$etcd"; sleep 4; halt KILL
 if ls "$dir/data/member/wal"/*.wal >/dev/null 2>&1; then
     run "$ours"; ( sleep 15; kill "$pid" ) 2>/dev/null & guard=$!
     wait "$pid"; pid=; kill "$guard" 2>/dev/null
-    like "Mainstay refuses after etcd has run" 'files of etcd have changed' "$(tail -3 "$dir/log")"
+    like "Mainstay rejects after etcd has run" 'files of etcd have changed' "$(tail -3 "$dir/log")"
 else skip "the start after etcd has run" "etcd did not start without its log"; fi
 
 echo "== a killed etcd, with --wal-dir"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Replaces the members of a running etcd cluster as an operator does: asks `mainstayctl replace-etcd` before each step, and does
-# what it says. Also tries what must be refused: steps that could cost the majority, and a member of Mainstay with an
+# what it says. Also tries what must be rejected: steps that could cost the majority, and a member of Mainstay with an
 # empty directory beside members of etcd.
 # Use: jepsen/e2e/migration/replace_etcd.sh ETCD ETCDCTL [SERVER]     (default: target/debug/mainstay, with both tools beside it)
 set -uo pipefail
@@ -30,9 +30,9 @@ run() {
 }
 halt() { kill "${pid[$1]}"; wait "${pid[$1]}"; unset "pid[$1]"; } 2>/dev/null
 serves() { ETCDCTL_ENDPOINTS=$(url "$1") "$ctl" get x >/dev/null 2>&1; }
-# refuses WHAT REGEX MEMBER: the member must end by itself within 20 seconds, and its last lines must match.
-refuses() {
-    if until_true 20 ended "$3"; then like "$1" "$2" "$(tail -3 "$dir/$3.log")"; else fail "$1" "a refusal" "a running member"; fi
+# rejects WHAT REGEX MEMBER: the member must end by itself within 20 seconds, and its last lines must match.
+rejects() {
+    if until_true 20 ended "$3"; then like "$1" "$2" "$(tail -3 "$dir/$3.log")"; else fail "$1" "a rejection" "a running member"; fi
     halt "$3"
 }
 ended() { ! kill -0 "${pid[$1]}"; }
@@ -42,7 +42,7 @@ says() { [[ $(next) == *"$1"* ]]; }
 
 echo "== before"
 for m in m1 m2 m3; do run "$etcd" $m "$dir/$m"; done
-for m in m1 m2 m3; do until_true 30 serves $m || { fail "etcd serves" "an answer" "$(tail -3 "$dir/$m.log")"; exit 1; }; done
+for m in m1 m2 m3; do until_true 30 serves $m || { fail "etcd serves" "a response" "$(tail -3 "$dir/$m.log")"; exit 1; }; done
 for i in {1..50}; do "$ctl" put "key/$i" "$i"; done >/dev/null
 until_true 10 says "0 of 3 members run Mainstay"
 first=$(next)
@@ -54,16 +54,16 @@ like "the leader comes last" "$(lines m1 m2 m3 | grep -v "$leader" | paste -sd '
 
 version=$(curl -s "$(url m1)/version" | sed 's/.*"etcdcluster":"\([0-9.]*\)".*/\1/')
 
-echo "== what must be refused"
+echo "== what must be rejected"
 halt m3
 like "a step while a member is down" 'm3 does not answer' "$(next)"
 like "unless the operator knows that it runs Mainstay" 'Replace m[12] next' "$(next --replaced=m3)"
 run "$ours" m3 "$dir/empty"
-refuses "an empty directory beside etcd" 'has already been bootstrapped' m3
+rejects "an empty directory beside etcd" 'has already been bootstrapped' m3
 run "$ours" m3 "$dir/empty" --initial-cluster-state existing
-refuses "also as a member that joins" 'has already been bootstrapped' m3
+rejects "also as a member that joins" 'has already been bootstrapped' m3
 run "$ours" m3 "$dir/empty" --initial-cluster-token another
-refuses "also with another token" 'which runs already' m3
+rejects "also with another token" 'which runs already' m3
 run "$etcd" m3 "$dir/m3"; until_true 30 serves m3
 
 echo "== the replacement"
@@ -75,7 +75,7 @@ for step in 1 2 3; do
     run "$ours" "$m" "$dir/$m"
     if [ $step = 1 ]; then like "a replaced member waits" '1 of 3 members run Mainstay' "$(sleep 3; next)"
     elif until_true 6 serves "$m"; then checks=$((checks + 1))
-    else checks=$((checks + 1)); fail "$m serves soon" "an answer within 6 seconds" "$(tail -3 "$dir/$m.log")"; fi
+    else checks=$((checks + 1)); fail "$m serves soon" "a response within 6 seconds" "$(tail -3 "$dir/$m.log")"; fi
 done
 until_true 60 says "The replacement is complete" || fail "the end" "The replacement is complete" "$(next)"
 same "all keys are there" 50 "$("$ctl" get key/ --prefix --keys-only | grep -c key/)"
@@ -83,5 +83,5 @@ same "equal hashes" 1 "$("$ctl" endpoint hashkv | cut -d, -f2 | sort -u | wc -l)
 like "the cluster keeps its version, so that etcd can restore a backup" "\"etcdcluster\":\"$version" "$(curl -s "$(url m1)/version")"
 halt m3
 run "$ours" m3 "$dir/empty"
-refuses "an empty directory beside Mainstay" 'has already been bootstrapped' m3
+rejects "an empty directory beside Mainstay" 'has already been bootstrapped' m3
 verdict "$("$etcd" --version | head -1)"

@@ -19,16 +19,16 @@ client=http://127.0.0.1:$(free_port) peer=http://127.0.0.1:$(free_port)
 member=(--name m1 --initial-cluster "m1=$peer" --initial-advertise-peer-urls "$peer")
 rows=()
 
-# serve BINARY DIRECTORY FLAG…: starts a server and waits until it answers. $started is the time until then, in seconds.
+# serve BINARY DIRECTORY FLAG…: starts a server and waits until it responds. $started is the time until then, in seconds.
 serve() {
     local binary=$1 data=$2 begun=$EPOCHREALTIME; shift 2
     "$binary" "${member[@]}" --data-dir "$data" --listen-client-urls "$client" --advertise-client-urls "$client" --listen-peer-urls "$peer" \
         --quota-backend-bytes 8589934592 --log-level warn "$@" >>"$dir/log" 2>&1 &
     pid=$!
-    until_true 120 answers || { fail "a server on $data" "an answer" "$(tail -5 "$dir/log")"; exit 1; }
+    until_true 120 responses || { fail "a server on $data" "a response" "$(tail -5 "$dir/log")"; exit 1; }
     started=$(awk "BEGIN { printf \"%.1f\", $EPOCHREALTIME - $begun }")
 }
-# used: what a server needed until it answered, in the columns of `measure`.
+# used: what a server needed until it responded, in the columns of `measure`.
 used() {
     local cpu peak
     cpu=$(awk -v ticks="$(getconf CLK_TCK)" '{ sub(/.*\) /, ""); printf "%.1f", ($12 + $13) / ticks }' "/proc/$pid/stat")
@@ -36,12 +36,12 @@ used() {
     echo "$started | $cpu | $peak"
 }
 has_version() { curl -s "$client/version" | grep -q "\"storage\":\"$1"; }
-answers() { curl -sf "$client/health" | grep -q '"true"'; }
+responses() { curl -sf "$client/health" | grep -q '"true"'; }
 halt() { kill "$pid"; wait "$pid"; pid=; } 2>/dev/null
 e() { "$their_ctl" --command-timeout 120s --endpoints "$client" "${user[@]}" "$@"; }
 user=()
 
-# measure WHAT COMMAND…: runs a tool, which must succeed. $took is its time, its processor time, and its peak of resident memory.
+# measure WHAT COMMAND…: runs a tool, which must succeed. $took is its time, its CPU time, and its peak of resident memory.
 measure() {
     local what=$1; shift
     if /usr/bin/time -q -o "$dir/time" -f '%e %U %S %M' "$@" >"$dir/output" 2>&1; then checks=$((checks + 1))
@@ -97,7 +97,7 @@ both "snapshot restore of etcd's backup" "$our_utl" snapshot restore "$dir/by-th
     -- "$their_utl" snapshot restore "$dir/by-them" "${member[@]}" --data-dir "$dir/theirs"
 serve "$etcd" "$dir/theirs"; theirs=$(used); halt
 serve "$ours" "$dir/ours"
-rows+=("| start of the server until it answers | $(used) | $theirs |")
+rows+=("| start of the server until it responds | $(used) | $theirs |")
 is_same "a member of Mainstay from etcd's backup"
 
 echo "== and back"

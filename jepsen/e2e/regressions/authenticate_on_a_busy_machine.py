@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Other programs of the machine keep all processors busy while clients log in with a password. The median login may take
+"""Other programs of the machine keep all CPUs busy while clients authenticate with a password. The median authentication may take
 twice its time on the idle machine and a second more. Use: authenticate_on_a_busy_machine.py SERVER"""
 import multiprocessing
 import os
@@ -33,5 +33,5 @@ time.sleep(1)
 busy = median(7)
 for burner in burners:
     burner.terminate()
-check("logins do not starve", busy <= 1 + 2 * idle, f"{busy:.2f} s, and {idle:.2f} s on the idle machine")
+check("authentications do not starve", busy <= 1 + 2 * idle, f"{busy:.2f} s, and {idle:.2f} s on the idle machine")
 end()

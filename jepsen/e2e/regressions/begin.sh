@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The shell scripts here source this file. Each plays one situation that a user met, with the server's binary as its first
-# argument; mainstayctl and mainstayutl lie beside it. It prints wrong answers, and exits with 1 if there are some.
+# argument; mainstayctl and mainstayutl lie beside it. It prints wrong responses, and exits with 1 if there are some.
 . "$(dirname "${BASH_SOURCE[0]}")/../../harness/harness.sh"
 server=$(realpath "${1:?use: $0 SERVER}") bin=$(dirname "$(realpath "$1")")
 dir=$(mktemp -d) pids=() pid=

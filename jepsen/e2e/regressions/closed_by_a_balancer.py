@@ -44,6 +44,6 @@ for i in range(2):
     closed, began = 0, time.time()
     back = began + 2
     put = subprocess.run([ctl, "--endpoints", f"127.0.0.1:{listener.getsockname()[1]}", "put", "a", str(i)], capture_output=True, text=True, timeout=60)
-    figures = f"after {time.time() - began:.1f} s and {closed} closed connections {put.stderr.strip()[-200:]}"
-    check("a put waits for the member", put.returncode == 0 and closed > 0, figures)
+    details = f"after {time.time() - began:.1f} s and {closed} closed connections {put.stderr.strip()[-200:]}"
+    check("a put waits for the member", put.returncode == 0 and closed > 0, details)
 end()

@@ -4,13 +4,13 @@ Kubernetes do. It must end with the error, and not go on with the member's data.
 import http.client
 import json
 
-from harness import Member, check, end, text
+from harness import Member, check, end, b64
 
 PUTS = 300
 member = Member()
 own = member.put("other")["header"]["member_id"]
 connection = http.client.HTTPConnection("127.0.0.1", member.port, timeout=10)
-connection.request("POST", "/v3/watch", json.dumps({"create_request": {"key": text("k")}}), {"Grpc-Metadata-hasleader": "true"})
+connection.request("POST", "/v3/watch", json.dumps({"create_request": {"key": b64("k")}}), {"Grpc-Metadata-hasleader": "true"})
 watch = connection.getresponse()
 watch.readline()
 for _ in range(PUTS):

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A CA has expired, but a certificate that it signed has not. The server must refuse a client with this certificate, also if
+# A CA has expired, but a certificate that it signed has not. The server must reject a client with this certificate, also if
 # the CA file has a new CA beside the old one, as after a rotation. Use: expired_ca.sh SERVER
 . "$(dirname "$0")/begin.sh"
 cat >settings <<'SETTINGS'
@@ -33,11 +33,11 @@ sign new authority '1 day ago' '100 days' -selfsign -keyfile new.key
 sign client leaf '10 days ago' '100 days' -cert old.crt -keyfile old.key
 for name in server today; do sign $name leaf '1 hour ago' '100 days' -cert new.crt -keyfile new.key; done
 cat new.crt old.crt >both.crt
-health() { curl -sk -m 3 --cert "$1.crt" --key "$1.key" "$client/health" | grep -o true || echo refused; }
+health() { curl -sk -m 3 --cert "$1.crt" --key "$1.key" "$client/health" | grep -o true || echo rejected; }
 for ca in old both; do
     start $ca --cert-file server.crt --key-file server.key --client-cert-auth --trusted-ca-file $ca.crt
     [ $ca = old ] || same "a client of the new CA" true "$(health today)"
-    same "a client of the expired CA, with the file $ca.crt" refused "$(health client)"
+    same "a client of the expired CA, with the file $ca.crt" rejected "$(health client)"
     stop KILL
 done
 verdict "an expired CA"

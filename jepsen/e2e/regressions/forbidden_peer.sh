@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Two members allow only the common name «good» for peers. The third one has a certificate of the same CA with the name «bad».
+# Two members allow only the common name "good" for peers. The third one has a certificate of the same CA with the name "bad".
 # It must get no data and must not count for the quorum, whoever opens the connection. Use: forbidden_peer.sh SERVER
 . "$(dirname "$0")/begin.sh"
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout ca.key -out ca.crt -subj /CN=ca -days 9 2>/dev/null
@@ -28,5 +28,5 @@ kill -KILL "${pids[1]}"
 sleep 3
 same "the forbidden member does not count for the quorum" no "$(put 0 && echo yes || echo no)"
 lines=$(grep -c '"level":"warn"' e0.log)
-same "the refusals do not flood the log" yes "$([ "$lines" -lt 60 ] && echo yes || echo "$lines lines")"
+same "the rejections do not flood the log" yes "$([ "$lines" -lt 60 ] && echo yes || echo "$lines lines")"
 verdict "a forbidden peer"

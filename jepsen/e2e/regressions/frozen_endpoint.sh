@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The first of three endpoints accepts connections and never answers, like a frozen machine. The client must use the others.
+# The first of three endpoints accepts connections and never responds, like a frozen machine. The client must use the others.
 # Use: frozen_endpoint.sh SERVER
 . "$(dirname "$0")/begin.sh"
 cluster 3

@@ -21,10 +21,10 @@ except BlockingIOError:
     pass
 
 took, error = member.timed("kv/compaction", {"revision": revision, "physical": True}, "", 3)
-check("a compaction, which logs a line, is answered", not error, error)
+check("a compaction, which logs a line, gets a response", not error, error)
 errors = [member.timed("kv/put", {"key": "YQ=="}, "", 1)[1] for _ in range(20)]
-check("puts are answered", not any(errors), f"{sum(map(bool, errors))} of 20 are not")
-check("reads are answered", not member.timed("kv/range", {"key": "YQ=="}, "", 2)[1])
+check("puts get responses", not any(errors), f"{sum(map(bool, errors))} of 20 are not")
+check("reads get responses", not member.timed("kv/range", {"key": "YQ=="}, "", 2)[1])
 began = time.time()
 member.process.terminate()
 try:

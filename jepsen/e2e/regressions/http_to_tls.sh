@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Somebody forgot the «s» of https://. The server closes the connection. Its log must say who called and why it was refused.
+# Somebody forgot the "s" of https://. The server closes the connection. Its log must say who called and why it was rejected.
 # Use: http_to_tls.sh SERVER
 . "$(dirname "$0")/begin.sh"
 self_signed both

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A member that listens on 0.0.0.0 must also answer clients that come over IPv6, because Go opens one socket for both. The
+# A member that listens on 0.0.0.0 must also serve clients that come over IPv6, because Go opens one socket for both. The
 # script runs in a network of its own. Use: ipv6_any.sh SERVER   (as root)
 [ -n "${OWN_NETWORK:-}" ] || OWN_NETWORK=yes exec unshare --net "$0" "$@"
 ip link set lo up

@@ -3,14 +3,14 @@
 the same moment. Use: lease_ends_with_its_keys.py SERVER"""
 import threading
 
-from harness import Member, check, end, text
+from harness import Member, check, end, b64
 
-COUNT = {"key": text("k"), "range_end": text("l"), "count_only": True, "serializable": True}
+COUNT = {"key": b64("k"), "range_end": b64("l"), "count_only": True, "serializable": True}
 member = Member("--max-txn-ops=5000")
 for lease in range(1, 4):
     member.post("lease/grant", {"ID": lease, "TTL": 600})
     for part in range(4):
-        member.post("kv/txn", {"success": [{"request_put": {"key": text(f"k{part}/{i}"), "lease": lease}} for i in range(5000)]})
+        member.post("kv/txn", {"success": [{"request_put": {"key": b64(f"k{part}/{i}"), "lease": lease}} for i in range(5000)]})
     revoke = threading.Thread(target=member.post, args=("lease/revoke", {"ID": lease}))
     revoke.start()
     exists, is_over = [], False

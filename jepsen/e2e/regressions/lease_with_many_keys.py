@@ -4,18 +4,18 @@ transaction of 128 puts on the lease. Other clients must wait for at most a seco
 import threading
 import time
 
-from harness import Member, check, end, text
+from harness import Member, check, end, b64
 
 KEYS, STEP, LEASE = 150_000, 5_000, 7
 
 
 def puts(first, count):
-    return {"success": [{"request_put": {"key": text(f"k{i:07}"), "lease": LEASE}} for i in range(first, first + count)]}
+    return {"success": [{"request_put": {"key": b64(f"k{i:07}"), "lease": LEASE}} for i in range(first, first + count)]}
 
 
 def beside(load, *request):
     """Four clients repeat a request from a second before `load` until it is done. Returns whether nobody waits for more than
-    a second and nothing fails, and the figures."""
+    a second and nothing fails, and the details."""
     waits, errors, stop = [], [], threading.Event()
 
     def client():
@@ -44,7 +44,7 @@ member.post("lease/grant", {"ID": LEASE, "TTL": 5000})
 for first in range(0, KEYS, STEP):
     member.post("kv/txn", puts(first, STEP))
 member.require_passwords(service=("s", "k"))
-root, service = member.login("root", "root"), member.login("service", "s")
+root, service = member.authenticate("root", "root"), member.authenticate("service", "s")
 
 
 def lists():
@@ -58,8 +58,8 @@ def lists():
     return errors
 
 
-read = "kv/range", {"key": text("other"), "serializable": True}, root
+read = "kv/range", {"key": b64("other"), "serializable": True}, root
 check("small reads beside 40 lists of leases at once", *beside(lists, *read))
-write = "kv/put", {"key": text("other"), "value": text("1")}, root
+write = "kv/put", {"key": b64("other"), "value": b64("1")}, root
 check("puts beside a transaction of 128 puts on the lease", *beside(lambda: [member.timed("kv/txn", puts(0, 128), service)[1]], *write))
 end()

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """One client keeps 20,000 leases alive, or starts as many watches. Like the Go client, it sends each request in a frame of its own,
-faster than the member answers. Another client has sent many frames for calls that had already ended, as after deadlines. The
-connection must last, and every request must get its answer. Use: many_small_messages.py SERVER"""
+faster than the member responds. Another client has sent many frames for calls that had already ended, as after deadlines. The
+connection must last, and every request must get its response. Use: many_small_messages.py SERVER"""
 import socket
 import struct
 
@@ -17,8 +17,8 @@ def frame(kind, flags, stream, payload):
     return struct.pack(">I", len(payload))[1:] + struct.pack(">BBI", kind, flags, stream) + payload
 
 
-def answers(method, request, ended_calls):
-    """Sends a request many times on one stream. Returns the number of answers, and the reason for an early end."""
+def responses(method, request, ended_calls):
+    """Sends a request many times on one stream. Returns the number of responses, and the reason for an early end."""
     fields = {":method": "POST", ":scheme": "http", ":path": f"/etcdserverpb.{method}", "content-type": "application/grpc"}
     headers = b"".join(bytes([0, len(name)]) + name.encode() + bytes([len(value)]) + value.encode() for name, value in fields.items())
     with socket.create_connection(("127.0.0.1", member.port), timeout=30) as connection:
@@ -48,6 +48,6 @@ member = Member()
 member.post("lease/grant", {"ID": 1, "TTL": 600})
 renewal, watch = ("Lease/LeaseKeepAlive", b"\x08\x01"), ("Watch/Watch", b"\x0a\x03\x0a\x01k")
 for what, case in ("renewal", (*renewal, 0)), ("watch", (*watch, 0)), ("renewal after late frames", (*renewal, 2000)):
-    count, reason = answers(*case)
-    check(f"each {what} is answered", count == COUNT, f"{count} of {COUNT} {reason}")
+    count, reason = responses(*case)
+    check(f"each {what} gets a response", count == COUNT, f"{count} of {COUNT} {reason}")
 end()

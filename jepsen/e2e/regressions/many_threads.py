@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A member moves to a machine with many processors, and keeps its limit of 1,024 open files. Its threads need some of them. Idle
+"""A member moves to a machine with many CPUs, and keeps its limit of 1,024 open files. Its threads need some of them. Idle
 clients must still leave enough to the log. Use: many_threads.py SERVER"""
 import http.client
 import json
@@ -8,7 +8,7 @@ import resource
 import socket
 import subprocess
 
-from harness import Member, check, dir, end, server, text
+from harness import Member, check, dir, end, server, b64
 
 resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 member = Member("--serving-threads=64", through=["prlimit", "--nofile=1024"])
@@ -19,7 +19,7 @@ for _ in range(1024):
     idle.append(socket.create_connection(("127.0.0.1", member.port)))
     idle[-1].sendall(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n")
 # These puts fill more than one segment of the log.
-put, written, most = json.dumps({"key": text("a"), "value": text(bytes(900_000))}), 0, 0
+put, written, most = json.dumps({"key": b64("a"), "value": b64(bytes(900_000))}), 0, 0
 try:
     for _ in range(100):
         writer.request("POST", "/v3/kv/put", put)
@@ -33,6 +33,6 @@ check("descriptors are left for other members", most <= 1024 - 100, f"{most} are
 member = Member("--serving-threads=64", through=["prlimit", "--nofile=128:1024"])
 check("a low soft limit does not matter", "header" in member.put("a"))
 
-refused = subprocess.run(["prlimit", "--nofile=1024", server, "--serving-threads=256"], cwd=dir, capture_output=True, text=True, timeout=30)
-check("too many threads are refused with a remedy", refused.returncode == 1 and "lower --serving-threads" in refused.stderr)
+rejected = subprocess.run(["prlimit", "--nofile=1024", server, "--serving-threads=256"], cwd=dir, capture_output=True, text=True, timeout=30)
+check("too many threads are rejected with a remedy", rejected.returncode == 1 and "lower --serving-threads" in rejected.stderr)
 end()

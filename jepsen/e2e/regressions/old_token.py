@@ -6,7 +6,7 @@ import subprocess
 import urllib.error
 
 import harness as this
-from harness import Member, check, end, text
+from harness import Member, check, end, b64
 
 key, public = os.path.join(this.dir, "key"), os.path.join(this.dir, "public")
 subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, stderr=subprocess.DEVNULL)
@@ -15,27 +15,27 @@ member = Member("--bcrypt-cost", "4", "--auth-token", f"jwt,pub-key={public},pri
 
 
 def first_line(path, body, token):
-    """Returns the first line of an answer, or of the error."""
+    """Returns the first line of a response, or of the error."""
     try:
         return member.open(path, body, token, 3).readline().decode()
-    except urllib.error.HTTPError as refusal:
-        return refusal.read().decode()
+    except urllib.error.HTTPError as rejection:
+        return rejection.read().decode()
     except OSError as failure:
         return str(failure)
 
 
 member.put("secret/1", "before")
 member.require_passwords(bob=("leaked", "secret/"))
-old, root = member.login("bob", "leaked"), member.login("root", "root")
-check("the token reads while its user exists", text("before") in first_line("kv/range", {"key": text("secret/1")}, old))
+old, root = member.authenticate("bob", "leaked"), member.authenticate("root", "root")
+check("the token reads while its user exists", b64("before") in first_line("kv/range", {"key": b64("secret/1")}, old))
 for path, body in ("user/delete", {"name": "bob"}), ("user/add", {"name": "bob", "password": "new"}), ("user/grant", {"user": "bob", "role": "bob"}):
-    member.post(f"auth/{path}", body, member.login("root", "root"))
-member.put("secret/1", "after", member.login("root", "root"))
-reads = [("kv/range", {"key": text("secret/1")}), ("election/leader", {"name": text("secret")}), ("election/observe", {"name": text("secret")}),
-         ("watch", {"create_request": {"key": text("secret/1"), "start_revision": 1}})]
+    member.post(f"auth/{path}", body, member.authenticate("root", "root"))
+member.put("secret/1", "after", member.authenticate("root", "root"))
+reads = [("kv/range", {"key": b64("secret/1")}), ("election/leader", {"name": b64("secret")}), ("election/observe", {"name": b64("secret")}),
+         ("watch", {"create_request": {"key": b64("secret/1"), "start_revision": 1}})]
 for path, body in reads:
-    answer = first_line(path, body, old)
-    check(f"the old token reads nothing by {path}", text("after") not in answer and text("before") not in answer, answer.strip()[:150])
-answer = first_line("election/observe", {"name": text("secret")}, member.login("bob", "new"))
-check("a new token reads by election/observe", text("after") in answer)
+    response = first_line(path, body, old)
+    check(f"the old token reads nothing by {path}", b64("after") not in response and b64("before") not in response, response.strip()[:150])
+response = first_line("election/observe", {"name": b64("secret")}, member.authenticate("bob", "new"))
+check("a new token reads by election/observe", b64("after") in response)
 end()

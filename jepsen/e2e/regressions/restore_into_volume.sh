@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A backup is restored into the root of a fresh volume, which has the directory «lost+found», and its log into another volume.
+# A backup is restored into the root of a fresh volume, which has the directory "lost+found", and its log into another volume.
 # Both directories exist and cannot be replaced. Use: restore_into_volume.sh SERVER   (as root)
 [ -n "${OWN_MOUNTS:-}" ] || OWN_MOUNTS=yes exec unshare --mount "$0" "$@"
 . "$(dirname "$0")/begin.sh"
@@ -24,6 +24,6 @@ restored() {
     stop
 }
 restored "into the root of a volume" --data-dir data
-restored "with the log in the root of another volume" --data-dir data2 --wal-dir wal
+restored "with the authenticate the root of another volume" --data-dir data2 --wal-dir wal
 umount data data2 wal
 verdict "a restore into volumes"

@@ -33,7 +33,7 @@ tls.load_cert_chain(file("admin.crt"), file("admin.key"))
 member = Member("--bcrypt-cost", "4", "--cert-file", file("server.crt"), "--key-file", file("server.key"),
                 "--trusted-ca-file", file("ca.crt"), "--client-cert-auth", tls=tls)
 member.require_passwords(app=(None, "k"))
-changes, stop, token = 0, threading.Event(), member.login("root", "root")
+changes, stop, token = 0, threading.Event(), member.authenticate("root", "root")
 
 
 def administrate():

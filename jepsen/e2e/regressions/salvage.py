@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The only member of a cluster has lost files, or they were copied at different times. Each refusal to start names a command.
+"""The only member of a cluster has lost files, or they were copied at different times. Each rejection to start names a command.
 That command must give back the keys, the leases and the users, and must not change the directory. Use: salvage.py SERVER"""
 import glob
 import json
@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import zlib
 
-from harness import Member, check, dir, end, port, server, text
+from harness import Member, check, dir, end, port, server, b64
 
 tools = {**os.environ, "PATH": os.path.dirname(server) + os.pathsep + os.environ["PATH"]}
 original, early = f"{dir}/original", f"{dir}/early"
@@ -31,40 +31,40 @@ def checksums(top):
 
 member = Member("--data-dir", original)
 lease = member.post("lease/grant", {"TTL": 600})["ID"]
-member.post("kv/put", {"key": text("k/early"), "lease": lease})
+member.post("kv/put", {"key": b64("k/early"), "lease": lease})
 member.require_passwords(ann=("secret", "k/"))
 stop(member)
 shutil.copytree(original, early)
 member = Member("--data-dir", original)
-token = member.login("ann", "secret")
+token = member.authenticate("ann", "secret")
 for key in "k/late", "k/later", "k/latest":
     member.put(key, token=token)
-result = run(f"mainstayutl snapshot restore {original} --data-dir {dir}/refused")
-check("a running member is refused", result.returncode and "in use" in result.stderr, result.stderr)
+result = run(f"mainstayutl snapshot restore {original} --data-dir {dir}/rejected")
+check("a running member is rejected", result.returncode and "in use" in result.stderr, result.stderr)
 stop(member)
-result = run(f"mainstayutl snapshot restore {original} --data-dir {dir}/refused --initial-cluster default=http://localhost:2380,b=http://b:1")
-check("a second founder is refused", result.returncode and "one member" in result.stderr, result.stderr)
+result = run(f"mainstayutl snapshot restore {original} --data-dir {dir}/rejected --initial-cluster default=http://localhost:2380,b=http://b:1")
+check("a second initial member is rejected", result.returncode and "one member" in result.stderr, result.stderr)
 
 
 def salvage(what, keys, harm):
-    """Lets `harm` change a copy of the directory and return more flags. Then follows the advice of the refusal."""
+    """Lets `harm` change a copy of the directory and return more flags. Then follows the advice of the rejection."""
     data = f"{dir}/{what}"
     shutil.copytree(original, data)
     flags = harm(f"{data}/member") or []
     client, peer = (f"http://127.0.0.1:{port()}" for _ in range(2))
     flags += ["--name", "a", "--data-dir", data, "--listen-peer-urls", peer, "--listen-client-urls", client, "--advertise-client-urls", client]
-    refusal = subprocess.run([server, *flags], capture_output=True, text=True, timeout=30).stderr.splitlines()[-1]
-    command = re.search("`(mainstayutl snapshot restore .*?)`", json.loads(refusal)["error"])[1]
+    rejection = subprocess.run([server, *flags], capture_output=True, text=True, timeout=30).stderr.splitlines()[-1]
+    command = re.search("`(mainstayutl snapshot restore .*?)`", json.loads(rejection)["error"])[1]
     before = checksums(data)
     result = run(command)
     check(f"{what}: the command works", result.returncode == 0, result.stderr if result.returncode else "")
     check(f"{what}: the source is unchanged", checksums(data) == before)
     member = Member("--data-dir", f"{data}.new")
-    token = member.login("ann", "secret")
-    found = member.post("kv/range", {"key": text("k/"), "range_end": text("k0")}, token)["kvs"]
-    check(f"{what}: the keys", [kv["key"] for kv in found] == [text(f"k/{key}") for key in keys.split()])
-    check(f"{what}: the lease", member.post("lease/timetolive", {"ID": lease, "keys": True}, token)["keys"] == [text("k/early")])
-    check(f"{what}: the permissions", "permission denied" in member.timed("kv/put", {"key": text("other")}, token)[1])
+    token = member.authenticate("ann", "secret")
+    found = member.post("kv/range", {"key": b64("k/"), "range_end": b64("k0")}, token)["kvs"]
+    check(f"{what}: the keys", [kv["key"] for kv in found] == [b64(f"k/{key}") for key in keys.split()])
+    check(f"{what}: the lease", member.post("lease/timetolive", {"ID": lease, "keys": True}, token)["keys"] == [b64("k/early")])
+    check(f"{what}: the permissions", "permission denied" in member.timed("kv/put", {"key": b64("other")}, token)[1])
     stop(member)
 
 

@@ -13,8 +13,8 @@ run() {
 warned() { grep -E '"level":"(warn|error)"' "$1" | grep -qE "$2"; }
 # A log that never names the reason prints its warnings.
 names() { until_true 15 warned "$2" "$3"; same "$1" yes "$(warned "$2" "$3" && echo yes || grep -E '"level":"(warn|error)"' "$2" | cut -c1-250)"; }
-run refused http "${ports[1]}" "${ports[2]}"
-names "nobody listens" refused "127.0.0.1:${ports[2]}.*refused"
+run rejected http "${ports[1]}" "${ports[2]}"
+names "nobody listens" rejected "127.0.0.1:${ports[2]}.*refused"
 kill -KILL "${pids[0]}"
 # The next member uses the same ports.
 wait "${pids[0]}" 2>/dev/null

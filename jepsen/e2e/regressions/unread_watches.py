@@ -14,7 +14,7 @@ UPGRADE = (b"GET /v3/watch HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnecti
 
 def watch(by_websocket):
     """Creates a watch, reads until it exists, and nothing after that."""
-    connection, answer = socket.socket(), b""
+    connection, response = socket.socket(), b""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     connection.settimeout(20)
     connection.connect(("127.0.0.1", member.port))
@@ -22,11 +22,11 @@ def watch(by_websocket):
     begin, create = (UPGRADE, bytes([0x81, 0x80 | len(CREATE), 0, 0, 0, 0]) + CREATE) if by_websocket else (
         b"POST /v3/watch HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % len(CREATE), CREATE)
     connection.sendall(begin + create)
-    while b'"created":true' not in answer:
+    while b'"created":true' not in response:
         more = connection.recv(500)
         if not more:
-            raise OSError(f"there is no watch: {answer}")
-        answer += more
+            raise OSError(f"there is no watch: {response}")
+        response += more
     return connection
 
 

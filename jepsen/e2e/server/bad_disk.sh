@@ -14,8 +14,8 @@ e() { "$ctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" "$@"; 
 full='etcdserver: mvcc: database space exceeded'
 mkdir -p "$small"
 
-# fill PREFIX N: puts up to N values of 1 MB under PREFIX until one is refused; $filled is the number of
-# acknowledged puts, and $out the text of the refusal.
+# fill PREFIX N: puts up to N values of 1 MB under PREFIX until one is rejected; $filled is the number of
+# acknowledged puts, and $out the message of the rejection.
 head -c 1000000 /dev/zero | tr '\0' x >"$dir/value"
 fill() {
     filled=0 out=
@@ -34,7 +34,7 @@ else
     echo "-- a disk that fills"
     start filling --data-dir "$small/etcd"
     fill a/ 400
-    like "writes are refused before the disk is full" "$full" "$out"
+    like "writes are rejected before the disk is full" "$full" "$out"
     like "with room left" '^[0-9]{5,}$' "$(free_kb)"
     alive || fail "the server goes on" "a process" "none: $(tail -2 "$dir/filling.log")"
     like "there was room for some" '^[1-9]' "$filled"
@@ -50,7 +50,7 @@ else
     start filling --data-dir "$small/etcd"
     same "after kill -9 everything is there" $((filled - 1)) "$(holds a/)"
     same "the deletion, too" "" "$(e get a/0000)"
-    like "and puts are still refused" "$full" "$(until_true 5 [ "$(e alarm list | grep -c NOSPACE)" = 1 ]; e put a/0000 x 2>&1)"
+    like "and puts are still rejected" "$full" "$(until_true 5 [ "$(e alarm list | grep -c NOSPACE)" = 1 ]; e put a/0000 x 2>&1)"
     mount -o remount,size=640m "$small"
     until_true 10 e put a/0000 again || fail "with room again, puts go on without a restart" OK "$(e put a/0000 again 2>&1)"
     same "and the alarm is off" "" "$(e alarm list)"
@@ -64,7 +64,7 @@ else
     dd if=/dev/zero of="$small/ballast" bs=1M status=none 2>/dev/null
     same "nothing is free" 0 "$(free_kb)"
     sleep 1.5
-    like "a put is refused" "$full" "$(e put b/2 x 2>&1)"
+    like "a put is rejected" "$full" "$(e put b/2 x 2>&1)"
     like "a delete as well: there is no room to write it down" "$full" "$(e del b/1 2>&1)"
     alive || fail "the server goes on" "a process" "none: $(tail -2 "$dir/filling.log")"
     same "reads go on" "$(lines b/1 kept)" "$(e get b/1)"
@@ -82,7 +82,7 @@ else
     rm "$small/ballast"
     sleep 2
     like "--auto-disarm-nospace=false waits for a person" 'alarm:NOSPACE' "$(e alarm list)"
-    like "and refuses meanwhile" "$full" "$(e put b/2 x 2>&1)"
+    like "and rejects meanwhile" "$full" "$(e put b/2 x 2>&1)"
     like "alarm disarm" 'alarm:NOSPACE' "$(e alarm disarm)"
     same "then puts go on" OK "$(e put b/2 y)"
     stop TERM
@@ -106,8 +106,8 @@ else
 
     echo "-- a read-only disk"
     mount -o remount,ro "$small"
-    refuses "a read-only file system" 1 'Read-only file system' --data-dir "$small/etcd"
-    refuses "a new directory on it" 1 'Read-only file system' --data-dir "$small/other"
+    rejects "a read-only file system" 1 'Read-only file system' --data-dir "$small/etcd"
+    rejects "a new directory on it" 1 'Read-only file system' --data-dir "$small/other"
     mount -o remount,rw "$small"
     umount "$small"
 fi
@@ -115,14 +115,14 @@ fi
 echo "-- a store at its quota"
 start quota --quota-backend-bytes $((16 << 20))
 fill q/ 40
-like "writes are refused at the quota" "$full" "$out"
+like "writes are rejected at the quota" "$full" "$out"
 like "after some" '^1[5-6]$' "$filled"
 like "the alarm is on" 'alarm:NOSPACE' "$(e alarm list)"
 like "the log says so" 'message exceeded backend quota; raising alarm' "$(cat "$dir/quota.log")"
 index() { e endpoint status -w json | sed 's/.*"raftIndex":\([0-9]*\).*/\1/'; }
 before=$(index)
 for n in 1 2 3; do e put more <"$dir/value" >/dev/null 2>&1; done
-same "refused writes write nothing into the log" "$before" "$(index)"
+same "rejected writes write nothing into the log" "$before" "$(index)"
 same "everything acknowledged can be read" "$filled" "$(holds q/)"
 same "deletes go through" "$filled" "$(e del --prefix q/)"
 like "compaction, too" '^compacted revision' "$(e compact --physical "$(e get x -w json | sed 's/.*"revision":\([0-9]*\).*/\1/')")"
@@ -151,7 +151,7 @@ member 1
 until_true 30 served m1
 until_true 20 grep -q 'request cluster ID mismatch' "$dir/m1.log" || fail "a member of another cluster" "request cluster ID mismatch" "$(tail -1 "$dir/m1.log")"
 until_true 5 grep -q 'peer refused the stream' "$dir/m3.log"
-like "it is told why it is refused" 'peer refused the stream.*cluster ID mismatch' "$(cat "$dir/m3.log")"
+like "it is told why it is rejected" 'peer refused the stream.*cluster ID mismatch' "$(cat "$dir/m3.log")"
 kill -KILL "$third"; wait "$third" 2>/dev/null
 same "two of three serve" OK "$(e put who m1)"
 stop TERM
@@ -166,7 +166,7 @@ until_true 30 served m1
 same "its own member may have it" "$(lines who m1)" "$(e get who)"
 member 3 --initial-cluster-token another --data-dir "$dir/second.etcd"
 until_true 20 grep -q 'waiting until another cluster has stopped' "$dir/m3.log"
-like "nobody founds a second cluster beside this one" 'belongs to cluster .* which runs already' "$(cat "$dir/m3.log")"
+like "nobody bootstraps a second cluster beside this one" 'belongs to cluster .* which runs already' "$(cat "$dir/m3.log")"
 sleep 3
 alive || fail "the new member waits" "a process" "$(tail -1 "$dir/m3.log")"
 kill -KILL "$pid" 2>/dev/null; ended 2>/dev/null
@@ -201,7 +201,7 @@ else
     fill t/ 80
     same "two of them, too" 80 "$filled"
     member 3 "${trims[@]}" --data-dir "$small/etcd"; third=$pid
-    until_true 60 grep -q 'has no space for the snapshot' "$dir/m1.log" "$dir/m2.log" || fail "the snapshot is refused" "a reason" "$(tail -1 "$dir/m3.log")"
+    until_true 60 grep -q 'has no space for the snapshot' "$dir/m1.log" "$dir/m2.log" || fail "the snapshot is rejected" "a reason" "$(tail -1 "$dir/m3.log")"
     alive || fail "the member goes on" "a process" "none: $(tail -2 "$dir/m3.log")"
     mount -o remount,size=900m "$small"
     until_true 60 eval '[ "$(holds t/)" = 80 ]' || fail "with room, it gets the snapshot" 80 "$(holds t/)"
@@ -216,7 +216,7 @@ cp -a "$dir/copied.etcd" "$dir/copy.etcd"
 own=$peer
 start copied --listen-peer-urls "$own" --initial-advertise-peer-urls "$own"
 original=$pid
-refuses "a copy beside the running original" 1 'runs already: another process answers at' --data-dir "$dir/copy.etcd"
+rejects "a copy beside the running original" 1 'runs already: another process answers at' --data-dir "$dir/copy.etcd"
 pid=$original; stop TERM
 start copied --data-dir "$dir/copy.etcd"
 same "without the original, it starts" "$(lines kept yes)" "$(e get kept)"
@@ -241,18 +241,18 @@ echo "-- pieces of a directory"
 start apart --wal-dir "$dir/apart.wal"
 same "put" OK "$(e put kept yes)"
 stop TERM
-refuses "--wal-dir forgotten" 1 'is --wal-dir the one it was started with' --data-dir "$dir/apart.etcd"
+rejects "--wal-dir forgotten" 1 'is --wal-dir the one it was started with' --data-dir "$dir/apart.etcd"
 start apart --wal-dir "$dir/apart.wal"
 same "with it everything is there" "$(lines kept yes)" "$(e get kept)"
 stop TERM
 start other --wal-dir "$dir/other.wal"
 stop TERM
-refuses "the log of another cluster" 1 'belongs to cluster|does not belong' --data-dir "$dir/apart.etcd" --wal-dir "$dir/other.wal"
+rejects "the log of another cluster" 1 'belongs to cluster|does not belong' --data-dir "$dir/apart.etcd" --wal-dir "$dir/other.wal"
 mv "$dir/apart.etcd/member/store" "$dir/store"
-refuses "a lost store" 1 'discovery failed' --data-dir "$dir/apart.etcd" --wal-dir "$dir/apart.wal"
+rejects "a lost store" 1 'discovery failed' --data-dir "$dir/apart.etcd" --wal-dir "$dir/apart.wal"
 mv "$dir/store" "$dir/apart.etcd/member/store"
 mkdir -p "$dir/odd/member" && : >"$dir/odd/member/log"
-refuses "a file where the log should be" 1 'Not a directory|File exists' --data-dir "$dir/odd"
+rejects "a file where the log should be" 1 'Not a directory|File exists' --data-dir "$dir/odd"
 
 echo "-- damage"
 start hurt
@@ -270,19 +270,19 @@ data=$(find "$dir/hurt.etcd/member/store" -name data.mdb)
 damaged middle
 like "the log has several batches" '^[0-9]{1,3}$' "$((${#batches[@]} - 3))"
 scribble $((batches[1] + 50)) 8
-refuses "rot in the middle of the log" 1 'the log is damaged in .*\.raft at byte [0-9]+' --data-dir "$dir/middle.etcd"
+rejects "rot in the middle of the log" 1 'the log is damaged in .*\.raft at byte [0-9]+' --data-dir "$dir/middle.etcd"
 damaged half
 truncate -s "${batches[1]}" "$segment"
-refuses "half of the log cut off" 1 'the log is damaged in .*the file ends here, and once was longer' --data-dir "$dir/half.etcd"
+rejects "half of the log cut off" 1 'the log is damaged in .*the file ends here, and once was longer' --data-dir "$dir/half.etcd"
 damaged header
 scribble 8 8
-refuses "rot in the log's header" 1 'the log is damaged in .*\.raft at byte 0' --data-dir "$dir/header.etcd"
+rejects "rot in the log's header" 1 'the log is damaged in .*\.raft at byte 0' --data-dir "$dir/header.etcd"
 damaged store
 dd if=/dev/urandom of="${data/hurt.etcd/store.etcd}" bs=8192 count=1 conv=notrunc status=none
-refuses "rot in the store's header" 1 'is not a readable LMDB environment' --data-dir "$dir/store.etcd"
+rejects "rot in the store's header" 1 'is not a readable LMDB environment' --data-dir "$dir/store.etcd"
 damaged short
 truncate -s 12288 "${data/hurt.etcd/short.etcd}"
-refuses "the end of the store cut off" 1 'data.mdb is cut off: the file has 12288 bytes instead of [0-9]+' --data-dir "$dir/short.etcd"
+rejects "the end of the store cut off" 1 'data.mdb is cut off: the file has 12288 bytes instead of [0-9]+' --data-dir "$dir/short.etcd"
 
 # After a kill in the middle of a write, half a batch follows the last synced one.
 start hurt

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests mistakes at the command line and requests beyond the limits. Each must get a clear error, with the same
-# exit code, status code and text as in etcd, if etcd has one. Use: bad_input.sh SERVER DIR [ETCDCTL]
+# exit code, status code and message as in etcd, if etcd has one. Use: bad_input.sh SERVER DIR [ETCDCTL]
 set -uo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 . "$here/../../harness/harness.sh"
@@ -10,28 +10,28 @@ trap '[ -z "$pid" ] || kill -KILL "$pid"' EXIT
 e() { "$ctl" --endpoints "$client" "$@"; }
 
 echo "-- flags and environment"
-refuses "unknown flag" 2 'flag provided but not defined: -no-such-flag' --no-such-flag
-refuses "bad value" 2 'invalid value "soon" for flag -heartbeat-interval: parse error' --heartbeat-interval=soon
-refuses "bad boolean" 2 'invalid boolean value "maybe" for -?-client-cert-auth: parse error' --client-cert-auth=maybe
-refuses "bad log level" 2 'unrecognized level: "shout"' --log-level shout
-refuses "an argument that is no flag" 1 '"leftover\\?" is not a valid flag' leftover
-refuses "timeouts that do not fit" 1 'election-timeout\[300ms\] should be at least as 5 times as --heartbeat-interval\[100ms\]' --election-timeout 300
-refuses "two ways to bootstrap" 1 'multiple discovery or bootstrap flags are set' --discovery-srv example.org
-refuses "own URL missing from the cluster" 1 'initial-cluster' --initial-cluster refused=http://127.0.0.1:1
-refuses "own name missing from the cluster" 1 "couldn't find local name" --initial-cluster other=http://127.0.0.1:1
-refuses "a host name to listen on" 1 'expected IP in URL for binding' --listen-client-urls http://example.org:2379
-refuses "a URL without a port" 2 'URL address does not have the form "host:port"' --listen-client-urls http://127.0.0.1
-ETCD_NAME=other refuses "flag and variable" 1 'conflicting environment variable is shadowed by corresponding command-line flag'
-ETCD_HEARTBEAT_INTERVAL=soon refuses "bad variable" 1 'invalid value \\"soon\\" for ETCD_HEARTBEAT_INTERVAL: parse error'
-refuses "an argument that is not text" 2 'argument "a.xFF" is not valid UTF-8' $'a\xff'
-ETCD_NAME=$'\xff' refuses "a variable that is not text" 2 'the value of ETCD_NAME is not valid UTF-8'
+rejects "unknown flag" 2 'flag provided but not defined: -no-such-flag' --no-such-flag
+rejects "bad value" 2 'invalid value "soon" for flag -heartbeat-interval: parse error' --heartbeat-interval=soon
+rejects "bad boolean" 2 'invalid boolean value "maybe" for -?-client-cert-auth: parse error' --client-cert-auth=maybe
+rejects "bad log level" 2 'unrecognized level: "shout"' --log-level shout
+rejects "an argument that is no flag" 1 '"leftover\\?" is not a valid flag' leftover
+rejects "timeouts that do not fit" 1 'election-timeout\[300ms\] should be at least as 5 times as --heartbeat-interval\[100ms\]' --election-timeout 300
+rejects "two ways to bootstrap" 1 'multiple discovery or bootstrap flags are set' --discovery-srv example.org
+rejects "own URL missing from the cluster" 1 'initial-cluster' --initial-cluster rejected=http://127.0.0.1:1
+rejects "own name missing from the cluster" 1 "couldn't find local name" --initial-cluster other=http://127.0.0.1:1
+rejects "a host name to listen on" 1 'expected IP in URL for binding' --listen-client-urls http://example.org:2379
+rejects "a URL without a port" 2 'URL address does not have the form "host:port"' --listen-client-urls http://127.0.0.1
+ETCD_NAME=other rejects "flag and variable" 1 'conflicting environment variable is shadowed by corresponding command-line flag'
+ETCD_HEARTBEAT_INTERVAL=soon rejects "bad variable" 1 'invalid value \\"soon\\" for ETCD_HEARTBEAT_INTERVAL: parse error'
+rejects "an argument that is not text" 2 'argument "a.xFF" is not valid UTF-8' $'a\xff'
+ETCD_NAME=$'\xff' rejects "a variable that is not text" 2 'the value of ETCD_NAME is not valid UTF-8'
 
 echo "-- directories and ports"
 : >"$dir/file"
-refuses "a data directory that is a file" 1 'Not a directory|File exists' --data-dir "$dir/file"
+rejects "a data directory that is a file" 1 'Not a directory|File exists' --data-dir "$dir/file"
 if [ "$(id -u)" != 0 ]; then
     mkdir -m 500 "$dir/closed"
-    refuses "a data directory that cannot be written" 1 'Permission denied' --data-dir "$dir/closed/data"
+    rejects "a data directory that cannot be written" 1 'Permission denied' --data-dir "$dir/closed/data"
 elif setpriv --reuid 65534 --clear-groups "$server" --version >/dev/null 2>&1; then
     mkdir -m 700 "$dir/closed"
     out=$(setpriv --reuid 65534 --clear-groups timeout 20 "$server" --data-dir "$dir/closed/data" --listen-client-urls http://127.0.0.1:"$(free_port)" \
@@ -42,9 +42,9 @@ else skip "a data directory that cannot be written" "this is root, and nobody el
 
 OTHER=$'\xff' start first; first=$pid url=$client
 same "put" OK "$(e put kept yes)"
-refuses "a client port in use" 1 "listen tcp ${client#http://}: bind: address already in use" --listen-client-urls "$client"
-refuses "a peer port in use" 1 "bind: address already in use" --listen-peer-urls "http://127.0.0.1:${url##*:}"
-refuses "the data directory of a running server" 1 'in use by another process' --data-dir "$dir/first.etcd"
+rejects "a client port in use" 1 "listen tcp ${client#http://}: bind: address already in use" --listen-client-urls "$client"
+rejects "a peer port in use" 1 "bind: address already in use" --listen-peer-urls "http://127.0.0.1:${url##*:}"
+rejects "the data directory of a running server" 1 'in use by another process' --data-dir "$dir/first.etcd"
 client=$url pid=$first
 same "the running server has not suffered" "$(lines kept yes)" "$(e get kept)"
 
@@ -69,21 +69,21 @@ echo "-- certificates"
 c=$dir/certs
 tls() { lines --cert-file "$1" --key-file "$2" --trusted-ca-file "$3" --client-cert-auth; }
 mapfile -t right < <(tls "$c/server.crt" "$c/server.key" "$c/ca.crt")
-refuses "https without a certificate" 1 'TLS key/cert \(--cert-file, --key-file\) must be provided' --listen-client-urls https://127.0.0.1:1 --advertise-client-urls https://127.0.0.1:1
-refuses "a certificate that is none" 1 'failed to find any PEM data in certificate input' --cert-file "$dir/file" --key-file "$dir/file"
-refuses "a certificate that is not there" 1 '[Nn]o such file or directory' --cert-file "$c/none.crt" --key-file "$c/none.key"
-refuses "a key of another certificate" 1 'tls: private key does not match public key' --cert-file "$c/server.crt" --key-file "$c/client.key"
-refuses "a CA that is none" 1 'failed to find any PEM data in certificate input' --cert-file "$c/server.crt" --key-file "$c/server.key" --trusted-ca-file "$dir/file"
+rejects "https without a certificate" 1 'TLS key/cert \(--cert-file, --key-file\) must be provided' --listen-client-urls https://127.0.0.1:1 --advertise-client-urls https://127.0.0.1:1
+rejects "a certificate that is none" 1 'failed to find any PEM data in certificate input' --cert-file "$dir/file" --key-file "$dir/file"
+rejects "a certificate that is not there" 1 '[Nn]o such file or directory' --cert-file "$c/none.crt" --key-file "$c/none.key"
+rejects "a key of another certificate" 1 'tls: private key does not match public key' --cert-file "$c/server.crt" --key-file "$c/client.key"
+rejects "a CA that is none" 1 'failed to find any PEM data in certificate input' --cert-file "$c/server.crt" --key-file "$c/server.key" --trusted-ca-file "$dir/file"
 start tls "${right[@]}"
 as() { "$ctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" --cacert "$c/ca.crt" --cert "$c/$1.crt" --key "$c/$1.key" "${@:2}"; }
 same "the right certificate" OK "$(as client put secret 1)"
-# denied WHAT command…: the command must fail without an answer.
-denied() { local what=$1 out; shift; if out=$("$@" 2>&1); then fail "$what" "a refusal" "$out"; else checks=$((checks + 1)); fi; }
+# denied WHAT command…: the command must fail without a response.
+denied() { local what=$1 out; shift; if out=$("$@" 2>&1); then fail "$what" "a rejection" "$out"; else checks=$((checks + 1)); fi; }
 denied "a foreign CA's certificate" as foreign get secret
 denied "no certificate" "$ctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" --cacert "$c/ca.crt" get secret
 denied "a server's certificate of another CA" "$ctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" --cacert "$c/foreign-ca.crt" --cert "$c/client.crt" --key "$c/client.key" get secret
 denied "plain HTTP on a TLS port" curl -sf "http://${client#https://}/health"
-like "the server says who it refused" 'rejected connection on client endpoint' "$(cat "$dir/tls.log")"
+like "the server says who it rejected" 'rejected connection on client endpoint' "$(cat "$dir/tls.log")"
 if "$here/expired.sh" "$c" client-old "/CN=alice" clientAuth && "$here/expired.sh" "$c" server-old "/CN=mainstay-server" serverAuth; then
     denied "an expired certificate" as client-old get secret
     stop TERM
@@ -101,7 +101,7 @@ start peers --peer-cert-file "$c/server.crt" --peer-key-file "$c/server.key" --p
     --listen-peer-urls "https://127.0.0.1:$port" --initial-advertise-peer-urls "https://127.0.0.1:$port" --initial-cluster "peers=https://127.0.0.1:$port"
 denied "a peer without a certificate" curl -sf --cacert "$c/ca.crt" "https://127.0.0.1:$port/version"
 until_true 5 grep 'rejected connection on peer endpoint' "$dir/peers.log"
-like "the server says which peer it refused" 'rejected connection on peer endpoint' "$(cat "$dir/peers.log")"
+like "the server says which peer it rejected" 'rejected connection on peer endpoint' "$(cat "$dir/peers.log")"
 stop TERM
 
 start auto --auto-tls

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Changes a value in the store of one of three members. The others must name this member, it must refuse to serve, and a
+# Changes a value in the store of one of three members. The others must name this member, it must reject to serve, and a
 # rebuild must repair it. Use: corruption.sh SERVER DIR [ETCDCTL]
 # `jepsen` and `mainstayutl` must be in the directory of SERVER.
 set -uo pipefail
@@ -49,8 +49,8 @@ trial() {
     e 0 compact 10 >/dev/null; e 0 compact 21 >/dev/null
     until_true 30 eval '[ -n "$(alarms)" ]'
     like "$name: the alarm names the member, and no other" "^memberID:$victim alarm:CORRUPT *$" "$(alarms)"
-    like "$name: the member refuses reads" "the data of this member is corrupt" "$(e 2 get --consistency=s key1 2>&1)"
-    like "$name: the member refuses backups" "corrupt" "$(e 2 snapshot save "$dir/backup" 2>&1)"
+    like "$name: the member rejects reads" "the data of this member is corrupt" "$(e 2 get --consistency=s key1 2>&1)"
+    like "$name: the member rejects backups" "corrupt" "$(e 2 snapshot save "$dir/backup" 2>&1)"
     same "$name: another member serves reads" "value1" "$(e 0 get --print-value-only key1)"
     like "$name: nobody accepts writes" "corrupt cluster" "$(e 0 put a b 2>&1)"
 

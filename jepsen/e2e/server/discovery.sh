@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests how the members of a new cluster find one another with an etcd cluster that runs already. The expected answers are
+# Tests how the members of a new cluster find one another with an etcd cluster that runs already. The expected responses are
 # those of etcd 3.7, so the script also passes with an etcd as SERVER.
 # Use: discovery.sh SERVER DIR ETCD [ETCDCTL]     (ETCD: the server of the discovery service)
 set -uo pipefail
@@ -53,7 +53,7 @@ ids() { sort | xargs; }
 same "their keys contain their ids" "$("$ctl" --endpoints "$all" member list | cut -d, -f1 | ids)" \
     "$(s get --prefix $registry/three/members --keys-only | sed -n 's|.*/||p' | ids)"
 
-echo "-- refusals"
+echo "-- rejections"
 member m4 "$subject" three
 wait "$last"; same "a fourth member: exit code" 1 $?
 like "a fourth member" 'failed to join discovery cluster \(discovery: cluster is full\)' "$(cat "$dir/three-m4.log")"

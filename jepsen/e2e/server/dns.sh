@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests everything that needs DNS: members whose certificates have only a wildcard name, members that find one another by SRV
 # records, and clients that find the members in the same way. It needs root, because it runs in a network of its own, with its
-# own DNS server. The expected answers are those of etcd 3.7, so the script also passes with an etcd as SERVER.
+# own DNS server. The expected responses are those of etcd 3.7, so the script also passes with an etcd as SERVER.
 # Use: dns.sh SERVER DIR [CTL…]
 set -uo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -110,7 +110,7 @@ like "gateway: no circle" 'should not resolve to the gateway listen addr' \
     "$("$server" gateway start --listen-addr 127.0.0.1:2379 --endpoints localhost:2379 2>&1)"
 
 echo "-- wrong records"
-stranger() { timeout 60 "$server" --name m9 --data-dir "$dir/m9.etcd" --initial-advertise-peer-urls http://10.9.0.9:2380 "$@" 2>&1; }
-like "a member that is not in DNS" 'cannot find local etcd member \\?"m9\\?" in SRV records' "$(stranger --discovery-srv "$domain")"
-like "an unknown domain" 'error querying DNS SRV records for _etcd-server' "$(stranger --discovery-srv nowhere.example)"
+unlisted() { timeout 60 "$server" --name m9 --data-dir "$dir/m9.etcd" --initial-advertise-peer-urls http://10.9.0.9:2380 "$@" 2>&1; }
+like "a member that is not in DNS" 'cannot find local etcd member \\?"m9\\?" in SRV records' "$(unlisted --discovery-srv "$domain")"
+like "an unknown domain" 'error querying DNS SRV records for _etcd-server' "$(unlisted --discovery-srv nowhere.example)"
 verdict "$(basename "$server")"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests what flags do, and not only that the server accepts them. The expected answers are those of etcd 3.7, so the script
+# Tests what flags do, and not only that the server accepts them. The expected responses are those of etcd 3.7, so the script
 # also passes with an etcd as SERVER. Use: flags.sh SERVER DIR [ETCDCTL]
 set -uo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -62,7 +62,7 @@ like "--memory-mlock" '^([1-9][0-9]*|no permission)$' "$locked"
 stop TERM
 
 echo "-- TLS"
-# get FLAG…: the answer of a client that does not check the certificate.
+# get FLAG…: the response of a client that does not check the certificate.
 get() { curl -sk "$@" "$client/health"; }
 start modern --auto-tls --tls-min-version TLS1.3 --self-signed-cert-validity 3
 like "--tls-min-version: a new client" '"health":"true"' "$(get)"
@@ -106,7 +106,7 @@ until_true 15 e member add pupil --learner --peer-urls "https://127.0.0.1:$third
 start pupil --peer-auto-tls --initial-cluster-state existing --listen-peer-urls "https://127.0.0.1:$third" --initial-advertise-peer-urls "https://127.0.0.1:$third" \
     --initial-cluster "shared=https://127.0.0.1:$port,joined=https://127.0.0.1:$other,pupil=https://127.0.0.1:$third"
 same "a learner serves local reads" "$(lines kept yes)" "$(e get kept --consistency=s)"
-like "a learner refuses other requests" 'rpc not supported for learner' "$(e put kept no 2>&1)"
+like "a learner rejects other requests" 'rpc not supported for learner' "$(e put kept no 2>&1)"
 like "a learner is not ready" '\[-\]non_learner failed: not supported for learner' "$(curl -s "$client/readyz")"
 # has URL METRIC: the metric must be on the page soon.
 has() { checks=$((checks + 1)); until_true 15 eval "curl -s $1/metrics | grep '^$2[{_]'" || fail "$2" "on the page" "not there"; }
@@ -123,9 +123,9 @@ like "log: added member" "\"added-peer-id\":\"$pupil\".*\"added-peer-is-learner\
 until_true 15 eval "curl -s $learner/readyz | grep ok"
 client=$learner
 kill -STOP "$first"
-answer=$(post kv/put '{"key":"bG9zdA=="}')
+response=$(post kv/put '{"key":"bG9zdA=="}')
 kill -CONT "$first"
-like "a write that was lost with its leader" '"revision"' "$answer"
+like "a write that was lost with its leader" '"revision"' "$response"
 client=$voter
 until_true 15 e put kept yes
 until_true 15 e member remove "$pupil"

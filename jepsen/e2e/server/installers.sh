@@ -55,10 +55,10 @@ for installer in $(cut -f1 <<<"$probes" | uniq); do
     kill -0 "$pid" 2>/dev/null || { fail "$installer" "a member" "$(tail -n 3 "$installer.log")"; pid=; continue; }
     while IFS=$'\t' read -r _ _ probe expected; do
         case $probe in
-        http*) answer=$(curl -s --max-time 30 "$(fill <<<"$probe")") ;;
-        *) answer=$(e $probe) ;;
+        http*) response=$(curl -s --max-time 30 "$(fill <<<"$probe")") ;;
+        *) response=$(e $probe) ;;
         esac
-        like "$installer: $probe" "$(fill <<<"$expected")" "$answer"
+        like "$installer: $probe" "$(fill <<<"$expected")" "$response"
     done < <(awk -F'\t' -v name="$installer" '$1 == name' <<<"$probes")
     same "$installer: a write" OK "$(e put /registry/a b)"
     same "$installer: a read" b "$(e get --print-value-only /registry/a)"

@@ -31,11 +31,11 @@ leases=$("$ctl" lease list)
 for i in 1 2 3; do halt $i; done
 rm -rf "$dir/m1" "$dir/m2"
 run 3 --initial-cluster "$founders" --force-new-cluster
-until_true 30 "$ctl" get x || { fail "the last member serves alone" "an answer" "$(tail -5 "$dir/m3.log")"; exit 1; }
+until_true 30 "$ctl" get x || { fail "the last member serves alone" "a response" "$(tail -5 "$dir/m3.log")"; exit 1; }
 same "all keys and revisions are there" "$before" "$("$ctl" get "" --prefix -w fields | grep -v -E 'MemberID|RaftTerm')"
 same "the leases are there" "$leases" "$("$ctl" lease list)"
 same "it is the only member" 1 "$("$ctl" member list | wc -l)"
-like "it takes writes" OK "$("$ctl" put new x)"
+like "it accepts writes" OK "$("$ctl" put new x)"
 halt 3; run 3 --initial-cluster "$founders"
 until_true 30 "$ctl" get x
 like "it starts without the flag" new "$("$ctl" get new)"

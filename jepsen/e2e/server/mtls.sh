@@ -38,7 +38,7 @@ for port in "${ports[@]}"; do
     "$ctl" --command-timeout 3s --dial-timeout 3s --endpoints https://127.0.0.1:$port --cacert "$c/ca.crt" \
         --cert "$c/foreign.crt" --key "$c/foreign.key" get a >/dev/null 2>&1 && die "$port serves a foreign CA's certificate"
 done
-# A client that trusts another CA must refuse this server.
+# A client that trusts another CA must reject this server.
 "$ctl" --command-timeout 3s --dial-timeout 3s --endpoints https://127.0.0.1:${ports[0]} --cacert "$c/foreign-ca.crt" \
     --cert "$c/client.crt" --key "$c/client.key" get a >/dev/null 2>&1 && die "a foreign CA is trusted"
 curl -sf --cacert "$c/ca.crt" --cert "$c/client.crt" --key "$c/client.key" https://127.0.0.1:${ports[0]}/health | grep -q '"health":"true"' || die "curl /health"
@@ -47,9 +47,9 @@ curl -sf --cacert "$c/ca.crt" https://127.0.0.1:${ports[0]}/health >/dev/null 2>
 # With authentication, the common name in the certificate (alice) is the user, except for the JSON gateway.
 e() { "$ctl" --endpoints https://127.0.0.1:${ports[0]} "${right[@]}" "$@"; }
 { e user add root:x; e user add alice:x; e user grant-role root root; e user grant-role alice root; e auth enable; } >/dev/null 2>&1 || die "auth enable"
-e put mtls/user yes | grep -qx OK || die "the certificate does not sign in"
+e put mtls/user yes | grep -qx OK || die "the certificate does not authenticate"
 post() { curl -s --cacert "$c/ca.crt" --cert "$c/client.crt" --key "$c/client.key" -w '%{http_code}' -d '{"key":"YQ=="}' https://127.0.0.1:${ports[0]}/v3/kv/range; }
 [[ $(post) =~ "CommonName of client".*400$ ]] || die "the gateway takes a certificate with a name: $(post)"
 e auth disable >/dev/null || die "auth disable"
-[[ $(post) =~ 200$ ]] || die "the gateway refuses everybody: $(post)"
-echo "three members answer over mTLS; no certificate and a foreign one are refused"
+[[ $(post) =~ 200$ ]] || die "the gateway rejects everybody: $(post)"
+echo "three members respond over mTLS; no certificate and a foreign one are rejected"

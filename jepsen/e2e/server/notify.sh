@@ -34,7 +34,7 @@ for socket in "$dir/notify" "@mainstay-$$"; do
     kill "$listener"; wait "$listener" 2>/dev/null; listener=
 done
 listen "$dir/early" "$dir/told"
-NOTIFY_SOCKET=$dir/early refuses "a server that cannot start" 1 'bind: ' --listen-client-urls http://192.0.2.1:1 --advertise-client-urls http://192.0.2.1:1
+NOTIFY_SOCKET=$dir/early rejects "a server that cannot start" 1 'bind: ' --listen-client-urls http://192.0.2.1:1 --advertise-client-urls http://192.0.2.1:1
 same "says nothing" "" "$(says "$dir/told")"
 NOTIFY_SOCKET=$dir/nowhere start deaf
 same "a socket that is not there stops nobody" '{"health":"true","reason":""}' "$(curl -s "$client/health")"

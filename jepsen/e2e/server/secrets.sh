@@ -19,7 +19,7 @@ seen() { local name=$1; shift; "$@" >>"$dir/seen/$name" 2>&1 || true; }
 post() { curl -s -i -m 5 "$client/v3/$1" -d "$2" "${@:3}"; }
 e() { "$ctl" --command-timeout 5s --endpoints "$client" "$@"; }
 root() { e --user "root:${secret[root]}" "$@"; }
-# token USER PASSWORD: signs in through the gateway.
+# token USER PASSWORD: authenticates through the gateway.
 token() { curl -s "$client/v3/auth/authenticate" -d "{\"name\":\"$1\",\"password\":\"$2\"}" | sed -n 's/.*"token":"\([^"]*\)".*/\1/p'; }
 
 echo "-- flags, variables and files"
@@ -83,25 +83,25 @@ done
 like "the pages were read" 'discovery-password' "$(tr '\0' ' ' <"$dir/seen/pages")"
 stop TERM
 
-echo "-- refused configurations"
-ETCD_DISCOVERY_PASSWORD=${secret[variable]} refuses "a bad flag beside a secret" 1 'election' --election-timeout 1 --discovery-user "root:${secret[flag]}"
-cat "$dir/refused.log" >>"$dir/seen/refused"
+echo "-- rejected configurations"
+ETCD_DISCOVERY_PASSWORD=${secret[variable]} rejects "a bad flag beside a secret" 1 'election' --election-timeout 1 --discovery-user "root:${secret[flag]}"
+cat "$dir/rejected.log" >>"$dir/seen/rejected"
 config() { printf 'name: x\ndiscovery-config:\n  client:\n    auth:\n      username: root\n      password: %s\n%s\n' "$1" "$2" >"$dir/config.yaml"; }
 config "[${secret[file]}]" ""
-refuses "a password of the wrong type in the file" 1 'cannot unmarshal' --config-file "$dir/config.yaml"
-cat "$dir/refused.log" >>"$dir/seen/refused"
+rejects "a password of the wrong type in the file" 1 'cannot unmarshal' --config-file "$dir/config.yaml"
+cat "$dir/rejected.log" >>"$dir/seen/rejected"
 config "${secret[file]}" "heartbeat-interval: soon"
-refuses "a bad file with a password" 1 'cannot unmarshal' --config-file "$dir/config.yaml"
-cat "$dir/refused.log" >>"$dir/seen/refused"
+rejects "a bad file with a password" 1 'cannot unmarshal' --config-file "$dir/config.yaml"
+cat "$dir/rejected.log" >>"$dir/seen/rejected"
 config "\"${secret[file]}" ""
-refuses "a file that is no YAML" 1 'yaml' --config-file "$dir/config.yaml"
-cat "$dir/refused.log" >>"$dir/seen/refused"
+rejects "a file that is no YAML" 1 'yaml' --config-file "$dir/config.yaml"
+cat "$dir/rejected.log" >>"$dir/seen/rejected"
 printf -- '-----BEGIN PRIVATE KEY-----\n%s\n-----END PRIVATE KEY-----\n' "${secret[key]}" >"$dir/bad.key"
-refuses "a private key that is none" 1 'auth' --auth-token "jwt,sign-method=RS256,priv-key=$dir/bad.key"
-cat "$dir/refused.log" >>"$dir/seen/refused"
+rejects "a private key that is none" 1 'auth' --auth-token "jwt,sign-method=RS256,priv-key=$dir/bad.key"
+cat "$dir/rejected.log" >>"$dir/seen/rejected"
 "$here/../../../scripts/certs" "$dir/certs" >/dev/null
-refuses "a TLS key that is none" 1 'key' --cert-file "$dir/certs/server.crt" --key-file "$dir/bad.key"
-cat "$dir/refused.log" >>"$dir/seen/refused"
+rejects "a TLS key that is none" 1 'key' --cert-file "$dir/certs/server.crt" --key-file "$dir/bad.key"
+cat "$dir/rejected.log" >>"$dir/seen/rejected"
 
 echo "-- signed tokens"
 printf %s "${secret[jwt]}" >"$dir/jwt.key"
@@ -119,6 +119,6 @@ cp "$dir"/*.log "$dir/seen/"
 like "the log has the level debug" '"level":"debug"|Running: ' "$(cat "$dir/seen/secrets.log")"
 for name in "${!secret[@]}"; do
     text=${secret[$name]}
-    same "nobody has seen the secret «$name»" "" "$(grep -rlaF -e "$text" -e "$(printf %s "$text" | base64 -w0 | tr -d =)" "$dir/seen")"
+    same "nobody has seen the secret '$name'" "" "$(grep -rlaF -e "$text" -e "$(printf %s "$text" | base64 -w0 | tr -d =)" "$dir/seen")"
 done
 verdict

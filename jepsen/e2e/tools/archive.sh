@@ -34,7 +34,7 @@ revision() { c get x -w json | jq .header.revision; }
 equals() {
     rm -f "$dir/moment.db"
     restored=$(restore "$1" --format etcd --output "$dir/moment.db" -w json 2>"$dir/error" | jq .revision)
-    # On a busy machine, the archiver may not have seen the cluster for a second. Then it refuses that time.
+    # On a busy machine, the archiver may not have seen the cluster for a second. Then it rejects that time.
     ! grep -q 'no exact time' "$dir/error" || return 1
     same "the hash of $1$(cat "$dir/error")" "$(hash_at "${restored:-0}")" "$("$beside/mainstayutl" hashkv "$dir/moment.db" -w json | jq .hash)"
 }
@@ -112,11 +112,11 @@ damage() {
     archive=file://$dir/other archiver 2 --interval 100ms
     until_true 30 eval 'c put other 1; [ -e "$dir/other/$segment" ]'; crash 12
     cp "$dir/archive/$segment" "$dir/sound"
-    refused() { soon "$1" "cannot give the latest state.*$segment $1.*restorable: revisions 1 to [12]," restore --data-dir "$dir/never"; }
-    rm "$dir/archive/$segment"; refused "is missing"
-    cp "$dir/other/$segment" "$dir/archive/$segment"; refused "does not belong"
-    head -c -1 "$dir/sound" >"$dir/archive/$segment"; refused "is damaged"
-    same "a refused restore leaves nothing" "" "$(ls -d "$dir/never" 2>/dev/null)"
+    rejected() { soon "$1" "cannot give the latest state.*$segment $1.*restorable: revisions 1 to [12]," restore --data-dir "$dir/never"; }
+    rm "$dir/archive/$segment"; rejected "is missing"
+    cp "$dir/other/$segment" "$dir/archive/$segment"; rejected "does not belong"
+    head -c -1 "$dir/sound" >"$dir/archive/$segment"; rejected "is damaged"
+    same "a rejected restore leaves nothing" "" "$(ls -d "$dir/never" 2>/dev/null)"
     soon "the check finds it" "ERROR +the latest state cannot.*$segment is damaged.*exit 2" status --verify
     archiver 1 --new-base
     soon "a new base helps" 'Restorable.*Restorable.*exit 1' status --verify

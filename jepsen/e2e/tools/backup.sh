@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests backups: takes one from a running member, looks at it, and starts a member from it. The answers are those of etcd 3.7,
+# Tests backups: takes one from a running member, looks at it, and starts a member from it. The responses are those of etcd 3.7,
 # so the script also passes with etcd and etcdutl. Use: backup.sh SERVER DIR [ETCDCTL [MAINSTAYUTL]]
 set -uo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -47,7 +47,7 @@ like "--mark-compacted" 'required revision has been compacted' "$(e get key1 --r
 stop TERM
 # A file that was copied out of a data directory has no hash at its end.
 head -c -32 "$dir/backup" >"$dir/copy"
-if restored refused "$dir/copy"; then fail "a file without a hash" "a refusal" "a member"; stop KILL; fi
+if restored rejected "$dir/copy"; then fail "a file without a hash" "a rejection" "a member"; stop KILL; fi
 restored copied "$dir/copy" --skip-hash-check
 same "--skip-hash-check" "$(lines key3 value3)" "$(e get key3)"
 stop TERM

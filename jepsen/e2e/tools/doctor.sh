@@ -16,7 +16,7 @@ silent() { soon "$1" '^exit 0$' doctor "${@:2}"; }
 obey() {
     local commands
     commands=$(sed -n 's/^    \$ //p' <<<"$got" | grep -E "$1" | awk '!seen[$0]++')
-    like "the commands «$commands» work" 'obeyed$' "$(cd "$dir" && bash -ec "${commands:-false}" 2>&1 && echo obeyed)"
+    like "the commands '$commands' work" 'obeyed$' "$(cd "$dir" && bash -ec "${commands:-false}" 2>&1 && echo obeyed)"
 }
 # logs WHAT MEMBER REGEX: a warning of Mainstay must match, and say since when the problem exists.
 logs() { local got; ! is_mainstay || soon "$1" '"since":"20' grep -E "\"level\":\"warn\".*$3" "$dir/m$2.log"; }
@@ -60,7 +60,7 @@ full_quota() {
     for _ in {1..100}; do write || break; done
     finds "a full quota" 'alarm NOSPACE is on for m1.*compaction.*exit 2'
     logs "the log names the alarm" 1 'alarm NOSPACE.*at m1'
-    logs "the log names the refused request" 1 'a request failed.*KV/Put.*database space exceeded'
+    logs "the log names the rejected request" 1 'a request failed.*KV/Put.*database space exceeded'
     if is_mainstay; then obey compaction; else obey 'compaction|defrag|disarm'; fi
     silent "there is room again"
 }
@@ -91,7 +91,7 @@ lost_certificate() {
     finds "a lost certificate" 'peer-cert-file of m1 cannot be read.*kubeadm init phase certs etcd-peer.*exit 2'
     logs "the log names the file" 1 'new connections fail: open .*peer.crt'
     c --cert="$dir/foreign.crt" --key="$dir/foreign.key" --command-timeout=1s get a >/dev/null 2>&1
-    logs "the log names a refused certificate" 1 'rejected connection on client endpoint'
+    logs "the log names a rejected certificate" 1 'rejected connection on client endpoint'
 }
 
 wrong_clock() {
@@ -148,12 +148,12 @@ only_grpc() {
     silent "metrics from another port" --user=root:sesame --metrics-endpoints="$(url 1 "$metrics_port")"
 }
 
-no_sign_in() {
+no_quorum_to_authenticate() {
     cluster 2 --bcrypt-cost 4
     finds "two voters" 'an even number.*member add'
     { c user add root:sesame; c role add root; c user grant-role root root; c auth enable; } >/dev/null
     crash 2
-    finds "no quorum to sign in" 'runs, but has no leader.*systemctl start.*exit 2' --user=root:sesame
+    finds "no quorum to authenticate" 'runs, but has no leader.*systemctl start.*exit 2' --user=root:sesame
 }
 
-cases no_sign_in dead_members one_direction full_quota old_certificates lost_certificate wrong_clock slow_disk few_files old_backup only_grpc
+cases no_quorum_to_authenticate dead_members one_direction full_quota old_certificates lost_certificate wrong_clock slow_disk few_files old_backup only_grpc

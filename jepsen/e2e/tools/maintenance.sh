@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Upkeep by an operator with etcdctl, mainstayctl and mainstayutl: defragmentation while the member serves and while it
+# Maintenance by an operator with etcdctl, mainstayctl and mainstayutl: defragmentation while the member serves and while it
 # is stopped, a check of the cluster, a stop that loses nothing from the store, and the replacement of a dead member.
 # Use: maintenance.sh SERVER DIR [ETCDCTL]     (the other two programs are beside SERVER)
 set -uo pipefail
@@ -31,7 +31,7 @@ same "the file has shrunk" 1 "$(($(size) < before / 4))"
 like "defragmentations are counted" '^[1-9]' "$(metric etcd_disk_backend_defrag_duration_seconds_count)"
 same "none is running" 0 "$(metric etcd_disk_defrag_inflight)"
 like "mainstayctl defrag" "^Finished defragmenting" "$("$ours" --endpoints "$client" defrag --cluster 2>&1)"
-same "the gateway's answer" '{}' "$(curl -s -XPOST "$client/v3/maintenance/defragment" -d '{}')"
+same "the gateway's response" '{}' "$(curl -s -XPOST "$client/v3/maintenance/defragment" -d '{}')"
 like "the hash of the store" '"hash":[0-9]+' "$(curl -s -XPOST "$client/v3/maintenance/hash" -d '{}')"
 like "a directory in use" "in use: stop the member first" "$("$utl" defrag --data-dir "$dir/one.etcd" 2>&1)"
 
@@ -68,7 +68,7 @@ client=${clients[1]},${clients[2]}
 until_true 30 "$ctl" --endpoints "$client,${clients[3]}" endpoint health
 replace() { "$ours" --endpoints "$client" --command-timeout 3s member replace "$@" 2>&1; }
 e put a b >/dev/null
-like "a member that answers is not replaced" "it is not dead" "$(replace m3)"
+like "a member that responds is not replaced" "it is not dead" "$(replace m3)"
 kill -KILL "${pids[3]}"; wait "${pids[3]}" 2>/dev/null
 like "a dry run" "^The next step removes member" "$(replace m3 --dry-run)"
 same "changes nothing" 3 "$(e member list | wc -l)"

@@ -25,7 +25,7 @@ for number in range(seconds * rate):
         revision = json.load(connection.getresponse())["header"]["revision"]
     except (OSError, http.client.HTTPException):
         break
-    except KeyError:  # The server has refused this put.
+    except KeyError:  # The server has rejected this put.
         continue
     now = time.time()
     print(revision, f"{now:.3f} {(now - sent) * 1000:.2f}", sum(map(len, put.values())), flush=True)

@@ -15,15 +15,15 @@ page() { curl -s "$(url 1 "$metrics_port")/status" "$@"; }
 
 # shows NAME REGEX-FOR-TOP REGEX-FOR-THE-PAGE
 shows() {
-    local width colours
+    local width colors
     for width in 80 160; do soon "$1, $width columns" "$2" screen $width; done
     [ -z "$with_page" ] || soon "$1, the page" "$3" page
     [ -n "${SCREENSHOTS:-}" ] || return 0
     for width in 80 160; do t capture-pane -peN -t "w$width" >"$SCREENSHOTS/$1-$width.txt"; done
-    [ -z "$with_page" ] || for colours in dark:0 light:1; do
+    [ -z "$with_page" ] || for colors in dark:0 light:1; do
         chromium --headless --disable-gpu --disable-quic --no-first-run --disable-background-networking --disable-component-update \
             --disable-sync $([ "$(id -u)" != 0 ] || echo --no-sandbox) --user-data-dir="$dir/browser" --window-size=1200,800 \
-            --blink-settings=preferredColorScheme=${colours#*:} --screenshot="$SCREENSHOTS/$1-${colours%:*}.png" \
+            --blink-settings=preferredColorScheme=${colors#*:} --screenshot="$SCREENSHOTS/$1-${colors%:*}.png" \
             "$(url 1 "$metrics_port")/status" >/dev/null 2>&1
     done
 }

@@ -72,7 +72,7 @@ check_unit() {
     like "the system is read-only" 'Read-only' "$(inside nsenter --target "$pid" --mount touch /var/lib/file)"
     like "the limit on files" 'Max open files +[0-9]{5}' "$(inside cat "/proc/$pid/limits")"
     like "the server reads /proc" 'process_start_time_seconds [1-9]' "$(page "$machine" localhost:2379/metrics | grep ^process_)"
-    works "upkeep and backups" inside sh -ec \
+    works "maintenance and backups" inside sh -ec \
         'etcdctl put a b; etcdctl compact --physical 3; etcdctl defrag; etcdctl snapshot save /tmp/b; etcdutl snapshot status /tmp/b'
     same "the server made no forbidden call" "$pid 0" "$(property MainPID) $(property NRestarts)"
 }
@@ -97,7 +97,7 @@ check_ends() {
     works "the unit is ready with a quorum" until_true 60 is SubState running
     like "Mainstay's file overrides etcd's file" 123456789 "$(inside etcdctl endpoint status -w json)"
     until_true 30 inside etcdctl --endpoints localhost:3379 endpoint health
-    # A leader that removes itself might stop before the other member can answer the client.
+    # A leader that removes itself might stop before the other member can respond to the client.
     inside etcdctl move-leader "$(member_id other inside etcdctl)" >/dev/null
     id=$(member_id node1 inside etcdctl)
     works "the removal of the member" inside etcdctl --endpoints localhost:3379 member remove "$id"
@@ -142,7 +142,7 @@ check_beside_etcd() {
     works "a backup of etcd" inside mainstayctl snapshot save /tmp/etcd.db
     inside systemctl stop etcd
     inside systemctl start mainstay >/dev/null
-    same "no empty store answers for etcd" "failed 78" "$(property ActiveState) $(property ExecMainStatus)"
+    same "no empty store responds for etcd" "failed 78" "$(property ActiveState) $(property ExecMainStatus)"
     works "Mainstay restores the backup" inside sh -ec 'mainstayutl snapshot restore /tmp/etcd.db --data-dir /var/lib/mainstay/default
         chown -R mainstay: /var/lib/mainstay; systemctl start mainstay'
     same "Debian's etcdctl reads from Mainstay" etcd "$(value owner)"

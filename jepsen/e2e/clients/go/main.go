@@ -42,7 +42,7 @@ func main() {
 	client := must(clientv3.New(clientv3.Config{
 		Endpoints:   []string{os.Args[1]},
 		DialTimeout: 5 * time.Second,
-		Logger:      zap.NewNop(), // it warns of each error that the server answers; here they are expected
+		Logger:      zap.NewNop(), // it warns of each error from the server; here they are expected
 	}))
 	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)

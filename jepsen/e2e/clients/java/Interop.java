@@ -40,7 +40,7 @@ public final class Interop {
     public static void main(String[] arguments) {
         // The client's threads would keep a failed program alive.
         try {
-            refusedPassword();
+            rejectedPassword();
             try (Client client = client(System.getenv("APP_PASSWORD"))) {
                 keys(client);
                 locks(client);
@@ -67,15 +67,15 @@ public final class Interop {
                 .build();
     }
 
-    private static void refusedPassword() throws Exception {
+    private static void rejectedPassword() throws Exception {
         try (Client client = client("wrong")) {
-            refused("a wrong password", "UNAUTHENTICATED", client.getKVClient().get(bytes(PREFIX)));
+            rejected("a wrong password", "UNAUTHENTICATED", client.getKVClient().get(bytes(PREFIX)));
         }
     }
 
     private static void keys(Client client) throws Exception {
         KV kv = client.getKVClient();
-        refused("a key of others", "permission denied", kv.put(bytes("other"), bytes("x")));
+        rejected("a key of others", "permission denied", kv.put(bytes("other"), bytes("x")));
         ByteSequence a = bytes(PREFIX + "keys/a");
         ByteSequence b = bytes(PREFIX + "keys/b");
         long first = done(kv.put(a, bytes("1"))).getHeader().getRevision();
@@ -235,11 +235,11 @@ public final class Interop {
         return call.get(30, SECONDS);
     }
 
-    private static void refused(String what, String reason, CompletableFuture<?> call) throws Exception {
+    private static void rejected(String what, String reason, CompletableFuture<?> call) throws Exception {
         try {
             call.get(30, SECONDS);
-        } catch (ExecutionException refusal) {
-            same(what + ": " + refusal, true, refusal.toString().contains(reason));
+        } catch (ExecutionException rejection) {
+            same(what + ": " + rejection, true, rejection.toString().contains(reason));
             return;
         }
         throw new AssertionError(what + " was accepted");

@@ -16,7 +16,7 @@ const until = async (what, condition) => {
   }
 };
 
-const signIn = password => new Etcd3({
+const authenticate = password => new Etcd3({
   hosts: process.env.ENDPOINTS.split(','),
   credentials: { rootCertificate: readFileSync(CA), certChain: readFileSync(CERT), privateKey: readFileSync(KEY) },
   auth: { username: APP_USER, password },
@@ -25,7 +25,7 @@ const signIn = password => new Etcd3({
 // Repeats a call until it succeeds. So it may take effect more than once.
 async function insist(call) {
   for (;;) {
-    const late = sleep(3000).then(() => { throw new Error('no answer for 3 s'); });
+    const late = sleep(3000).then(() => { throw new Error('no response for 3 s'); });
     try {
       return await Promise.race([call(), late]);
     } catch (error) {
@@ -38,10 +38,10 @@ async function insist(call) {
 }
 
 async function main() {
-  const stranger = signIn('wrong');
-  await assert.rejects(stranger.get('app/').string(), /authentication failed/);
-  stranger.close();
-  const client = signIn(APP_PASSWORD);
+  const unauthenticated = authenticate('wrong');
+  await assert.rejects(unauthenticated.get('app/').string(), /authentication failed/);
+  unauthenticated.close();
+  const client = authenticate(APP_PASSWORD);
   await assert.rejects(client.put('other').value('x'), /permission denied/);
   console.log('ok authentication and TLS');
 
@@ -53,7 +53,7 @@ async function main() {
   const first = await lease.put(prefix + 'leased').value('x').exec();
   const events = [];
   let next = Number(first.header.revision);
-  // The client resumes a watch by itself, except if a member refuses it. Then another watch begins after the last event.
+  // The client resumes a watch by itself, except if a member rejects it. Then another watch begins after the last event.
   const follow = async () => {
     const watcher = await insist(() => client.watch().prefix(prefix).startRevision(next).create());
     watcher.on('data', response => {

@@ -24,8 +24,8 @@ def after(prefix):
     return b64(prefix[:-1] + chr(ord(prefix[-1]) + 1))
 
 
-class Refused(Exception):
-    """An error that the server has answered."""
+class Rejected(Exception):
+    """An error from the server."""
 
 
 class Client:
@@ -44,31 +44,31 @@ class Client:
         connection.request("POST", f"/v3/{path}", json.dumps(request), headers)
         return connection.getresponse()
 
-    def sign_in(self):
+    def authenticate(self):
         self.token = None
-        answer = json.load(self.open("auth/authenticate", {"name": os.environ["APP_USER"], "password": self.password}))
-        if "token" not in answer:
-            raise Refused(answer["message"])
-        self.token = answer["token"]
+        response = json.load(self.open("auth/authenticate", {"name": os.environ["APP_USER"], "password": self.password}))
+        if "token" not in response:
+            raise Rejected(response["message"])
+        self.token = response["token"]
 
     def call(self, path, request):
         if not self.token:
-            self.sign_in()
-        answer = json.load(self.open(path, request))
-        if "invalid auth token" in answer.get("message", ""):
+            self.authenticate()
+        response = json.load(self.open(path, request))
+        if "invalid auth token" in response.get("message", ""):
             # The token has ended, or permissions have changed.
-            self.sign_in()
-            answer = json.load(self.open(path, request))
-        if "code" in answer:
-            raise Refused(answer["message"])
-        return answer
+            self.authenticate()
+            response = json.load(self.open(path, request))
+        if "code" in response:
+            raise Rejected(response["message"])
+        return response
 
     def insist(self, path, request):
         """Repeats a call until it succeeds. So it may take effect more than once."""
         while True:
             try:
                 return self.call(path, request)
-            except (OSError, http.client.HTTPException, ValueError, Refused) as error:
+            except (OSError, http.client.HTTPException, ValueError, Rejected) as error:
                 assert time.monotonic() < END, f"{path} does not succeed any more: {error}"
                 self.endpoints.append(self.endpoints.pop(0))
                 time.sleep(0.02)
@@ -85,32 +85,32 @@ class Watch(threading.Thread):
     def run(self):
         while True:
             try:
-                self.client.sign_in()
+                self.client.authenticate()
                 request = {"key": b64(self.prefix), "range_end": after(self.prefix), "start_revision": self.next}
                 self.streams += 1
                 for line in self.client.open("watch", {"create_request": request}):
                     for event in json.loads(line)["result"].get("events", []):
                         self.events.append(event)
                         self.next = int(event["kv"]["mod_revision"]) + 1
-            except (OSError, http.client.HTTPException, ValueError, KeyError, Refused):
+            except (OSError, http.client.HTTPException, ValueError, KeyError, Rejected):
                 pass
             self.client.endpoints.append(self.client.endpoints.pop(0))
             time.sleep(0.02)
 
 
-def refused(what, reason, call, *arguments):
+def rejected(what, reason, call, *arguments):
     try:
         call(*arguments)
-    except Refused as error:
+    except Rejected as error:
         assert reason in str(error), f"{what}: {error}"
         return
     raise AssertionError(f"{what} was accepted")
 
 
 def main():
-    refused("a wrong password", "authentication failed", Client("wrong").sign_in)
+    rejected("a wrong password", "authentication failed", Client("wrong").authenticate)
     client = Client(os.environ["APP_PASSWORD"])
-    refused("a key of others", "permission denied", client.call, "kv/put", {"key": b64("other")})
+    rejected("a key of others", "permission denied", client.call, "kv/put", {"key": b64("other")})
     print("ok authentication and TLS")
 
     lease = client.call("lease/grant", {"TTL": 9})["ID"]

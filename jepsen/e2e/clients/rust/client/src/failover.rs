@@ -20,7 +20,7 @@ fn setting(name: &str) -> String {
     var(name).unwrap_or_else(|_| panic!("failover.sh sets {name}"))
 }
 
-async fn sign_in(password: &str) -> Result<Client, Error> {
+async fn authenticate(password: &str) -> Result<Client, Error> {
     let file = |name: &str| std::fs::read(setting(name)).expect("failover.sh has made the file");
     let tls = TlsOptions::new()
         .ca_certificate(Certificate::from_pem(file("CA")))
@@ -39,7 +39,7 @@ async fn sign_in(password: &str) -> Result<Client, Error> {
 async fn insist<T>(mut call: impl AsyncFnMut() -> Result<T, Error>) -> T {
     loop {
         match call().await {
-            Ok(answer) => return answer,
+            Ok(response) => return response,
             Err(_) => sleep(PAUSE).await,
         }
     }
@@ -70,11 +70,11 @@ async fn watch(mut client: Client, mut next: i64, events: mpsc::UnboundedSender<
 }
 
 pub async fn run() -> Result<(), Error> {
-    let refusal = sign_in("wrong").await.err().expect("a wrong password");
-    assert!(refusal.to_string().contains("authentication failed"), "{refusal}: {refusal:?}");
-    let mut client = sign_in(&setting("APP_PASSWORD")).await?;
-    let refusal = client.put("other", "x", None).await.expect_err("a key of others");
-    assert!(refusal.to_string().contains("permission denied"), "{refusal}");
+    let rejection = authenticate("wrong").await.err().expect("a wrong password");
+    assert!(rejection.to_string().contains("authentication failed"), "{rejection}: {rejection:?}");
+    let mut client = authenticate(&setting("APP_PASSWORD")).await?;
+    let rejection = client.put("other", "x", None).await.expect_err("a key of others");
+    assert!(rejection.to_string().contains("permission denied"), "{rejection}");
     println!("ok authentication and TLS");
 
     let lease = client.lease_grant(9, None).await?.id();
@@ -83,9 +83,9 @@ pub async fn run() -> Result<(), Error> {
     let (sender, mut events) = mpsc::unbounded_channel();
     let watcher = tokio::spawn(watch(client.clone(), first.header().expect("a header").revision(), sender));
     let renew = async |mut client: Client| {
-        let (mut keeper, mut answers) = client.lease_keep_alive(lease).await?;
+        let (mut keeper, mut responses) = client.lease_keep_alive(lease).await?;
         keeper.keep_alive().await?;
-        Ok::<i64, Error>(answers.message().await?.map_or(0, |answer| answer.ttl()))
+        Ok::<i64, Error>(responses.message().await?.map_or(0, |response| response.ttl()))
     };
 
     let mut killing = Command::new(setting("KILL_ALL")).spawn().expect("the command starts");

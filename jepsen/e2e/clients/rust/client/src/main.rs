@@ -72,7 +72,7 @@ async fn key_value(mut c: Client, p: String) -> Outcome {
 async fn failures(mut c: Client, p: String) -> Outcome {
     let code = |error: Error| match error {
         Error::GRpcStatus(status) => (status.code() as i32, status.message().to_owned()),
-        other => panic!("not an answer of the server: {other}"),
+        other => panic!("not a response of the server: {other}"),
     };
     let error = c.put("", "1", None).await.expect_err("an empty key");
     assert_eq!(code(error), (3, "etcdserver: key is not provided".to_owned()));
@@ -173,7 +173,7 @@ async fn leases(mut c: Client, p: String) -> Outcome {
     assert!((20..=30).contains(&life.ttl()));
     let (mut keeper, mut beats) = c.lease_keep_alive(lease.id()).await?;
     keeper.keep_alive().await?;
-    assert_eq!(beats.message().await?.expect("an answer").ttl(), 30);
+    assert_eq!(beats.message().await?.expect("a response").ttl(), 30);
     assert!(c.leases().await?.leases().iter().any(|status| status.id() == lease.id()));
     c.lease_revoke(lease.id()).await?;
     assert_eq!(c.get(p.clone(), Some(GetOptions::new().with_prefix())).await?.count(), 0);
