@@ -1,9 +1,10 @@
-"""Functions for the Python scripts here: one member, requests through its JSON gateway, and promises that must hold.
+"""The harness of the Python tests: one member, requests through its JSON gateway, and checks.
 
-Each script plays one situation that a user met. Its first argument is the server's binary, and mainstayctl lies beside it.
+A test runs as `TEST DIR`, where DIR has Mainstay's programs. scripts/e2e puts this folder on PYTHONPATH.
 """
 import atexit
 import base64
+import contextlib
 import json
 import os
 import random
@@ -17,11 +18,11 @@ import time
 import urllib.error
 import urllib.request
 
-server = os.path.realpath(sys.argv[1])
-ctl = os.path.join(os.path.dirname(server), "mainstayctl")
-dir = tempfile.mkdtemp(prefix="situation.")
+server, ctl = (os.path.realpath(os.path.join(sys.argv[1], name)) for name in ("mainstay", "mainstayctl"))
+dir = tempfile.mkdtemp()
+_taken_ports = os.environ.get("TAKEN_PORTS", dir)
 broken = False
-_taken, _processes = set(), []
+_processes = []
 
 
 def _clean():
@@ -46,14 +47,36 @@ def end():
     sys.exit(broken)
 
 
-def port():
-    """Returns a port that nobody uses."""
+def skip(what, why):
+    """Reports a check that cannot run here. With NO_SKIP=1, that is a failure."""
+    if os.environ.get("NO_SKIP"):
+        check(what, False, f"was skipped, because {why}")
+    else:
+        print(f"!!! SKIPPED: {what} because {why}")
+
+
+def certs(*arguments):
+    """Makes certificates in `dir`. See scripts/certs."""
+    script = os.path.join(os.path.dirname(__file__), "../../scripts/certs")
+    subprocess.run([script, dir, *arguments], check=True, stdout=subprocess.DEVNULL)
+
+
+def free_port():
+    """Returns an unused port, and notes it for other tests as harness.sh does."""
     while True:
-        found = random.randrange(20000, 32000)
-        with socket.socket() as probe:
-            if found not in _taken and probe.connect_ex(("127.0.0.1", found)):
-                _taken.add(found)
-                return found
+        port = random.randrange(20000, 32000)
+        with socket.socket() as probe, contextlib.suppress(FileExistsError):
+            if probe.connect_ex(("127.0.0.1", port)):
+                os.mkdir(os.path.join(_taken_ports, str(port)))
+                return port
+
+
+def member_command(port=None, scheme="http"):
+    """Returns the command for a cluster of one member. A flag that is added overrides the same flag here."""
+    port = port or free_port()
+    client, peer = f"{scheme}://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
+    return [server, "--name", "a", "--data-dir", f"{dir}/{port}.etcd", "--listen-client-urls", client, "--advertise-client-urls", client,
+            "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", f"a={peer}"]
 
 
 def b64(value):
@@ -65,13 +88,11 @@ class Member:
     """A cluster of one member. It serves when the constructor returns."""
 
     def __init__(self, *flags, tls=None, stderr=None, through=()):
-        self.port, peer = port(), f"http://127.0.0.1:{port()}"
-        self.tls, self.url = tls, f"http{'s' if tls else ''}://127.0.0.1:{self.port}"
-        self.log = os.path.join(dir, f"{self.port}.log")
-        with open(self.log, "w") as log:
-            command = [server, "--name", "a", "--data-dir", os.path.join(dir, str(self.port)), "--listen-client-urls", self.url,
-                       "--advertise-client-urls", self.url, "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer,
-                       "--initial-cluster", f"a={peer}", *flags]
+        scheme = "https" if tls else "http"
+        self.port, self.tls = free_port(), tls
+        self.url = f"{scheme}://127.0.0.1:{self.port}"
+        command = [*member_command(self.port, scheme), *flags]
+        with open(f"{dir}/{self.port}.log", "w") as log:
             self.process = subprocess.Popen([*through, *command], stdout=subprocess.DEVNULL, stderr=log if stderr is None else stderr)
         _processes.append(self.process)
         for _ in range(200):
@@ -84,6 +105,10 @@ class Member:
                     return
                 time.sleep(0.1)
         sys.exit("the member does not serve")
+
+    def stop(self):
+        self.process.terminate()
+        self.process.wait()
 
     def open(self, path, body, token="", timeout=30):
         request = urllib.request.Request(f"{self.url}/v3/{path}", json.dumps(body).encode(), {"Authorization": token} if token else {})

@@ -1,76 +1,245 @@
-#!/usr/bin/env bash
-# Functions for the shell scripts here: compare and count responses, start a server, find a port. The scripts source
-# this file.
+# The harness of the shell tests: checks, free ports, and members that run as real processes.
+#
+# A test sources this file, calls `setup "$@"`, and ends with `verdict`. So each test runs as `TEST [DIR]`, where DIR has
+# Mainstay's programs (default: target/release). These variables change a run:
+#   SERVER=PROGRAM    tests another server, such as etcd
+#   ETCDCTL=PROGRAM   uses another etcdctl than the one from scripts/etcd
+#   NO_SKIP=1         turns each skipped check into a failure
+#   KEEP=1            keeps the test's directory with its logs
 
-checks=0 failures=0 passes_over=0
+repository=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
+checks=0 failures=0 skipped=0
 
-# same WHAT EXPECTED GOT: equal texts.        like WHAT REGEX GOT: a match of an extended regular expression.
+# -- Checks
+
+# same WHAT EXPECTED GOT: the strings must be equal.
 same() { checks=$((checks + 1)); [ "$3" = "$2" ] || fail "$1" "$2" "$3"; }
+# like WHAT REGEX GOT: an extended regular expression must match.
 like() { checks=$((checks + 1)); [[ $3 =~ $2 ]] || fail "$1" "~ $2" "$3"; }
+# soon WHAT REGEX COMMAND…: the command's output must match within half a minute. $got is its last output.
+soon() {
+    local what=$1 regex=$2 end=$((SECONDS + 30)); shift 2
+    until got=$("$@" 2>&1); [[ $got =~ $regex ]] || [ $SECONDS -ge $end ]; do sleep 0.3; done
+    like "$what" "$regex" "$got"
+}
 fail() { failures=$((failures + 1)); printf 'FAILED: %s\n  expected: %q\n  got:      %q\n' "$1" "$2" "$3"; }
-# skip WHAT WHY: prints a message, and counts the check as skipped.
-skip() { passes_over=$((passes_over + 1)); printf '!!! SKIPPED: %s because %s\n' "$1" "$2"; }
-lines() { printf '%s\n' "$@"; }
-# The last line of a script, and its exit code.
+# die WHAT: ends a test that cannot continue.
+die() { echo "FAILED: $1"; tail -n 3 "$dir"/*.log | cut -c1-400; exit 1; }
+# skip WHAT WHY
+skip() {
+    if [ -n "${NO_SKIP:-}" ]; then same "$1" "no skip" "a skip, because $2"; return 0; fi
+    skipped=$((skipped + 1))
+    printf '!!! SKIPPED: %s because %s\n' "$1" "$2"
+}
+# needs WHAT TOOL…: skips WHAT and returns an error if a tool is missing.
+needs() {
+    local tool
+    for tool in "${@:2}"; do command -v "$tool" >/dev/null || { skip "$1" "$tool is not installed"; return 1; }; done
+}
+# verdict [NOTE]: prints the last line of a test, and returns its exit code.
 verdict() {
-    printf '%s of %s responses as expected' $((checks - failures)) "$checks"
-    [ "$passes_over" = 0 ] || printf ', %s passed over' "$passes_over"
+    printf '%s of %s checks passed' $((checks - failures)) "$checks"
+    [ "$skipped" = 0 ] || printf ', %s skipped' "$skipped"
     printf '%s\n' "${1:+ ($1)}"
     [ "$failures" = 0 ]
 }
-
-# take_port PORT: fails if somebody listens on it. Scripts that run at the same time note their ports in the folder $TAKEN_PORTS,
-# because a server listens only later, and not during a restart.
-take_port() { ! (: >"/dev/tcp/127.0.0.1/$1") && { [ -z "${TAKEN_PORTS:-}" ] || mkdir "$TAKEN_PORTS/$1"; }; } 2>/dev/null
-
-free_port() { # a port that nobody listens on now, below those that the kernel hands out by itself
-    local port try
-    for try in {1..1000}; do
-        port=$((20000 + RANDOM % 12000))
-        take_port $port && echo $port && return
-    done
-    echo "no free port after $try tries" >&2
-    return 1
-}
-
-free_ports() { # COUNT: as many different free ports, in one line
-    local ports=" " port
-    while [ "$(wc -w <<<"$ports")" -lt "$1" ]; do
-        port=$(free_port)
-        [[ $ports == *" $port "* ]] || ports+="$port "
-    done
-    echo "$ports"
-}
-
-# until_true SECONDS command…: repeats a command until it succeeds, for at most this many seconds.
+lines() { printf '%s\n' "$@"; }
+# until_true SECONDS COMMAND…: repeats a command until it succeeds, for at most this many seconds.
 until_true() {
     local end=$((SECONDS + $1)); shift
     until "$@" >/dev/null 2>&1; do [ $SECONDS -lt $end ] || return 1; sleep 0.1; done
 }
 
-# The functions below need $server (the binary) and $dir (a directory for this run).
+# -- The test's environment
 
-# start NAME FLAG…: starts a one-member server on free ports; $client is its URL, $pid its process, $dir/NAME.log its log.
-# Its data directory is $dir/NAME.etcd unless the flags say otherwise. Waits until it serves, or has ended.
-start() {
-    local name=$1 scheme=http; shift
-    [[ " $* " != *" --cert-file "* && " $* " != *" --auto-tls "* ]] || scheme=https
-    client=$scheme://127.0.0.1:$(free_port) peer=http://127.0.0.1:$(free_port)
-    "$server" --name "$name" --data-dir "$dir/$name.etcd" --listen-client-urls "$client" --advertise-client-urls "$client" \
-        --listen-peer-urls "$peer" --initial-advertise-peer-urls "$peer" --initial-cluster "$name=$peer" "$@" >"$dir/$name.log" 2>&1 &
-    pid=$!
-    until_true 30 served "$name"
+# setup [DIR]: finds the programs, and changes to the new directory $dir. All processes and files of the test end with it.
+setup() {
+    script=$(realpath "$0")
+    here=$(dirname "$script")
+    bin=$(realpath -e "${1:-$repository/target/release}") && reference=$("$repository/scripts/etcd") || exit 2
+    server=$(realpath -e "${SERVER:-$bin/mainstay}") || exit 2
+    mainstayctl=$bin/mainstayctl mainstayutl=$bin/mainstayutl
+    etcd=$reference/etcd etcdctl=${ETCDCTL:-$reference/etcdctl} etcdutl=$reference/etcdutl
+    dir=$(mktemp -d) && cd "$dir" || exit 2
+    owner=$BASHPID; trap cleanup EXIT
+    export TAKEN_PORTS=${TAKEN_PORTS:-$dir/ports}
+    mkdir -p "$TAKEN_PORTS"
 }
-served() { grep -q 'ready to serve client requests' "$dir/$1.log" || ! kill -0 "$pid" 2>/dev/null; }
-# ended: waits for the server's end; $code is its exit code (128 + N if a signal N ended it).
-ended() { wait "$pid"; code=$?; pid=; }
-stop() { kill -"${1:-TERM}" "$pid"; ended; } 2>/dev/null
-# rejects WHAT CODE REGEX FLAG…: the server must end by itself, with this exit code and a matching message.
+cleanup() {
+    # NB: A subshell that is killed right after its start may still have the trap of its parent.
+    [ "$BASHPID" = "$owner" ] || return
+    exec 2>/dev/null
+    kill -KILL $(jobs -p); wait
+    awk -v below="$dir/" 'index($2, below) == 1 { print $2 }' /proc/mounts | xargs -r umount --lazy
+    if [ -n "${KEEP:-}" ]; then echo "kept $dir"; else rm -rf "$dir"; fi
+}
+# isolate: runs the test again with its own network and mounts. Call it right after `setup`.
+isolate() {
+    if [ -n "${ISOLATED:-}" ]; then ip link set lo up; return; fi
+    unshare --mount --net true 2>/dev/null || { skip "${script##*/}" "this user may not create namespaces"; verdict; exit; }
+    ISOLATED=1 unshare --mount --net "$script" "$bin"
+    exit
+}
+is_mainstay() { [[ $("$server" --help 2>&1) == *serving-threads* ]]; }
+# certs [NAME OPTION…]: makes certificates in $dir. See scripts/certs.
+certs() { "$repository/scripts/certs" "$dir" "$@" >/dev/null || die "scripts/certs $*"; }
+
+# take_port PORT: fails if the port is in use. Tests that run at the same time note their ports in the folder $TAKEN_PORTS,
+# because a server does not listen before its start or during a restart.
+take_port() { ! (: >"/dev/tcp/127.0.0.1/$1") && mkdir "$TAKEN_PORTS/$1"; } 2>/dev/null
+# free_port: prints an unused port below the range that the kernel hands out.
+free_port() {
+    local port
+    for _ in {1..1000}; do
+        port=$((20000 + RANDOM % 12000))
+        take_port $port && echo $port && return
+    done
+    echo "there is no free port" >&2
+    return 1
+}
+
+# -- Members
+#
+# A member's ID is a number or a word. Member 2 has the name m2 and belongs to the test's cluster. A member with a word as its
+# ID has that name and is a cluster of its own. Each member has the data directory $dir/NAME.etcd, and keeps its ports across
+# restarts. $dir/NAME.log is the log of its last start, and $dir/NAME.old.log has the earlier ones.
+#
+# Without an ID, a function acts on the current member. That is the member that was launched last or chosen with `use`.
+
+declare -A clients=() peers=() metrics=() pids=()
+initial= cluster_flags=() access=()
+
+name_of() { if [[ $1 == [0-9]* ]]; then echo "m$1"; else echo "$1"; fi; }
+# use ID: makes a member the current one. $client and $peer are then its URLs, and $pid is its process.
+use() { member=$1 client=${clients[$1]:-} peer=${peers[$1]:-} pid=${pids[$1]:-}; }
+# e ARGUMENT… runs etcdctl, and c ARGUMENT… runs mainstayctl. They use member $at, or else $client.
+e() { "$etcdctl" --command-timeout 10s --dial-timeout 10s --endpoints "$(endpoint)" "${access[@]}" "$@"; }
+c() { "$mainstayctl" --endpoints="$(endpoint)" "${access[@]}" "$@"; }
+endpoint() { if [ -n "${at:-}" ]; then echo "${clients[$at]}"; else echo "$client"; fi; }
+
+# reserve ID…: gives URLs to members that have none yet. $scheme and $peer_scheme default to http. With $net, member N has the
+# address $net.N. With $with_metrics, members get a third URL for metrics.
+reserve() {
+    local id host=127.0.0.1
+    for id; do
+        [ -z "${net:-}" ] || host=$net.$id
+        : "${clients[$id]:=${scheme:-http}://$host:$(free_port)}" "${peers[$id]:=${peer_scheme:-${scheme:-http}}://$host:$(free_port)}"
+        [ -z "${with_metrics:-}" ] || : "${metrics[$id]:=${scheme:-http}://$host:$(free_port)}"
+    done
+}
+# initial_cluster ID…: lists these members in $initial, which numbered members get as --initial-cluster.
+initial_cluster() {
+    local id
+    reserve "$@"
+    initial=
+    for id; do initial+=${initial:+,}m$id=${peers[$id]}; done
+}
+# spawn ID COMMAND…: runs any command as the process of a member.
+spawn() {
+    local log
+    log=$dir/$(name_of "$1")
+    [ ! -e "$log.log" ] || cat "$log.log" >>"$log.old.log"
+    : >"$log.log"
+    "${@:2}" >>"$log.log" 2>&1 &
+    pids[$1]=$!
+    use "$1"
+}
+# launch ID FLAG…: starts $server and does not wait. A flag overrides the same flag of the harness. $through is a command that
+# runs the server.
+launch() {
+    local id=$1 name own; shift
+    name=$(name_of "$id")
+    reserve "$id"
+    if [ "$name" = "$id" ]; then own=(--initial-cluster "$name=${peers[$id]}" "$@")
+    else own=(${initial:+--initial-cluster "$initial"} "${cluster_flags[@]}" "$@"); fi
+    clients[$id]=http://${clients[$id]#*://}
+    [[ " ${own[*]} " != *" --cert-file "* && " ${own[*]} " != *" --auto-tls "* ]] || clients[$id]=https://${clients[$id]#*://}
+    spawn "$id" ${through:-} "$server" --name "$name" --data-dir "$dir/$name.etcd" \
+        --listen-client-urls "${clients[$id]}" --advertise-client-urls "${clients[$id]}" \
+        --listen-peer-urls "${peers[$id]}" --initial-advertise-peer-urls "${peers[$id]}" \
+        ${metrics[$id]:+--listen-metrics-urls "${metrics[$id]}"} "${own[@]}"
+}
+# ready [ID]: waits until a member serves. Fails if the member ends first, or after two minutes. This is the only readiness check.
+# It reads the log, because that works for etcd too, and needs neither a certificate nor a password.
+ready() {
+    local id=${1:-$member} announced
+    announced=(grep -q 'ready to serve client requests' "$dir/$(name_of "$id").log")
+    until_true 120 eval '"${announced[@]}" || ! alive "$id"'
+    "${announced[@]}"
+}
+# await ID…: ends the test unless these members get ready.
+await() { local id; for id; do ready "$id" || die "member $id does not serve"; done; }
+# start ID FLAG…: starts a member, and waits until it serves.
+start() { launch "$@"; await "$1"; }
+# cluster SIZE FLAG…: starts members 1 to SIZE, and waits until they serve. They keep the flags across restarts.
+cluster() {
+    local id ids
+    ids=$(seq "$1") cluster_flags=("${@:2}")
+    initial_cluster $ids
+    for id in $ids; do launch "$id"; done
+    await $ids
+    use 1
+}
+
+alive() { kill -0 "${pids[${1:-$member}]}"; } 2>/dev/null
+# ended [ID]: waits for a member's end, and kills it after a minute. $code is its exit code (128 + N after the signal N).
+ended() {
+    local id=${1:-$member}
+    until_true 60 eval '! alive "$id"' || { fail "member $id ends" "an end" "a running process"; kill -KILL "${pids[$id]}"; }
+    wait "${pids[$id]}"
+    code=$?
+    # A killed process leaves the files of libfaketime behind, and they would stop a later process with the same pid.
+    rm -f /dev/shm/*faketime_s?m_"${pids[$id]}"
+    unset "pids[$id]"
+} 2>/dev/null
+# stop_with SIGNAL [ID…]: signals all these members at once, and waits for their end.
+stop_with() {
+    local id signal=$1; shift
+    for id in "${@:-$member}"; do kill -"$signal" "${pids[$id]}"; done
+    for id in "${@:-$member}"; do ended "$id"; done
+} 2>/dev/null
+stop() { stop_with TERM "$@"; }
+crash() { stop_with KILL "$@"; }
+
+# rejects WHAT CODE REGEX FLAG…: a server with these flags must end by itself, with this exit code and a matching message.
 rejects() {
-    local what=$1 expected=$2 regex=$3; shift 3
-    start rejected "$@"
-    if kill -0 "$pid" 2>/dev/null; then fail "$what" "a rejection" "a running server"; stop KILL; return; fi
+    local member client peer pid
+    launch rejected "${@:4}"
+    if ready || alive; then same "$1" "a rejection" "a running server"; crash; return; fi
     ended
-    same "$what: exit code" "$expected" "$code"
-    like "$what" "$regex" "$(cat "$dir/rejected.log")"
+    same "$1: exit code" "$2" "$code"
+    like "$1" "$3" "$(cat "$dir/rejected.log")"
 }
+
+# -- Tests with several cases
+
+# cases FUNCTION…: runs the cases at the same time, because they mostly wait. $ONLY selects some of them. Each case has its own
+# directory, its own loopback addresses $net.N, and one $spare_port. Its members serve metrics, and clients use member 1.
+cases() {
+    local name number=0 failed=0 running=() block=$((1 + RANDOM % 250))
+    for name in ${ONLY:-$@}; do
+        number=$((number + 1))
+        (
+            dir=$dir/$name net=127.$block.$number spare_port=$(free_port) with_metrics=1 at=1
+            mkdir "$dir" && cd "$dir" || exit 2
+            owner=$BASHPID; trap cleanup EXIT
+            "$name"
+            verdict "$name"
+        ) &
+        running+=($!)
+    done
+    for name in "${running[@]}"; do wait "$name" || failed=1; done
+    return $failed
+}
+# member_cert NAME OPTION…: makes a certificate for the members of a case.
+member_cert() { certs "$1" --subject /CN=member --names "IP:127.0.0.1,IP:$net.1,IP:$net.2,IP:$net.3" "${@:2}"; }
+# use_tls: lets a case use mutual TLS. $tls has the flags for its members.
+use_tls() {
+    certs; member_cert server
+    cp "$dir/server.crt" "$dir/peer.crt"
+    scheme=https access=("--cacert=$dir/ca.crt" "--cert=$dir/client.crt" "--key=$dir/client.key")
+    tls=(--cert-file "$dir/server.crt" --key-file "$dir/server.key" --trusted-ca-file "$dir/ca.crt" --client-cert-auth
+        --peer-cert-file "$dir/peer.crt" --peer-key-file "$dir/server.key" --peer-trusted-ca-file "$dir/ca.crt")
+}
+# shifted OFFSET: prints a command that runs another one with a wrong clock. Files keep their true times.
+shifted() { echo "env LD_PRELOAD=$(faketime -m now printenv LD_PRELOAD) FAKETIME=$1 FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1"; }

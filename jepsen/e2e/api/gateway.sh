@@ -1,15 +1,11 @@
 #!/usr/bin/env bash
 # The JSON gateway beside etcd's: both get the same requests by curl, and must give the same status and the same JSON.
-# Use: gateway.sh SERVER DIR [ETCD]
 set -uo pipefail
-here=$(cd "$(dirname "$0")" && pwd)
-. "$here/../../harness/harness.sh"
-server=$(realpath "${1:?use: gateway.sh SERVER DIR [ETCD]}") dir=$(realpath -m "${2:?}") etcd=${3:-etcd} pid=
-mkdir -p "$dir"
-trap '[ -z "$pid" ] || kill -KILL "$pid"; wait' EXIT
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
 
 # Each line has the path below /v3/ and the body. A stream also has the number of lines to read, after a colon.
-# `! REASON` in the next line: etcd 3.4 responds otherwise, and the JSON is not compared.
+# `! REASON` in the next line means that the responses are not compared.
 requests='kv/put {"key":"YQ==","value":"Yg=="}
 kv/put {"key":"YQ==","value":"Yw==","prev_kv":true}
 kv/range {"key":"YQ=="}
@@ -68,17 +64,13 @@ cluster/member/promote {"ID":5}
 maintenance/status {}
 ! the sizes and indexes are those of another store
 maintenance/hashkv {}
-! 3.4 has no such path
 auth/status {}
-! 3.4 has no such path
 kv/nothing {}
-! 3.4 responds in plain text
 kv/put {"key":"YQ
 ! the message of the parser is another one
 kv/put {"key":7}
 ! the message of the parser is another one
-kv/put {"key":"-_8","value":"+/8"}
-! 3.4 reads bytes only with padding and in the standard alphabet'
+kv/put {"key":"-_8","value":"+/8"}'
 
 # ask NAME: sends all requests, and writes a file for each one.
 ask() {
@@ -93,16 +85,14 @@ ask() {
         { curl -sN --max-time 5 -w '\n%{http_code}\n' "$client/v3/${path%:*}" -d "$body" | head -n "$count"; } >"$dir/$1/$number" 2>/dev/null
     done <<<"$requests"
 }
-# What no two servers have in common, and what etcd 3.4 does otherwise in all errors: it repeats the text, and has another
-# status for a failed precondition.
+# normal FILE PATH: prints a response without the values that no two servers have in common.
 normal() {
     local ids='walk(if type == "object" then del(.cluster_id, .member_id, .raft_term) else . end)'
     local names='walk(if type == "object" then del(.ID?, .name?, .peerURLs?, .clientURLs?) else . end)'
     [ "$2" = cluster/member/list ] || names=.
-    # The responses about alarms have a header since etcd 3.5.
-    [ "$2" != maintenance/alarm ] || names='del(.header?)'
-    jq -ScR "fromjson? // . | $ids | $names | if type == \"object\" and (.error | type) == \"string\" then del(.error) else . end" "$1" |
-        sed 's/^412$/400/; s/^"412"$/"400"/; /^""$/d'
+    # The remaining time of a lease depends on the moment of the request.
+    [[ $2 != */timetolive ]] || names='if type == "object" then .TTL |= (tonumber | . > 30 and . <= 60) else . end'
+    jq -ScR "fromjson? // . | $ids | $names" "$1" | sed '/^""$/d'
 }
 
 start ours
@@ -113,24 +103,20 @@ like "maintenance/status" '"version":"3\.7\.' "$(post maintenance/status)"
 like "maintenance/hashkv" '"hash":[0-9]+' "$(post maintenance/hashkv)"
 like "maintenance/snapshot" '^\{"result":\{.*"blob":"' "$(post maintenance/snapshot)"
 like "auth/status" '"authRevision":"[0-9]+"' "$(post auth/status)"
-stop TERM
+stop
 # Without a reference, these responses must be right.
 same "a key that was written" '"Yw=="' "$(head -n 1 "$dir/ours/3" | jq '.kvs[0].value')"
 like "an unknown path" '"code":5' "$(cat "$dir/ours/"*)"
 
-if ! command -v "$etcd" >/dev/null; then skip "a running etcd's gateway" "etcd is not installed"
-else
-    server=$(command -v "$etcd")
-    start theirs
-    ask theirs
-    stop TERM
-    number=0
-    while read -r path body; do
-        number=$((number + 1))
-        [ "$path" != "!" ] || continue
-        reason=$(sed -n "$((number + 1))s/^! //p" <<<"$requests")
-        if [ -n "$reason" ]; then echo "not compared: $path $body ($reason)"; continue; fi
-        same "$path $body" "$(normal "$dir/theirs/$number" "$path")" "$(normal "$dir/ours/$number" "$path")"
-    done <<<"$requests"
-fi
+server=$etcd start theirs
+ask theirs
+stop
+number=0
+while read -r path body; do
+    number=$((number + 1))
+    [ "$path" != "!" ] || continue
+    reason=$(sed -n "$((number + 1))s/^! //p" <<<"$requests")
+    if [ -n "$reason" ]; then echo "not compared: $path $body ($reason)"; continue; fi
+    same "$path $body" "$(normal "$dir/theirs/$number" "$path")" "$(normal "$dir/ours/$number" "$path")"
+done <<<"$requests"
 verdict

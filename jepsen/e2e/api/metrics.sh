@@ -1,13 +1,9 @@
 #!/usr/bin/env bash
 # Compares /metrics with the names that dashboards and alerts use, and with the page of a running etcd: names,
-# types, labels, buckets, and the values after the same requests. Use: metrics.sh SERVER DIR [ETCDCTL [ETCD]]
+# types, labels, buckets, and the values after the same requests.
 set -uo pipefail
-here=$(cd "$(dirname "$0")" && pwd)
-. "$here/../../harness/harness.sh"
-server=$(realpath "${1:?use: metrics.sh SERVER DIR [ETCDCTL [ETCD]]}") dir=$(realpath -m "${2:?}") ctl=${3:-etcdctl} etcd=${4:-etcd} pid=
-mkdir -p "$dir"
-trap '[ -z "$pid" ] || kill -KILL "$pid"; wait' EXIT
-e() { "$ctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" "$@"; }
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
 
 # The metrics that etcd's own alerts, dashboard and end-to-end tests use, and a few more. After the requests below, all
 # of them must exist.
@@ -55,7 +51,7 @@ use_it() {
     printf 'mod("key2") > "0"\n\nput key2 x\ndel key3\n\nget key3\n\n' | e txn >/dev/null
     e lease grant 60 >/dev/null
     e lease revoke 1 >/dev/null 2>&1
-    "$ctl" --endpoints "$client" watch --prefix --rev 1 key >/dev/null 2>&1 & watch=$!
+    "$etcdctl" --endpoints "$client" watch --prefix --rev 1 key >/dev/null 2>&1 & watch=$!
     until_true 10 eval 'page | grep -q "^etcd_debugging_mvcc_watcher_total 1"'
     until_true 10 eval 'page | grep -q "^etcd_debugging_mvcc_events_total 9"'
     kill -TERM $watch; wait $watch 2>/dev/null
@@ -113,38 +109,33 @@ same "a lock" 1 "$(value "$dir/later" 'grpc_server_handled_total{grpc_code="OK",
 same "elections are absent before the first one" "" "$(grep Election "$dir/later")"
 like "nothing is timed unless asked for" '^0$' "$(grep -c handling_seconds "$dir/ours")"
 like "syncs of the log are timed" '^[1-9]' "$(value "$dir/ours" etcd_disk_wal_fsync_duration_seconds_count)"
-stop TERM
+stop
 start extensive --metrics extensive --enable-pprof
 like "/debug/pprof/threads" "processor time of each thread" "$(curl -s "$client/debug/pprof/threads")"
 like "/debug/pprof/heap" "no Go runtime" "$(curl -s "$client/debug/pprof/heap")"
 e put a b >/dev/null
 page >"$dir/extensive"
 same "--metrics=extensive times calls" 1 "$(value "$dir/extensive" 'grpc_server_handling_seconds_count{grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}')"
-stop TERM
+stop
 
-if ! command -v "$etcd" >/dev/null; then skip "a running etcd's page" "etcd is not installed"
-else
-    server=$(command -v "$etcd")
-    start theirs --metrics extensive
-    until_true 30 e get x
-    use_it
-    page >"$dir/theirs"
-    stop TERM
-    cat "$dir/extensive" "$dir/ours" >"$dir/all"
-    # Metrics that both servers have must have the same type, labels and buckets.
-    join <(types "$dir/all" | sort -u) <(types "$dir/theirs") | while read -r name ours theirs; do
-        [ "$ours" = "$theirs" ] || echo "$name $ours, etcd: $theirs"
-    done >"$dir/types"
-    same "types" "" "$(cat "$dir/types")"
-    types "$dir/all" | cut -d' ' -f1 | sort -u >"$dir/names"
-    known() { shape "$1" | grep -E "^($(paste -sd'|' "$dir/common"))(_bucket|_sum|_count)? "; }
-    comm -12 "$dir/names" <(types "$dir/theirs" | cut -d' ' -f1) >"$dir/common"
-    same "labels and buckets" "" "$(diff <(known "$dir/all" | grep -v ' grpc_code') <(known "$dir/theirs" | grep -v ' grpc_code'))"
-    same "names of our own say so" "" "$(comm -23 "$dir/names" <(types "$dir/theirs" | cut -d' ' -f1) | grep -v '^mainstay_' | grep -vxF "$(tr ' ' '\n' <<<"$wanted")")"
-    for name in etcd_mvcc_put_total etcd_mvcc_delete_total etcd_mvcc_txn_total etcd_debugging_mvcc_keys_total etcd_debugging_mvcc_events_total \
-        etcd_debugging_lease_granted_total etcd_debugging_mvcc_db_compaction_keys_total etcd_debugging_lease_ttl_total_sum; do
-        same "$name is etcd's after the same requests" "$(value "$dir/theirs" $name)" "$(value "$dir/ours" $name)"
-    done
-    echo "etcd has, and we do not: $(comm -13 "$dir/names" <(types "$dir/theirs" | cut -d' ' -f1) | grep -v '^go_' | paste -sd' ')"
-fi
+server=$etcd start theirs --metrics extensive
+use_it
+page >"$dir/theirs"
+stop
+cat "$dir/extensive" "$dir/ours" >"$dir/all"
+# Metrics that both servers have must have the same type, labels and buckets.
+join <(types "$dir/all" | sort -u) <(types "$dir/theirs") | while read -r name ours theirs; do
+    [ "$ours" = "$theirs" ] || echo "$name $ours, etcd: $theirs"
+done >"$dir/types"
+same "types" "" "$(cat "$dir/types")"
+types "$dir/all" | cut -d' ' -f1 | sort -u >"$dir/names"
+known() { shape "$1" | grep -E "^($(paste -sd'|' "$dir/common"))(_bucket|_sum|_count)? "; }
+comm -12 "$dir/names" <(types "$dir/theirs" | cut -d' ' -f1) >"$dir/common"
+same "labels and buckets" "" "$(diff <(known "$dir/all" | grep -v ' grpc_code') <(known "$dir/theirs" | grep -v ' grpc_code'))"
+same "names of our own say so" "" "$(comm -23 "$dir/names" <(types "$dir/theirs" | cut -d' ' -f1) | grep -v '^mainstay_' | grep -vxF "$(tr ' ' '\n' <<<"$wanted")")"
+for name in etcd_mvcc_put_total etcd_mvcc_delete_total etcd_mvcc_txn_total etcd_debugging_mvcc_keys_total etcd_debugging_mvcc_events_total \
+    etcd_debugging_lease_granted_total etcd_debugging_mvcc_db_compaction_keys_total etcd_debugging_lease_ttl_total_sum; do
+    same "$name is etcd's after the same requests" "$(value "$dir/theirs" $name)" "$(value "$dir/ours" $name)"
+done
+echo "etcd has, and we do not: $(comm -13 "$dir/names" <(types "$dir/theirs" | cut -d' ' -f1) | grep -v '^go_' | paste -sd' ')"
 verdict

@@ -1,13 +1,9 @@
 #!/usr/bin/env bash
 # Tests the HTTP pages that probes and scripts read, and the log lines that tools wait for. The expected strings are those of
-# etcd 3.7, so the script also passes with an etcd as SERVER. Use: pages.sh SERVER DIR [ETCDCTL]
+# etcd 3.7, so the script also passes with an etcd as SERVER.
 set -uo pipefail
-here=$(cd "$(dirname "$0")" && pwd)
-. "$here/../../harness/harness.sh"
-server=$(realpath "${1:?use: pages.sh SERVER DIR [ETCDCTL]}") dir=$(realpath -m "${2:?}") ctl=${3:-etcdctl} pid=
-mkdir -p "$dir"
-trap 'kill -KILL $pid 2>/dev/null; wait' EXIT
-e() { "$ctl" --command-timeout 5s --endpoints "$client" "$@"; }
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
 # page PATH FLAG…: the status and the body of a page.
 page() { curl -s -w ' %{http_code}' "${@:2}" "$client$1" | tr '\n\0' '  '; }
 
@@ -67,7 +63,7 @@ until_true 20 eval 'grep "updated cluster version" "$dir/pages.log" | grep "\"to
 echo "-- log lines"
 # logged NAME LINE…: all these messages must be in a server's log.
 logged() { local name=$1 line; shift; for line; do like "log: $line" "\"msg\":\"$line" "$(cat "$dir/$name.log")"; done; }
-stop TERM
+stop
 like "log: elected leader" 'elected leader' "$(cat "$dir/pages.log")"
 logged pages 'starting an etcd server' 'Running: ' 'Initialize and start etcd server' 'configuring peer listeners' 'configuring client listeners' \
     'opened backend db' 'restore consistentIndex' 'starting local member' 'starting etcd server' 'serving peer traffic' \
@@ -88,7 +84,7 @@ fields 'closing etcd server' '"name":"pages","data-dir":".*","advertise-peer-url
 fields 'stopped serving peer traffic' '"address":"127.0.0.1:[0-9]+"'
 ETCD_LOG_LEVEL=info ETCD_NOTHING=1 start again --data-dir "$dir/pages.etcd" --auto-tls --listen-metrics-urls "http://127.0.0.1:$(free_port)" \
     --bootstrap-defrag-threshold-megabytes 1000
-stop TERM
+stop
 fields 'restarting local member' '"cluster-id":"[0-9a-f]+","local-member-id":"[0-9a-f]+","commit-index":[1-9]' again
 logged again 'server has already been initialized' 'serving client traffic securely' 'serving metrics' \
     'recognized and used environment variable' 'unrecognized environment variable' 'recovered v3 backend' \
@@ -100,6 +96,6 @@ for path in /debug/requests /debug/pprof/ /debug/pprof/cmdline; do like "$path" 
 e put a b >/dev/null; e compaction 2 >/dev/null
 until_true 10 grep 'storing new hash' "$dir/debugging.log"
 like "log: storing new hash" 'storing new hash' "$(cat "$dir/debugging.log")"
-stop TERM
+stop
 rejects "log: failed to verify flags" 1 'failed to verify flags' --heartbeat-interval 0
 verdict

@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
 # Runs etcdctl against one server and compares the output with etcd's. Works with etcdctl 3.4 to 3.7. Where their
-# output differs, a pattern must match. Use: etcdctl.sh ENDPOINT [ETCDCTL]
+# output differs, a pattern must match.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
-endpoint=${1:?use: etcdctl.sh ENDPOINT [ETCDCTL]}
-ctl=("${2:-etcdctl}" --endpoints "$endpoint")
+setup "$@"
+start single --serving-threads 8
 
-e() { "${ctl[@]}" "$@"; }
 rejected() { # WHAT REGEX command…: exits non-zero and says so
     local what=$1 regex=$2 out; shift 2
     if out=$(e "$@" 2>&1); then fail "$what" "a rejection" "$out"; else like "$what" "$regex" "$out"; fi
@@ -30,7 +29,7 @@ same "get --sort-by VALUE --order DESCEND" "$(lines "from stdin" 22 2 111)" \
 same "get --sort-by CREATE --limit" "$(lines $p/a 2)" "$(e get $p/ --prefix --sort-by CREATE --order ASCEND --limit 1)"
 same "get of a range" "$(lines $p/b 22 $p/c 111)" "$(e get $p/b $p/d)"
 same "get --from-key" "$(lines $p/c 111 $p/d)" "$(e get $p/c --from-key | head -3)"
-if "${ctl[0]}" get --help | grep -q count-only; then
+if "$etcdctl" get --help | grep -q count-only; then
     same "get --count-only" '"Count" : 4' "$(e get $p/ --prefix --count-only -w fields | grep Count)"
 fi
 like "get -w json" "^\{\"header\":\{\"cluster_id\":[0-9]+,\"member_id\":[0-9]+,\"revision\":$((first + 4)),\"raft_term\":[0-9]+\},\"kvs\":\[\{\"key\":\"$(b64 $p/a)\",\"create_revision\":$first,\"mod_revision\":$((first + 1)),\"version\":2,\"value\":\"$(b64 2)\"\}\],\"count\":1\}$" \
@@ -72,7 +71,7 @@ e put $p/w/a 1 >/dev/null; e put $p/w/a 2 >/dev/null; e del $p/w/a >/dev/null
 # watched N ARGUMENT…: prints the first N lines of a watch, or what it has printed after 15 s.
 watched() {
     local n=$1 out pid; shift
-    out=$(mktemp -p "${TMPDIR:-/tmp}"); "${ctl[@]}" watch "$@" >"$out" 2>/dev/null & pid=$!
+    out=$(mktemp -p "$dir"); "$etcdctl" --endpoints "$client" watch "$@" >"$out" 2>/dev/null & pid=$!
     has_lines() { [ "$(wc -l <"$out")" -ge "$n" ]; }
     until_true 15 has_lines
     kill $pid; wait $pid 2>/dev/null
@@ -100,44 +99,44 @@ same "leased keys go with the lease" "" "$(e get $p/leased)"
 same "lease timetolive of none" "lease $lease already expired" "$(e lease timetolive "$lease")"
 rejected "lease revoke of none" "requested lease not found" lease revoke "$lease"
 
-at=$(revision)
-same "compaction" "compacted revision $at" "$(e compaction "$at")"
-rejected "compaction again" "required revision has been compacted" compaction "$at"
-rejected "get below the compaction" "required revision has been compacted" get $p/t --rev "$((at - 1))"
+compacted=$(revision)
+same "compaction" "compacted revision $compacted" "$(e compaction "$compacted")"
+rejected "compaction again" "required revision has been compacted" compaction "$compacted"
+rejected "get below the compaction" "required revision has been compacted" get $p/t --rev "$((compacted - 1))"
 e put $p/t 4 >/dev/null
-same "physical compaction" "compacted revision $((at + 1))" "$(e compaction --physical $((at + 1)))"
+same "physical compaction" "compacted revision $((compacted + 1))" "$(e compaction --physical $((compacted + 1)))"
 
 like "endpoint health" "is healthy: successfully committed proposal" "$(e endpoint health 2>&1)"
-like "endpoint status" "^${endpoint#http*://}|^$endpoint" "$(e endpoint status)"
+like "endpoint status" "^${client#http*://}|^$client" "$(e endpoint status)"
 like "endpoint status -w json" '"version":"3\.[0-9]+\.[0-9]+".*"leader":[0-9]+,"raftIndex":[0-9]+,"raftTerm":[0-9]+' "$(e endpoint status -w json)"
 like "endpoint status -w table" 'ENDPOINT.*ID.*VERSION' "$(e endpoint status -w table)"
 like "endpoint hashkv" ", [0-9]+" "$(e endpoint hashkv)"
-like "endpoint hashkv -w json" "\"hash\":[0-9]+,\"compact_revision\":$((at + 1))" "$(e endpoint hashkv -w json)"
+like "endpoint hashkv -w json" "\"hash\":[0-9]+,\"compact_revision\":$((compacted + 1))" "$(e endpoint hashkv -w json)"
 like "member list" "^[0-9a-f]+, started, " "$(e member list)"
 like "member list -w table" 'ID.*STATUS.*NAME.*PEER ADDRS.*started' "$(e member list -w table)"
 like "member list -w json" '"members":\[\{"ID":[0-9]+,"name":"[^"]+","peerURLs":\[' "$(e member list -w json)"
 like "alarm list" '^$' "$(e alarm list)"
 
-if "${ctl[0]}" downgrade --help 2>/dev/null | grep -q validate; then
+if "$etcdctl" downgrade --help 2>/dev/null | grep -q validate; then
     status() { e endpoint status -w json | grep -o '"downgradeInfo":.*'; }
-    cluster() { curl -sf "$endpoint/version" | grep -o '"etcdcluster":"[0-9.]*"'; }
+    cluster_version() { curl -sf "$client/version" | grep -o '"etcdcluster":"[0-9.]*"'; }
     same "downgrade validate" "Downgrade validate success, cluster version 3.7" "$(e downgrade validate 3.6)"
     rejected "downgrade by two versions" "invalid downgrade target version" downgrade enable 3.5
     rejected "downgrade to the same version" "invalid downgrade target version" downgrade enable 3.7
     rejected "downgrade to a word" "wrong downgrade target version format" downgrade enable v3.6
     same "downgrade cancel without one" "Downgrade cancel success, cluster version 3.7" "$(e downgrade cancel)"
     same "downgrade enable" "Downgrade enable success, cluster version 3.7" "$(e downgrade enable 3.6.0)"
-    is_version() { [ "$(cluster)" = "\"etcdcluster\":\"$1\"" ]; }
+    is_version() { [ "$(cluster_version)" = "\"etcdcluster\":\"$1\"" ]; }
     until_true 20 is_version 3.6.0
-    same "the cluster's version during a downgrade" '"etcdcluster":"3.6.0"' "$(cluster)"
+    same "the cluster's version during a downgrade" '"etcdcluster":"3.6.0"' "$(cluster_version)"
     like "the status during a downgrade" '"enabled":true,"targetVersion":"3.6.0"' "$(status)"
     rejected "downgrade enable again" "cluster has a downgrade job in progress" downgrade enable 3.5
     same "downgrade cancel" "Downgrade cancel success, cluster version 3.6" "$(e downgrade cancel)"
     until_true 20 is_version 3.7.0
-    same "the cluster's version after a downgrade" '"etcdcluster":"3.7.0"' "$(cluster)"
+    same "the cluster's version after a downgrade" '"etcdcluster":"3.7.0"' "$(cluster_version)"
 fi
 
-same "/health" '{"health":"true","reason":""}' "$(curl -sf "$endpoint/health" | sed 's/{"health":"true"}/{"health":"true","reason":""}/')"
-like "/version" '^\{"etcdserver":"3\.[0-9]+\.[0-9]+","etcdcluster":"3\.[0-9]+\.0"' "$(curl -sf "$endpoint/version")"
-like "/metrics" '(^|'$'\n'')etcd_server_has_leader 1' "$(curl -sf "$endpoint/metrics")"
-verdict "$("${ctl[0]}" version | head -1)"
+same "/health" '{"health":"true","reason":""}' "$(curl -sf "$client/health" | sed 's/{"health":"true"}/{"health":"true","reason":""}/')"
+like "/version" '^\{"etcdserver":"3\.[0-9]+\.[0-9]+","etcdcluster":"3\.[0-9]+\.0"' "$(curl -sf "$client/version")"
+like "/metrics" '(^|'$'\n'')etcd_server_has_leader 1' "$(curl -sf "$client/metrics")"
+verdict "$("$etcdctl" version | head -1)"

@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
 # Takes locks and wins elections with etcdctl and mainstayctl, one against the other, and compares the output and the
-# exit codes with etcdctl's. Use: locks.sh ENDPOINT CTL [OTHER-CTL]
+# exit codes with etcdctl's.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
-endpoint=${1:?use: locks.sh ENDPOINT CTL [OTHER-CTL]}
-ctl=("${2:-etcdctl}" --endpoints "$endpoint")
-other=("${3:-$2}" --endpoints "$endpoint")
-dir=$(mktemp -d -p "${TMPDIR:-/tmp}")
+setup "$@"
+start single --serving-threads 8
+ctl=("$etcdctl" --endpoints "$client") other=("$mainstayctl" --endpoints "$client")
 p=locks/$$-$RANDOM
 
 has_lines() { [ "$(wc -l <"$1")" -ge "$2" ]; } # FILE N
@@ -67,19 +66,18 @@ signal INT $observer; same "an observer ends without an error" 0 "$code"
 
 # The services themselves, through the JSON gateway.
 b64() { printf %s "$1" | base64 -w0; }
-post() { curl -s "$endpoint/v3/$1" -d "$2"; }
+post() { curl -s "$client/v3/$1" -d "$2"; }
 key=$(post lock/lock "{\"name\":\"$(b64 $p/j)\"}" | sed 's/.*"key": *"\([^"]*\)".*/\1/')
 like "the lock service" "^$p/j/[0-9a-f]+\$" "$(printf %s "$key" | base64 -d)"
-curl -s -m 1 "$endpoint/v3/lock/lock" -d "{\"name\":\"$(b64 $p/j)\"}"; same "the lock service has one owner" 28 $?
+curl -s -m 1 "$client/v3/lock/lock" -d "{\"name\":\"$(b64 $p/j)\"}"; same "the lock service has one owner" 28 $?
 until_true 10 has_keys $p/j 1
 same "the key of a call that was given up" 1 "$(keys $p/j)"
 post lock/unlock "{\"key\":\"$key\"}" >/dev/null
 same "the lock service unlocks" 0 "$(keys $p/j)"
 like "an election without a leader" '"code": *2, *"message": *"election: no leader"' "$(post election/leader "{\"name\":\"$(b64 $p/k)\"}")"
-curl -sN "$endpoint/v3/election/observe" -d "{\"name\":\"$(b64 $p/k)\"}" >"$dir/stream" & stream=$!
+curl -sN "$client/v3/election/observe" -d "{\"name\":\"$(b64 $p/k)\"}" >"$dir/stream" & stream=$!
 like "a campaign" '"leader": *\{"name"' "$(post election/campaign "{\"name\":\"$(b64 $p/k)\",\"value\":\"$(b64 v)\"}")"
 until_true 10 has_lines "$dir/stream" 1
 like "the stream of leaders" "^\{\"result\":.*\"value\": *\"$(b64 v)\"" "$(head -1 "$dir/stream")"
 kill $stream; wait $stream 2>/dev/null
-rm -r "$dir"
 verdict "locks and elections"

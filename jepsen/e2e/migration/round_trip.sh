@@ -1,31 +1,21 @@
 #!/usr/bin/env bash
 # Moves a store with many keys from etcd to Mainstay and back, by backups and by `mainstayutl import`. The hash, an old revision, leases,
 # users and permissions must be the same after each step. Then it prints the time and the peak memory of each tool, beside those of etcd's
-# tool for the same work on the same file.
-# Use: jepsen/e2e/migration/round_trip.sh ETCD [SERVER [KEYS]]
-#     (etcdctl and etcdutl must be beside ETCD, and both tools of Mainstay beside SERVER; default: target/release/mainstay, 1000000 keys)
+# tool for the same work on the same file. Use: round_trip.sh [DIR [KEYS]]
 set -uo pipefail
-cd "$(dirname "$0")/../../.."
-. jepsen/harness/harness.sh
-etcd=$(realpath "$1") ours=$(realpath "${2:-target/release/mainstay}") keys=${3:-1000000}
-their_ctl=$(dirname "$etcd")/etcdctl their_utl=$(dirname "$etcd")/etcdutl
-our_ctl=$(dirname "$ours")/mainstayctl our_utl=$(dirname "$ours")/mainstayutl
-for tool in "$their_ctl" "$their_utl" "$our_ctl" "$our_utl" /usr/bin/time python3 curl; do
-    command -v "$tool" >/dev/null || { echo "$tool is missing"; exit 2; }
-done
-dir=$(mktemp -d) pid=
-trap '{ [ -z "$pid" ] || kill -KILL "$pid"; wait; } 2>/dev/null; rm -rf "$dir"' EXIT
-client=http://127.0.0.1:$(free_port) peer=http://127.0.0.1:$(free_port)
-member=(--name m1 --initial-cluster "m1=$peer" --initial-advertise-peer-urls "$peer")
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
+keys=${2:-1000000}
+[ -x /usr/bin/time ] || die "GNU time is not installed"
+initial_cluster 1
+use 1
+identity=(--name m1 --initial-cluster "$initial" --initial-advertise-peer-urls "$peer")
 rows=()
 
 # serve BINARY DIRECTORY FLAG…: starts a server and waits until it responds. $started is the time until then, in seconds.
 serve() {
-    local binary=$1 data=$2 begun=$EPOCHREALTIME; shift 2
-    "$binary" "${member[@]}" --data-dir "$data" --listen-client-urls "$client" --advertise-client-urls "$client" --listen-peer-urls "$peer" \
-        --quota-backend-bytes 8589934592 --log-level warn "$@" >>"$dir/log" 2>&1 &
-    pid=$!
-    until_true 120 responses || { fail "a server on $data" "a response" "$(tail -5 "$dir/log")"; exit 1; }
+    local begun=$EPOCHREALTIME
+    server=$1 start 1 --data-dir "$2" --quota-backend-bytes 8589934592 --bcrypt-cost 4 "${@:3}"
     started=$(awk "BEGIN { printf \"%.1f\", $EPOCHREALTIME - $begun }")
 }
 # used: what a server needed until it responded, in the columns of `measure`.
@@ -36,10 +26,7 @@ used() {
     echo "$started | $cpu | $peak"
 }
 has_version() { curl -s "$client/version" | grep -q "\"storage\":\"$1"; }
-responses() { curl -sf "$client/health" | grep -q '"true"'; }
-halt() { kill "$pid"; wait "$pid"; pid=; } 2>/dev/null
-e() { "$their_ctl" --command-timeout 120s --endpoints "$client" "${user[@]}" "$@"; }
-user=()
+access=(--command-timeout 120s)
 
 # measure WHAT COMMAND…: runs a tool, which must succeed. $took is its time, its CPU time, and its peak of resident memory.
 measure() {
@@ -69,7 +56,7 @@ is_same() { same "the data of $1" "$before" "$(facts)"; }
 
 echo "== etcd with $keys keys"
 serve "$etcd" "$dir/etcd" --max-txn-ops 1000
-compacted=$(python3 jepsen/e2e/migration/fill.py "$client" "$keys") || exit 1
+compacted=$(python3 "$here/fill.py" "$client" "$keys") || exit 1
 for i in {1..20}; do
     lease=$(e lease grant 36000 | cut -d' ' -f2); e put --lease="$lease" "leased/$i" x >/dev/null
 done
@@ -79,24 +66,24 @@ e user add root:secret >/dev/null; e role add root >/dev/null; e user grant-role
 e role add reader >/dev/null; e role grant-permission reader read k/ --prefix >/dev/null
 e user add anna:pw >/dev/null; e user grant-role anna reader >/dev/null
 e auth enable >/dev/null
-user=(--user root:secret)
+access+=(--user root:secret)
 last=$(e get x -w fields | awk -F' : ' '/Revision/ { print $2 }') old=$((compacted + 1))
 compacted=$((compacted - 1))
 before=$(facts)
 like "the store has everything" 'k/00000020.*required revision has been compacted.*leased/known.*permission denied' "$(tr '\n' ' ' <<<"$before")"
 
 echo "== from etcd to Mainstay"
-both "snapshot save from etcd" "$our_ctl" --endpoints "$client" "${user[@]}" snapshot save "$dir/by-us" \
-    -- "$their_ctl" --endpoints "$client" "${user[@]}" snapshot save "$dir/by-them"
-halt
+both "snapshot save from etcd" "$mainstayctl" --endpoints "$client" "${access[@]}" snapshot save "$dir/by-us" \
+    -- "$etcdctl" --endpoints "$client" "${access[@]}" snapshot save "$dir/by-them"
+stop
 size=$(stat -c %s "$dir/by-them")
-both "snapshot status" "$our_utl" snapshot status "$dir/by-them" -- "$their_utl" snapshot status "$dir/by-them"
+both "snapshot status" "$mainstayutl" snapshot status "$dir/by-them" -- "$etcdutl" snapshot status "$dir/by-them"
 # etcd 3.5 counts the rows of more tables.
 same "both tools name the same hash and revision" "$(cut -d, -f1-2 "$dir/output")" "$(cut -d, -f1-2 <<<"$said")"
-both "snapshot restore of etcd's backup" "$our_utl" snapshot restore "$dir/by-them" "${member[@]}" --data-dir "$dir/ours" \
-    -- "$their_utl" snapshot restore "$dir/by-them" "${member[@]}" --data-dir "$dir/theirs"
-serve "$etcd" "$dir/theirs"; theirs=$(used); halt
-serve "$ours" "$dir/ours"
+both "snapshot restore of etcd's backup" "$mainstayutl" snapshot restore "$dir/by-them" "${identity[@]}" --data-dir "$dir/ours" \
+    -- "$etcdutl" snapshot restore "$dir/by-them" "${identity[@]}" --data-dir "$dir/theirs"
+serve "$etcd" "$dir/theirs"; theirs=$(used); stop
+serve "$server" "$dir/ours"
 rows+=("| start of the server until it responds | $(used) | $theirs |")
 is_same "a member of Mainstay from etcd's backup"
 
@@ -107,21 +94,21 @@ if [ "$release" = 3.6 ]; then
     like "downgrade enable" 'success' "$(e downgrade enable "$release" 2>&1)"
     until_true 30 has_version "$release" || fail "the downgrade" "$release" "$(curl -s "$client/version")"
 fi
-both "snapshot save from Mainstay" "$our_ctl" --endpoints "$client" "${user[@]}" snapshot save "$dir/back" \
-    -- "$their_ctl" --endpoints "$client" "${user[@]}" snapshot save "$dir/back-by-them"
-halt
+both "snapshot save from Mainstay" "$mainstayctl" --endpoints "$client" "${access[@]}" snapshot save "$dir/back" \
+    -- "$etcdctl" --endpoints "$client" "${access[@]}" snapshot save "$dir/back-by-them"
+stop
 rm -rf "$dir"/{ours,theirs,by-us,by-them,back-by-them}
-both "snapshot restore of Mainstay's backup" "$our_utl" snapshot restore "$dir/back" "${member[@]}" --data-dir "$dir/ours" \
-    -- "$their_utl" snapshot restore "$dir/back" "${member[@]}" --data-dir "$dir/theirs"
-serve "$etcd" "$dir/theirs"; is_same "a member of etcd from Mainstay's backup"; halt
-serve "$ours" "$dir/ours"; is_same "a member of Mainstay from its own backup"; halt
-both "defrag" "$our_utl" defrag --data-dir "$dir/ours" -- "$their_utl" defrag --data-dir "$dir/theirs"
+both "snapshot restore of Mainstay's backup" "$mainstayutl" snapshot restore "$dir/back" "${identity[@]}" --data-dir "$dir/ours" \
+    -- "$etcdutl" snapshot restore "$dir/back" "${identity[@]}" --data-dir "$dir/theirs"
+serve "$etcd" "$dir/theirs"; is_same "a member of etcd from Mainstay's backup"; stop
+serve "$server" "$dir/ours"; is_same "a member of Mainstay from its own backup"; stop
+both "defrag" "$mainstayutl" defrag --data-dir "$dir/ours" -- "$etcdutl" defrag --data-dir "$dir/theirs"
 rm -rf "$dir"/{ours,theirs,back}
 
 echo "== the import"
-measure "import" "$our_utl" import --data-dir "$dir/etcd"
+measure "import" "$mainstayutl" import --data-dir "$dir/etcd"
 rows+=("| import of a stopped etcd's directory | $took | – | – | – |")
-serve "$ours" "$dir/etcd"; is_same "an imported member"; halt
+serve "$server" "$dir/etcd"; is_same "an imported member"; stop
 
 version=$("$etcd" --version | sed -n 's/^etcd Version: //p')
 printf '\n%s keys, backup of %s MB, etcd %s\n\n' "$keys" $((size >> 20)) "$version"

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
 """The alarm CORRUPT names a member while a watch there waits for its slow client. The watch requires a leader, as those of
-Kubernetes do. It must end with the error, and not go on with the member's data. Use: corrupt_with_a_busy_watch.py SERVER"""
+Kubernetes do. It must end with the error, and not go on with the member's data."""
 import http.client
 import json
 
-from harness import Member, check, end, b64
+from harness import Member, b64, check, end
 
 PUTS = 300
 member = Member()

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
 """An operator limits the number of tasks (TasksMax=, pids.max). With any limit, a member either runs with all of its threads or ends
-with the remedy. Use: few_tasks.py SERVER"""
+with the remedy."""
 import os
 import subprocess
 
-from harness import check, dir, end, port, server
+from harness import check, end, member_command, skip
 
 
 def run(tasks, *command):
@@ -14,15 +14,14 @@ def run(tasks, *command):
 
 
 if [run(tasks, "sh", "-c", "true & wait").returncode == 0 for tasks in (1, 2)] != [False, True]:
-    print("skipped, because this user may not limit the tasks of another one")
+    skip("a limit on tasks", "this user may not limit the tasks of another one")
     end()
 
 TIMED_OUT = 124
+command = member_command()
 # The log needs the second thread.
 for tasks in range(2, 1000):
-    client, peer = (f"http://127.0.0.1:{port()}" for _ in range(2))
-    ended = run(tasks, server, f"--data-dir={dir}/a", f"--listen-client-urls={client}", f"--advertise-client-urls={client}",
-                f"--listen-peer-urls={peer}")
+    ended = run(tasks, *command)
     if ended.returncode != 1 or "TasksMax=" not in ended.stderr or "panicked" in ended.stderr:
         break
 check("the member ends with the remedy until it has enough tasks", tasks > 2 and ended.returncode == TIMED_OUT, f"{tasks} tasks")

@@ -1,13 +1,12 @@
 #!/usr/bin/env bash
 # A member that listens on 0.0.0.0 must also serve clients that come over IPv6, because Go opens one socket for both. The
-# script runs in a network of its own. Use: ipv6_any.sh SERVER   (as root)
-[ -n "${OWN_NETWORK:-}" ] || OWN_NETWORK=yes exec unshare --net "$0" "$@"
-ip link set lo up
-. "$(dirname "$0")/begin.sh"
-"$server" --name a --listen-client-urls http://0.0.0.0:2379 --advertise-client-urls http://localhost:2379 --listen-peer-urls http://0.0.0.0:2380 \
-    --initial-advertise-peer-urls http://localhost:2380 --initial-cluster a=http://localhost:2380 >log 2>&1 &
-pids=($!)
-until_true 20 curl -sf http://127.0.0.1:2379/health
+# script runs in a network of its own.
+set -uo pipefail
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
+isolate
+clients[a]=http://localhost:2379 peers[a]=http://localhost:2380
+start a --listen-client-urls http://0.0.0.0:2379 --listen-peer-urls http://0.0.0.0:2380
 if [ -e /proc/net/if_inet6 ]; then same "clients over IPv6" true "$(curl -s -m 3 'http://[::1]:2379/health' | grep -o true)"
 else skip "clients over IPv6" "the kernel has no IPv6"; fi
 same "clients over IPv4" true "$(curl -s -m 3 http://127.0.0.1:2379/health | grep -o true)"

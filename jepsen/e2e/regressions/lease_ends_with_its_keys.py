@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """A client lists the leases and counts keys while another one revokes a lease with many keys. The lease and its keys must go at
-the same moment. Use: lease_ends_with_its_keys.py SERVER"""
+the same moment."""
 import threading
 
-from harness import Member, check, end, b64
+from harness import Member, b64, check, end
 
 COUNT = {"key": b64("k"), "range_end": b64("l"), "count_only": True, "serializable": True}
 member = Member("--max-txn-ops=5000")

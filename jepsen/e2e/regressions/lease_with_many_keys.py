@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
 """An ordinary user keeps 150,000 keys on one lease. It asks for the list of leases 40 times at once, and sends one
-transaction of 128 puts on the lease. Other clients must wait for at most a second. Use: lease_with_many_keys.py SERVER"""
+transaction of 128 puts on the lease. Other clients must wait for at most a second."""
 import threading
 import time
 
-from harness import Member, check, end, b64
+from harness import Member, b64, check, end
 
 KEYS, STEP, LEASE = 150_000, 5_000, 7
 

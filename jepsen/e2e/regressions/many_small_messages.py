@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """One client keeps 20,000 leases alive, or starts as many watches. Like the Go client, it sends each request in a frame of its own,
 faster than the member responds. Another client has sent many frames for calls that had already ended, as after deadlines. The
-connection must last, and every request must get its response. Use: many_small_messages.py SERVER"""
+connection must last, and every request must get its response."""
 import socket
 import struct
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """A member moves to a machine with many CPUs, and keeps its limit of 1,024 open files. Its threads need some of them. Idle
-clients must still leave enough to the log. Use: many_threads.py SERVER"""
+clients must still leave enough to the log."""
 import http.client
 import json
 import os
@@ -8,7 +8,7 @@ import resource
 import socket
 import subprocess
 
-from harness import Member, check, dir, end, server, b64
+from harness import Member, b64, check, dir, end, server
 
 resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 member = Member("--serving-threads=64", through=["prlimit", "--nofile=1024"])

@@ -1,14 +1,13 @@
 #!/usr/bin/env python3
 """A password has leaked, so the administrator deletes the user and makes it again. The old user's signed token must not
-read keys any more, whichever request it is for. Use: old_token.py SERVER"""
+read keys any more, whichever request it is for."""
 import os
 import subprocess
 import urllib.error
 
-import harness as this
-from harness import Member, check, end, b64
+from harness import Member, b64, check, dir, end
 
-key, public = os.path.join(this.dir, "key"), os.path.join(this.dir, "public")
+key, public = os.path.join(dir, "key"), os.path.join(dir, "public")
 subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, stderr=subprocess.DEVNULL)
 subprocess.run(["openssl", "rsa", "-in", key, "-pubout", "-out", public], check=True, stderr=subprocess.DEVNULL)
 member = Member("--bcrypt-cost", "4", "--auth-token", f"jwt,pub-key={public},priv-key={key},sign-method=RS256,ttl=10m")

@@ -1,31 +1,21 @@
 #!/usr/bin/env python3
 """A program puts keys with a client certificate whose common name is its user. The administrator adds and deletes other
-roles meanwhile. No put may fail. Use: roles_change_meanwhile.py SERVER"""
+roles meanwhile. No put may fail."""
 import os
 import ssl
 import subprocess
 import threading
 
-import harness as this
-from harness import Member, check, ctl, end
+from harness import Member, certs, check, ctl, dir, end
 
-
-def openssl(*arguments):
-    subprocess.run(["openssl", *arguments], cwd=this.dir, check=True, stderr=subprocess.DEVNULL)
-
-
-NEW = "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"
-openssl("req", "-x509", *NEW, "-keyout", "ca.key", "-out", "ca.crt", "-subj", "/CN=ca", "-days", "9")
-with open(os.path.join(this.dir, "names"), "w") as names:
-    names.write("subjectAltName=IP:127.0.0.1\nextendedKeyUsage=serverAuth,clientAuth\n")
+certs()
+certs("app", "--usage", "clientAuth")
 # The gateway takes no client certificate with a common name, so the administrator's has none.
-for name, subject in ("server", "/CN=server"), ("app", "/CN=app"), ("admin", "/O=admin"):
-    openssl("req", *NEW, "-keyout", f"{name}.key", "-out", f"{name}.csr", "-subj", subject)
-    openssl("x509", "-req", "-in", f"{name}.csr", "-CA", "ca.crt", "-CAkey", "ca.key", "-CAcreateserial", "-days", "9", "-out", f"{name}.crt", "-extfile", "names")
+certs("admin", "--subject", "/O=admin", "--usage", "clientAuth")
 
 
 def file(name):
-    return os.path.join(this.dir, name)
+    return os.path.join(dir, name)
 
 
 tls = ssl.create_default_context(cafile=file("ca.crt"))

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""The only member of a cluster has lost files, or they were copied at different times. Each rejection to start names a command.
-That command must give back the keys, the leases and the users, and must not change the directory. Use: salvage.py SERVER"""
+"""The only member of a cluster has lost files, or they were copied at different times. Each failed start names a command.
+That command must give back the keys, the leases and the users, and must not change the directory."""
 import glob
 import json
 import os
@@ -10,15 +10,10 @@ import shutil
 import subprocess
 import zlib
 
-from harness import Member, check, dir, end, port, server, b64
+from harness import Member, b64, check, dir, end, member_command, server
 
 tools = {**os.environ, "PATH": os.path.dirname(server) + os.pathsep + os.environ["PATH"]}
 original, early = f"{dir}/original", f"{dir}/early"
-
-
-def stop(member):
-    member.process.terminate()
-    member.process.wait()
 
 
 def run(command):
@@ -33,7 +28,7 @@ member = Member("--data-dir", original)
 lease = member.post("lease/grant", {"TTL": 600})["ID"]
 member.post("kv/put", {"key": b64("k/early"), "lease": lease})
 member.require_passwords(ann=("secret", "k/"))
-stop(member)
+member.stop()
 shutil.copytree(original, early)
 member = Member("--data-dir", original)
 token = member.authenticate("ann", "secret")
@@ -41,7 +36,7 @@ for key in "k/late", "k/later", "k/latest":
     member.put(key, token=token)
 result = run(f"mainstayutl snapshot restore {original} --data-dir {dir}/rejected")
 check("a running member is rejected", result.returncode and "in use" in result.stderr, result.stderr)
-stop(member)
+member.stop()
 result = run(f"mainstayutl snapshot restore {original} --data-dir {dir}/rejected --initial-cluster default=http://localhost:2380,b=http://b:1")
 check("a second initial member is rejected", result.returncode and "one member" in result.stderr, result.stderr)
 
@@ -51,9 +46,8 @@ def salvage(what, keys, harm):
     data = f"{dir}/{what}"
     shutil.copytree(original, data)
     flags = harm(f"{data}/member") or []
-    client, peer = (f"http://127.0.0.1:{port()}" for _ in range(2))
-    flags += ["--name", "a", "--data-dir", data, "--listen-peer-urls", peer, "--listen-client-urls", client, "--advertise-client-urls", client]
-    rejection = subprocess.run([server, *flags], capture_output=True, text=True, timeout=30).stderr.splitlines()[-1]
+    start = [*member_command(), "--data-dir", data, *flags]
+    rejection = subprocess.run(start, capture_output=True, text=True, timeout=30).stderr.splitlines()[-1]
     command = re.search("`(mainstayutl snapshot restore .*?)`", json.loads(rejection)["error"])[1]
     before = checksums(data)
     result = run(command)
@@ -65,7 +59,7 @@ def salvage(what, keys, harm):
     check(f"{what}: the keys", [kv["key"] for kv in found] == [b64(f"k/{key}") for key in keys.split()])
     check(f"{what}: the lease", member.post("lease/timetolive", {"ID": lease, "keys": True}, token)["keys"] == [b64("k/early")])
     check(f"{what}: the permissions", "permission denied" in member.timed("kv/put", {"key": b64("other")}, token)[1])
-    stop(member)
+    member.stop()
 
 
 def older(top, part):

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """A client that reads a backup has stalled half way. A physical compaction, as maintenance jobs run it, must still get
-a response. Use: stalled_backup.py SERVER"""
+a response."""
 import os
 import socket
 import time

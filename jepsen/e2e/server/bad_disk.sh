@@ -1,16 +1,11 @@
 #!/usr/bin/env bash
 # Tests a server on bad disks: full, read-only, with another member's data, and damaged. The server must report the
 # problem, and must end or continue as it should. It must lose nothing that it has acknowledged. Some parts mount a
-# tmpfs as a small file system. Without the permission to mount, they are skipped with a message. Use: bad_disk.sh
-# SERVER DIR [ETCDCTL]
+# tmpfs as a small file system. Without the permission to mount, they are skipped with a message.
 set -uo pipefail
-here=$(cd "$(dirname "$0")" && pwd)
-. "$here/../../harness/harness.sh"
-server=$(realpath "${1:?use: bad_disk.sh SERVER DIR [ETCDCTL]}") dir=$(realpath -m "${2:?}") ctl=${3:-etcdctl} pid=
-mkdir -p "$dir"
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
 small=$dir/small
-trap '[ -z "$pid" ] || kill -KILL "$pid"; wait; umount "$small" 2>/dev/null' EXIT
-e() { "$ctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" "$@"; }
 full='etcdserver: mvcc: database space exceeded'
 mkdir -p "$small"
 
@@ -25,7 +20,6 @@ fill() {
     done
 }
 holds() { e get --prefix "$1" --keys-only | grep -c .; }
-alive() { kill -0 "$pid" 2>/dev/null; }
 free_kb() { df --output=avail -k "$small" | tail -1 | tr -d ' '; }
 
 if ! mount -t tmpfs -o size=320m none "$small" 2>/dev/null; then
@@ -46,7 +40,7 @@ else
     like "a put does not" "$full" "$(e put a/0000 x 2>&1)"
     like "nor does a lease" "$full" "$(e lease grant 60 2>&1)"
     like "the log says so" 'the disk is nearly full; writes are refused until there is room' "$(cat "$dir/filling.log")"
-    stop KILL
+    crash
     start filling --data-dir "$small/etcd"
     same "after kill -9 everything is there" $((filled - 1)) "$(holds a/)"
     same "the deletion, too" "" "$(e get a/0000)"
@@ -56,23 +50,21 @@ else
     same "and the alarm is off" "" "$(e alarm list)"
     like "/health is well" '"health":"true"' "$(curl -s "$client/health")"
     like "the log says so, too" 'there is room again: the alarm is taken back' "$(cat "$dir/filling.log")"
-    stop TERM
+    stop
 
     echo "-- a disk that is filled by somebody else, to the last byte"
     start filling --data-dir "$small/etcd" --auto-disarm-nospace=false
     same "a put" OK "$(e put b/1 kept)"
     dd if=/dev/zero of="$small/ballast" bs=1M status=none 2>/dev/null
     same "nothing is free" 0 "$(free_kb)"
-    sleep 1.5
+    until_true 10 eval 'curl -s "$client/metrics" | grep -x "mainstay_disk_free_bytes 0"'
     like "a put is rejected" "$full" "$(e put b/2 x 2>&1)"
     like "a delete as well: there is no room to write it down" "$full" "$(e del b/1 2>&1)"
     alive || fail "the server goes on" "a process" "none: $(tail -2 "$dir/filling.log")"
     same "reads go on" "$(lines b/1 kept)" "$(e get b/1)"
     same "serializable reads, too" "$(lines b/1 kept)" "$(e get --consistency=s b/1)"
-    stop KILL
-    own=$client
-    start filling --data-dir "$small/etcd" --auto-disarm-nospace=false --listen-client-urls "$own" --advertise-client-urls "$own"
-    client=$own
+    crash
+    start filling --data-dir "$small/etcd" --auto-disarm-nospace=false
     same "reads go on after a restart on the full disk" "$(lines b/1 kept)" "$(e get b/1)"
     sleep 1
     alive || fail "the restarted server goes on" "a process" "none: $(tail -2 "$dir/filling.log")"
@@ -85,24 +77,22 @@ else
     like "and rejects meanwhile" "$full" "$(e put b/2 x 2>&1)"
     like "alarm disarm" 'alarm:NOSPACE' "$(e alarm disarm)"
     same "then puts go on" OK "$(e put b/2 y)"
-    stop TERM
+    stop
 
     echo "-- a write that fails nonetheless"
     # The disk reports free space but has none. A limit on the size of files has this effect.
     rm -rf "$small/etcd"
-    (ulimit -f $((80 * 1024)); trap '' XFSZ; exec "$server" --name lied --data-dir "$small/etcd" --listen-client-urls "${client}" --advertise-client-urls "$client" \
-        --listen-peer-urls http://127.0.0.1:"${peer##*:}" --initial-advertise-peer-urls "$peer" --initial-cluster "lied=$peer" >"$dir/lied.log" 2>&1) &
-    pid=$!
-    until_true 30 served lied
+    trap '' XFSZ
+    through="prlimit --fsize=$((80 << 20))" start lied --data-dir "$small/etcd"
+    trap - XFSZ
     fill c/ 100
     like "some were acknowledged" '^[1-9]' "$filled"
-    until_true 10 eval '! alive'
     ended
     same "a failed write ends the process with" 1 "$code"
     like "and says why" 'the member has stopped.*the store.s file system: Input/output error' "$(tail -1 "$dir/lied.log")"
-    start lied --data-dir "$small/etcd" --initial-cluster "lied=$peer"
+    start lied --data-dir "$small/etcd"
     same "with room it starts again, with everything acknowledged" yes "$([ "$(holds c/)" -ge "$filled" ] && echo yes)"
-    stop TERM
+    stop
 
     echo "-- a read-only disk"
     mount -o remount,ro "$small"
@@ -128,125 +118,100 @@ same "deletes go through" "$filled" "$(e del --prefix q/)"
 like "compaction, too" '^compacted revision' "$(e compact --physical "$(e get x -w json | sed 's/.*"revision":\([0-9]*\).*/\1/')")"
 until_true 10 e put q/again x || fail "then puts go on by themselves" OK "$(e put q/again x 2>&1)"
 same "and the alarm is off" "" "$(e alarm list)"
-stop TERM
+stop
 
 echo "-- whose directory"
 # Only two of three members run. The third one is never started, so its directory belongs to nobody.
-ports=("$(free_port)" "$(free_port)" "$(free_port)")
-mapfile -t urls < <(printf 'http://127.0.0.1:%s\n' "${ports[@]}")
-cluster="m1=${urls[0]},m2=${urls[1]},m3=${urls[2]}"
-# member N FLAG…: starts member N of these, and sets $pid and $client. A later flag replaces an earlier one.
-member() {
-    local n=$1; shift
-    client=http://127.0.0.1:$(free_port)
-    "$server" --name "m$n" --data-dir "$dir/m$n.etcd" --listen-client-urls "$client" --advertise-client-urls "$client" --initial-cluster "$cluster" \
-        --listen-peer-urls "${urls[n - 1]}" --initial-advertise-peer-urls "${urls[n - 1]}" "$@" >"$dir/m$n.log" 2>&1 &
-    pid=$!
-}
+initial_cluster 1 2 3
 # At first, a member of another cluster is at its address. That cluster has no majority.
-member 3 --initial-cluster-token another --data-dir "$dir/foreign.etcd"; third=$pid
+launch 3 --initial-cluster-token another --data-dir "$dir/foreign.etcd"
 until_true 20 grep -q 'serving peer traffic' "$dir/m3.log"
-member 2; second=$pid
-member 1
-until_true 30 served m1
+launch 2
+start 1
 until_true 20 grep -q 'request cluster ID mismatch' "$dir/m1.log" || fail "a member of another cluster" "request cluster ID mismatch" "$(tail -1 "$dir/m1.log")"
 until_true 5 grep -q 'peer refused the stream' "$dir/m3.log"
 like "it is told why it is rejected" 'peer refused the stream.*cluster ID mismatch' "$(cat "$dir/m3.log")"
-kill -KILL "$third"; wait "$third" 2>/dev/null
+crash 3
 same "two of three serve" OK "$(e put who m1)"
-stop TERM
-member 3 --data-dir "$dir/m1.etcd"
-until_true 20 eval '! alive'
-kill -KILL "$pid" 2>/dev/null; ended 2>/dev/null
+stop
+launch 3 --data-dir "$dir/m1.etcd"
+ended
 same "another member's directory: exit code" 1 "$code"
 like "another member's directory" 'belongs to member .*m1.* and the flags are those of member .* of the same cluster' "$(cat "$dir/m3.log")"
 
-member 1; first=$pid first_client=$client
-until_true 30 served m1
+start 1
 same "its own member may have it" "$(lines who m1)" "$(e get who)"
-member 3 --initial-cluster-token another --data-dir "$dir/second.etcd"
+launch 3 --initial-cluster-token another --data-dir "$dir/second.etcd"
 until_true 20 grep -q 'waiting until another cluster has stopped' "$dir/m3.log"
 like "nobody bootstraps a second cluster beside this one" 'belongs to cluster .* which runs already' "$(cat "$dir/m3.log")"
 sleep 3
 alive || fail "the new member waits" "a process" "$(tail -1 "$dir/m3.log")"
-kill -KILL "$pid" 2>/dev/null; ended 2>/dev/null
-member 3; third=$pid
-until_true 30 served m3
-client=$first_client
-sleep 6 # connected for as long as a change of members asks for
-like "member remove" 'removed from cluster' "$(e member remove "$(e member list | grep ', m3,' | cut -d, -f1)" 2>&1)"
-wait "$third"; same "a removed member ends well" 0 $?
+crash
+start 3
+use 1
+# A member can be removed only after the others have been connected for some seconds.
+soon "member remove" 'removed from cluster' e member remove "$(e member list | grep ', m3,' | cut -d, -f1)"
+ended 3; same "a removed member ends well" 0 "$code"
 like "and says what to do" 'data-dir used by this member must be removed' "$(cat "$dir/m3.log")"
-member 3
-until_true 20 eval '! alive'
-kill -KILL "$pid" 2>/dev/null; ended 2>/dev/null
+launch 3
+ended
 same "a removed member that is started again: exit code" 1 "$code"
 like "a removed member that is started again" 'server is stopping: member [0-9a-f]+ has been permanently removed' "$(cat "$dir/m3.log")"
-for pid in "$first" "$second"; do stop KILL; done
+crash 1 2
 
 if ! mount -t tmpfs -o size=260m none "$small" 2>/dev/null; then
     skip "a snapshot for a full disk" "mounting a tmpfs is not permitted here"
 else
     echo "-- a snapshot for a member whose disk has no space for it"
     rm -rf "$dir"/m?.etcd
-    trims=(--snapshot-count 50 --snapshot-catchup-entries 10)
-    member 2 "${trims[@]}"; second=$pid
-    member 1 "${trims[@]}"; first=$pid first_client=$client
-    member 3 "${trims[@]}" --data-dir "$small/etcd"; third=$pid
-    until_true 30 served m3
-    client=$first_client
+    cluster_flags=(--snapshot-count 50 --snapshot-catchup-entries 10)
+    launch 1; launch 2; start 3 --data-dir "$small/etcd"
+    use 1
     fill s/ 100
     same "three members take everything" 100 "$filled"
-    pid=$third; stop KILL
+    crash 3
     fill t/ 80
     same "two of them, too" 80 "$filled"
-    member 3 "${trims[@]}" --data-dir "$small/etcd"; third=$pid
+    launch 3 --data-dir "$small/etcd"
     until_true 60 grep -q 'has no space for the snapshot' "$dir/m1.log" "$dir/m2.log" || fail "the snapshot is rejected" "a reason" "$(tail -1 "$dir/m3.log")"
     alive || fail "the member goes on" "a process" "none: $(tail -2 "$dir/m3.log")"
     mount -o remount,size=900m "$small"
     until_true 60 eval '[ "$(holds t/)" = 80 ]' || fail "with room, it gets the snapshot" 80 "$(holds t/)"
-    for pid in "$first" "$second" "$third"; do stop KILL; done
+    crash 1 2 3
     umount "$small"
 fi
 
 start copied
 same "put" OK "$(e put kept yes)"
-stop TERM
+stop
 cp -a "$dir/copied.etcd" "$dir/copy.etcd"
-own=$peer
-start copied --listen-peer-urls "$own" --initial-advertise-peer-urls "$own"
-original=$pid
+start copied
 rejects "a copy beside the running original" 1 'runs already: another process answers at' --data-dir "$dir/copy.etcd"
-pid=$original; stop TERM
+stop
 start copied --data-dir "$dir/copy.etcd"
 same "without the original, it starts" "$(lines kept yes)" "$(e get kept)"
-stop TERM
+stop
 
 start moved
 same "put" OK "$(e put kept yes)"
 id=$(e member list | cut -d, -f1)
-stop TERM
-port=$(free_port)
-client=http://127.0.0.1:$(free_port)
-"$server" --name elsewhere --data-dir "$dir/moved.etcd" --listen-client-urls "$client" --advertise-client-urls "$client" --listen-peer-urls "http://127.0.0.1:$port" \
-    --initial-advertise-peer-urls "http://127.0.0.1:$port" --initial-cluster "elsewhere=http://127.0.0.1:$port" >"$dir/elsewhere.log" 2>&1 &
-pid=$!
-until_true 30 served elsewhere
+stop
+start elsewhere --data-dir "$dir/moved.etcd"
 same "a machine that moved comes back with its data" "$(lines kept yes)" "$(e get kept)"
-like "under its id and its new name" "^$id, started, elsewhere, $peer," "$(e member list)"
+like "under its id and its new name" "^$id, started, elsewhere, ${peers[moved]}," "$(e member list)"
 like "and says what it makes of it" 'it keeps its id, its cluster and its peer URLs' "$(cat "$dir/elsewhere.log")"
-stop TERM
+stop
 
 echo "-- pieces of a directory"
 start apart --wal-dir "$dir/apart.wal"
 same "put" OK "$(e put kept yes)"
-stop TERM
+stop
 rejects "--wal-dir forgotten" 1 'is --wal-dir the one it was started with' --data-dir "$dir/apart.etcd"
 start apart --wal-dir "$dir/apart.wal"
 same "with it everything is there" "$(lines kept yes)" "$(e get kept)"
-stop TERM
+stop
 start other --wal-dir "$dir/other.wal"
-stop TERM
+stop
 rejects "the log of another cluster" 1 'belongs to cluster|does not belong' --data-dir "$dir/apart.etcd" --wal-dir "$dir/other.wal"
 mv "$dir/apart.etcd/member/store" "$dir/store"
 rejects "a lost store" 1 'discovery failed' --data-dir "$dir/apart.etcd" --wal-dir "$dir/apart.wal"
@@ -257,7 +222,7 @@ rejects "a file where the log should be" 1 'Not a directory|File exists' --data-
 echo "-- damage"
 start hurt
 same "put" OK "$(e put kept yes)"
-stop TERM
+stop
 # damaged NAME: copies that directory; $segment is its log, and $batches the place where the log's batches begin.
 damaged() {
     rm -rf "$dir/$1.etcd"; cp -a "$dir/hurt.etcd" "$dir/$1.etcd"
@@ -288,12 +253,12 @@ rejects "the end of the store cut off" 1 'data.mdb is cut off: the file has 1228
 start hurt
 for n in 1 2 3; do e put "kept$n" yes >/dev/null; done
 sleep 1
-stop KILL
+crash
 damaged torn
 # The file ends with the seal that the last orderly stop has written.
 scribble "${batches[-2]}" 30
 start torn
 like "half a batch at the end is cut, and that is said" 'cut a torn tail off the log' "$(cat "$dir/torn.log")"
 same "and everything acknowledged is there" "$(lines kept yes kept1 yes kept2 yes kept3 yes)" "$(e get --prefix kept)"
-stop TERM
+stop
 verdict

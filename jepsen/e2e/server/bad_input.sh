@@ -1,13 +1,9 @@
 #!/usr/bin/env bash
 # Tests mistakes at the command line and requests beyond the limits. Each must get a clear error, with the same
-# exit code, status code and message as in etcd, if etcd has one. Use: bad_input.sh SERVER DIR [ETCDCTL]
+# exit code, status code and message as in etcd, if etcd has one.
 set -uo pipefail
-here=$(cd "$(dirname "$0")" && pwd)
-. "$here/../../harness/harness.sh"
-server=$(realpath "${1:?use: bad_input.sh SERVER DIR [ETCDCTL]}") dir=$(realpath -m "${2:?}") ctl=${3:-etcdctl} pid=
-mkdir -p "$dir"
-trap '[ -z "$pid" ] || kill -KILL "$pid"' EXIT
-e() { "$ctl" --endpoints "$client" "$@"; }
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
 
 echo "-- flags and environment"
 rejects "unknown flag" 2 'flag provided but not defined: -no-such-flag' --no-such-flag
@@ -29,23 +25,18 @@ ETCD_NAME=$'\xff' rejects "a variable that is not text" 2 'the value of ETCD_NAM
 echo "-- directories and ports"
 : >"$dir/file"
 rejects "a data directory that is a file" 1 'Not a directory|File exists' --data-dir "$dir/file"
-if [ "$(id -u)" != 0 ]; then
-    mkdir -m 500 "$dir/closed"
+mkdir -m 500 "$dir/closed"
+# Root may write everywhere. So another user runs the server, from a place that this user can reach.
+chmod 711 "$dir"
+install "$server" "$dir/server"
+through=$([ "$(id -u)" != 0 ] || echo setpriv --reuid 65534 --clear-groups) server=$dir/server \
     rejects "a data directory that cannot be written" 1 'Permission denied' --data-dir "$dir/closed/data"
-elif setpriv --reuid 65534 --clear-groups "$server" --version >/dev/null 2>&1; then
-    mkdir -m 700 "$dir/closed"
-    out=$(setpriv --reuid 65534 --clear-groups timeout 20 "$server" --data-dir "$dir/closed/data" --listen-client-urls http://127.0.0.1:"$(free_port)" \
-        --advertise-client-urls http://127.0.0.1:1 --listen-peer-urls http://127.0.0.1:"$(free_port)" 2>&1); code=$?
-    same "a data directory that cannot be written: exit code" 1 $code
-    like "a data directory that cannot be written" 'Permission denied' "$out"
-else skip "a data directory that cannot be written" "this is root, and nobody else can run the binary"; fi
 
-OTHER=$'\xff' start first; first=$pid url=$client
+OTHER=$'\xff' start first
 same "put" OK "$(e put kept yes)"
 rejects "a client port in use" 1 "listen tcp ${client#http://}: bind: address already in use" --listen-client-urls "$client"
-rejects "a peer port in use" 1 "bind: address already in use" --listen-peer-urls "http://127.0.0.1:${url##*:}"
+rejects "a peer port in use" 1 "bind: address already in use" --listen-peer-urls "$client"
 rejects "the data directory of a running server" 1 'in use by another process' --data-dir "$dir/first.etcd"
-client=$url pid=$first
 same "the running server has not suffered" "$(lines kept yes)" "$(e get kept)"
 
 echo "-- requests over the limits"
@@ -56,62 +47,60 @@ ops() { printf '\n'; for ((i = 0; i < $1; i++)); do echo "put many/$i 1"; done; 
 like "129 operations in a transaction" 'etcdserver: too many operations in txn request' "$(ops 129 | e txn 2>&1)"
 like "128 operations in a transaction" '^SUCCESS' "$(ops 128 | e txn 2>&1)"
 like "/health after all that" '"health":"true"' "$(curl -sf "$client/health")"
-stop TERM
+stop
 same "SIGTERM ends it by that signal" 143 $code
 like "it says so" 'received signal; shutting down.*closed etcd server' "$(tr '\n' ' ' <"$dir/first.log")"
 start first --metrics basic
 same "a stopped server comes back with everything" "$(lines kept yes)" "$(e get kept)"
-stop INT
+stop_with INT
 same "SIGINT ends it by that signal" 130 $code
 
 echo "-- certificates"
-"$here/../../../scripts/certs" "$dir/certs" >/dev/null
-c=$dir/certs
+certs
 tls() { lines --cert-file "$1" --key-file "$2" --trusted-ca-file "$3" --client-cert-auth; }
-mapfile -t right < <(tls "$c/server.crt" "$c/server.key" "$c/ca.crt")
+mapfile -t right < <(tls "$dir/server.crt" "$dir/server.key" "$dir/ca.crt")
 rejects "https without a certificate" 1 'TLS key/cert \(--cert-file, --key-file\) must be provided' --listen-client-urls https://127.0.0.1:1 --advertise-client-urls https://127.0.0.1:1
 rejects "a certificate that is none" 1 'failed to find any PEM data in certificate input' --cert-file "$dir/file" --key-file "$dir/file"
-rejects "a certificate that is not there" 1 '[Nn]o such file or directory' --cert-file "$c/none.crt" --key-file "$c/none.key"
-rejects "a key of another certificate" 1 'tls: private key does not match public key' --cert-file "$c/server.crt" --key-file "$c/client.key"
-rejects "a CA that is none" 1 'failed to find any PEM data in certificate input' --cert-file "$c/server.crt" --key-file "$c/server.key" --trusted-ca-file "$dir/file"
+rejects "a certificate that is not there" 1 '[Nn]o such file or directory' --cert-file "$dir/none.crt" --key-file "$dir/none.key"
+rejects "a key of another certificate" 1 'tls: private key does not match public key' --cert-file "$dir/server.crt" --key-file "$dir/client.key"
+rejects "a CA that is none" 1 'failed to find any PEM data in certificate input' --cert-file "$dir/server.crt" --key-file "$dir/server.key" --trusted-ca-file "$dir/file"
 start tls "${right[@]}"
-as() { "$ctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" --cacert "$c/ca.crt" --cert "$c/$1.crt" --key "$c/$1.key" "${@:2}"; }
+as() { "$etcdctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" --cacert "$dir/ca.crt" --cert "$dir/$1.crt" --key "$dir/$1.key" "${@:2}"; }
 same "the right certificate" OK "$(as client put secret 1)"
 # denied WHAT command…: the command must fail without a response.
 denied() { local what=$1 out; shift; if out=$("$@" 2>&1); then fail "$what" "a rejection" "$out"; else checks=$((checks + 1)); fi; }
 denied "a foreign CA's certificate" as foreign get secret
-denied "no certificate" "$ctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" --cacert "$c/ca.crt" get secret
-denied "a server's certificate of another CA" "$ctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" --cacert "$c/foreign-ca.crt" --cert "$c/client.crt" --key "$c/client.key" get secret
+denied "no certificate" "$etcdctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" --cacert "$dir/ca.crt" get secret
+denied "a server's certificate of another CA" "$etcdctl" --command-timeout 3s --dial-timeout 3s --endpoints "$client" --cacert "$dir/foreign-ca.crt" --cert "$dir/client.crt" --key "$dir/client.key" get secret
 denied "plain HTTP on a TLS port" curl -sf "http://${client#https://}/health"
 like "the server says who it rejected" 'rejected connection on client endpoint' "$(cat "$dir/tls.log")"
-if "$here/expired.sh" "$c" client-old "/CN=alice" clientAuth && "$here/expired.sh" "$c" server-old "/CN=mainstay-server" serverAuth; then
-    denied "an expired certificate" as client-old get secret
-    stop TERM
-    mapfile -t old < <(tls "$c/server-old.crt" "$c/server-old.key" "$c/ca.crt")
-    start tls "${old[@]}"
-    denied "a server whose certificate has expired" as client get secret
-else skip "expired certificates" "openssl made none"; fi
-stop TERM
+expired=(--names IP:127.0.0.1 --from "1 year ago" --until yesterday)
+certs client-old --subject /CN=alice --usage clientAuth "${expired[@]}"
+certs server-old --subject /CN=mainstay-server --usage serverAuth "${expired[@]}"
+denied "an expired certificate" as client-old get secret
+stop
+mapfile -t old < <(tls "$dir/server-old.crt" "$dir/server-old.key" "$dir/ca.crt")
+start tls "${old[@]}"
+denied "a server whose certificate has expired" as client get secret
+stop
 
-start authority --cert-file "$c/server.crt" --key-file "$c/server.key" --trusted-ca-file "$c/ca.crt"
-denied "no certificate, with --trusted-ca-file alone" curl -sf --cacert "$c/ca.crt" "$client/health"
-stop TERM
-port=$(free_port)
-start peers --peer-cert-file "$c/server.crt" --peer-key-file "$c/server.key" --peer-trusted-ca-file "$c/ca.crt" --peer-client-cert-auth \
-    --listen-peer-urls "https://127.0.0.1:$port" --initial-advertise-peer-urls "https://127.0.0.1:$port" --initial-cluster "peers=https://127.0.0.1:$port"
-denied "a peer without a certificate" curl -sf --cacert "$c/ca.crt" "https://127.0.0.1:$port/version"
+start authority --cert-file "$dir/server.crt" --key-file "$dir/server.key" --trusted-ca-file "$dir/ca.crt"
+denied "no certificate, with --trusted-ca-file alone" curl -sf --cacert "$dir/ca.crt" "$client/health"
+stop
+peer_scheme=https start peers --peer-cert-file "$dir/server.crt" --peer-key-file "$dir/server.key" --peer-trusted-ca-file "$dir/ca.crt" \
+    --peer-client-cert-auth
+denied "a peer without a certificate" curl -sf --cacert "$dir/ca.crt" "$peer/version"
 until_true 5 grep 'rejected connection on peer endpoint' "$dir/peers.log"
 like "the server says which peer it rejected" 'rejected connection on peer endpoint' "$(cat "$dir/peers.log")"
-stop TERM
+stop
 
 start auto --auto-tls
 like "--auto-tls" '"health":"true"' "$(curl -skf "$client/health")"
 denied "--auto-tls with a client that checks" curl -sf "$client/health"
-stop TERM
-metrics=http://127.0.0.1:$(free_port)
-start metrics --listen-metrics-urls "$metrics" --log-level error
-like "--listen-metrics-urls: /metrics" 'etcd_server_has_leader 1' "$(curl -sf "$metrics/metrics")"
-like "--listen-metrics-urls: /health" '"health":"true"' "$(curl -sf "$metrics/health")"
-stop TERM
+stop
+with_metrics=1 launch metrics --log-level error
+soon "--listen-metrics-urls: /metrics" 'etcd_server_has_leader 1' curl -sf "${metrics[metrics]}/metrics"
+soon "--listen-metrics-urls: /health" '"health":"true"' curl -sf "${metrics[metrics]}/health"
+stop
 same "--log-level error says nothing in a healthy run" "" "$(cat "$dir/metrics.log")"
 verdict

@@ -2,19 +2,12 @@
 # Tests everything that needs DNS: members whose certificates have only a wildcard name, members that find one another by SRV
 # records, and clients that find the members in the same way. It needs root, because it runs in a network of its own, with its
 # own DNS server. The expected responses are those of etcd 3.7, so the script also passes with an etcd as SERVER.
-# Use: dns.sh SERVER DIR [CTL…]
 set -uo pipefail
-here=$(cd "$(dirname "$0")" && pwd)
-if [ -z "${IN_OWN_NETWORK:-}" ]; then IN_OWN_NETWORK=yes exec unshare --mount --net "$0" "$@"; fi
-. "$here/../../harness/harness.sh"
-server=$(realpath "${1:?use: dns.sh SERVER DIR [CTL…]}") dir=$(realpath -m "${2:?}") pids=() dns=
-shift 2
-ctls=("${@:-etcdctl}")
-mkdir -p "$dir"
-trap '{ kill -KILL "${pids[@]}" $dns; wait; } 2>/dev/null' EXIT
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
+isolate
 
 # Each member has an address. 10.9.0.8 and 10.9.0.9 belong to other machines.
-ip link set lo up
 for n in 1 2 3 8 9; do ip address add "10.9.0.$n/32" dev lo; done
 echo "nameserver 127.0.0.1" >"$dir/resolv.conf"
 echo "127.0.0.1 localhost" >"$dir/hosts"
@@ -27,37 +20,26 @@ for n in 1 2 3; do
         "SRV _etcd-server-plain._tcp.$domain 2480 m$n.$domain" "SRV _etcd-client-plain._tcp.$domain 2479 m$n.$domain"
 done >"$dir/records"
 echo "PTR 10.9.0.9 m9.other.svc.cluster.local" >>"$dir/records"
-python3 "$here/dns_server.py" 127.0.0.1 "$dir/records" >"$dir/dns" 2>&1 &
-dns=$!
-until_true 10 grep -q listening "$dir/dns"
+spawn dns python3 "$here/dns_server.py" 127.0.0.1 "$dir/records"
+until_true 10 grep -q listening "$dir/dns.log"
 
 # A certificate as an operator of Kubernetes makes it. No name and no address of a member is in it.
-(
-    cd "$dir" || exit
-    openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=ca -keyout ca.key -out ca.crt
-    openssl req -newkey rsa:2048 -nodes -subj /CN=peer -keyout peer.key -out peer.csr
-    openssl x509 -req -in peer.csr -CA ca.crt -CAkey ca.key -CAcreateserial -days 2 -out peer.crt \
-        -extfile <(lines "subjectAltName=DNS:*.$domain" "extendedKeyUsage=serverAuth,clientAuth")
-) >/dev/null 2>&1
+certs ca
+certs peer --names "DNS:*.$domain" --usage serverAuth,clientAuth
 tls=(--peer-cert-file "$dir/peer.crt" --peer-key-file "$dir/peer.key" --peer-trusted-ca-file "$dir/ca.crt" --peer-client-cert-auth)
 
-# member N SCHEME PEER-PORT CLIENT-PORT FLAG…: starts a member that finds the others by SRV records.
-member() {
-    local n=$1 scheme=$2 peer=$3 port=$4; shift 4
-    "$server" --name "m$n" --data-dir "$dir/m$n-$peer.etcd" --discovery-srv "$domain" --initial-cluster-token "$peer" \
-        --listen-peer-urls "$scheme://10.9.0.$n:$peer" --initial-advertise-peer-urls "$scheme://m$n.$domain:$peer" \
-        --listen-client-urls "http://10.9.0.$n:$port" --advertise-client-urls "http://m$n.$domain:$port" "$@" >"$dir/m$n-$peer.log" 2>&1 &
-    pids+=($!)
+# discover ID HOST SCHEME PEER-PORT CLIENT-PORT FLAG…: launches a member that finds the others by SRV records.
+discover() {
+    clients[$1]=http://m$2.$domain:$5 peers[$1]=$3://m$2.$domain:$4
+    launch "$1" --discovery-srv "$domain" --initial-cluster-token "$4" --listen-peer-urls "$3://10.9.0.$2:$4" \
+        --listen-client-urls "http://10.9.0.$2:$5" "${@:6}"
 }
-healthy() { [ "$("${ctls[0]}" "$@" endpoint health --cluster 2>&1 | grep -c 'is healthy')" = 3 ]; }
 
 echo "-- members with a wildcard certificate"
-for n in 1 2 3; do member $n https 2380 2379 "${tls[@]}"; done
-all=http://10.9.0.1:2379,http://10.9.0.2:2379,http://10.9.0.3:2379
-until_true 60 healthy --endpoints "$all"
-same "three members find one another" "m1 m2 m3" \
-    "$("${ctls[0]}" --endpoints "$all" member list 2>&1 | cut -d, -f3 | sort | xargs)"
-same "a write" OK "$("${ctls[0]}" --endpoints "$all" put a b 2>&1)"
+for n in 1 2 3; do discover $n $n https 2380 2379 "${tls[@]}"; done
+await 1 2 3
+same "three members find one another" "m1 m2 m3" "$(e member list 2>&1 | cut -d, -f3 | sort | xargs)"
+same "a write" OK "$(e put a b 2>&1)"
 # visit FROM: the HTTP code that a machine with the right certificate gets from a member's peer port.
 visit() {
     curl -s --http1.1 -o /dev/null -w '%{http_code}' --interface "$1" --cacert "$dir/ca.crt" --cert "$dir/peer.crt" --key "$dir/peer.key" \
@@ -66,46 +48,44 @@ visit() {
 same "a machine with a fitting name in DNS" 200 "$(visit 10.9.0.2)"
 same "a machine with another name in DNS" 000 "$(visit 10.9.0.9)"
 same "a machine without a name in DNS" 000 "$(visit 10.9.0.8)"
-like "the log names the reason" "10.9.0.9.* does not match any of DNSNames .*\*\.$domain" "$(grep 'rejected connection' "$dir/m1-2380.log")"
+like "the log names the reason" "10.9.0.9.* does not match any of DNSNames .*\*\.$domain" "$(grep 'rejected connection' "$dir/m1.log")"
 echo "PTR 10.9.0.8 m8.$domain" >>"$dir/records"
 same "the same machine with a new name in DNS" 200 "$(visit 10.9.0.8)"
 sed -i /10.9.0.8/d "$dir/records"
 same "the same machine without the name again" 000 "$(visit 10.9.0.8)"
 
 echo "-- another service name, without TLS"
-for n in 1 2 3; do member $n http 2480 2479 --discovery-srv-name plain; done
-until_true 60 healthy -d "$domain" --discovery-srv-name plain
-for ctl in "${ctls[@]}"; do
-    e() { "$ctl" "$@" 2>&1; }
-    same "$ctl: --discovery-srv" "b" "$(e -d "$domain" get a --print-value-only)"
-    same "$ctl: --discovery-srv-name" "OK" "$(e --discovery-srv "$domain" --discovery-srv-name plain put c d)"
+for n in 1 2 3; do discover 1$n $n http 2480 2479 --discovery-srv-name plain; done
+await 11 12 13
+for ctl in "$etcdctl" "$mainstayctl"; do
+    run() { "$ctl" "$@" 2>&1; }
+    same "$ctl: --discovery-srv" "b" "$(run -d "$domain" get a --print-value-only)"
+    same "$ctl: --discovery-srv-name" "OK" "$(run --discovery-srv "$domain" --discovery-srv-name plain put c d)"
     same "$ctl: all members" "$(for n in 1 2 3; do echo "http://m$n.$domain:2479"; done)" \
-        "$(e -d "$domain" --discovery-srv-name plain endpoint status --cluster | cut -d, -f1 | sort)"
-    like "$ctl: only those of --endpoints" '127.0.0.1:2379' "$(e -d "$domain" --command-timeout 1s endpoint status)"
+        "$(run -d "$domain" --discovery-srv-name plain endpoint status --cluster | cut -d, -f1 | sort)"
+    like "$ctl: only those of --endpoints" '127.0.0.1:2379' "$(run -d "$domain" --command-timeout 1s endpoint status)"
     like "$ctl: --insecure-discovery=false" "ignoring discovered insecure endpoint \"http://m1.$domain.:2379\"" \
-        "$(e -d "$domain" --insecure-discovery=false --dial-timeout 1s --command-timeout 1s get a)"
-    like "$ctl: an unknown domain" '^Error: dns lookup errors: .* and ' "$(e -d nowhere.example get a)"
+        "$(run -d "$domain" --insecure-discovery=false --dial-timeout 1s --command-timeout 1s get a)"
+    like "$ctl: an unknown domain" '^Error: dns lookup errors: .* and ' "$(run -d nowhere.example get a)"
 done
 
 echo "-- the gateway"
-# gateway FLAG…: starts a gateway and waits for it. Its log is $dir/gateway.
+# gateway FLAG…: starts a gateway and waits for it.
 gateway() {
-    "$server" gateway start --listen-addr 127.0.0.1:23790 --retry-delay 1s "$@" >"$dir/gateway" 2>&1 &
-    gateway=$!
-    pids+=("$gateway")
-    until_true 10 grep -q 'ready to proxy client requests' "$dir/gateway"
+    spawn gateway "$server" gateway start --listen-addr 127.0.0.1:23790 --retry-delay 1s "$@"
+    until_true 10 grep -q 'ready to proxy client requests' "$dir/gateway.log"
 }
-g() { "${ctls[0]}" --endpoints 127.0.0.1:23790 --command-timeout 3s "$@" 2>&1; }
+g() { "$etcdctl" --endpoints 127.0.0.1:23790 --command-timeout 3s "$@" 2>&1; }
 gateway --discovery-srv "$domain" --insecure-discovery
 same "gateway: a read" b "$(g get a --print-value-only)"
-kill "${pids[0]}"; wait "${pids[0]}"
+stop 1
 same "gateway: reads without one of the members" "b b b b" "$(for _ in 1 2 3 4; do g get a --print-value-only; done | xargs)"
-like "gateway: it leaves the member out" 'deactivated endpoint.*10.9.0.1|deactivated endpoint.*m1' "$(cat "$dir/gateway")"
-kill "$gateway"; wait "$gateway"
+like "gateway: it leaves the member out" 'deactivated endpoint.*10.9.0.1|deactivated endpoint.*m1' "$(cat "$dir/gateway.log")"
+stop gateway
 gateway --discovery-srv "$domain" --endpoints http://10.9.0.2:2379
-like "gateway: members without TLS do not count" 'ready to proxy.*"10.9.0.2:2379"' "$(cat "$dir/gateway")"
+like "gateway: members without TLS do not count" 'ready to proxy.*"10.9.0.2:2379"' "$(cat "$dir/gateway.log")"
 same "gateway: --endpoints" b "$(g get a --print-value-only)"
-kill "$gateway"; wait "$gateway"
+stop gateway
 like "gateway: no circle" 'should not resolve to the gateway listen addr' \
     "$("$server" gateway start --listen-addr 127.0.0.1:2379 --endpoints localhost:2379 2>&1)"
 

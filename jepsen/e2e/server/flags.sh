@@ -1,13 +1,9 @@
 #!/usr/bin/env bash
 # Tests what flags do, and not only that the server accepts them. The expected responses are those of etcd 3.7, so the script
-# also passes with an etcd as SERVER. Use: flags.sh SERVER DIR [ETCDCTL]
+# also passes with an etcd as SERVER.
 set -uo pipefail
-here=$(cd "$(dirname "$0")" && pwd)
-. "$here/../../harness/harness.sh"
-server=$(realpath "${1:?use: flags.sh SERVER DIR [ETCDCTL]}") dir=$(realpath -m "${2:?}") ctl=${3:-etcdctl} pid= second=
-mkdir -p "$dir"
-trap 'kill -KILL $pid $second 2>/dev/null; wait' EXIT
-e() { "$ctl" --command-timeout 5s --endpoints "$client" "$@"; }
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
 post() { curl -s "$client/v3/$1" -H "Authorization: ${3:-}" -d "$2"; }
 
 echo "-- limits"
@@ -27,12 +23,12 @@ like "--max-concurrent-streams" '000300000007' "$(settings)"
 same "--enable-grpc-gateway=false" "404 page not found" "$(post kv/range '{"key":"YQ=="}')"
 for n in 1 2; do like "--max-learners: $n of 2" 'added (as learner )?to cluster' "$(e member add "l$n" --learner --peer-urls "http://127.0.0.1:$n" 2>&1)"; done
 like "--max-learners: 3 of 2" 'too many learner members in cluster' "$(e member add l3 --learner --peer-urls http://127.0.0.1:3 2>&1)"
-stop TERM
+stop
 
 start full --quota-backend-bytes $((16 << 20))
 for n in {1..40}; do head -c 1000000 /dev/zero | tr '\0' x | e put "full/$n" >/dev/null 2>&1 || break; done
 like "--quota-backend-bytes" '^1[0-9]$' "$n"
-stop TERM
+stop
 
 echo "-- times"
 start times --auth-token-ttl 1 --bcrypt-cost 4 --watch-progress-notify-interval 300ms --warning-unary-request-duration 1ns \
@@ -48,18 +44,18 @@ token=$(post auth/authenticate '{"name":"root","password":"pw"}' | sed 's/.*"tok
 like "a fresh token" '"value":' "$(post kv/range '{"key":"YQ=="}' "$token")"
 sleep 4
 like "--auth-token-ttl: an old token" 'invalid auth token' "$(post kv/range '{"key":"YQ=="}' "$token")"
-stop TERM
+stop
 
 start gates --feature-gates SetMemberLocalAddr=true,PriorityRequest=true --raft-read-timeout 6s --raft-write-timeout 7s
 same "the server starts with all gates and time limits" OK "$(e put a b)"
 like "SetMemberLocalAddr finds only a loopback address" 'unable to set a member local address' "$(cat "$dir/gates.log")"
-stop TERM
+stop
 start locked --memory-mlock
 same "--memory-mlock: the server starts" OK "$(e put a b)"
 locked=$(sed -n 's/^VmLck:[[:space:]]*\([0-9]*\) kB/\1/p' "/proc/$pid/status")
 if grep -q 'the memory cannot be locked' "$dir/locked.log"; then locked="no permission"; fi
 like "--memory-mlock" '^([1-9][0-9]*|no permission)$' "$locked"
-stop TERM
+stop
 
 echo "-- TLS"
 # get FLAG…: the response of a client that does not check the certificate.
@@ -69,110 +65,94 @@ like "--tls-min-version: a new client" '"health":"true"' "$(get)"
 same "--tls-min-version: an old client" "" "$(get --tls-max 1.2)"
 ends=$(openssl s_client -connect "${client#https://}" </dev/null 2>/dev/null | openssl x509 -noout -enddate)
 like "--self-signed-cert-validity" " ($(date -d '3 years' +%Y)|$(date -d '3 years 2 days ago' +%Y)) " "$ends"
-stop TERM
+stop
 start old --auto-tls --tls-max-version TLS1.2 --cipher-suites TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256
 like "--cipher-suites: the same one" '"health":"true"' "$(get --ciphers ECDHE-ECDSA-AES128-GCM-SHA256)"
 same "--cipher-suites: another one" "" "$(get --ciphers ECDHE-ECDSA-AES256-GCM-SHA384)"
 same "--tls-max-version: a client that wants more" "" "$(get --tlsv1.3)"
-stop TERM
+stop
 
 echo "-- ports, files and members"
 logfile=$dir/elsewhere.log
-start shared --snapshot-count 5 --snapshot-catchup-entries 5 --socket-reuse-port --peer-auto-tls --log-outputs "stderr,$logfile" --listen-peer-urls "https://127.0.0.1:${port:=$(free_port)}" \
-    --initial-advertise-peer-urls "https://127.0.0.1:$port" --initial-cluster "shared=https://127.0.0.1:$port"
+peer_scheme=https
+initial_cluster 1
+start 1 --snapshot-count 5 --snapshot-catchup-entries 5 --socket-reuse-port --peer-auto-tls --log-outputs "stderr,$logfile"
 like "--log-outputs with a file" 'ready to serve client requests' "$(cat "$logfile")"
-first=$pid first_client=$client
-start twin --socket-reuse-port --listen-client-urls "$first_client"
+peer_scheme=http start twin --socket-reuse-port --listen-client-urls "$client"
 like "--socket-reuse-port" 'ready to serve client requests' "$(cat "$dir/twin.log")"
-stop TERM
-client=$first_client
+stop
+use 1
 for n in {1..20}; do e put kept yes >/dev/null; done
-sleep 6 # connected for as long as a change of members asks for
-other=$(free_port)
-like "member add" 'added to cluster' "$(e member add joined --peer-urls "https://127.0.0.1:$other" 2>&1)"
-join() {
-    start joined --peer-auto-tls --initial-cluster-state existing --listen-peer-urls "https://127.0.0.1:$other" \
-        --initial-advertise-peer-urls "https://127.0.0.1:$other" --initial-cluster "shared=https://127.0.0.1:$port,joined=https://127.0.0.1:$other"
-}
-join
-stop TERM
-like "log: skipped leadership transfer; local server is not leader" 'skipped leadership transfer; local server is not leader' "$(cat "$dir/joined.log")"
-join
-second=$pid pid=$first
+initial_cluster 1 2
+cluster_flags=(--peer-auto-tls --initial-cluster-state existing)
+soon "member add" 'added to cluster' e member add m2 --peer-urls "${peers[2]}"
+start 2
+stop
+like "log: skipped leadership transfer; local server is not leader" 'skipped leadership transfer; local server is not leader' "$(cat "$dir/m2.log")"
+start 2
 same "--initial-cluster-state existing, over --peer-auto-tls" "$(lines kept yes)" "$(e get kept)"
-voter=$client
-third=$(free_port)
-until_true 15 e member add pupil --learner --peer-urls "https://127.0.0.1:$third"
-start pupil --peer-auto-tls --initial-cluster-state existing --listen-peer-urls "https://127.0.0.1:$third" --initial-advertise-peer-urls "https://127.0.0.1:$third" \
-    --initial-cluster "shared=https://127.0.0.1:$port,joined=https://127.0.0.1:$other,pupil=https://127.0.0.1:$third"
+initial_cluster 1 2 3
+until_true 15 e member add m3 --learner --peer-urls "${peers[3]}"
+start 3
 same "a learner serves local reads" "$(lines kept yes)" "$(e get kept --consistency=s)"
 like "a learner rejects other requests" 'rpc not supported for learner' "$(e put kept no 2>&1)"
 like "a learner is not ready" '\[-\]non_learner failed: not supported for learner' "$(curl -s "$client/readyz")"
 # has URL METRIC: the metric must be on the page soon.
 has() { checks=$((checks + 1)); until_true 15 eval "curl -s $1/metrics | grep '^$2[{_]'" || fail "$2" "on the page" "not there"; }
 for metric in success inflights_total total_duration_seconds; do has "$client" "etcd_network_snapshot_receive_$metric"; done
-learner=$client learner_pid=$pid client=$first_client
-pupil=$(e member list | sed -n 's/,.*pupil.*//p') first_id=$(e member list | sed -n 's/,.*shared.*//p')
+use 1
+learner=$(e member list | sed -n 's/,.*m3.*//p') first_id=$(e member list | sed -n 's/,.*m1.*//p')
+first_leads() {
+    at=2 e move-leader "$first_id"
+    curl -s "${clients[1]}/metrics" | grep '^etcd_server_is_leader 1'
+}
+# The leader counts failed promotions. The restart of m2 may have caused an election.
+until_true 15 first_leads
 like "a promotion of nobody" 'member not found' "$(e member promote 1234 2>&1)"
-has "$first_client" etcd_server_learner_promote_failures
-like "the reason" '^etcd_server_learner_promote_failures\{Reason="membership: ID not found"\} 1$' "$(curl -s "$first_client/metrics" | grep '^etcd_server_learner_promote_failures')"
-until_true 15 e member promote "$pupil"
-like "log: promote member" "\"promoted-member-id\":\"$pupil\"" "$(grep 'promote member' "$dir/shared.log")"
-like "log: added member" "\"added-peer-id\":\"$pupil\".*\"added-peer-is-learner\":true" "$(grep 'added member' "$dir/shared.log")"
+has "${clients[1]}" etcd_server_learner_promote_failures
+like "the reason" '^etcd_server_learner_promote_failures\{Reason="membership: ID not found"\} 1$' "$(curl -s "${clients[1]}/metrics" | grep '^etcd_server_learner_promote_failures')"
+until_true 15 e member promote "$learner"
+like "log: promote member" "\"promoted-member-id\":\"$learner\"" "$(grep 'promote member' "$dir/m1.log")"
+like "log: added member" "\"added-peer-id\":\"$learner\".*\"added-peer-is-learner\":true" "$(grep 'added member' "$dir/m1.log")"
 # The leader stands still, so a write that another member has sent to it is lost. The member sends it to the next leader.
-until_true 15 eval "curl -s $learner/readyz | grep ok"
-client=$learner
-kill -STOP "$first"
+until_true 15 eval "curl -s ${clients[3]}/readyz | grep ok"
+use 3
+kill -STOP "${pids[1]}"
 response=$(post kv/put '{"key":"bG9zdA=="}')
-kill -CONT "$first"
+kill -CONT "${pids[1]}"
 like "a write that was lost with its leader" '"revision"' "$response"
-client=$voter
+use 2
 until_true 15 e put kept yes
-until_true 15 e member remove "$pupil"
-until_true 10 grep 'removed member' "$dir/joined.log"
-like "log: removed member" "\"removed-remote-peer-id\":\"$pupil\"" "$(grep 'removed member' "$dir/joined.log")"
-pid=$learner_pid
-stop TERM
-client=$voter pid=$first
-for metric in success inflights_total total_duration_seconds; do has "$first_client" "etcd_network_snapshot_send_$metric"; done
+until_true 15 e member remove "$learner"
+until_true 10 grep 'removed member' "$dir/m2.log"
+like "log: removed member" "\"removed-remote-peer-id\":\"$learner\"" "$(grep 'removed member' "$dir/m2.log")"
+stop 3
+for metric in success inflights_total total_duration_seconds; do has "${clients[1]}" "etcd_network_snapshot_send_$metric"; done
 # The first member must lead again, because the rest of this part is about its stop.
-until_true 15 eval 'for client in "$voter" "$first_client"; do e move-leader "$first_id" && break; done; client=$voter; curl -s "$first_client/metrics" | grep "^etcd_server_is_leader 1"'
+until_true 15 first_leads
 for metric in active_peers peer_sent_bytes_total peer_received_bytes_total peer_round_trip_time_seconds; do has "$client" "etcd_network_$metric"; done
-stop TERM
+stop 1
 has "$client" etcd_network_disconnected_peers_total
 has "$client" etcd_network_peer_sent_failures_total
-for line in 'leadership transfer starting' 'leadership transfer finished'; do like "log: $line" "$line" "$(cat "$dir/shared.log")"; done
-like "log: the new leader" '"new-leader-member-id":"[0-9a-f]+","took":"' "$(grep 'leadership transfer finished' "$dir/shared.log")"
-pid=$second second=
+for line in 'leadership transfer starting' 'leadership transfer finished'; do like "log: $line" "$line" "$(cat "$dir/m1.log")"; done
+like "log: the new leader" '"new-leader-member-id":"[0-9a-f]+","took":"' "$(grep 'leadership transfer finished' "$dir/m1.log")"
 until_true 10 eval "curl -s $client/metrics | grep '^etcd_server_has_leader 0'"
 from=$SECONDS
 like "without a quorum, a write ends after 7 s" '"code":4,.*"message":"context deadline exceeded"' "$(post kv/put '{"key":"YQ=="}')"
 like "and not earlier" '^([6-9]|1[0-9])$' "$((SECONDS - from))"
-stop KILL
+crash
 
 # A cluster moves to TLS one member at a time.
-"$here/../../../scripts/certs" "$dir/certs" >/dev/null
-c=$dir/certs plain=http://127.0.0.1:$(free_port) secure=https://127.0.0.1:$(free_port)
-half() {
-    local name=$1 url=$2; shift 2
-    client=http://127.0.0.1:$(free_port)
-    "$server" --name "$name" --data-dir "$dir/$name.etcd" --listen-client-urls "$client" --advertise-client-urls "$client" --listen-peer-urls "$url" \
-        --initial-advertise-peer-urls "$url" --initial-cluster "plain=$plain,secure=$secure" \
-        --peer-cert-file "$c/server.crt" --peer-key-file "$c/server.key" --peer-trusted-ca-file "$c/ca.crt" "$@" >"$dir/$name.log" 2>&1 &
-}
-half plain "$plain"
-second=$!
-half secure "$secure"
-pid=$!
-until_true 30 served secure
+certs
+peer_scheme=http reserve 4
+initial_cluster 4 5
+cluster_flags=(--peer-cert-file "$dir/server.crt" --peer-key-file "$dir/server.key" --peer-trusted-ca-file "$dir/ca.crt")
+launch 4
+start 5
 same "a member with http and one with https" OK "$(e put both yes)"
-stop KILL
-pid=$second second=
-stop KILL
-half plain "$plain" --force-new-cluster
-pid=$!
-until_true 30 e get both
+crash 4 5
+start 4 --force-new-cluster
 same "--force-new-cluster" OK "$(e put alone yes)"
 same "--force-new-cluster removes the others" 1 "$(e member list | wc -l)"
-stop KILL
+crash
 verdict

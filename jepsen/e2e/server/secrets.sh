@@ -1,13 +1,10 @@
 #!/usr/bin/env bash
 # Passes passwords, tokens and private keys to the server in every possible way, right and wrong, at the log level debug. Then it
-# searches everything that the server and its tools have printed and served. Use: secrets.sh SERVER DIR [ETCDCTL]
+# searches everything that the server and its tools have printed and served.
 set -uo pipefail
-here=$(cd "$(dirname "$0")" && pwd)
-. "$here/../../harness/harness.sh"
-server=$(realpath "${1:?use: secrets.sh SERVER DIR [ETCDCTL]}") dir=$(realpath -m "${2:?}") ctl=${3:-etcdctl} pid=
-ours=$(dirname "$server")/mainstayctl
-mkdir -p "$dir/seen"
-trap '[ -z "$pid" ] || kill -KILL "$pid"; wait' EXIT
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
+mkdir seen
 
 # Each secret has a name, so that a failed check says which one was seen.
 declare -A secret=()
@@ -17,7 +14,6 @@ secret[number]=77$RANDOM$RANDOM$RANDOM
 # seen NAME command…: keeps the output of a command, and ignores its exit code.
 seen() { local name=$1; shift; "$@" >>"$dir/seen/$name" 2>&1 || true; }
 post() { curl -s -i -m 5 "$client/v3/$1" -d "$2" "${@:3}"; }
-e() { "$ctl" --command-timeout 5s --endpoints "$client" "$@"; }
 root() { e --user "root:${secret[root]}" "$@"; }
 # token USER PASSWORD: authenticates through the gateway.
 token() { curl -s "$client/v3/auth/authenticate" -d "{\"name\":\"$1\",\"password\":\"$2\"}" | sed -n 's/.*"token":"\([^"]*\)".*/\1/p'; }
@@ -68,40 +64,32 @@ same "the new password" OK "$(e --user "ann:${secret[changed]}" put a 2)"
 like "the old token has ended" 'invalid auth token' "$(post kv/range "$key" -H "Authorization: ${secret[token]}")"
 seen ctl e --user "ann:${secret[user]}" get a
 
-if [ -x "$ours" ]; then
-    seen ours "$ours" --endpoints "$client" --debug --user "ann:${secret[changed]}" get a
-    seen ours "$ours" --endpoints "$client" --debug --user ann --password "${secret[wrong]}" get a
-    ETCDCTL_USER=ann ETCDCTL_PASSWORD=${secret[changed]} seen ours "$ours" --endpoints "$client" --debug get a
-    ETCDCTL_PASSWRD=${secret[changed]} seen ours "$ours" --endpoints "$client" --user "ann:${secret[changed]}" --password "${secret[wrong]}" get a
-    seen ours "$ours" --endpoints "$client" --auth-jwt-token "${secret[token]}" --debug get a
-else skip "mainstayctl" "it is not beside the server"; fi
+seen ours "$mainstayctl" --endpoints "$client" --debug --user "ann:${secret[changed]}" get a
+seen ours "$mainstayctl" --endpoints "$client" --debug --user ann --password "${secret[wrong]}" get a
+ETCDCTL_USER=ann ETCDCTL_PASSWORD=${secret[changed]} seen ours "$mainstayctl" --endpoints "$client" --debug get a
+ETCDCTL_PASSWRD=${secret[changed]} seen ours "$mainstayctl" --endpoints "$client" --user "ann:${secret[changed]}" --password "${secret[wrong]}" get a
+seen ours "$mainstayctl" --endpoints "$client" --auth-jwt-token "${secret[token]}" --debug get a
 
 echo "-- pages"
 for path in metrics debug/vars debug/requests debug/pprof/ debug/pprof/cmdline 'debug/pprof/threads?seconds=1' version health; do
     seen pages curl -s -i "$client/$path"
 done
 like "the pages were read" 'discovery-password' "$(tr '\0' ' ' <"$dir/seen/pages")"
-stop TERM
+stop
 
 echo "-- rejected configurations"
 ETCD_DISCOVERY_PASSWORD=${secret[variable]} rejects "a bad flag beside a secret" 1 'election' --election-timeout 1 --discovery-user "root:${secret[flag]}"
-cat "$dir/rejected.log" >>"$dir/seen/rejected"
 config() { printf 'name: x\ndiscovery-config:\n  client:\n    auth:\n      username: root\n      password: %s\n%s\n' "$1" "$2" >"$dir/config.yaml"; }
 config "[${secret[file]}]" ""
 rejects "a password of the wrong type in the file" 1 'cannot unmarshal' --config-file "$dir/config.yaml"
-cat "$dir/rejected.log" >>"$dir/seen/rejected"
 config "${secret[file]}" "heartbeat-interval: soon"
 rejects "a bad file with a password" 1 'cannot unmarshal' --config-file "$dir/config.yaml"
-cat "$dir/rejected.log" >>"$dir/seen/rejected"
 config "\"${secret[file]}" ""
 rejects "a file that is no YAML" 1 'yaml' --config-file "$dir/config.yaml"
-cat "$dir/rejected.log" >>"$dir/seen/rejected"
 printf -- '-----BEGIN PRIVATE KEY-----\n%s\n-----END PRIVATE KEY-----\n' "${secret[key]}" >"$dir/bad.key"
 rejects "a private key that is none" 1 'auth' --auth-token "jwt,sign-method=RS256,priv-key=$dir/bad.key"
-cat "$dir/rejected.log" >>"$dir/seen/rejected"
-"$here/../../../scripts/certs" "$dir/certs" >/dev/null
-rejects "a TLS key that is none" 1 'key' --cert-file "$dir/certs/server.crt" --key-file "$dir/bad.key"
-cat "$dir/rejected.log" >>"$dir/seen/rejected"
+certs
+rejects "a TLS key that is none" 1 'key' --cert-file "$dir/server.crt" --key-file "$dir/bad.key"
 
 echo "-- signed tokens"
 printf %s "${secret[jwt]}" >"$dir/jwt.key"
@@ -112,7 +100,7 @@ like "a signed token" '^[^.]+\.[^.]+\.[^.]+$' "${secret[signed]}"
 like "it is accepted" '"kvs"' "$(post kv/range "$key" -H "Authorization: ${secret[signed]}")"
 seen gateway post kv/range "$key" -H "Authorization: ${secret[signed]}x"
 seen pages curl -s -i "$client/debug/vars"
-stop TERM
+stop
 
 echo "-- the search"
 cp "$dir"/*.log "$dir/seen/"

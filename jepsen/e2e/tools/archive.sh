@@ -1,33 +1,31 @@
 #!/usr/bin/env bash
 # Archives of real clusters: the loss of all machines, random moments, damage, retention, and the history of keys.
-# Use: jepsen/e2e/tools/archive.sh SERVER MAINSTAYCTL DIR     (SERVER is Mainstay, or etcd with etcdutl beside it)
-# If `minio` is on the PATH, the lost cluster has its archive in that S3 server. Otherwise, it has it in a directory.
+# The lost cluster has its archive in an S3 server, which needs `minio` on the PATH. SERVER may be an etcd.
 # ONLY=cost measures what an archiver costs the cluster, and ONLY=kills kills real archivers a thousand times.
 set -uo pipefail
-server=$1 ctl=$(realpath "$2") top_dir=$(realpath -m "$3") here=$(dirname "$0")
-. "$here/../../harness/harness.sh"
-. "$here/members.sh"
-beside=$(dirname "$ctl")
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
 
 use_files() { archive=file://$dir/archive; }
 use_s3() {
-    command -v minio >/dev/null || { skip "S3" "minio is not installed"; use_files; return; }
+    needs "S3" minio || { use_files; return; }
     export AWS_ACCESS_KEY_ID=operator AWS_SECRET_ACCESS_KEY=not-a-secret AWS_ALLOW_HTTP=true AWS_ENDPOINT=http://$net.9:$spare_port
     mkdir -p "$dir/s3/backups"
     MINIO_ROOT_USER=operator MINIO_ROOT_PASSWORD=not-a-secret MINIO_BROWSER=off MINIO_UPDATE=off \
         minio server --certs-dir "$dir/s3-certs" --address "$net.9:$spare_port" "$dir/s3" >"$dir/s3.log" 2>&1 &
     archive=s3://backups/one
+    reserve 1
     soon "the S3 server starts" 'there is no archive' status
 }
 # archiver NUMBER FLAG…: starts one. For `crash`, it has the number 10 + NUMBER.
 archiver() {
-    ${through:-} "$ctl" --endpoints="$(url "${at:-1}")" archive run --to "$archive" "${@:2}" >>"$dir/archiver$1.log" 2>&1 &
-    pids[10 + $1]=$!
+    ${through:-} "$mainstayctl" --endpoints="${clients[$at]}" archive run --to "$archive" "${@:2}" >>"$dir/archiver$1.log" 2>&1 &
+    pids[1$1]=$!
 }
 status() { c archive status --from "$archive" "$@"; echo "exit $?"; }
 level() { soon "the archive is level" ' 0 revisions.*exit 0' status; }
-restore() { "$ctl" archive restore --from "$archive" "$@"; }
-steady() { exec python3 "$here/steady.py" "$(url 1)" "$@"; }
+restore() { "$mainstayctl" archive restore --from "$archive" "$@"; }
+steady() { exec python3 "$here/steady.py" "${clients[1]}" "$@"; }
 hash_at() { c endpoint hashkv --rev "$1" -w json | jq '.[0].HashKV.hash'; }
 revision() { c get x -w json | jq .header.revision; }
 # equals FLAG: the moment, as a backup, must have the hash that the cluster has for its revision, $restored.
@@ -36,7 +34,7 @@ equals() {
     restored=$(restore "$1" --format etcd --output "$dir/moment.db" -w json 2>"$dir/error" | jq .revision)
     # On a busy machine, the archiver may not have seen the cluster for a second. Then it rejects that time.
     ! grep -q 'no exact time' "$dir/error" || return 1
-    same "the hash of $1$(cat "$dir/error")" "$(hash_at "${restored:-0}")" "$("$beside/mainstayutl" hashkv "$dir/moment.db" -w json | jq .hash)"
+    same "the hash of $1$(cat "$dir/error")" "$(hash_at "${restored:-0}")" "$("$mainstayutl" hashkv "$dir/moment.db" -w json | jq .hash)"
 }
 
 lost_cluster() {
@@ -50,16 +48,15 @@ lost_cluster() {
     steady 120 200 1000 >"$dir/acknowledged" &
     sleep 2; { c del --prefix /registry/pods/default/pod-1; c compaction $(($(revision) / 2)); } >/dev/null
     sleep "5.$RANDOM"
-    { kill -KILL "${pids[@]}"; wait "${pids[@]}"; } 2>/dev/null
-    mkdir "$dir/burnt"; mv "$dir"/m? "$dir/burnt"
+    crash "${!pids[@]}"
+    mkdir "$dir/burnt"; mv "$dir"/m?.etcd "$dir/burnt"
     if is_mainstay; then
         restored=$(restore --all-members --data-dir "$dir" --initial-cluster "$initial" -w json 2>"$dir/error" | jq .revision)
-        for i in 1 2 3; do mv "$dir/m$i.etcd" "$dir/m$i"; done
     else
         restored=$(restore --format etcd --output "$dir/latest.db" -w json | jq .revision)
         for i in 1 2 3; do
-            "$(dirname "$server")/etcdutl" snapshot restore "$dir/latest.db" --name m$i --data-dir "$dir/m$i" --initial-cluster "$initial" \
-                --initial-advertise-peer-urls "$(url $i "$peer_port")" --initial-cluster-token restored >"$dir/error" 2>&1
+            "$etcdutl" snapshot restore "$dir/latest.db" --name m$i --data-dir "$dir/m$i.etcd" --initial-cluster "$initial" \
+                --initial-advertise-peer-urls "${peers[$i]}" --initial-cluster-token restored >"$dir/error" 2>&1
         done
     fi
     got=$(awk -v restored="$restored" '$1 > restored && !missing++ { first = $2 } { last = $2 }
@@ -67,13 +64,13 @@ lost_cluster() {
     echo "$archive: $got"
     like "even on a busy machine, little is lost" 'last [0-3]\.' "$got"
     # Only the test can still ask the old members.
-    for i in 1 2 3; do member $i --data-dir "$dir/burnt/m$i"; done
-    serves 1; expected=$(hash_at "$restored"); crash 1 2 3; rm -r "$dir/burnt"
+    for i in 1 2 3; do launch $i --data-dir "$dir/burnt/m$i.etcd"; done
+    await 1; expected=$(hash_at "$restored"); crash 1 2 3; rm -r "$dir/burnt"
     cluster 3
     for i in 1 2 3; do same "the hash of m$i" "$restored $expected" "$(at=$i revision) $(at=$i hash_at 0)"; done
     soon "the lease" 'TTL\(7777s\).*leased' c lease timetolive "$lease" --keys
     same "a write" OK "$(c put after all)"
-    soon "the old archive takes no new history" 'needs an archive of its own' timeout 20 "$ctl" --endpoints="$(url 1)" archive run --to "$archive"
+    soon "the old archive takes no new history" 'needs an archive of its own' timeout 20 "$mainstayctl" --endpoints="${clients[1]}" archive run --to "$archive"
 }
 
 moments() {
@@ -131,7 +128,7 @@ damage() {
     equals --revision="$(revision)"
 }
 
-past() {
+key_history() {
     local before lease from flags_of_get
     use_files
     cluster 1
@@ -159,15 +156,16 @@ past() {
     c undelete /b --at 5 --archive "$archive" --overwrite >/dev/null
     same "unless the user wants that" x "$(c get /b --print-value-only)"
 
-    kill "${pids[11]}"; wait "${pids[11]}"; same "SIGTERM ends the archiver" 0 $?
+    stop 11; same "SIGTERM ends the archiver" 0 "$code"
     local listing; listing=$(ls -lR "$dir/archive")
-    fork() { server=$beside/mainstay initial=m2=$(url 2 "$peer_port") member 2 --from-archive "$archive" --at "$1"; }
-    fork "$before"; serves 2
+    initial_cluster 2
+    fork() { server=$bin/mainstay launch 2 --from-archive "$archive" --at "$1"; }
+    fork "$before"; await 2
     same "a fork has the moment" "$(lines 5 second)" "$(at=2 revision; at=2 c get /a/1 --print-value-only)"
     same "and another cluster id" 2 "$(for at in 1 2; do c get x -w fields | grep ClusterID; done | sort -u | wc -l)"
     at=2 c put tried it >/dev/null; crash 2
     fork 3; soon "a fork takes no used directory" 'already has a member' cat "$dir/m2.log"
-    fork "$before"; serves 2
+    fork "$before"; await 2
     same "a restart continues the fork" it "$(at=2 c get tried --print-value-only)"
     same "the archive is untouched" "$listing" "$(ls -lR "$dir/archive")"
     soon "the flags of snapshot restore" '"new-latest-revision": 1005' restore --revision 5 --data-dir "$dir/m3" --wal-dir "$dir/m4" --name n \
@@ -175,7 +173,7 @@ past() {
 }
 
 wrong_clocks() {
-    command -v faketime >/dev/null || { skip "wrong clocks" "faketime is not installed"; return; }
+    needs "wrong clocks" faketime || return
     local before shift bases=1
     use_files
     cluster 1
@@ -205,12 +203,12 @@ mistakes() {
     soon "a stale archive puts back no old value" "lacks this cluster's latest" c undelete key --archive "$archive"
     archiver 1; level; crash 11
     soon "a late archiver knows no exact times" 'before 20.* deleted' c history key --archive "$archive" --from "$(revision)"
-    crash 1; rm -r "$dir/m1"; member 1; serves 1
+    crash 1; rm -r "$dir/m1.etcd"; start 1
     soon "a replaced cluster with the same id" 'was replaced or restored.*exit 2' status
-    crash 1; rm -r "$dir/m1"
-    "$beside/mainstayutl" snapshot restore "$dir/backup.db" --name m1 --data-dir "$dir/m1" --initial-cluster "$initial" \
-        --initial-advertise-peer-urls "$(url 1 "$peer_port")" --bump-revision 1000 --mark-compacted 2>/dev/null
-    server=$beside/mainstay member 1; serves 1; archiver 2
+    crash 1; rm -r "$dir/m1.etcd"
+    "$mainstayutl" snapshot restore "$dir/backup.db" --name m1 --data-dir "$dir/m1.etcd" --initial-cluster "$initial" \
+        --initial-advertise-peer-urls "${peers[1]}" --bump-revision 1000 --mark-compacted 2>/dev/null
+    server=$bin/mainstay start 1; archiver 2
     soon "a restored one whose revision was moved on" 'Raft log went back' cat "$dir/archiver2.log"
 }
 
@@ -248,4 +246,4 @@ cost() {
     done
 }
 
-cases lost_cluster moments damage past wrong_clocks mistakes
+cases lost_cluster moments damage key_history wrong_clocks mistakes

@@ -1,13 +1,11 @@
 #!/usr/bin/env bash
 # Causes faults in real clusters. `mainstayctl doctor` must find each one and name its remedy, and must be silent afterwards.
 # Where the remedy is a command of mainstayctl or openssl, the script runs it as printed. With Mainstay, the members' logs must
-# name the fault too.
-# Use: jepsen/e2e/tools/doctor.sh SERVER MAINSTAYCTL DIR     (SERVER is Mainstay or etcd; SHOW=1 prints the reports)
+# name the fault too. SERVER may be an etcd, and SHOW=1 prints the reports.
 set -uo pipefail
-server=$1 ctl=$(realpath "$2") top_dir=$3
 . "$(dirname "$0")/../../harness/harness.sh"
-. "$(dirname "$0")/members.sh"
-PATH=$(dirname "$ctl"):$PATH
+setup "$@"
+PATH=$bin:$PATH
 
 doctor() { c doctor "$@"; echo "exit $?"; }
 finds() { soon "$1" "$2" doctor "${@:3}"; [ -z "${SHOW:-}" ] || printf '### %s\n%s\n' "$1" "$got"; }
@@ -20,7 +18,6 @@ obey() {
 }
 # logs WHAT MEMBER REGEX: a warning of Mainstay must match, and say since when the problem exists.
 logs() { local got; ! is_mainstay || soon "$1" '"since":"20' grep -E "\"level\":\"warn\".*$3" "$dir/m$2.log"; }
-needs() { command -v "$2" >/dev/null || { skip "$1" "$2 is not installed"; return 1; }; }
 
 dead_members() {
     cluster 3
@@ -33,19 +30,20 @@ dead_members() {
     finds "no quorum" 'no leader. 1 of 3 voters respond.*systemctl start.*snapshot save.*exit 2'
     obey 'snapshot save'
     logs "the log names the missing voters" 1 'no quorum: 1 of 3 voters are connected, without m[23].*m[23]'
-    member 2; member 3
+    launch 2; launch 3
     silent "the members are back"
     ! is_mainstay || soon "the log has the end" 'no leader' grep 'a problem has ended' "$dir/m1.log"
 }
 
 one_direction() {
     cluster 3
-    crash 3; member 3 --listen-peer-urls "$(url 3 "$spare_port")"
+    crash 3; launch 3 --listen-peer-urls "http://$net.3:$spare_port"
     finds "a member that nobody can dial" 'm1 cannot reach m3.*m2 cannot reach m3.*member update.*exit 2'
     ! is_mainstay || same "the other direction works" 0 "$(grep -c 'm3 cannot reach' <<<"$got")"
-    got=${got//=URL/=$(url 3 "$spare_port")} obey 'member update'
+    got=${got//=URL/=http://$net.3:$spare_port} obey 'member update'
     silent "the URL is right"
-    until_true 30 c member add m4 --learner --peer-urls="$(url 4 "$peer_port")"
+    reserve 4
+    until_true 30 c member add m4 --learner --peer-urls="${peers[4]}"
     finds "a member that never started" 'has never started.*member remove.*exit 1'
     obey 'member remove'
     silent "it is removed"
@@ -69,9 +67,8 @@ old_certificates() {
     use_tls
     cluster 1 "${tls[@]}"
     silent "fresh certificates"
-    needs "old certificates" faketime || return
     # age FILE DAYS: the certificate was made that many days ago, for a year.
-    age() { sign "$dir/old.crt" faketime -f "-$2d"; cp "$dir/old.crt" "$dir/$1"; }
+    age() { member_cert old --from "$2 days ago" --until "$((365 - $2)) days"; cp "$dir/old.crt" "$dir/$1"; }
     cp "$dir/server.key" "$dir/old.key"
     age peer.crt 360
     finds "a certificate that expires" 'peer-cert-file of m1 expires in 5d.*kubeadm certs renew etcd-peer.*exit 1'
@@ -97,9 +94,9 @@ lost_certificate() {
 wrong_clock() {
     needs "a wrong clock" faketime || return
     cluster 3
-    soon "the doctor's own clock" 'clock of this machine is (89|90|91)s ahead' $(shifted +90) "$ctl" --endpoints="$(url 1)" doctor
+    soon "the doctor's own clock" 'clock of this machine is (89|90|91)s ahead' $(shifted +90) "$mainstayctl" --endpoints="${clients[1]}" doctor
     is_mainstay || { skip "a member's clock" "faketime has no effect on Go"; return; }
-    crash 2; through=$(shifted +90) member 2
+    crash 2; through=$(shifted +90) launch 2
     finds "a member's clock" '^WARNING \[clocks\] The clock of m2 is 90s ahead.*timedatectl set-ntp true.*exit 1'
     silent "a check that is left out" --skip=clocks
     crash 2
@@ -108,7 +105,7 @@ wrong_clock() {
 slow_disk() {
     strace -o /dev/null true 2>/dev/null || { skip "a slow disk" "strace does not work here"; return; }
     cluster 3
-    delay() { through="strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync -e inject=fdatasync:delay_enter=$1" member 3; }
+    delay() { through="strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync -e inject=fdatasync:delay_enter=$1" launch 3; }
     crash 3; delay 200ms
     finds "a slow disk" 'WARNING \[disk\] The disk of m3 takes [2-4][0-9][0-9]ms for a sync.*ionice' --election-timeout=1s
     is_mainstay || return
@@ -116,14 +113,16 @@ slow_disk() {
     crash 3; delay 600s:when=30+
     finds "a disk that hangs" 'ERROR \[disk\] The disk of m3 has not finished a write'
     logs "the log names the disk" 3 'slow disk of the log'
+    # The killed member would linger until strace has ended the delay.
+    kill -KILL "${pids[3]}" $(awk '$1 == "TracerPid:" && $2 > 0 { print $2 }' "/proc/${pids[3]}/status")
 }
 
 few_files() {
     through="prlimit --nofile=512" cluster 1
     finds "a low file limit" 'm1 may open only 51[12] files.*LimitNOFILE=65536.*exit 1'
     soon "JSON with a finding" '"status":"warning".*"check":"files".*"command":"systemctl edit' doctor -w json
-    initial=m2=$(url 2 "$peer_port") member 2
-    finds "two clusters" 'belongs to another cluster.*member list.*exit 2' --endpoints="$(url 2)"
+    initial_cluster 2; launch 2
+    finds "two clusters" 'belongs to another cluster.*member list.*exit 2' --endpoints="${clients[2]}"
 }
 
 old_backup() {
@@ -140,12 +139,12 @@ old_backup() {
 
 only_grpc() {
     [[ $("$server" --help 2>&1) == *listen-client-http-urls* ]] || { skip "a port without HTTP" "the server is too old"; return; }
-    cluster 1 --listen-client-http-urls "$(url 1 "$spare_port")" --bcrypt-cost 4
+    cluster 1 --listen-client-http-urls "http://$net.1:$spare_port" --bcrypt-cost 4
     { c user add root:sesame; c role add root; c user grant-role root root; c auth enable; } >/dev/null
     finds "a wrong password" 'does not accept this user.*exit 2' --user=root:wrong
     finds "no metrics" 'm1 serves no metrics.*--user=root doctor --metrics-endpoints.*exit 1' --user=root:sesame
     same "the password stays secret" 0 "$(grep -c sesame <<<"$got")"
-    silent "metrics from another port" --user=root:sesame --metrics-endpoints="$(url 1 "$metrics_port")"
+    silent "metrics from another port" --user=root:sesame --metrics-endpoints="${metrics[1]}"
 }
 
 no_quorum_to_authenticate() {

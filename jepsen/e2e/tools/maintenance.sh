@@ -1,16 +1,9 @@
 #!/usr/bin/env bash
 # Maintenance by an operator with etcdctl, mainstayctl and mainstayutl: defragmentation while the member serves and while it
 # is stopped, a check of the cluster, a stop that loses nothing from the store, and the replacement of a dead member.
-# Use: maintenance.sh SERVER DIR [ETCDCTL]     (the other two programs are beside SERVER)
 set -uo pipefail
-here=$(cd "$(dirname "$0")" && pwd)
-. "$here/../../harness/harness.sh"
-server=$(realpath "${1:?use: maintenance.sh SERVER DIR [ETCDCTL]}") dir=$(realpath -m "${2:?}") ctl=${3:-etcdctl} pid=
-ours=$(dirname "$server")/mainstayctl utl=$(dirname "$server")/mainstayutl
-mkdir -p "$dir"
-declare -A pids=()
-trap 'kill -KILL $pid "${pids[@]}" 2>/dev/null; wait' EXIT
-e() { "$ctl" --command-timeout 10s --endpoints "$client" "$@"; }
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
 metric() { curl -sf "$client/metrics" | sed -n "s/^$1 //p"; }
 size() { metric etcd_mvcc_db_total_size_in_bytes; }
 hashed() { e endpoint hashkv -w json | sed -E 's/.*"hash":([0-9]+).*/\1/'; }
@@ -30,12 +23,12 @@ same "puts during the defragmentation" 40 "$(grep -c '^OK$' "$dir/puts")"
 same "the file has shrunk" 1 "$(($(size) < before / 4))"
 like "defragmentations are counted" '^[1-9]' "$(metric etcd_disk_backend_defrag_duration_seconds_count)"
 same "none is running" 0 "$(metric etcd_disk_defrag_inflight)"
-like "mainstayctl defrag" "^Finished defragmenting" "$("$ours" --endpoints "$client" defrag --cluster 2>&1)"
+like "mainstayctl defrag" "^Finished defragmenting" "$(c defrag --cluster 2>&1)"
 same "the gateway's response" '{}' "$(curl -s -XPOST "$client/v3/maintenance/defragment" -d '{}')"
 like "the hash of the store" '"hash":[0-9]+' "$(curl -s -XPOST "$client/v3/maintenance/hash" -d '{}')"
-like "a directory in use" "in use: stop the member first" "$("$utl" defrag --data-dir "$dir/one.etcd" 2>&1)"
+like "a directory in use" "in use: stop the member first" "$("$mainstayutl" defrag --data-dir "$dir/one.etcd" 2>&1)"
 
-scale() { "$ours" --endpoints "$client" check datascale "$@" 2>&1; }
+scale() { c check datascale "$@" 2>&1; }
 like "an unknown load" "unknown load option huge" "$(scale --load huge)"
 e put /etcdctl-check-datascale/mine x >/dev/null
 like "check datascale does not delete others' keys" "has keys. Delete with" "$(scale)"
@@ -47,29 +40,19 @@ same "check datascale leaves nothing" "" "$(e get --prefix /check/ --keys-only)"
 
 e put last write >/dev/null
 hash=$(hashed)
-stop TERM
-like "the store has the last write after a stop" "^$hash, " "$("$utl" hashkv "$dir/one.etcd")"
-like "an offline defragmentation reports it like etcdutl" 'finished defragmenting directory' "$("$utl" defrag --data-dir "$dir/one.etcd" 2>&1 >/dev/null)"
-like "and changes no key" "^$hash, " "$("$utl" hashkv "$dir/one.etcd")"
-like "nothing to migrate" "^Nothing to migrate" "$("$utl" migrate --data-dir "$dir/one.etcd" --target-version 3.6)"
+stop
+like "the store has the last write after a stop" "^$hash, " "$("$mainstayutl" hashkv "$dir/one.etcd")"
+like "an offline defragmentation reports it like etcdutl" 'finished defragmenting directory' "$("$mainstayutl" defrag --data-dir "$dir/one.etcd" 2>&1 >/dev/null)"
+like "and changes no key" "^$hash, " "$("$mainstayutl" hashkv "$dir/one.etcd")"
+like "nothing to migrate" "^Nothing to migrate" "$("$mainstayutl" migrate --data-dir "$dir/one.etcd" --target-version 3.6)"
 
 # Three members, one of which dies.
-declare -A clients peers
-for n in 1 2 3; do clients[$n]=http://127.0.0.1:$(free_port) peers[$n]=http://127.0.0.1:$(free_port); done
-cluster=m1=${peers[1]},m2=${peers[2]},m3=${peers[3]}
-member() { # N FLAG…
-    local n=$1; shift
-    "$server" --name "m$n" --data-dir "$dir/m$n.etcd" --listen-client-urls "${clients[$n]}" --advertise-client-urls "${clients[$n]}" \
-        --listen-peer-urls "${peers[$n]}" --initial-advertise-peer-urls "${peers[$n]}" --initial-cluster "$cluster" "$@" >>"$dir/m$n.log" 2>&1 &
-    pids[$n]=$!
-}
-for n in 1 2 3; do member $n; done
+cluster 3
 client=${clients[1]},${clients[2]}
-until_true 30 "$ctl" --endpoints "$client,${clients[3]}" endpoint health
-replace() { "$ours" --endpoints "$client" --command-timeout 3s member replace "$@" 2>&1; }
+replace() { c --command-timeout 3s member replace "$@" 2>&1; }
 e put a b >/dev/null
 like "a member that responds is not replaced" "it is not dead" "$(replace m3)"
-kill -KILL "${pids[3]}"; wait "${pids[3]}" 2>/dev/null
+crash 3
 like "a dry run" "^The next step removes member" "$(replace m3 --dry-run)"
 same "changes nothing" 3 "$(e member list | wc -l)"
 said=$(replace m3)
@@ -78,14 +61,15 @@ like "the settings for its successor" 'ETCD_INITIAL_CLUSTER_STATE="existing"' "$
 old=$(sed -n 's/^member replace \([0-9a-f]*\) .*/\1/p' <<<"$said")
 like "the next step is to start it" "was never started" "$(replace "$old" --peer-urls="${peers[3]}")"
 rm -rf "$dir/m3.etcd"
-member 3 --initial-cluster-state existing
+launch 3 --initial-cluster-state existing
+client=${clients[1]},${clients[2]}
 promoted() { replace "$old" --peer-urls="${peers[3]}" | grep -E "votes (now|already)"; }
 until_true 30 promoted
 like "the replacement is complete" "votes already" "$(replace "$old" --peer-urls="${peers[3]}")"
-same "the successor has the data" "b" "$("$ctl" --endpoints "${clients[3]}" get a --print-value-only)"
+same "the successor has the data" "b" "$(at=3 e get a --print-value-only)"
 same "three members vote" 3 "$(e member list | grep -c ' false$')"
-same "all members are defragmented" 3 "$("$ours" --endpoints "$client" defrag --cluster | grep -c '^Finished')"
-kill -KILL "${pids[1]}" "${pids[2]}"; wait "${pids[1]}" "${pids[2]}" 2>/dev/null
-client=${clients[3]}
+same "all members are defragmented" 3 "$(c defrag --cluster | grep -c '^Finished')"
+crash 1 2
+use 3
 like "without a quorum, nobody is replaced" "only while a quorum of the others serves" "$(replace m1)"
 verdict

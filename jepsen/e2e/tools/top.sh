@@ -1,17 +1,15 @@
 #!/usr/bin/env bash
 # `mainstayctl top` in a real terminal, and the status page: with one member, three members, a dead member and an alarm.
-# Use: jepsen/e2e/tools/top.sh SERVER MAINSTAYCTL DIR     (SERVER is Mainstay or etcd)
 # With SCREENSHOTS=DIR, it saves the terminal at 80 and 160 columns, and pictures of the page from chromium, light and dark.
 set -uo pipefail
-server=$1 ctl=$(realpath "$2") top_dir=$3
 . "$(dirname "$0")/../../harness/harness.sh"
-. "$(dirname "$0")/members.sh"
+setup "$@"
 with_page=$(! is_mainstay || echo --enable-status-page)
 
 t() { LC_ALL=C.UTF-8 tmux -f /dev/null -L "top-$net" "$@"; }
 screen() { t capture-pane -p -t "w$1"; }
-open() { local w; for w in 80 160; do t new-session -d -s "w$w" -x $w -y 24 "'$ctl' --endpoints=$(url 1) top --interval=1s; echo exit \$?; stty -a; sleep 60"; done; }
-page() { curl -s "$(url 1 "$metrics_port")/status" "$@"; }
+open() { local w; for w in 80 160; do t new-session -d -s "w$w" -x $w -y 24 "'$mainstayctl' --endpoints=${clients[1]} top --interval=1s; echo exit \$?; stty -a; sleep 60"; done; }
+page() { curl -s "${metrics[1]}/status" "$@"; }
 
 # shows NAME REGEX-FOR-TOP REGEX-FOR-THE-PAGE
 shows() {
@@ -24,7 +22,7 @@ shows() {
         chromium --headless --disable-gpu --disable-quic --no-first-run --disable-background-networking --disable-component-update \
             --disable-sync $([ "$(id -u)" != 0 ] || echo --no-sandbox) --user-data-dir="$dir/browser" --window-size=1200,800 \
             --blink-settings=preferredColorScheme=${colors#*:} --screenshot="$SCREENSHOTS/$1-${colors%:*}.png" \
-            "$(url 1 "$metrics_port")/status" >/dev/null 2>&1
+            "${metrics[1]}/status" >/dev/null 2>&1
     done
 }
 
@@ -68,7 +66,7 @@ three_members() {
     shows leaderless 'leader none.*NO LEADER' 'has no leader'
     crash 1
     soon "nobody responds" 'DOWN +m1' screen 80
-    member 1; member 2; member 3
+    launch 1; launch 2; launch 3
     soon "all are back" 'members +3/3.*HEALTHY.*pods/wild/' screen 80
     t send-keys -t w80 C-c
     soon "Ctrl-C ends it" 'exit 0' screen 80
@@ -81,14 +79,14 @@ guarded_page() {
     cluster 1 "${tls[@]}" --bcrypt-cost 4
     local name trusted=(--cacert "$dir/ca.crt" --cert "$dir/client.crt" --key "$dir/client.key")
     same "no page without the flag" "404 page not found" "$(page "${trusted[@]}")"
-    crash 1; member 1 --enable-status-page; serves 1
+    crash 1; start 1 --enable-status-page
     writes &
     soon "the page over TLS" 'pods/wild/' page "${trusted[@]}"
-    like "the root leads to the page" '<h1>Mainstay' "$(curl -sL "${trusted[@]}" "$(url 1 "$metrics_port")/")"
+    like "the root leads to the page" '<h1>Mainstay' "$(curl -sL "${trusted[@]}" "${metrics[1]}/")"
     same "no page without a certificate" "" "$(page --cacert "$dir/ca.crt")"
     same "the page is read-only" 405 "$(page "${trusted[@]}" -X POST -w '%{http_code}')"
-    soon "top over TLS" 'HEALTHY' c top --metrics-endpoints="$(url 1 "$metrics_port")"
-    got=$(curl -s "${trusted[@]}" "$(url 1)/metrics")
+    soon "top over TLS" 'HEALTHY' c top --metrics-endpoints="${metrics[1]}"
+    got=$(curl -s "${trusted[@]}" "${clients[1]}/metrics")
     for name in mainstay_version mainstay_leases mainstay_election_timeout_seconds mainstay_disk_wait_seconds mainstay_time_seconds \
         mainstay_backup_last_timestamp_seconds mainstay_certificate_not_before_seconds mainstay_certificate_not_after_seconds; do
         like "the metric $name" $'\n'"$name[ {]" "$got"
