@@ -2,6 +2,7 @@
 
 Use: sbom.py sbom VERSION ARTIFACT [DEBIAN_PACKAGE…]   prints an SBOM in CycloneDX 1.5
      sbom.py licenses                                  prints the license texts of the crates
+     sbom.py packages                                  prints the flags that select the programs' packages in cargo
 
 The crates come from `cargo tree`, because Cargo.lock also lists the crates for tests, macros and other platforms.
 """
@@ -19,7 +20,7 @@ import uuid
 from pathlib import Path
 from urllib.parse import quote
 
-ROOTS = ["mainstay", "mainstay-tools"]
+PROGRAMS = {"mainstay", "mainstayctl", "mainstayutl"}
 # These crates contain a C library, whose name and license cargo does not know.
 BUNDLED = {"lmdb-master-sys": ("lmdb", "OLDAP-2.8"), "libmimalloc-sys": ("mimalloc", "MIT")}
 
@@ -32,7 +33,7 @@ def sbom(version, artifact, *debian_packages):
     checksums = {purl(crate): crate.get("checksum") for crate in locked}
     standard = library("rust-std", "MIT OR Apache-2.0") | {"bom-ref": "rust-std", "version": rustc("release")}
     others = [standard, *map(debian_component, debian_packages)]
-    edges["artifact"] = [purl(crate) for crate in crates if crate["name"] in ROOTS] + [other["bom-ref"] for other in others]
+    edges["artifact"] = [purl(crate) for crate in roots()] + [other["bom-ref"] for other in others]
     print(json.dumps({
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
@@ -66,9 +67,19 @@ def licenses():
         print(f"\n======== {', '.join(sorted(names))}\n\n{text}")
 
 
+def roots():
+    """Returns cargo's metadata of the packages that contain the programs."""
+    members = json.loads(run("cargo", "metadata", "--quiet", "--format-version=1", "--no-deps"))["packages"]
+    return [crate for crate in members if any(target["name"] in PROGRAMS and target["kind"] == ["bin"] for target in crate["targets"])]
+
+
+def package_flags():
+    return [f"-p{crate['name']}" for crate in roots()]
+
+
 def linked_crates():
     """Returns cargo's metadata of each crate, and the dependencies by package URL."""
-    tree = run("cargo", "tree", "--quiet", "--edges=normal,no-proc-macro", "--prefix=depth", *(f"-p{root}" for root in ROOTS))
+    tree = run("cargo", "tree", "--quiet", "--edges=normal,no-proc-macro", "--prefix=depth", *package_flags())
     edges, parents = {}, []
     for depth, name, version in re.findall(r"^(\d+)(\S+) v(\S+)", tree, re.MULTILINE):
         ref = purl({"name": name, "version": version})
@@ -118,4 +129,4 @@ def run(*command):
     return subprocess.check_output(command, encoding="utf-8")
 
 
-{"sbom": sbom, "licenses": licenses}[sys.argv[1]](*sys.argv[2:])
+{"sbom": sbom, "licenses": licenses, "packages": lambda: print(*package_flags())}[sys.argv[1]](*sys.argv[2:])
