@@ -2,7 +2,7 @@
 //!
 //! - `differential` sends one random stream of requests to Mainstay and to an etcd, and compares the answers.
 //! - `bench` measures both servers on one machine, in turns.
-//! - `falsify` changes a value in a stopped member's store. `interop/corruption.sh` uses it.
+//! - `falsify` changes a value in a stopped member's store. `e2e/server/corruption.sh` uses it.
 //! - `fuzz` sends random input to every decoder that reads bytes from outside.
 //! - `cluster` runs real clusters under load and faults, and checks the histories. `results` makes tables of such runs.
 //!

@@ -7,7 +7,7 @@
 //! - `missing`: Mainstay does not have it.
 //!
 //! All states except `missing` need a proof. A proof is a test under `src/`, such as `config::tests::defaults_are_etcds`,
-//! or a text in another file, such as `scripts/compat.cases: etcdctl get a`. ` | ` separates several proofs. All states
+//! or a text in another file, such as `jepsen/e2e/tools/compat.cases: etcdctl get a`. ` | ` separates several proofs. All states
 //! except `works` need a reason.
 //!
 //! If you add a flag, a metric or a command, the tests print the row that is missing.

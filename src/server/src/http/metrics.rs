@@ -11,7 +11,7 @@
 //! - the phases of a bbolt commit
 //! - `.snap` files
 //!
-//! `jepsen/interop/metrics.sh` compares the page with that of a running etcd.
+//! `jepsen/e2e/api/metrics.sh` compares the page with that of a running etcd.
 
 mod network;
 mod page;

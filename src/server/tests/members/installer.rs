@@ -2,7 +2,7 @@
 //!
 //! The files in `installers/` contain the settings that the installers write for a first member, including
 //! optional ones. The kind of the file shows how the settings reach the server: as flags, as variables or in a
-//! configuration file. The test replaces the names in braces with its own values. `jepsen/interop/installers.sh` reads these
+//! configuration file. The test replaces the names in braces with its own values. `jepsen/e2e/server/installers.sh` reads these
 //! files too, and `installers/probes.tsv`.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Tests of the checks with facts that are hard to cause. `jepsen/interop/doctor.sh` causes real faults.
+//! Tests of the checks with facts that are hard to cause. `jepsen/e2e/tools/doctor.sh` causes real faults.
 
 use std::time::Duration;
 
