@@ -1,7 +1,4 @@
-//! Golden scripts for small clusters of bare cores. A file in `testscripts/` shows one situation. Each of its
-//! blocks contains commands, a line `---`, and the effects of the commands, and ends with an empty line.
-//! `UPDATE_GOLDENFILES=1` writes the effects again, and the reviewer reads the diff. A command in parentheses
-//! shows no effects.
+//! Golden scripts for small clusters of bare cores. A file in `testscripts/` shows one situation.
 //!
 //! | command | does |
 //! |---|---|
@@ -27,9 +24,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
-use std::path::Path;
 
 use bytes::Bytes;
+use mainstay_golden::{Interpreter, Line, check_all, replay};
 use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 use super::*;
@@ -59,7 +56,6 @@ struct Stage {
     lives: u64,
     next: u64,
     out: String,
-    silent: bool,
 }
 
 fn id(word: &str) -> NodeId {
@@ -72,10 +68,8 @@ fn number(word: &str) -> u64 {
 
 impl Stage {
     fn say(&mut self, line: impl AsRef<str>) {
-        if !self.silent {
-            self.out.push_str(line.as_ref());
-            self.out.push('\n');
-        }
+        self.out.push_str(line.as_ref());
+        self.out.push('\n');
     }
 
     fn host(&mut self, id: NodeId) -> &mut Host {
@@ -308,9 +302,11 @@ impl Stage {
         let proposal = Proposal { id: ProposalId { boot: 1, sequence: self.next }, payload };
         self.step(id, Input::Propose(proposal));
     }
+}
 
-    fn run(&mut self, line: &str) {
-        let words: Vec<&str> = line.split_whitespace().collect();
+impl Interpreter for Stage {
+    fn run(&mut self, line: &Line) -> String {
+        let words: Vec<&str> = line.text.split_whitespace().collect();
         let (verb, rest) = words.split_first().expect("a command has a verb");
         match (*verb, rest) {
             ("cluster", [count, options @ ..]) => {
@@ -477,8 +473,9 @@ impl Stage {
                     .collect();
                 self.say(format!("{node} {}", show_entries(&entries)));
             }
-            _ => panic!("{line:?} is no command"),
+            _ => panic!("{:?} is not a command", line.text),
         }
+        std::mem::take(&mut self.out)
     }
 }
 
@@ -547,61 +544,15 @@ fn show_message(message: &Message) -> String {
     }
 }
 
-/// Runs a script. Returns its commands together with their real effects.
-fn play(script: &str) -> String {
-    let mut stage = Stage::default();
-    let mut played = String::new();
-    for block in script.trim().split("\n\n") {
-        let (commands, shows) = match block.split_once("\n---") {
-            Some((commands, _)) => (commands, true),
-            None => (block, block.lines().any(|line| !line.starts_with(['#', '(']))),
-        };
-        for line in commands.lines().filter(|line| !line.starts_with('#')) {
-            let silenced = line.strip_prefix('(').and_then(|line| line.strip_suffix(')'));
-            stage.silent = silenced.is_some();
-            stage.run(silenced.unwrap_or(line));
-        }
-        if !played.is_empty() {
-            played.push('\n');
-        }
-        let effects = std::mem::take(&mut stage.out);
-        played.push_str(commands.trim_end());
-        played.push('\n');
-        if shows {
-            let effects = if effects.is_empty() { "ok\n".to_owned() } else { effects };
-            let _ = write!(played, "---\n{effects}");
-        }
-    }
-    played
-}
-
 #[test]
 fn scripts_show_the_effects_they_record() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/testscripts");
-    let files = std::fs::read_dir(&folder).expect("the folder of scripts can be read");
-    let mut files: Vec<_> = files.map(|file| file.expect("a readable entry").path()).collect();
-    files.sort();
-    assert!(files.len() >= 25, "only {} scripts were found", files.len());
-    let mut differ = Vec::new();
-    for file in files {
-        let recorded = std::fs::read_to_string(&file).expect("a script is text");
-        let name = file.file_name().expect("a file has a name").to_string_lossy().into_owned();
-        println!("playing {name}");
-        let played = play(&recorded);
-        if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-            std::fs::write(&file, played).expect("a script can be written");
-        } else if played != recorded {
-            differ.push(format!("{name} now plays as\n{played}"));
-        }
-    }
-    assert!(differ.is_empty(), "{}", differ.join("\n\n"));
+    check_all(concat!(env!("CARGO_MANIFEST_DIR"), "/src/testscripts"), Stage::default);
 }
 
 #[test]
 fn two_nodes_fed_alike_answer_alike() {
-    let script =
-        "(cluster 3)\n(lead 1)\npropose 1 a\nread 2 1\nsettle\nlost 2 1\nlost 3 1\nsettle 2 3\n";
-    assert_eq!(play(script), play(script));
+    let script = "(cluster 3)\n(lead 1)\npropose 1 a\nread 2 1\nsettle\nlost 2 1\nlost 3 1\nsettle 2 3\n---\n";
+    assert_eq!(replay(script, &mut Stage::default()), replay(script, &mut Stage::default()));
 }
 
 #[test]

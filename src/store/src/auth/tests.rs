@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mainstay_golden::{Interpreter, Line, check_all};
 use mainstay_types::{Index, LeaseId};
 use proptest::prelude::*;
 
@@ -17,7 +18,6 @@ use crate::command::{
     Access, AuthOp, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, Op, Operand,
     Permission, Put, Range, RangeEnd, Rejection, Secret, Txn, TxnOp,
 };
-use crate::lease::golden::{self, Interpreter, Line};
 use crate::storage::{Table, Write};
 
 #[derive(Default)]
@@ -280,7 +280,7 @@ fn the_check_of_a_lease_reads_one_key_for_each_permission() {
 
 #[test]
 fn the_scripts_still_print_what_they_did() {
-    golden::check_all("src/auth/testscripts", World::default);
+    check_all(concat!(env!("CARGO_MANIFEST_DIR"), "/src/auth/testscripts"), World::default);
 }
 
 /// Keys with only two different letters, so that ranges often overlap.

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use bytes::Bytes;
+use mainstay_golden::{Interpreter, Line, check_all};
 use mainstay_types::{ClusterId, Index, NodeId};
 
 use super::reconfig::{self, Reachable};
 use super::{Alarm, Alarms, Change, Member, Membership, downgrade_target, membership};
-use crate::lease::golden::{self, Interpreter, Line};
 use crate::storage::{Table, Write};
 
 struct World {
@@ -201,7 +201,7 @@ impl Interpreter for World {
 
 #[test]
 fn scripts_print_what_they_say() {
-    golden::check_all("src/cluster/testscripts", World::new);
+    check_all(concat!(env!("CARGO_MANIFEST_DIR"), "/src/cluster/testscripts"), World::new);
 }
 
 #[test]

@@ -57,8 +57,6 @@
 //! when it answers a renewal. The server gets that proof from a quorum after the clock has decided.
 
 pub mod clock;
-#[cfg(test)]
-pub(crate) mod golden;
 pub mod keys;
 pub mod table;
 #[cfg(test)]

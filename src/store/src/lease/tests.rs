@@ -9,9 +9,9 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_golden::{Interpreter, Line, check_all};
 use mainstay_types::{Index, LeaseId, LogPosition, Term};
 
-use super::golden::{self, Interpreter, Line};
 use super::{Change, Clock, ClockOptions, Lease, Leases, Proposal, Renewal, by_remaining};
 use crate::storage::Write;
 
@@ -213,7 +213,7 @@ fn print(lease: &Lease, time: Duration) -> String {
 
 #[test]
 fn scripts_print_what_they_say() {
-    golden::check_all("src/lease/testscripts", World::new);
+    check_all(concat!(env!("CARGO_MANIFEST_DIR"), "/src/lease/testscripts"), World::new);
 }
 
 #[test]

@@ -11,6 +11,7 @@ use std::fmt::Write as _;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use mainstay_golden::{Interpreter, Line, check_all};
 use mainstay_proto::EncodedWatchResponse;
 use mainstay_types::Revision;
 use prost::Message as _;
@@ -19,7 +20,6 @@ use super::event::Encoded;
 use super::spec::Wake;
 use super::{CatchUpBatch, Delivery, Hub, HubOptions, StreamId, Taken, WatchSpec};
 use crate::command::{Event, KeyRange, KeyValue, RangeEnd};
-use crate::lease::golden::{self, Interpreter, Line};
 
 /// The store, as far as the hub depends on it.
 pub(super) struct Store {
@@ -297,7 +297,7 @@ impl Interpreter for World {
 
 #[test]
 fn scripts_print_what_they_say() {
-    golden::check_all("src/watch/testscripts", World::new);
+    check_all(concat!(env!("CARGO_MANIFEST_DIR"), "/src/watch/testscripts"), World::new);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use mainstay_golden::{Interpreter, Line, check_all};
 use mainstay_raft::{ConfChange, ConfChangeKind, Payload};
 use mainstay_types::{LeaseId, NodeId, Term};
 
@@ -13,7 +14,6 @@ use crate::command::{
     LeaseRemaining, Op, Operand, Outcome, Put, RequestId, Txn, TxnOp,
 };
 use crate::lease::Change as LeaseChange;
-use crate::lease::golden::{self, Interpreter, Line};
 
 fn range(line: &Line, place: usize) -> KeyRange {
     let end = line.get("end").unwrap_or_default().replace("\\0", "\0");
@@ -250,5 +250,5 @@ impl Interpreter for World {
 
 #[test]
 fn scripts_print_what_they_say() {
-    golden::check_all("src/machine/testscripts", World::new);
+    check_all(concat!(env!("CARGO_MANIFEST_DIR"), "/src/machine/testscripts"), World::new);
 }

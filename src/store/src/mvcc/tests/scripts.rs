@@ -1,5 +1,4 @@
-//! Golden scripts in `testscripts/`, with one situation per file. A block contains commands, a line `---`, and
-//! the results. `UPDATE_GOLDENFILES=1` writes the current results, and the reviewer reads the diff.
+//! Golden scripts in `testscripts/`, with one situation per file.
 //!
 //! | command | does |
 //! |---|---|
@@ -19,9 +18,9 @@
 
 use std::fmt::Write as _;
 use std::ops::Bound;
-use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use mainstay_golden::{Interpreter, Line, check_all};
 use mainstay_types::{LeaseId, Revision};
 
 use super::{Member, bytes};
@@ -35,62 +34,8 @@ use crate::storage::Table;
 
 #[test]
 fn scripts_print_what_they_did() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/mvcc/testscripts");
-    let mut files: Vec<PathBuf> = std::fs::read_dir(&dir)
-        .expect("the scripts are there")
-        .map(|entry| entry.expect("a readable directory").path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "txt"))
-        .collect();
-    files.sort();
-    assert!(files.len() >= 20, "only {} scripts", files.len());
-    let update = std::env::var_os("UPDATE_GOLDENFILES").is_some();
-    let mut failures = String::new();
-    for path in files {
-        let script = std::fs::read_to_string(&path).expect("a readable script");
-        let played = play(&script);
-        if update && played != script {
-            std::fs::write(&path, &played).expect("a writable script");
-        } else if played != script {
-            let _ = writeln!(failures, "{}:", path.display());
-            let (old, new): (Vec<_>, Vec<_>) = (script.lines().collect(), played.lines().collect());
-            for at in 0..old.len().max(new.len()) {
-                if old.get(at) != new.get(at) {
-                    let _ = writeln!(failures, "  {:?}\n  {:?}", old.get(at), new.get(at));
-                    break;
-                }
-            }
-        }
-    }
-    assert!(failures.is_empty(), "scripts print something else now:\n{failures}");
-}
-
-fn play(script: &str) -> String {
-    let mut world = World { member: Member::new(), hold: None, guard: None };
-    let mut out = String::new();
-    let mut printed = String::new();
-    let mut skipping = false;
-    for line in script.lines() {
-        let line = line.trim_end();
-        if line == "---" {
-            out.push_str("---\n");
-            out.push_str(&std::mem::take(&mut printed));
-            skipping = true;
-        } else if skipping && !line.is_empty() {
-            // The old answer.
-        } else {
-            skipping = false;
-            let _ = writeln!(out, "{line}");
-            if line.is_empty() || line.starts_with('#') {
-                continue;
-            }
-            match line.strip_prefix('(').and_then(|line| line.strip_suffix(')')) {
-                Some(quiet) => drop(world.run(quiet)),
-                None => printed.push_str(&world.run(line)),
-            }
-        }
-    }
-    assert!(printed.is_empty(), "the last block has no ---: {script}");
-    out
+    let fresh = || World { member: Member::new(), hold: None, guard: None };
+    check_all(concat!(env!("CARGO_MANIFEST_DIR"), "/src/mvcc/testscripts"), fresh);
 }
 
 struct World {
@@ -120,13 +65,11 @@ impl<'a> Words<'a> {
     }
 }
 
-impl World {
-    fn run(&mut self, line: &str) -> String {
+impl Interpreter for World {
+    fn run(&mut self, line: &Line) -> String {
         let mut out = String::new();
-        let mut words = line.split_whitespace();
-        let command = words.next().expect("a command");
-        let words = Words(words.collect());
-        match command {
+        let words = Words(line.text.split_whitespace().skip(1).collect());
+        match line.name.as_str() {
             "put" => self.apply(Op::Put(parse_put(&words)), &mut out),
             "del" => {
                 let range = key_range(&mut words.plain().filter(|word| *word != "prev"));
@@ -207,7 +150,7 @@ impl World {
             "times" => {
                 let rest = words.0[1..].join(" ");
                 for round in 0..words.0[0].parse::<u32>().expect("a number") {
-                    let _ = self.run(&rest.replace('#', &format!("{round:04}")));
+                    let _ = self.run(&Line::parse(&rest.replace('#', &format!("{round:04}"))));
                 }
                 let _ = writeln!(out, "at {}", self.member.store().revision());
             }
@@ -215,7 +158,9 @@ impl World {
         }
         out
     }
+}
 
+impl World {
     fn apply(&mut self, op: Op, out: &mut String) {
         let (outcome, events) = self.member.apply(op);
         match outcome {

@@ -1,5 +1,4 @@
-//! Golden scripts for the overlay, batches and views. Each file in `src/core/storage/testscripts/` shows one
-//! situation.
+//! Golden scripts for the overlay, batches and views. Each file in `testscripts/` shows one situation.
 //!
 //! Commands:
 //! - `apply key=value key= …` writes keys, and an empty value removes a key. `table:key` names a table other
@@ -10,6 +9,8 @@
 //! - `state` shows the positions, and `reopen` restarts the store.
 
 use std::fmt::Write as _;
+
+use mainstay_golden::{Interpreter, Line, check_all};
 
 use super::*;
 
@@ -56,8 +57,17 @@ impl Script {
         self.storage.as_ref().expect("open")
     }
 
-    fn run(&mut self, line: &str) -> String {
-        let words: Vec<&str> = line.split_whitespace().collect();
+    fn state(&self) -> String {
+        let storage = self.storage();
+        storage.check();
+        let (applied, durable) = (storage.applied(), storage.durable());
+        format!("applied {applied}, durable {durable}, trim below {}", storage.trim_floor())
+    }
+}
+
+impl Interpreter for Script {
+    fn run(&mut self, line: &Line) -> String {
+        let words: Vec<&str> = line.text.split_whitespace().collect();
         match words[0] {
             "apply" => {
                 let writes = words[1..].iter().map(|word| {
@@ -129,60 +139,13 @@ impl Script {
             other => panic!("no command {other}"),
         }
     }
-
-    fn state(&self) -> String {
-        let storage = self.storage();
-        storage.check();
-        let (applied, durable) = (storage.applied(), storage.durable());
-        format!("applied {applied}, durable {durable}, trim below {}", storage.trim_floor())
-    }
-}
-
-/// Runs a script. Returns its commands with their real output.
-fn replay(text: &str) -> String {
-    let dir = tempfile::tempdir().expect("a directory");
-    let storage = Some(open(dir.path()));
-    let mut script = Script { dir, storage, job: None };
-    let (mut out, mut printed) = (String::new(), String::new());
-    let mut lines = text.lines();
-    while let Some(line) = lines.next() {
-        if line == "---" {
-            out += &format!("---\n{}", std::mem::take(&mut printed));
-            if lines.by_ref().any(str::is_empty) {
-                out.push('\n');
-            }
-            continue;
-        }
-        out += &format!("{line}\n");
-        if !line.is_empty() && !line.starts_with('#') {
-            let silent = line.strip_prefix('(').and_then(|line| line.strip_suffix(')'));
-            let answer = script.run(silent.unwrap_or(line));
-            if silent.is_none() && !answer.is_empty() {
-                printed += &format!("{answer}\n");
-            }
-        }
-    }
-    out
 }
 
 #[test]
 fn scripts_print_what_they_did() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/storage/testscripts");
-    let files = std::fs::read_dir(&dir).expect("there are scripts");
-    let mut paths: Vec<_> = files.map(|file| file.expect("listed").path()).collect();
-    paths.sort();
-    assert!(!paths.is_empty());
-    let mut different = Vec::new();
-    for path in paths {
-        let wanted = std::fs::read_to_string(&path).expect("readable");
-        let got = replay(&wanted);
-        if got != wanted {
-            if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-                std::fs::write(&path, got).expect("written");
-            } else {
-                different.push(format!("{}:\n{got}", path.display()));
-            }
-        }
-    }
-    assert!(different.is_empty(), "scripts print something else now:\n{}", different.join("\n"));
+    check_all(concat!(env!("CARGO_MANIFEST_DIR"), "/src/storage/testscripts"), || {
+        let dir = tempfile::tempdir().expect("a directory");
+        let storage = Some(open(dir.path()));
+        Script { dir, storage, job: None }
+    });
 }

@@ -1,16 +1,18 @@
-//! A small runner for golden scripts. Only the tests of this crate use it.
+//! A small runner for golden scripts. Only tests depend on this crate.
 //!
 //! A script begins with comments, followed by blocks. A block contains commands, a line `---`, and the output
 //! of the commands, and ends with an empty line. A command in parentheses has no output. With
 //! `UPDATE_GOLDENFILES=1`, the current output is written to the files, and the reviewer reads the diff. Without
-//! it, any difference fails the test, and the test shows both texts.
+//! it, any difference fails the test, and the test shows the lines that differ.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 /// A command with its words in the written order.
 #[derive(Debug, Clone)]
-pub(crate) struct Line {
+pub struct Line {
+    /// The whole command, for interpreters that have a syntax of their own.
+    pub text: String,
     /// The first word.
     pub name: String,
     /// The words without `=`.
@@ -24,7 +26,7 @@ impl Line {
     pub fn parse(text: &str) -> Line {
         let mut words = text.split_whitespace();
         let name = words.next().expect("the line is not empty").to_owned();
-        let mut line = Line { name, args: Vec::new(), options: Vec::new() };
+        let mut line = Line { text: text.to_owned(), name, args: Vec::new(), options: Vec::new() };
         for word in words {
             match word.split_once('=') {
                 Some((key, value)) if !key.is_empty() => {
@@ -61,15 +63,15 @@ impl Line {
 }
 
 /// Runs the commands of a script and returns their output.
-pub(crate) trait Interpreter {
+pub trait Interpreter {
     /// Runs one command. The output may have any number of lines.
     fn run(&mut self, line: &Line) -> String;
 }
 
-/// Runs every script in `dir` (relative to the root of the crate). Each gets a new interpreter.
-pub(crate) fn check_all<I: Interpreter>(dir: &str, fresh: impl Fn() -> I) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
-    let mut files: Vec<PathBuf> = std::fs::read_dir(&root)
+/// Runs every script in `dir` with a new interpreter. Callers build `dir` from their own `CARGO_MANIFEST_DIR`.
+pub fn check_all<I: Interpreter>(dir: &str, fresh: impl Fn() -> I) {
+    let root = Path::new(dir);
+    let mut files: Vec<PathBuf> = std::fs::read_dir(root)
         .unwrap_or_else(|e| panic!("{}: {e}", root.display()))
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|e| e == "txt"))
@@ -80,7 +82,9 @@ pub(crate) fn check_all<I: Interpreter>(dir: &str, fresh: impl Fn() -> I) {
     let mut failures = String::new();
     for path in files {
         let wanted = std::fs::read_to_string(&path).unwrap();
-        let got = replay(&path, &wanted, &mut fresh());
+        // A failed test shows this line, so that a panic can be traced to its script.
+        println!("running {}", path.display());
+        let got = replay(&wanted, &mut fresh());
         if got == wanted {
             continue;
         }
@@ -93,7 +97,8 @@ pub(crate) fn check_all<I: Interpreter>(dir: &str, fresh: impl Fn() -> I) {
     assert!(failures.is_empty(), "scripts print something else now:\n{failures}");
 }
 
-fn replay(path: &Path, script: &str, interpreter: &mut impl Interpreter) -> String {
+/// Runs a script. Returns its commands with their current output.
+pub fn replay(script: &str, interpreter: &mut impl Interpreter) -> String {
     let mut out = String::new();
     let mut printed = String::new();
     let mut lines = script.lines();
@@ -118,17 +123,17 @@ fn replay(path: &Path, script: &str, interpreter: &mut impl Interpreter) -> Stri
         }
         let silent = trimmed.starts_with('(') && trimmed.ends_with(')');
         let command = if silent { &trimmed[1..trimmed.len() - 1] } else { trimmed };
-        let answer = interpreter.run(&Line::parse(command));
+        let output = interpreter.run(&Line::parse(command));
         if silent {
             continue;
         }
-        for effect in answer.lines() {
-            assert!(!effect.trim().is_empty(), "{}: an effect is empty", path.display());
+        for effect in output.lines() {
+            assert!(!effect.trim().is_empty(), "`{command}` printed an empty line");
             printed.push_str(effect.trim_end());
             printed.push('\n');
         }
     }
-    assert!(printed.is_empty(), "{}: the last block has no `---`", path.display());
+    assert!(printed.is_empty(), "the last block has no `---`");
     out.truncate(out.trim_end().len());
     out.push('\n');
     out
