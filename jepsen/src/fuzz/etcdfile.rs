@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock};
 
 use mainstay_runtime::{Disk, DiskFile, Lock, OpenMode};
 use mainstay_store::etcdfile::rows::Facts;
-use mainstay_store::etcdfile::{Image, Wal, Writer, hash_kv, status};
+use mainstay_store::etcdfile::{EtcdWal, Image, Writer, hash_kv, status};
 use mainstay_types::Index;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -455,7 +455,7 @@ fn segment(records: &[WalRecord], checksum: &mut u32) -> (Vec<u8>, Vec<usize>) {
 struct SoundLog {
     segments: [Vec<u8>; 2],
     records: [Vec<WalRecord>; 2],
-    states: Vec<Wal>,
+    states: Vec<EtcdWal>,
 }
 
 const NAMES: [&str; 2] =
@@ -464,11 +464,11 @@ const NAMES: [&str; 2] =
 /// The part of the log before this index is not needed.
 const AFTER: Index = Index(3);
 
-fn read_segments(segments: [Vec<u8>; 2]) -> (Result<Wal, String>, Vec<Memory>) {
+fn read_segments(segments: [Vec<u8>; 2]) -> (Result<EtcdWal, String>, Vec<Memory>) {
     let files: Vec<Memory> = segments.into_iter().map(Memory::new).collect();
     let named = NAMES.map(str::to_owned).into_iter().zip(files.iter().cloned());
     let disk = Directory(Arc::new(named.collect()));
-    let read = Wal::read(&disk, Path::new("wal"), AFTER).map_err(|error| error.to_string());
+    let read = EtcdWal::read(&disk, Path::new("wal"), AFTER).map_err(|error| error.to_string());
     (read, files)
 }
 
@@ -491,7 +491,7 @@ fn logs() -> &'static SoundLog {
         let (one, _) = segment(&first, &mut checksum);
         let (two, ends) = segment(&second, &mut checksum);
         let cut = |end: &usize| read_segments([one.clone(), two[..*end].to_vec()]).0;
-        let states: Vec<Wal> = ends.iter().filter_map(|end| cut(end).ok()).collect();
+        let states: Vec<EtcdWal> = ends.iter().filter_map(|end| cut(end).ok()).collect();
         assert!(states.len() > 5, "the log is sound");
         SoundLog { segments: [one, two], records: [first, second], states }
     })

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use mainstay_store::datadir::import::import;
 use mainstay_store::datadir::{self, DataDirPaths};
-use mainstay_store::wal::Log;
+use mainstay_store::wal::Wal;
 
 use super::member::{Came, Content, LOG, close, picture};
 use super::{Effort, Machine, Row, Trial, fill};
@@ -72,7 +72,7 @@ fn run(host: &Arc<HostDisk>, call: Option<u64>) -> Result<(), String> {
 
 /// Compares the log with what the member has promised as etcd.
 fn promises(host: &Arc<HostDisk>, cluster: &Cluster, member: &Stopped) -> Result<(), String> {
-    let log = Log::open(&host.boot(), &paths(host).log, LOG);
+    let log = Wal::open(&host.boot(), &paths(host).log, LOG);
     let compared = match log {
         Ok((_, found)) => member.compare(cluster, &found),
         Err(error) => Err(error.to_string()),

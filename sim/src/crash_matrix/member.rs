@@ -14,7 +14,7 @@ use mainstay_store::command::{AuthOp, Command, DeleteRange, KeyRange, Op, Put, R
 use mainstay_store::datadir::{self, DataDirPaths, NewMember};
 use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
 use mainstay_store::storage::{Storage, StorageOptions};
-use mainstay_store::wal::{self, Log, Mark, WalBatch, WalOptions, WalRecord};
+use mainstay_store::wal::{self, Mark, Wal, WalBatch, WalOptions, WalRecord};
 use mainstay_types::{ClusterId, Index, LeaseId, LogPosition, NodeId, Term};
 
 use crate::disk::{HostDisk, SimDisk};
@@ -182,7 +182,7 @@ pub(super) struct Stage<'a> {
     pub(super) reference: &'a Reference,
     pub(super) disk: SimDisk,
     pub(super) paths: DataDirPaths,
-    pub(super) log: Option<Log>,
+    pub(super) log: Option<Wal>,
     pub(super) machine: Option<Machine>,
     lock: Option<Lock>,
     pub(super) promise: Promise,
@@ -256,7 +256,7 @@ impl<'a> Stage<'a> {
         Ok(())
     }
 
-    pub(super) fn log(&mut self) -> &mut Log {
+    pub(super) fn log(&mut self) -> &mut Wal {
         self.log.as_mut().expect("the member is open")
     }
 

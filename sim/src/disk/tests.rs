@@ -2,7 +2,7 @@ use std::os::fd::AsRawFd;
 
 use mainstay_runtime::{Disk as _, OpenMode};
 use mainstay_store::storage::{ChangeSet, Storage, StorageOptions, Table, Write};
-use mainstay_store::wal::{Log, WalBatch, WalOptions, WalRecord};
+use mainstay_store::wal::{Wal, WalBatch, WalOptions, WalRecord};
 use mainstay_types::{Index, LogPosition, Term};
 
 use super::*;
@@ -158,18 +158,18 @@ fn a_log_that_is_opened_after_a_failed_sync_makes_durable_what_it_returns() {
     check(|host| {
         let dir = host.root().join("log");
         let options = WalOptions { segment_bytes: 64 << 10, unsynced: false };
-        let mut log = Log::create(&host.boot(), &dir, options, (1, 2), 3, None).unwrap();
+        let mut log = Wal::create(&host.boot(), &dir, options, (1, 2), 3, None).unwrap();
         let data = vec![7; 3_000].into();
         let entries = [WalRecord { index: Index(1), term: Term(1), kind: 0, data }];
         log.append(WalBatch { entries: &entries, ..WalBatch::default() }).unwrap();
         host.fail_sync();
         assert!(log.sync().is_err());
         drop(log);
-        let (log, recovered) = Log::open(&host.boot(), &dir, options).unwrap();
+        let (log, recovered) = Wal::open(&host.boot(), &dir, options).unwrap();
         assert_eq!(recovered.entries, entries);
         drop(log);
         host.power_loss(Persistence::Nothing, &mut Rng::new(1, "test"));
-        let (_, recovered) = Log::open(&host.boot(), &dir, options).unwrap();
+        let (_, recovered) = Wal::open(&host.boot(), &dir, options).unwrap();
         assert_eq!(recovered.entries, entries);
     });
 }

@@ -12,7 +12,7 @@ use checker::op::{KeyValue, LeaseTimeToLive, OPEN_END, Operation, Range, Reply};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_store::datadir::import::import;
 use mainstay_store::datadir::{self, DataDirPaths};
-use mainstay_store::wal::{Log, WalOptions};
+use mainstay_store::wal::{Wal, WalOptions};
 use pb::alarm_request::AlarmAction;
 
 use super::{Act, Held, Scene, calm, must, play};
@@ -131,7 +131,7 @@ async fn import_member(scene: &Scene, cluster: &Cluster, member: &Stopped, rng: 
     let imported = import(None);
     must(imported.is_ok(), format!("{} is not imported: {imported:?}", member.name))?;
     scene.world.power_loss(i, Persistence::Nothing).await;
-    let log = Log::open(&disk.boot(), &paths.log, WalOptions::default());
+    let log = Wal::open(&disk.boot(), &paths.log, WalOptions::default());
     disk.freeze();
     let (_, found) = log.map_err(|error| Violation::new("scenario", error.to_string()))?;
     member

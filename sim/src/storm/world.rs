@@ -211,7 +211,7 @@ impl<'a> World<'a> {
     pub(super) fn new(plan: Plan, mut rng: Random, options: &'a Options) -> Self {
         let ids: Vec<NodeId> = (1..=plan.universe).map(NodeId).collect();
         let founders: Vec<NodeId> = (1..=plan.founders).map(NodeId).collect();
-        let founding = Restored::founder(founders.iter().copied(), 0);
+        let founding = Restored::bootstrap(founders.iter().copied(), 0);
         let machine =
             Machine { position: founding.base, hash: 1, conf: founding.conf_state.clone() };
         let truth = Truth::new(&machine);

@@ -91,17 +91,17 @@ pub struct Restored {
 /// No entry contains the configuration of the founders. The log therefore begins after index 1, as if it
 /// followed a snapshot. So every member that joins later with an empty log first receives a snapshot, which
 /// contains the configuration.
-const FOUNDING: LogPosition = LogPosition::new(Index(1), Term(1));
+const BOOTSTRAP: LogPosition = LogPosition::new(Index(1), Term(1));
 
 impl Restored {
     /// Makes the state of one founder of a new cluster. All founders must get the same members.
-    pub fn founder(voters: impl IntoIterator<Item = NodeId>, seed: u64) -> Self {
+    pub fn bootstrap(voters: impl IntoIterator<Item = NodeId>, seed: u64) -> Self {
         Self {
-            hard_state: HardState { term: FOUNDING.term, vote: None, commit: FOUNDING.index },
+            hard_state: HardState { term: BOOTSTRAP.term, vote: None, commit: BOOTSTRAP.index },
             conf_state: ConfState::of_voters(voters),
-            base: FOUNDING,
+            base: BOOTSTRAP,
             entries: Vec::new(),
-            applied: FOUNDING.index,
+            applied: BOOTSTRAP.index,
             seed,
         }
     }

@@ -315,7 +315,7 @@ impl Interpreter for Stage {
                     self.config.insert(name.to_owned(), number(value));
                 }
                 for node in 1..=number(count) {
-                    self.add(NodeId(node), Restored::founder((1..=number(count)).map(NodeId), 0));
+                    self.add(NodeId(node), Restored::bootstrap((1..=number(count)).map(NodeId), 0));
                 }
             }
             ("joiner", [node]) => self.add(id(node), Restored::joiner(0)),
@@ -557,7 +557,7 @@ fn two_nodes_fed_alike_answer_alike() {
 
 #[test]
 fn a_log_that_lost_committed_entries_is_rejected() {
-    let mut restored = Restored::founder([NodeId(1)], 0);
+    let mut restored = Restored::bootstrap([NodeId(1)], 0);
     restored.hard_state = HardState { term: Term(2), vote: None, commit: Index(5) };
     let rejected = Node::new(Config::new(NodeId(1)), restored).map(|node| node.commit());
     let last = LogPosition::new(Index(1), Term(1));
@@ -566,7 +566,7 @@ fn a_log_that_lost_committed_entries_is_rejected() {
 
 #[test]
 fn a_torn_hand_over_lifts_the_term_to_that_of_the_log() {
-    let mut restored = Restored::founder([NodeId(1)], 0);
+    let mut restored = Restored::bootstrap([NodeId(1)], 0);
     restored.hard_state.vote = Some(NodeId(7));
     let (term, index) = (Term(4), Index(2));
     restored.entries.push(Entry { term, index, payload: Payload::Empty });

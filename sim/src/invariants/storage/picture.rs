@@ -13,7 +13,7 @@ use mainstay_store::lease::{self, Leases};
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_store::mvcc::{StoredFacts, StoredKey, StoredRow, stored_count};
 use mainstay_store::storage::{Storage, StorageOptions, Table, generations};
-use mainstay_store::wal::{Log, Recovered, WalOptions};
+use mainstay_store::wal::{Recovered, Wal, WalOptions};
 use mainstay_types::{ClusterId, LeaseId, LogPosition};
 
 use crate::disk::HostDisk;
@@ -162,7 +162,7 @@ impl Opened {
         let store_id = store_id.map_err(|error| said(&error))?;
         let store_id = u64::from_str_radix(store_id.get(..16).unwrap_or_default(), 16);
         let store_id = store_id.map_err(|error| said(&error))?;
-        let log = Log::open(&disk, &paths.log, WalOptions::default());
+        let log = Wal::open(&disk, &paths.log, WalOptions::default());
         let (log, recovered) = log.map_err(|error| said(&error))?;
         drop(log);
         let dir = generations::current(&disk, &paths.stores).map_err(|error| said(&error))?;

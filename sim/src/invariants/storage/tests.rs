@@ -12,7 +12,7 @@ use mainstay_store::command::{Command, DeleteRange, KeyRange, Op, Put, RequestId
 use mainstay_store::datadir::{self, DataDirPaths, NewMember};
 use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
 use mainstay_store::storage::{Storage, StorageOptions, WriteTxn, generations};
-use mainstay_store::wal::{HardState, Log, WalBatch, WalOptions, WalRecord};
+use mainstay_store::wal::{HardState, Wal, WalBatch, WalOptions, WalRecord};
 use mainstay_types::{LeaseId, NodeId, Term};
 
 use super::picture::{Opened, Picture};
@@ -78,7 +78,7 @@ impl Story {
         let (disk, paths) = (host.boot(), paths(host));
         let lock = datadir::take(&disk, &paths).expect("nobody has it");
         datadir::create(&disk, &paths, &self.new_member, LOG, || 0x5eed, |_| ()).expect("founded");
-        let (mut log, _) = Log::open(&disk, &paths.log, LOG).expect("opened");
+        let (mut log, _) = Wal::open(&disk, &paths.log, LOG).expect("opened");
         let records: Vec<WalRecord> = self.entries.iter().map(record).collect();
         let commit = self.entries[self.committed - 1].index;
         let hard_state = Some(HardState { term: Term(2), vote: None, commit });

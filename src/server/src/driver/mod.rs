@@ -65,7 +65,7 @@ use mainstay_store::auth;
 use mainstay_store::command::Op;
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::machine::{Applied, Machine};
-use mainstay_store::wal::Log;
+use mainstay_store::wal::Wal;
 use mainstay_store::watch::Hub;
 use mainstay_types::{ConnectionId, Index, NodeId};
 pub(crate) use membership_logging::log_changes;
@@ -140,7 +140,7 @@ impl Driver {
         transport: Transport,
         machine: Machine,
         restored: raft::Restored,
-        (log, stores): (Log, std::path::PathBuf),
+        (log, stores): (Wal, std::path::PathBuf),
         hub: Arc<Mutex<Hub>>,
         (events, inbox): (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>),
         requests: mpsc::UnboundedReceiver<Event>,

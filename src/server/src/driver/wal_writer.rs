@@ -16,7 +16,7 @@ use mainstay_metrics::Metrics;
 use mainstay_raft::{Entry, HardState, Ticket};
 use mainstay_runtime::{Runtime, Worker, buggify};
 use mainstay_store::codec::records;
-use mainstay_store::wal::{Log, Mark, WalBatch, WalError, WalRecord};
+use mainstay_store::wal::{Mark, Wal, WalBatch, WalError, WalRecord};
 use mainstay_types::Index;
 
 use crate::common::disk_space::DiskSpace;
@@ -43,7 +43,7 @@ pub(crate) enum LogReport {
 
 /// The log, the hand-overs that wait for it, and what the jobs need to write them.
 struct QueuedLog {
-    log: Mutex<Log>,
+    log: Mutex<Wal>,
     queue: Mutex<Queue>,
     report: Box<dyn Fn(LogReport) + Send + Sync>,
     runtime: Runtime,
@@ -80,7 +80,7 @@ impl LogWriter {
     /// Starts the writer of an opened log. The worker's thread calls `report` with each report.
     pub(crate) fn new(
         runtime: &Runtime,
-        log: Log,
+        log: Wal,
         disk_space: Arc<DiskSpace>,
         metrics: Arc<Metrics>,
         report: impl Fn(LogReport) + Send + Sync + 'static,

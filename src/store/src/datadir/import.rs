@@ -20,7 +20,7 @@ use super::takeover::{self, Barrier, EtcdState, Progress};
 use super::{self as datadir, BootError, DataDirPaths};
 use crate::command;
 use crate::etcdfile::rows::Facts;
-use crate::etcdfile::{FileError, Image, Wal, WalEntry};
+use crate::etcdfile::{EtcdWal, FileError, Image, WalEntry};
 use crate::machine::backup::{self, EtcdMember, RestoreError, TakeoverError};
 use crate::wal::{HardState, WalOptions, WalRecord};
 
@@ -127,8 +127,8 @@ fn read(
     log: &Path,
 ) -> Result<(EtcdMember, EtcdState), ImportError> {
     let index = Facts::read(image)?.index;
-    let early = Wal::early_index(disk, log, index)?;
-    let wal = Wal::read(disk, log, early)?;
+    let early = EtcdWal::early_index(disk, log, index)?;
+    let wal = EtcdWal::read(disk, log, early)?;
     let member = EtcdMember::read(image, wal.member, wal.cluster)?;
     member.check_members(&wal.members)?;
     let applied = member.applied;
@@ -173,7 +173,7 @@ fn read(
 ///
 /// It must be possible to apply all entries after `applied`. The earlier ones are only for members that were taken over
 /// before. So the log begins after the last one of them that Mainstay does not know.
-fn tail(wal: &Wal, applied: LogPosition) -> Result<(LogPosition, Vec<WalRecord>), ImportError> {
+fn tail(wal: &EtcdWal, applied: LogPosition) -> Result<(LogPosition, Vec<WalRecord>), ImportError> {
     let mut records = Vec::new();
     let mut begin = wal.begin.unwrap_or(applied);
     for entry in &wal.entries {

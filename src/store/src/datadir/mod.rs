@@ -82,7 +82,7 @@ use crate::cluster::{Member, Membership};
 use crate::codec::{messages, records};
 use crate::machine::{Machine, MachineError, MachineOptions};
 use crate::storage::{Storage, StorageError, StorageOptions, generations};
-use crate::wal::{self, Log, WalBatch, WalError, WalOptions};
+use crate::wal::{self, Wal, WalBatch, WalError, WalOptions};
 
 /// Why a member cannot start from its disk.
 #[derive(Debug, thiserror::Error)]
@@ -238,7 +238,7 @@ pub struct Booted {
     /// The id of its data directory.
     pub store_id: u64,
     /// The log, open for writing.
-    pub log: Log,
+    pub log: Wal,
     /// The machine, with the state from the store.
     pub machine: Machine,
     /// The initial state of the Raft core.
@@ -412,8 +412,8 @@ fn create_with<E: From<BootError>>(
         (last.position(), records::stored(hard_state))
     });
     let owner = (cluster, member);
-    let log = Log::create(disk, &paths.log, log_options, owner, salt, begin);
-    log.and_then(Log::close).map_err(BootError::from)?;
+    let log = Wal::create(disk, &paths.log, log_options, owner, salt, begin);
+    log.and_then(Wal::close).map_err(BootError::from)?;
     Ok(())
 }
 
@@ -458,7 +458,7 @@ pub fn boot(
     seed: u64,
 ) -> Result<Booted, BootError> {
     let store_id = read_store_id(disk, paths)?;
-    let (mut log, mut recovered) = Log::open(disk, &paths.log, log_options)?;
+    let (mut log, mut recovered) = Wal::open(disk, &paths.log, log_options)?;
     mark_log(disk, paths)?;
     markers::place(disk, paths)?;
     if let Some(torn) = &recovered.repaired {

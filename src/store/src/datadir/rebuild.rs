@@ -28,7 +28,7 @@ use crate::cluster::Member;
 use crate::machine::snapshot::{Chunk, ReceiveError, Receiver};
 use crate::machine::{Machine, MachineOptions};
 use crate::storage::{Storage, StorageOptions, generations};
-use crate::wal::{Log, WalOptions};
+use crate::wal::{Wal, WalOptions};
 
 /// The identity of a member whose state is replaced, according to its log.
 #[derive(Clone, Copy, Debug)]
@@ -86,7 +86,7 @@ pub fn identity(
     paths: &DataDirPaths,
     options: WalOptions,
 ) -> Result<Identity, BootError> {
-    let (log, recovered) = Log::open(disk, &paths.log, options)?;
+    let (log, recovered) = Wal::open(disk, &paths.log, options)?;
     log.close()?;
     let (id, cluster_id) = (recovered.metadata.member, recovered.metadata.cluster);
     let base = recovered.mark.map_or(Index(0), |mark| mark.position.index);

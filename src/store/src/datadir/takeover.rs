@@ -25,7 +25,7 @@ use mainstay_types::{ClusterId, LogPosition, NodeId};
 
 use super::{self as datadir, BootError, DataDirPaths, io};
 use crate::storage::{Storage, generations};
-use crate::wal::{HardState, Log, WalBatch, WalOptions, WalRecord, is_segment};
+use crate::wal::{HardState, Wal, WalBatch, WalOptions, WalRecord, is_segment};
 
 /// The segment that keeps etcd from starting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -188,7 +188,7 @@ fn write_log(
     let owner = (state.cluster_id.0, state.id.0);
     let dir = aside(paths);
     let begin = Some((state.begin, begin));
-    let mut log = Log::create(disk, &dir, options, owner, salt, begin)?;
+    let mut log = Wal::create(disk, &dir, options, owner, salt, begin)?;
     log.append(WalBatch {
         hard_state: Some(state.hard_state),
         truncate_from: None,
@@ -368,7 +368,7 @@ mod tests {
             Progress::Done => assert_eq!(wal.len(), 2, "the log is there before the barrier"),
         }
         keep_etcd_out(disk, paths).expect("the barrier stands");
-        let (_, read) = Log::open(disk, &paths.log, LOG).expect("the log is whole");
+        let (_, read) = Wal::open(disk, &paths.log, LOG).expect("the log is whole");
         assert_eq!(read.entries.len(), 2);
         assert_eq!(read.hard_state, state().hard_state);
         assert_eq!(read.mark.expect("it begins after the store").position, state().applied);

@@ -21,7 +21,7 @@
 //! | `write` | [`Writer`], which produces the pages in ascending order, so that they can be streamed |
 //! | `rows` | the names and forms of what etcd stores in its buckets |
 //! | `status`, `hash` | the numbers that `snapshot status` and `hashkv` print |
-//! | `wal` | [`Wal`], the reader of the write-ahead log, which has a format of its own |
+//! | `wal` | [`EtcdWal`], the reader of the write-ahead log, which has a format of its own |
 //!
 //! # What the reader guarantees
 //! - It accepts any bytes. It never panics, and it always ends, because a walk reads each page at most once.
@@ -51,7 +51,7 @@ pub use hash::{FileHash, hash_kv};
 pub use page::KEY_BYTES_MAX;
 pub use read::{FileError, Image};
 pub use status::{FileStatus, key_row, status};
-pub use wal::{MemberLog, Wal, WalEntry};
+pub use wal::{EtcdWal, MemberLog, WalEntry};
 pub use write::{Changed, Layout, Writer};
 
 /// The length of the hash at the end of a backup.

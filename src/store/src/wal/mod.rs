@@ -1,6 +1,6 @@
 //! The durable Raft log. A few files contain the entries, the hard state and the beginning of the log.
 //!
-//! **The idea.** Appended data is first collected in memory. [`Log::sync`] writes it as one *batch*, with one
+//! **The idea.** Appended data is first collected in memory. [`Wal::sync`] writes it as one *batch*, with one
 //! write and one sync. Only then may the member promise any of it to others.
 //!
 //! Batches are stored in *segments*. These are files of a fixed size that were filled with zeros or recycled
@@ -56,8 +56,8 @@
 //! lose power together. Cutting off the batch is wrong only if a crash and damage both affect the last few
 //! hundred bytes.
 //!
-//! [`Log::seal`] limits this case to the time when the log is busy. It writes a seal after the last batch
-//! without an extra sync, and the seal is evidence by rule 2. [`Log::close`] syncs the seal and writes another
+//! [`Wal::seal`] limits this case to the time when the log is busy. It writes a seal after the last batch
+//! without an extra sync, and the seal is evidence by rule 2. [`Wal::close`] syncs the seal and writes another
 //! one at the end of the file. So after an orderly stop, recovery finds every flipped bit and every lost
 //! sector. The log alone cannot notice that its whole last segment is missing. Only rule 6 can.
 //!
@@ -117,7 +117,7 @@ pub struct WalBatch<'a> {
 
 /// A log that is open for writing. One worker owns it. It also owns the lock file and the files of the
 /// segments.
-pub struct Log {
+pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     options: WalOptions,
@@ -178,7 +178,7 @@ struct Current {
 /// If the pending buffer is larger than this, its memory is released after the sync.
 const PENDING_KEEP: usize = 4 << 20;
 
-impl Log {
+impl Wal {
     /// Creates a log for a member, and its directory if necessary. If the directory exists already, or if its parent is new
     /// too, the caller has to make that durable. `salt` is a random number. Because of it, bytes from other logs or
     /// from clients are never mistaken for records of this log.
@@ -312,7 +312,7 @@ impl Log {
         (count, u64::try_from(count).expect("fits") * self.options.segment_bytes)
     }
 
-    /// Adds data to the pending batch. Nothing is written before [`Log::sync`]. The only possible error is that
+    /// Adds data to the pending batch. Nothing is written before [`Wal::sync`]. The only possible error is that
     /// the log is poisoned.
     ///
     /// # Panics

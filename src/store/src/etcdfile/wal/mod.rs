@@ -61,7 +61,7 @@ pub struct WalEntry {
 
 /// The content of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wal {
+pub struct EtcdWal {
     /// The member that wrote it.
     pub member: NodeId,
     /// The cluster of that member.
@@ -107,7 +107,7 @@ impl SegmentName {
     }
 }
 
-impl Wal {
+impl EtcdWal {
     /// Reads the log in a directory, beginning after the entry `after`.
     ///
     /// # Errors
@@ -230,7 +230,7 @@ fn frame(kind: u64, checksum: u32, data: Option<&[u8]>) -> Vec<u8> {
 
 /// The state of the reader between two records.
 struct Reading {
-    wal: Wal,
+    wal: EtcdWal,
     after: Index,
     owner: Option<(NodeId, ClusterId)>,
     /// Whether the first checksum was read. From then on, the checksums of segments must continue.

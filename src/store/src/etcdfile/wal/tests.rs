@@ -96,8 +96,8 @@ impl Writer {
 
 const DIR: &str = "/wal";
 
-fn read(disk: &MemDisk, after: u64) -> Result<Wal, FileError> {
-    Wal::read(disk, Path::new(DIR), Index(after))
+fn read(disk: &MemDisk, after: u64) -> Result<EtcdWal, FileError> {
+    EtcdWal::read(disk, Path::new(DIR), Index(after))
 }
 
 /// Two segments. A new leader overwrites the entries from 4 in the second one.
@@ -121,7 +121,7 @@ fn sample(with_zeros: bool) -> MemDisk {
     disk
 }
 
-fn texts(wal: &Wal) -> Vec<String> {
+fn texts(wal: &EtcdWal) -> Vec<String> {
     let text =
         |entry: &WalEntry| format!("{} {}", entry.position, String::from_utf8_lossy(&entry.data));
     wal.entries.iter().map(text).collect()

@@ -80,7 +80,7 @@ impl Dice {
 struct Session {
     disk: MemDisk,
     options: WalOptions,
-    log: Option<Log>,
+    log: Option<Wal>,
     /// The acknowledged data.
     synced: Model,
     /// The acknowledged data and everything that was appended after it.
@@ -92,7 +92,7 @@ struct Session {
 
 impl Session {
     fn create(disk: &MemDisk, options: WalOptions) -> Result<Self, WalError> {
-        let log = Log::create(disk, dir(), options, (11, 22), 33, None)?;
+        let log = Wal::create(disk, dir(), options, (11, 22), 33, None)?;
         Ok(Self {
             disk: disk.clone(),
             options,
@@ -104,7 +104,7 @@ impl Session {
         })
     }
 
-    fn log(&mut self) -> &mut Log {
+    fn log(&mut self) -> &mut Wal {
         self.log.as_mut().expect("the log is open")
     }
 
@@ -159,7 +159,7 @@ impl Session {
             drop(log);
             self.next = self.synced.clone();
         }
-        let (log, recovered) = Log::open(&self.disk, dir(), self.options)?;
+        let (log, recovered) = Wal::open(&self.disk, dir(), self.options)?;
         self.boots += 1;
         assert_eq!(recovered.metadata.boot, self.boots);
         assert_eq!(Model::of(&recovered), self.synced);
@@ -204,7 +204,7 @@ impl Session {
 }
 
 fn reopen(disk: &MemDisk) -> Result<Recovered, WalError> {
-    Log::open(disk, dir(), OPTIONS).map(|(_, recovered)| recovered)
+    Wal::open(disk, dir(), OPTIONS).map(|(_, recovered)| recovered)
 }
 
 #[test]
@@ -399,7 +399,7 @@ fn nothing_is_durable_in_a_segment_that_was_deleted_moved_or_replaced() {
         let top = tempfile::tempdir().expect("a directory");
         let dir = top.path().join("segments");
         let disk = mainstay_runtime::files::Files;
-        let mut log = Log::create(&disk, &dir, OPTIONS, (1, 2), 3, None).expect("created");
+        let mut log = Wal::create(&disk, &dir, OPTIONS, (1, 2), 3, None).expect("created");
         log.check_files().expect("all files are there");
         accident(&dir).expect("done");
         let entries = [entry(1, 1, len)];
@@ -414,7 +414,7 @@ fn nothing_is_durable_in_a_segment_that_was_deleted_moved_or_replaced() {
 fn a_log_notices_that_its_segment_was_emptied() {
     let dir = tempfile::tempdir().expect("a directory");
     let disk = mainstay_runtime::files::Files;
-    let mut log = Log::create(&disk, dir.path(), OPTIONS, (1, 2), 3, None).expect("created");
+    let mut log = Wal::create(&disk, dir.path(), OPTIONS, (1, 2), 3, None).expect("created");
     std::fs::write(dir.path().join("0000000000000001.raft"), "").expect("emptied");
     let error = log.check_files().expect_err("no start would find the log").to_string();
     assert!(error.contains("emptied"), "{error}");
@@ -423,7 +423,7 @@ fn a_log_notices_that_its_segment_was_emptied() {
 #[test]
 fn an_idle_log_notices_that_an_older_segment_is_gone() {
     let disk = MemDisk::default();
-    let mut log = Log::create(&disk, dir(), OPTIONS, (1, 2), 3, None).expect("created");
+    let mut log = Wal::create(&disk, dir(), OPTIONS, (1, 2), 3, None).expect("created");
     let entries = [entry(1, 1, 5000)];
     log.append(WalBatch { entries: &entries, ..WalBatch::default() }).expect("appended");
     log.sync().expect("synced");
@@ -436,7 +436,7 @@ fn an_idle_log_notices_that_an_older_segment_is_gone() {
 #[test]
 fn segments_with_old_names_are_renamed_in_spite_of_a_power_loss() {
     let old = MemDisk::default();
-    let mut log = Log::create(&old, dir(), OPTIONS, (1, 2), 3, None).expect("created");
+    let mut log = Wal::create(&old, dir(), OPTIONS, (1, 2), 3, None).expect("created");
     let entries = [entry(1, 1, 5000), entry(2, 1, 5000)];
     for entries in entries.chunks(1) {
         log.append(WalBatch { entries, ..WalBatch::default() }).expect("appended");
@@ -450,10 +450,10 @@ fn segments_with_old_names_are_renamed_in_spite_of_a_power_loss() {
     for fuse in 0..20 {
         let disk = old.copy();
         disk.set_fuse(Some(fuse));
-        drop(Log::open(&disk, dir(), OPTIONS));
+        drop(Wal::open(&disk, dir(), OPTIONS));
         for names in [0, disk.unsynced().1] {
             let lost = disk.power_loss(disk::Survives::Sectors { sector: &mut || false, names });
-            let (_, found) = Log::open(&lost, dir(), OPTIONS).expect("opened");
+            let (_, found) = Wal::open(&lost, dir(), OPTIONS).expect("opened");
             assert_eq!(found.entries, entries);
             assert!(lost.list(dir()).expect("listed").iter().all(|name| !name.ends_with(".log")));
         }
