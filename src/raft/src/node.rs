@@ -175,7 +175,7 @@ impl Node {
     /// Takes the work for the driver. Call this until it returns `None`, because committed entries come in
     /// pages.
     pub fn take_ready(&mut self) -> Option<Ready> {
-        self.gather_reads();
+        self.batch_reads();
         self.flush_appends();
         let told = SoftState { term: self.term, leader: self.leader, role: self.role };
         if told != self.told {
@@ -308,7 +308,7 @@ impl Node {
             Message::Propose { proposals } => self.on_forwarded_proposals(from, proposals),
             Message::ProposeRejected { id, reason } => self.reject(None, id, reason),
             Message::ReadIndex { forward } => self.on_forwarded_read(from, forward),
-            Message::ReadIndexResponse { forward, index } => self.on_read_answer(forward, index),
+            Message::ReadIndexResponse { forward, index } => self.on_read_response(forward, index),
             Message::TimeoutNow => self.on_timeout_now(from),
             Message::NewerTerm => {}
         }

@@ -117,13 +117,13 @@ mod tests {
         }
 
         #[test]
-        fn a_vote_is_won_or_lost_exactly_when_no_further_answer_can_change_it(
+        fn a_vote_is_won_or_lost_exactly_when_no_further_response_can_change_it(
             (conf, numbers) in conf_and_numbers()
         ) {
             // 0 and 1 answer no, 2 and 3 yes, the rest nothing yet.
-            let answer = |id: NodeId| match numbers[&id] { 0 | 1 => Some(false), 2 | 3 => Some(true), _ => None };
+            let response = |id: NodeId| match numbers[&id] { 0 | 1 => Some(false), 2 | 3 => Some(true), _ => None };
             let if_rest = |rest: bool| {
-                let yes = |id: &NodeId| answer(*id).unwrap_or(rest);
+                let yes = |id: &NodeId| response(*id).unwrap_or(rest);
                 !conf.voters.is_empty() && has_majority(&conf.voters, yes)
             };
             let slow = match (if_rest(false), if_rest(true)) {
@@ -131,7 +131,7 @@ mod tests {
                 (false, false) => Tally::Lost,
                 (false, true) => Tally::Pending,
             };
-            prop_assert_eq!(tally(&conf, answer), slow);
+            prop_assert_eq!(tally(&conf, response), slow);
         }
 
         #[test]

@@ -93,12 +93,12 @@ impl Reads {
 
     /// Leader: takes the reads of all rounds that a quorum has answered.
     pub(crate) fn confirmed(&mut self, upto: u64) -> Vec<(Index, Asker)> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while self.rounds.front().is_some_and(|round| round.number <= upto) {
             let round = self.rounds.pop_front().expect("there is a first one");
-            answers.extend(round.askers.into_iter().map(|asker| (round.index, asker)));
+            responses.extend(round.askers.into_iter().map(|asker| (round.index, asker)));
         }
-        answers
+        responses
     }
 
     /// Leader: tells whether a round waits for answers.
@@ -124,7 +124,7 @@ impl Reads {
     }
 
     /// Follower: takes the reads whose question was answered.
-    pub(crate) fn answered(&mut self, forward: u64) -> Vec<ReadId> {
+    pub(crate) fn responded(&mut self, forward: u64) -> Vec<ReadId> {
         self.asked.remove(&forward).map_or_else(Vec::new, |forward| forward.reads)
     }
 

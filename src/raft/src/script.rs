@@ -550,7 +550,7 @@ fn scripts_show_the_effects_they_record() {
 }
 
 #[test]
-fn two_nodes_fed_alike_answer_alike() {
+fn the_same_inputs_give_the_same_outputs() {
     let script = "(cluster 3)\n(lead 1)\npropose 1 a\nread 2 1\nsettle\nlost 2 1\nlost 3 1\nsettle 2 3\n---\n";
     assert_eq!(replay(script, &mut Stage::default()), replay(script, &mut Stage::default()));
 }

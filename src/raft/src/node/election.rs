@@ -60,10 +60,10 @@ impl Node {
         self.tick_transfer();
         // NB: This comes before the quorum check, because the quorum check resets `active`, and the new leader
         // must be an active peer.
-        let patience = self.config.election_ticks;
+        let timeout = self.config.election_ticks;
         // Try only in every second election timeout. Proposals are rejected during a transfer, and perhaps no
         // other node can take over.
-        if stalled / patience % 2 == 1 {
+        if stalled / timeout % 2 == 1 {
             self.hand_leadership_over();
         }
         if self.role != Role::Leader {
@@ -279,10 +279,10 @@ impl Node {
     pub(super) fn on_pre_vote(&mut self, from: NodeId, next_term: Term, last: LogPosition) {
         let fit = self.is_up_to_date(last);
         let granted = next_term > self.term && fit && !self.is_shielding();
-        self.answer_pre_vote(from, next_term, granted);
+        self.respond_to_pre_vote(from, next_term, granted);
     }
 
-    fn answer_pre_vote(&mut self, to: NodeId, next_term: Term, granted: bool) {
+    fn respond_to_pre_vote(&mut self, to: NodeId, next_term: Term, granted: bool) {
         self.say(to, Message::PreVoteResponse { next_term, granted, commit: self.committed() });
     }
 
@@ -328,7 +328,7 @@ impl Node {
                 // NB: A rejection must include a committed position, as the answer to a pre-vote does. The
                 // candidate may be in an old configuration, because it does not know that a change is
                 // committed. If it needs this vote, it would ask for ever (script `rejected_vote_tells_commit`).
-                self.answer_pre_vote(from, self.term, false);
+                self.respond_to_pre_vote(from, self.term, false);
             }
             return;
         }

@@ -28,7 +28,7 @@ impl Node {
     }
 
     /// Begins one round or sends one question for all reads since the driver last asked for work.
-    pub(super) fn gather_reads(&mut self) {
+    pub(super) fn batch_reads(&mut self) {
         if self.role == Role::Leader {
             // Before its first commit, a leader does not know which entries its predecessors have committed.
             // The reads wait until the leader's first, empty entry is committed.
@@ -50,14 +50,14 @@ impl Node {
             return;
         }
         let own = self.reads.round();
-        let answered = |id: NodeId| {
+        let responded = |id: NodeId| {
             if id == self.config.id {
                 own
             } else {
                 self.peers.get(&id).map_or(0, |peer| peer.round)
             }
         };
-        let confirmed = quorum::agreed(&self.conf, answered);
+        let confirmed = quorum::agreed(&self.conf, responded);
         for (index, asker) in self.reads.confirmed(confirmed) {
             match asker {
                 Asker::Local(id) => self.out.reads.push(ReadState { id, index }),
@@ -69,8 +69,8 @@ impl Node {
         }
     }
 
-    pub(super) fn on_read_answer(&mut self, forward: u64, index: Option<Index>) {
-        let ids = self.reads.answered(forward);
+    pub(super) fn on_read_response(&mut self, forward: u64, index: Option<Index>) {
+        let ids = self.reads.responded(forward);
         match index {
             Some(index) => {
                 self.out.reads.extend(ids.into_iter().map(|id| ReadState { id, index }));

@@ -81,7 +81,7 @@ impl Auth {
     /// # Errors
     /// [`Rejection::UserEmpty`], [`Rejection::AuthOldRevision`] or [`Rejection::PermissionDenied`].
     pub fn permits_read(&self, who: &Identity, range: &KeyRange) -> Permitted {
-        self.permits_keys(who, range, |permissions_of| &permissions_of.read)
+        self.permits_keys(who, range, |permissions| &permissions.read)
     }
 
     /// Checks that the user may write every key of a range.
@@ -89,7 +89,7 @@ impl Auth {
     /// # Errors
     /// As [`Auth::permits_read`].
     pub fn permits_write(&self, who: &Identity, range: &KeyRange) -> Permitted {
-        self.permits_keys(who, range, |permissions_of| &permissions_of.write)
+        self.permits_keys(who, range, |permissions| &permissions.write)
     }
 
     fn permits_keys(&self, who: &Identity, range: &KeyRange, pick: Pick) -> Permitted {
@@ -110,8 +110,8 @@ impl Auth {
         if who.revision < self.revision() {
             return Err(Rejection::AuthOldRevision);
         }
-        let permissions_of = self.permissions_of(&who.user).ok_or(Rejection::PermissionDenied)?;
-        Ok((!permissions_of.root).then(|| pick(permissions_of)))
+        let permissions = self.permissions_of(&who.user).ok_or(Rejection::PermissionDenied)?;
+        Ok((!permissions.root).then(|| pick(permissions)))
     }
 
     /// Checks a put. If the put attaches the key to a lease, the user must also be able to write the lease's other
@@ -184,7 +184,7 @@ impl Auth {
         lease: LeaseId,
         lease_keys: LeaseKeys<'_>,
     ) -> Permitted {
-        self.permits_lease_keys(who, lease, lease_keys, |permissions_of| &permissions_of.write)
+        self.permits_lease_keys(who, lease, lease_keys, |permissions| &permissions.write)
     }
 
     /// Checks that the user may read every key on a lease.
@@ -197,7 +197,7 @@ impl Auth {
         lease: LeaseId,
         lease_keys: LeaseKeys<'_>,
     ) -> Permitted {
-        self.permits_lease_keys(who, lease, lease_keys, |permissions_of| &permissions_of.read)
+        self.permits_lease_keys(who, lease, lease_keys, |permissions| &permissions.read)
     }
 
     fn permits_lease_keys(

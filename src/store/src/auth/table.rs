@@ -69,7 +69,7 @@ pub struct Auth {
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Vec<Permission>>,
-    permissions_of: BTreeMap<String, Permissions>,
+    by_user: BTreeMap<String, Permissions>,
 }
 
 impl Default for Auth {
@@ -79,7 +79,7 @@ impl Default for Auth {
             revision: FIRST_REVISION,
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
-            permissions_of: BTreeMap::new(),
+            by_user: BTreeMap::new(),
         }
     }
 }
@@ -167,7 +167,7 @@ impl Auth {
 
     /// Returns the combined permissions of a user's roles.
     pub fn permissions_of(&self, user: &str) -> Option<&Permissions> {
-        self.permissions_of.get(user)
+        self.by_user.get(user)
     }
 
     /// Applies the entry at `index`. After a sign-in, the changes include the new token.
@@ -184,7 +184,7 @@ impl Auth {
         let affected = match op {
             AuthOp::Enable => return self.enable(writes, changes),
             AuthOp::Authenticate { user, token } => {
-                return self.sign_in(index, user, token, changes);
+                return self.authenticate(index, user, token, changes);
             }
             AuthOp::Disable if !self.enabled => return Ok(()),
             AuthOp::Disable => {
@@ -307,7 +307,7 @@ impl Auth {
     ///
     /// # Errors
     /// If authentication is off, or if the user cannot have a token.
-    pub fn sign_in(
+    pub fn authenticate(
         &self,
         index: Index,
         name: &str,
@@ -380,16 +380,16 @@ impl Auth {
     /// Computes a user's rights again.
     fn refresh(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else {
-            self.permissions_of.remove(name);
+            self.by_user.remove(name);
             return;
         };
         let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
-        let permissions_of = Permissions::of(user.roles.contains(ROOT), roles.flatten());
-        self.permissions_of.insert(name.to_owned(), permissions_of);
+        let permissions = Permissions::of(user.roles.contains(ROOT), roles.flatten());
+        self.by_user.insert(name.to_owned(), permissions);
     }
 
     fn refresh_all(&mut self) {
-        self.permissions_of.clear();
+        self.by_user.clear();
         for name in self.users.keys().cloned().collect::<Vec<_>>() {
             self.refresh(&name);
         }
@@ -440,7 +440,7 @@ impl Auth {
         let mut fresh = self.clone();
         fresh.refresh_all();
         assert_eq!(
-            fresh.permissions_of, self.permissions_of,
+            fresh.by_user, self.by_user,
             "rights do not follow from users and roles"
         );
     }

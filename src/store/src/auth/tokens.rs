@@ -150,7 +150,7 @@ mod tests {
             changes
         }
 
-        fn sign_in(&mut self, user: &str, letters: &'static str, seconds: u64) {
+        fn authenticate(&mut self, user: &str, letters: &'static str, seconds: u64) {
             let token = Secret(Bytes::from_static(letters.as_bytes()));
             for change in self.apply(&AuthOp::Authenticate { user: user.into(), token }) {
                 self.tokens.on(&change, Duration::from_secs(seconds));
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn a_token_lives_as_long_as_it_is_used() {
         let mut member = Member::new();
-        member.sign_in("a", "x", 0);
+        member.authenticate("a", "x", 0);
         assert_eq!(member.user("x.1", 9).as_deref(), Some("a"));
         assert_eq!(member.user("x.1", 18).as_deref(), Some("a"));
         assert_eq!(member.user("x.1", 28), None);
@@ -173,13 +173,13 @@ mod tests {
     }
 
     #[test]
-    fn signing_out_ends_the_tokens_of_that_user_alone() {
+    fn revocation_ends_the_tokens_of_that_user_alone() {
         let change = AuthOp::UserChangePassword { user: "a".into(), password: Secret::default() };
         for ops in [vec![change], vec![AuthOp::UserDelete { user: "a".into() }, add("a")]] {
             let mut member = Member::new();
-            member.sign_in("a", "x", 0);
-            member.sign_in("a", "y", 0);
-            member.sign_in("b", "z", 0);
+            member.authenticate("a", "x", 0);
+            member.authenticate("a", "y", 0);
+            member.authenticate("b", "z", 0);
             for op in &ops {
                 member.apply(op);
                 assert_eq!(member.user("x.1", 1), None);
@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn no_token_is_valid_in_the_table_of_a_snapshot() {
         let mut member = Member::new();
-        member.sign_in("a", "x", 0);
+        member.authenticate("a", "x", 0);
         member.auth = Member::new().auth;
         assert_eq!(member.user("x.1", 1), None);
     }
@@ -224,8 +224,8 @@ mod tests {
     #[test]
     fn an_unused_token_takes_no_memory_for_long() {
         let mut member = Member::new();
-        member.sign_in("a", "x", 0);
-        member.sign_in("b", "y", 11);
+        member.authenticate("a", "x", 0);
+        member.authenticate("b", "y", 11);
         assert_eq!(member.tokens.users.len(), 1);
     }
 

@@ -731,8 +731,8 @@ mod tests {
         for bit in 0..whole * 8 {
             let mut byte = [0];
             file.read_at(&mut byte, bit / 8).expect("read");
-            let rotten = byte[0] ^ 1 << (bit % 8);
-            file.write_at(&[rotten], bit / 8).expect("written");
+            let corrupted = byte[0] ^ 1 << (bit % 8);
+            file.write_at(&[corrupted], bit / 8).expect("written");
             let read = read_store_id(&disk, &paths);
             assert!(read.is_err() || read.is_ok_and(|id| id == 0x1234_5678_9abc_def0), "bit {bit}");
             file.write_at(&byte, bit / 8).expect("written");
@@ -828,7 +828,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_whose_log_is_gone_is_not_founded_anew() {
+    fn a_directory_whose_log_is_gone_is_not_bootstrapped_again() {
         let disk = mainstay_runtime::files::Files;
         let dir = tempfile::tempdir().expect("dir");
         let paths = DataDirPaths::new(dir.path(), None);

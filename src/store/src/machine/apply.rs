@@ -544,7 +544,7 @@ impl Step<'_> {
         let index = self.position.index;
         let mut auth = self.machine.shared.read().auth.clone();
         let result = match op {
-            AuthOp::Authenticate { user, token } => auth.sign_in(index, user, token, &mut changes),
+            AuthOp::Authenticate { user, token } => auth.authenticate(index, user, token, &mut changes),
             // Readers need the lock, and the change of a role may concern thousands of users. So this changes a copy.
             op => Arc::make_mut(&mut auth).apply(index, op, &mut writes, &mut changes),
         };
@@ -573,7 +573,7 @@ impl Step<'_> {
         self.out.membership_changed |= !writes.is_empty();
         self.commit_tables(writes);
         if let Some(request) = conf::request(change) {
-            self.answer_change(request, &result);
+            self.report_change(request, &result);
         }
         self.out.conf.push((self.position.index, result.map(|()| change.clone())));
     }
@@ -600,7 +600,7 @@ impl Step<'_> {
         Ok(())
     }
 
-    fn answer_change(&mut self, request: RequestId, result: &Result<(), Rejection>) {
+    fn report_change(&mut self, request: RequestId, result: &Result<(), Rejection>) {
         let outcome = match result {
             Ok(()) => self.done(),
             Err(rejection) => self.rejected(rejection.clone()),

@@ -128,7 +128,7 @@ impl KeyState {
         put_i64(buf, self.version);
         put_i64(buf, self.lease.0);
         put_chain(buf, &self.chain);
-        seal(key, buf)
+        add_checksum(key, buf)
     }
 
     /// Decodes the state. Returns `None` if it is damaged.
@@ -213,7 +213,7 @@ pub(super) fn encode_row(
     }
     put_anchors(buf, &chain.anchors);
     let fields = put_key_value(buf, kv);
-    (seal(&row_key(id), buf), fields)
+    (add_checksum(&row_key(id), buf), fields)
 }
 
 /// Encodes the next row of a key. Returns what [`encode_row`] returns, and the new state of the key. `old` is its state before,
@@ -335,7 +335,7 @@ pub(super) fn encode_count(fence: &[u8], live: u32) -> Bytes {
     let mut buf = BytesMut::with_capacity(8);
     buf.extend_from_slice(&[0; 4]);
     buf.extend_from_slice(&live.to_be_bytes());
-    seal(fence, &mut buf)
+    add_checksum(fence, &mut buf)
 }
 
 /// Decodes the count of a bucket. Returns `None` if it is damaged.
@@ -348,7 +348,7 @@ pub(super) fn encode_fact(key: &[u8], fact: &[u8]) -> Bytes {
     let mut buf = BytesMut::with_capacity(4 + fact.len());
     buf.extend_from_slice(&[0; 4]);
     buf.extend_from_slice(fact);
-    seal(key, &mut buf)
+    add_checksum(key, &mut buf)
 }
 
 /// Decodes a value of table `Meta`. Returns `None` if it is damaged.
@@ -357,7 +357,7 @@ pub(super) fn decode_fact<'a>(key: &[u8], stored: &'a [u8]) -> Option<&'a [u8]> 
 }
 
 /// Writes the checksum and takes the value out of the buffer.
-fn seal(key: &[u8], buf: &mut BytesMut) -> Bytes {
+fn add_checksum(key: &[u8], buf: &mut BytesMut) -> Bytes {
     let crc = crc32c::crc32c_append(crc32c::crc32c(key), &buf[4..]);
     buf[..4].copy_from_slice(&crc.to_le_bytes());
     buf.split().freeze()
@@ -541,9 +541,9 @@ mod tests {
         ) {
             let (stored, _) =
                 encode_row(id, false, None, &Chain::default(), &kv, &mut BytesMut::new());
-            let mut rotten = stored.to_vec();
-            rotten[at.index(stored.len())] ^= 1u8 << bit;
-            prop_assert_eq!(Row::decode(&row_key(id), &rotten), None);
+            let mut corrupted = stored.to_vec();
+            corrupted[at.index(stored.len())] ^= 1u8 << bit;
+            prop_assert_eq!(Row::decode(&row_key(id), &corrupted), None);
             if other != id {
                 prop_assert_eq!(Row::decode(&row_key(other), &stored), None);
             }
@@ -557,11 +557,11 @@ mod tests {
             let _ = KeyState::decode(b"k", &junk);
             let _ = decode_count(b"k", &junk);
             let _ = parse_row_key(&junk);
-            let mut sealed = BytesMut::from(&[&[0; 4][..], &junk].concat()[..]);
-            let sealed = seal(b"k", &mut sealed);
-            let _ = Row::decode(b"k", &sealed).map(|row| Body::parse(row.body).is_some());
-            let _ = KeyState::decode(b"k", &sealed);
-            let _ = decode_count(b"k", &sealed);
+            let mut checksummed = BytesMut::from(&[&[0; 4][..], &junk].concat()[..]);
+            let checksummed = add_checksum(b"k", &mut checksummed);
+            let _ = Row::decode(b"k", &checksummed).map(|row| Body::parse(row.body).is_some());
+            let _ = KeyState::decode(b"k", &checksummed);
+            let _ = decode_count(b"k", &checksummed);
         }
     }
 

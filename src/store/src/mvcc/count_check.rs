@@ -32,16 +32,16 @@ pub(super) struct CountCheck {
 /// The running comparison of a walk with a ledger.
 pub(super) struct Audit<'l> {
     count_check: Option<&'l CountCheck>,
-    way: Direction,
+    direction: Direction,
     /// The index of the next bound that the walk will pass. The current bucket is before it.
     at: usize,
     found: u32,
 }
 
 impl<'l> Audit<'l> {
-    pub(super) fn new(count_check: Option<&'l CountCheck>, way: Direction) -> Self {
+    pub(super) fn new(count_check: Option<&'l CountCheck>, direction: Direction) -> Self {
         let count_check = count_check.filter(|count_check| !count_check.lives.is_empty());
-        Self { count_check, way, at: usize::from(count_check.is_some_and(|l| l.begun)), found: 0 }
+        Self { count_check, direction, at: usize::from(count_check.is_some_and(|l| l.begun)), found: 0 }
     }
 
     /// Handles the next key of the walk.
@@ -49,7 +49,7 @@ impl<'l> Audit<'l> {
     pub(super) fn see(&mut self, key: &[u8], lives: bool) -> Result<(), Corruption> {
         let Some(count_check) = self.count_check else { return Ok(()) };
         while let Some(bound) = count_check.bounds.get(self.at)
-            && (key < &bound[..]) == (self.way == Direction::Down)
+            && (key < &bound[..]) == (self.direction == Direction::Down)
         {
             self.pass(count_check)?;
         }
@@ -89,7 +89,7 @@ mod tests {
 
     /// Walks the keys 00 to 99 without those in `lost`.
     fn walk(
-        way: Direction,
+        direction: Direction,
         from: u32,
         to: u32,
         lost: &[u32],
@@ -101,10 +101,10 @@ mod tests {
         let (first, last) = (name(from), name(to));
         let lower = if from == 0 { Bound::Unbounded } else { Bound::Included(&first[..]) };
         let upper = if to > 99 { Bound::Unbounded } else { Bound::Excluded(&last[..]) };
-        let count_check = counts.count_check(lower, upper, way, usize::MAX);
-        let mut audit = Audit::new(Some(&count_check), way);
+        let count_check = counts.count_check(lower, upper, direction, usize::MAX);
+        let mut audit = Audit::new(Some(&count_check), direction);
         let mut keys: Vec<u32> = (from..to.min(100)).filter(|n| !lost.contains(n)).collect();
-        if way == Direction::Down {
+        if direction == Direction::Down {
             keys.reverse();
         }
         for key in keys {
@@ -119,22 +119,22 @@ mod tests {
     #[test]
     fn a_walk_that_misses_a_key_between_two_fences_is_damage() {
         let missed = Err(Corruption::Live { found: 9, counted: 10 });
-        for way in [Direction::Up, Direction::Down] {
+        for direction in [Direction::Up, Direction::Down] {
             for (from, to) in [(0, 100), (10, 90), (15, 85), (0, 95), (35, 100), (9, 21)] {
-                assert_eq!(walk(way, from, to, &[], None), Ok(()), "{way:?} {from} {to}");
+                assert_eq!(walk(direction, from, to, &[], None), Ok(()), "{direction:?} {from} {to}");
             }
             for lost in 0..100 {
-                assert_eq!(walk(way, 0, 100, &[lost], None), missed, "{way:?} {lost}");
+                assert_eq!(walk(direction, 0, 100, &[lost], None), missed, "{direction:?} {lost}");
             }
-            assert_eq!(walk(way, 15, 85, &[20], None), missed);
-            assert_eq!(walk(way, 15, 85, &[79], None), missed);
+            assert_eq!(walk(direction, 15, 85, &[20], None), missed);
+            assert_eq!(walk(direction, 15, 85, &[79], None), missed);
             // Nothing can be checked in a bucket that the range only partly covers.
-            assert_eq!(walk(way, 15, 85, &[19, 80], None), Ok(()));
-            assert_eq!(walk(way, 12, 18, &[13], None), Ok(()));
+            assert_eq!(walk(direction, 15, 85, &[19, 80], None), Ok(()));
+            assert_eq!(walk(direction, 12, 18, &[13], None), Ok(()));
             let whole: Vec<u32> = (30..40).collect();
             let none = Err(Corruption::Live { found: 0, counted: 10 });
-            assert_eq!(walk(way, 0, 100, &whole, None), none);
-            assert_eq!(walk(way, 30, 40, &whole, None), none);
+            assert_eq!(walk(direction, 0, 100, &whole, None), none);
+            assert_eq!(walk(direction, 30, 40, &whole, None), none);
         }
         assert_eq!(
             walk(Direction::Up, 0, 100, &[55], Some(59)),

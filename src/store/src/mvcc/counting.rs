@@ -58,7 +58,7 @@ pub(super) struct Rows {
     after: Revision,
     last: Revision,
     next: RowId,
-    unbroken: GapCheck,
+    gap_check: GapCheck,
 }
 
 fn before(now: u64, gained: i64) -> u64 {
@@ -81,7 +81,7 @@ impl Count {
             after: at,
             last: since.after,
             next: RowId::new(at.next(), 0),
-            unbroken: GapCheck::above(at),
+            gap_check: GapCheck::above(at),
         })
     }
 
@@ -136,7 +136,7 @@ impl Rows {
         for (key, stored) in rows.take(BATCH_KEYS) {
             let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
             let row = decode_row(id, &stored)?;
-            self.unbroken.see(id)?;
+            self.gap_check.see(id)?;
             let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
             if range.contains(body.key) {
                 self.gained += match (row.tombstone, body.version) {
@@ -151,7 +151,7 @@ impl Rows {
         if seen == BATCH_KEYS {
             return Ok(false);
         }
-        self.unbroken.end(self.last)?;
+        self.gap_check.end(self.last)?;
         Ok(true)
     }
 }

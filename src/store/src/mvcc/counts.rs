@@ -57,7 +57,7 @@ pub(super) struct Counts {
     total: u64,
     sizes: Sizes,
     /// This needs a lock, because the writer changes it while readers use the counts.
-    chores: Mutex<PendingFences>,
+    pending_fences: Mutex<PendingFences>,
 }
 
 /// The size limits of buckets and groups. They never affect an answer.
@@ -157,10 +157,10 @@ impl Counts {
             }
             _ => groups.push(Group { live: u64::from(bucket.live), buckets: vec![bucket] }),
         };
-        let mut chores = PendingFences::default();
+        let mut pending_fences = PendingFences::default();
         for (fence, live) in stored {
             if usize::try_from(live).is_ok_and(|live| live > sizes.bucket) {
-                chores.large.insert(fence.clone());
+                pending_fences.large.insert(fence.clone());
             }
             if let Some(bucket) = first.take()
                 && !fence.is_empty()
@@ -173,7 +173,7 @@ impl Counts {
             push(bucket);
         }
         let total = groups.iter().map(|group| group.live).sum();
-        Self { groups, total, sizes, chores: Mutex::new(chores) }
+        Self { groups, total, sizes, pending_fences: Mutex::new(pending_fences) }
     }
 
     /// Returns the number of all existing keys.
@@ -249,7 +249,7 @@ impl Counts {
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        way: Direction,
+        direction: Direction,
         keys_max: usize,
     ) -> CountCheck {
         let mut count_check = CountCheck::default();
@@ -271,7 +271,7 @@ impl Counts {
             keys += usize::try_from(bucket.live).expect("a bucket is small");
             keys < keys_max && count_check.lives.len() < COUNT_CHECK_BUCKETS_MAX
         };
-        match way {
+        match direction {
             Direction::Up => {
                 let mut at = Some(first);
                 while let Some(here) = at.filter(|here| end.is_none_or(|end| *here < end)) {
@@ -415,11 +415,11 @@ impl Counts {
 
     /// Returns the range of a bucket that may be too large. It returns each such bucket only once.
     pub(super) fn next_large(&self) -> Option<(Bytes, RangeEnd)> {
-        let mut chores = self.chores();
-        let behind = (Bound::Excluded(&chores.split), Bound::Unbounded);
-        let fence = chores.large.range::<Bytes, _>(behind).next().or(chores.large.first())?.clone();
-        chores.large.remove(&fence);
-        chores.split = fence.clone();
+        let mut pending_fences = self.pending_fences();
+        let behind = (Bound::Excluded(&pending_fences.split), Bound::Unbounded);
+        let fence = pending_fences.large.range::<Bytes, _>(behind).next().or(pending_fences.large.first())?.clone();
+        pending_fences.large.remove(&fence);
+        pending_fences.split = fence.clone();
         Some(self.stretch(self.locate(&fence)))
     }
 
@@ -489,15 +489,15 @@ impl Counts {
     /// Starts a search for buckets to merge, which [`next_small`](Self::next_small) continues. Call this after
     /// dead keys were removed.
     pub(super) fn start_sweep(&self) {
-        self.chores().sweep = Some(Bytes::new());
+        self.pending_fences().sweep = Some(Bytes::new());
     }
 
     /// Continues the search with the next few buckets. If a bucket may be merged into the previous one, returns
     /// both fences and the end of the second bucket.
     pub(super) fn next_small(&self) -> Option<(Bytes, Bytes, RangeEnd)> {
         const LOOKS: usize = 32;
-        let mut chores = self.chores();
-        let mut at = self.locate(&chores.sweep.take()?);
+        let mut pending_fences = self.pending_fences();
+        let mut at = self.locate(&pending_fences.sweep.take()?);
         for _ in 0..LOOKS {
             let next = self.after(at)?;
             let (left, right) = (self.bucket(at), self.bucket(next));
@@ -507,12 +507,12 @@ impl Counts {
                 let (_, end) = self.stretch(next);
                 // If the buckets are merged, this fence does not exist any more. The search then continues in
                 // the left bucket.
-                chores.sweep = Some(right.clone());
+                pending_fences.sweep = Some(right.clone());
                 return Some((left, right, end));
             }
             at = next;
         }
-        chores.sweep = Some(self.bucket(at).fence.clone());
+        pending_fences.sweep = Some(self.bucket(at).fence.clone());
         None
     }
 
@@ -547,8 +547,8 @@ impl Counts {
             .map(|bucket| (&bucket.fence, bucket.live))
     }
 
-    fn chores(&self) -> MutexGuard<'_, PendingFences> {
-        self.chores.lock().expect("nobody panicked over the chores")
+    fn pending_fences(&self) -> MutexGuard<'_, PendingFences> {
+        self.pending_fences.lock().expect("nobody panicked over the chores")
     }
 
     /// Asserts the invariants.
@@ -629,12 +629,12 @@ impl Counts {
         }
         let keys = usize::try_from(u64::from(now.live) + u64::from(now.dead));
         if keys.is_ok_and(|keys| keys > self.sizes.bucket) {
-            self.chores().large.insert(fence.clone());
+            self.pending_fences().large.insert(fence.clone());
         }
     }
 
     fn remove(&mut self, fence: &Bytes) {
-        self.chores().large.remove(fence);
+        self.pending_fences().large.remove(fence);
         let (at, bucket) = self.locate(fence);
         let group = &mut self.groups[at];
         let gone = group.buckets.remove(bucket);
@@ -810,7 +810,7 @@ mod tests {
         }
         assert_eq!(world.counts.total(), 0);
         world.physical_compaction();
-        while world.counts.chores().sweep.is_some() {
+        while world.counts.pending_fences().sweep.is_some() {
             world.maintain();
         }
         let left = world.counts.buckets().count();

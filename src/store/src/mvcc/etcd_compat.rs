@@ -76,7 +76,7 @@ pub enum EtcdRowError {
 
 /// The result of adding a row from etcd.
 #[derive(Debug)]
-pub struct Adopted {
+pub struct RowImport {
     /// The changes of tables `Rows` and `Keys`.
     pub writes: Vec<Write>,
     /// The user key.
@@ -114,13 +114,13 @@ impl RowImporter {
     ///
     /// # Errors
     /// If the row, or its place, is impossible.
-    pub fn adopt(
+    pub fn import(
         &mut self,
         id: RowId,
         tombstone: bool,
         value: &Bytes,
         before: Option<&[u8]>,
-    ) -> Result<Adopted, EtcdRowError> {
+    ) -> Result<RowImport, EtcdRowError> {
         let body = Body::parse(value).filter(|it| !it.key.is_empty()).ok_or(EtcdRowError::Form)?;
         let before = match before {
             Some(stored) => Some(KeyState::decode(body.key, stored).ok_or(EtcdRowError::Order)?),
@@ -151,7 +151,7 @@ impl RowImporter {
         }
         let alive = before.as_ref().filter(|state| !state.tombstone);
         let lease_before = alive.map(|state| state.lease).unwrap_or_default();
-        Ok(Adopted { writes, key, lease_before, lease: state.lease })
+        Ok(RowImport { writes, key, lease_before, lease: state.lease })
     }
 }
 

@@ -231,7 +231,7 @@ pub(super) struct Rows {
     learning: bool,
     /// Where the scan continues. `None` before the first step.
     next: Option<RowId>,
-    unbroken: GapCheck,
+    gap_check: GapCheck,
     present: Present,
     /// The number of keys that exist at `revision` according to the rows so far.
     alive: i64,
@@ -264,7 +264,7 @@ impl Rows {
             superseded: Vec::new(),
             learning: compact.is_some(),
             next: None,
-            unbroken: GapCheck::above(compact.unwrap_or_default()),
+            gap_check: GapCheck::above(compact.unwrap_or_default()),
             present,
             alive: 0,
             gained: 0,
@@ -307,7 +307,7 @@ impl Rows {
         for (key, stored) in rows.take(rows_max) {
             let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
             let row = decode_row(id, &stored)?;
-            self.unbroken.see(id)?;
+            self.gap_check.see(id)?;
             self.pass_keyless(inner, next, Some(id));
             if self.learning {
                 self.learn(id, &row)
@@ -323,7 +323,7 @@ impl Rows {
         if seen == rows_max {
             return Ok(false);
         }
-        self.unbroken.end(upto)?;
+        self.gap_check.end(upto)?;
         self.pass_keyless(inner, next, None);
         if !self.learning {
             let found = self.alive + self.gained;
@@ -332,7 +332,7 @@ impl Rows {
                 _ => Err(Corruption::Live { found, counted: self.present.live }),
             };
         }
-        self.unbroken = GapCheck::above(self.compact.unwrap_or_default());
+        self.gap_check = GapCheck::above(self.compact.unwrap_or_default());
         self.gone.sort_unstable();
         self.superseded.sort_unstable();
         self.learning = false;

@@ -14,7 +14,7 @@ use crate::command::{KeyRange, KeyValue, LongRange, Range, RangeChunk, Rejection
 const LONG_KEYS: u64 = 1000;
 
 /// A transaction reads about this many bytes of its response at once. The rest is read later, while the client takes it.
-const PROMPT_BYTES: usize = 256 << 10;
+const INLINE_BYTES: usize = 256 << 10;
 
 /// The bytes that one transaction may still read at once.
 #[derive(Clone, Copy)]
@@ -22,7 +22,7 @@ pub(super) struct Allowance(usize);
 
 impl Allowance {
     pub(super) fn new() -> Self {
-        Self(buggify!("response_is_read_later", 0, PROMPT_BYTES))
+        Self(buggify!("response_is_read_later", 0, INLINE_BYTES))
     }
 
     pub(super) fn is_spent(self) -> bool {

@@ -38,7 +38,7 @@ const RETRIES: usize = 16;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
     /// A compaction went beyond the revision of the read.
-    Overtaken(Revision),
+    Compacted(Revision),
     Damaged(Corruption),
 }
 
@@ -147,14 +147,14 @@ impl Store {
     /// Turns a stop into a rejection, and tells whether another attempt makes sense.
     pub(super) fn stopped(&self, stop: Stop, newest: bool) -> Retry {
         match stop {
-            Stop::Overtaken(compact) if newest => Retry::Again(Rejection::Compacted(compact)),
+            Stop::Compacted(compact) if newest => Retry::Again(Rejection::Compacted(compact)),
             stop => Retry::Never(self.reject(stop)),
         }
     }
 
     pub(super) fn reject(&self, stop: Stop) -> Rejection {
         match stop {
-            Stop::Overtaken(compact) => Rejection::Compacted(compact),
+            Stop::Compacted(compact) => Rejection::Compacted(compact),
             Stop::Damaged(damage) => self.damaged(damage),
         }
     }
@@ -165,7 +165,7 @@ impl Store {
     /// # Errors
     /// [`Rejection::FutureRevision`], [`Rejection::Compacted`], [`Rejection::Damaged`].
     pub fn read(&self, request: &Range) -> Result<Read, Rejection> {
-        blocking(self.read_at_pace(request, Pace::Blocking))
+        blocking(self.read_in_mode(request, ReadMode::Blocking))
     }
 
     /// Like [`Store::read`], but returns `None` if the read would first have to complete a postponed deletion.
@@ -173,13 +173,13 @@ impl Store {
     /// # Errors
     /// As [`Store::read`].
     pub fn try_read(&self, request: &Range) -> Result<Option<Read>, Rejection> {
-        self.read_at_pace(request, Pace::NonBlocking)
+        self.read_in_mode(request, ReadMode::NonBlocking)
     }
 
-    fn read_at_pace(&self, request: &Range, pace: Pace) -> Result<Option<Read>, Rejection> {
+    fn read_in_mode(&self, request: &Range, mode: ReadMode) -> Result<Option<Read>, Rejection> {
         self.again(|| {
             let published = self.inner.published();
-            pace.permits(|| self.is_deferred(&request.range))?;
+            mode.permits(|| self.is_deferred(&request.range))?;
             let current = published.revision;
             let at = read_at(request.revision, current, published.compact)?;
             let stopped = |stop| self.stopped(stop, request.revision <= 0);
@@ -345,12 +345,12 @@ pub(super) enum Retry {
 
 /// Whether a read may complete a postponed deletion, which can take seconds.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pace {
+pub(super) enum ReadMode {
     Blocking,
     NonBlocking,
 }
 
-impl Pace {
+impl ReadMode {
     /// Ends a prompt read whose keys are postponed.
     ///
     /// NB: Call this under the lock with which the read takes its view. Otherwise, a deletion can come in between.
@@ -401,7 +401,7 @@ impl OnCompaction {
     /// Checks that the rows of a revision still exist.
     pub(super) fn check(self, at: Revision, compact: Option<Revision>) -> Result<(), Stop> {
         match compact {
-            Some(compact) if at < compact && self == Self::Ends => Err(Stop::Overtaken(compact)),
+            Some(compact) if at < compact && self == Self::Ends => Err(Stop::Compacted(compact)),
             _ => Ok(()),
         }
     }

@@ -264,13 +264,13 @@ impl<'v> ReadView<'v, '_> {
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        way: Direction,
+        direction: Direction,
         mut visit: impl FnMut(&[u8], KeyState) -> Result<Flow, Corruption>,
     ) -> Result<(), Corruption> {
         if is_crossed(from, to) {
             return Ok(());
         }
-        let mut stored = match way {
+        let mut stored = match direction {
             Direction::Up => self.view.scan(Table::Keys, from, to),
             Direction::Down => self.view.scan_rev(Table::Keys, from, to),
         };
@@ -278,12 +278,12 @@ impl<'v> ReadView<'v, '_> {
             .pending
             .filter(|pending| !pending.keys.is_empty())
             .map(|pending| pending.keys.range::<[u8], _>((from, to)));
-        let mut next_written = || match (&mut written, way) {
+        let mut next_written = || match (&mut written, direction) {
             (None, _) => None,
             (Some(range), Direction::Up) => range.next(),
             (Some(range), Direction::Down) => range.next_back(),
         };
-        let before = |a: &[u8], b: &[u8]| if way == Direction::Up { a < b } else { a > b };
+        let before = |a: &[u8], b: &[u8]| if direction == Direction::Up { a < b } else { a > b };
         let mut head = next_written();
         for (key, value) in &mut stored {
             let key = key.as_slice();
@@ -316,7 +316,7 @@ impl<'v> ReadView<'v, '_> {
         &self,
         range: &KeyRange,
         after: Option<&[u8]>,
-        way: Direction,
+        direction: Direction,
         keys_max: usize,
         mut visit: impl FnMut(&[u8], Found<'v>) -> Result<Flow, Corruption>,
     ) -> Result<Option<Bytes>, Corruption> {
@@ -328,13 +328,13 @@ impl<'v> ReadView<'v, '_> {
             }
             return Ok(None);
         }
-        let (from, to) = bounds_after(range, after, way);
+        let (from, to) = bounds_after(range, after, direction);
         if is_crossed(from, to) {
             return Ok(None);
         }
-        let mut audit = Audit::new(self.count_check, way);
+        let mut audit = Audit::new(self.count_check, direction);
         let (mut passed, mut stopped, mut paused_at) = (0, false, None);
-        self.walk(from, to, way, |key, state| {
+        self.walk(from, to, direction, |key, state| {
             audit.see(key, !state.tombstone)?;
             let flow = match self.resolve(&state)? {
                 Some(found) => visit(key, found)?,
@@ -473,10 +473,10 @@ pub(super) fn span(start: Bytes, end: RangeEnd) -> KeyRange {
 pub(super) fn bounds_after<'r>(
     range: &'r KeyRange,
     after: Option<&'r [u8]>,
-    way: Direction,
+    direction: Direction,
 ) -> (Bound<&'r [u8]>, Bound<&'r [u8]>) {
     let (from, to) = range.bounds();
-    match (after, way) {
+    match (after, direction) {
         (None, _) => (from, to),
         (Some(after), Direction::Up) => (Bound::Excluded(after), to),
         (Some(after), Direction::Down) => (from, Bound::Excluded(after)),

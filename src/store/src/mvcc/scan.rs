@@ -24,7 +24,7 @@ pub(super) const BATCH_BYTES: usize = 1 << 20;
 pub(super) struct Scan {
     /// See [`ReadView::rows`].
     pub rows: u32,
-    way: Direction,
+    direction: Direction,
     filtered: bool,
     /// The number of matching keys after which the walk stops.
     want: usize,
@@ -61,7 +61,7 @@ impl Scan {
         let selection = sorted.map(|order| Box::new(selection(order)));
         Self {
             rows: ALL_ROWS,
-            way: if request.sort == (SortOrder::Descend, SortTarget::Key) {
+            direction: if request.sort == (SortOrder::Descend, SortTarget::Key) {
                 Direction::Down
             } else {
                 Direction::Up
@@ -114,9 +114,9 @@ impl Scan {
         if matches!(request.range, KeyRange::One(_)) || request.range.is_empty() {
             return CountCheck::default();
         }
-        let (from, to) = bounds_after(&request.range, self.last.as_deref(), self.way);
+        let (from, to) = bounds_after(&request.range, self.last.as_deref(), self.direction);
         let left = if self.filtered { usize::MAX } else { self.want - self.matched };
-        counts.count_check(from, to, self.way, BATCH_KEYS.min(left))
+        counts.count_check(from, to, self.direction, BATCH_KEYS.min(left))
     }
 
     /// Reads the next keys in a frame. It passes at most `keys_max` keys, and stops after about `bytes_max` bytes.
@@ -130,11 +130,11 @@ impl Scan {
         let read_view = &ReadView { rows: self.rows, ..*read_view };
         let after = self.last.take();
         let stop_bytes = self.copier.bytes.saturating_add(bytes_max);
-        let (way, mut heavy) = (self.way, None);
+        let (direction, mut heavy) = (self.direction, None);
         let paused = read_view.walk_living(
             &request.range,
             after.as_deref(),
-            way,
+            direction,
             keys_max,
             |key, found| {
                 self.seen += 1;

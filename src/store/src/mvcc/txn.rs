@@ -19,7 +19,7 @@ use bytes::Bytes;
 use mainstay_types::Revision;
 
 use super::long_read::{Allowance, LongRead, sorting_bytes};
-use super::read::{Pace, Retry, blocking};
+use super::read::{ReadMode, Retry, blocking};
 use super::read_view::{Corruption, Direction, Flow, Found, ReadView};
 use super::scan::{BATCH_KEYS, Scan};
 use super::store::{Entered, Store};
@@ -216,7 +216,7 @@ impl Store {
     /// # Panics
     /// If the transaction has a write. Such a transaction must go through the log.
     pub fn txn_read_only(&self, txn: &Txn) -> Result<TxnOutcome, Rejection> {
-        blocking(self.txn_at_pace(txn, Pace::Blocking))
+        blocking(self.txn_in_mode(txn, ReadMode::Blocking))
     }
 
     /// Like [`Store::txn_read_only`], but returns `None` if a read would first have to complete a postponed deletion.
@@ -224,14 +224,14 @@ impl Store {
     /// # Errors
     /// As [`Store::txn_read_only`].
     pub fn try_txn_read_only(&self, txn: &Txn) -> Result<Option<TxnOutcome>, Rejection> {
-        self.txn_at_pace(txn, Pace::NonBlocking)
+        self.txn_in_mode(txn, ReadMode::NonBlocking)
     }
 
-    fn txn_at_pace(&self, txn: &Txn, pace: Pace) -> Result<Option<TxnOutcome>, Rejection> {
+    fn txn_in_mode(&self, txn: &Txn, mode: ReadMode) -> Result<Option<TxnOutcome>, Rejection> {
         assert!(txn.is_read_only(), "a transaction that writes goes through the log");
         self.again(|| {
             let published = self.inner.published();
-            pace.permits(|| self.is_txn_deferred(txn))?;
+            mode.permits(|| self.is_txn_deferred(txn))?;
             let (current, compact) = (published.revision, published.compact);
             // The compares of single keys need only one view. Others begin under the lock, so that no compaction can come
             // before them.
@@ -245,7 +245,7 @@ impl Store {
                 TxnOp::Range(range) => check_range(range, current, compact),
                 _ => Ok(()),
             })?;
-            let outcome = self.run_read_only(txn, &path, current, pace, &mut Allowance::new())?;
+            let outcome = self.run_read_only(txn, &path, current, mode, &mut Allowance::new())?;
             Ok(TxnOutcome { revision: current, ..outcome })
         })
     }
@@ -255,17 +255,17 @@ impl Store {
         txn: &Txn,
         path: &Path,
         current: Revision,
-        pace: Pace,
+        mode: ReadMode,
         allowance: &mut Allowance,
     ) -> Result<TxnOutcome, Retry> {
         let mut nested = path.nested.iter();
         let mut responses = Vec::new();
         for op in branch(txn, path.succeeded) {
             responses.push(match op {
-                TxnOp::Range(range) => self.range_pinned(range, current, pace, allowance)?,
+                TxnOp::Range(range) => self.range_pinned(range, current, mode, allowance)?,
                 TxnOp::Txn(inner) => {
                     let path = nested.next().expect("the path has every nested transaction");
-                    OpOutcome::Txn(self.run_read_only(inner, path, current, pace, allowance)?)
+                    OpOutcome::Txn(self.run_read_only(inner, path, current, mode, allowance)?)
                 }
                 TxnOp::Put(_) | TxnOp::DeleteRange(_) => unreachable!("the caller looked"),
             });
@@ -280,7 +280,7 @@ impl Store {
         &self,
         request: &Range,
         current: Revision,
-        pace: Pace,
+        mode: ReadMode,
         allowance: &mut Allowance,
     ) -> Result<OpOutcome, Retry> {
         let newest = request.revision <= 0;
@@ -299,7 +299,7 @@ impl Store {
         if long {
             return Ok(later(long_read(self.reading(at))));
         }
-        pace.permits(|| self.is_deferred(&request.range))?;
+        mode.permits(|| self.is_deferred(&request.range))?;
         // A span of few keys may still have large values. Only its first batch shows that.
         let reading = matches!(request.range, KeyRange::Span { .. }).then(|| self.reading(at));
         let stopped = |stop| self.stopped(stop, newest);

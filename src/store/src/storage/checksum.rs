@@ -29,7 +29,7 @@ pub(super) fn has_own_checksum(key: &[u8], stored: &[u8]) -> bool {
 }
 
 /// Writes a value and its seal to `buf`.
-pub(super) fn seal<'b>(table: Table, key: &[u8], value: &[u8], buf: &'b mut Vec<u8>) -> &'b [u8] {
+pub(super) fn add_checksum<'b>(table: Table, key: &[u8], value: &[u8], buf: &'b mut Vec<u8>) -> &'b [u8] {
     buf.clear();
     buf.reserve(value.len() + LEN);
     buf.extend_from_slice(value);

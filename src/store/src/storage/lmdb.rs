@@ -14,7 +14,7 @@
 //! before their row. Any other short key differs from the long keys within its own length. Reads and scans only
 //! show logical keys.
 //!
-//! **Damage.** Rows get a checksum when they are written, and it is verified when they are read (`seal.rs` says
+//! **Damage.** Rows get a checksum when they are written, and it is verified when they are read (`add_checksum.rs` says
 //! which rows). Three more checks find rows that are missing or outdated:
 //! - Opening a store verifies that no page has two owners, and that the branch pages are intact (`pages.rs`).
 //! - A lookup that finds nothing, the ends of a scan, and a write verify the rows next to them (`neighbours.rs`).
@@ -57,7 +57,7 @@ use heed::{
 
 pub(super) use self::cursor::Cursor;
 use super::StorageOptions;
-use super::checksum::{seal, strip_checksum};
+use super::checksum::{add_checksum, strip_checksum};
 use super::error::StorageError;
 use super::long_keys::{self, Place, ROW_KEY_MAX};
 use super::map_size::map_bytes;
@@ -403,7 +403,7 @@ impl Lmdb {
             lmdb: self,
             txn,
             failed,
-            sealed: Vec::new(),
+            checksummed: Vec::new(),
             changes: None,
             deleted_in: BTreeSet::new(),
         })
@@ -501,7 +501,7 @@ impl Blank {
                 tables[table.slot()] = Some(db);
                 let rows = if table == Table::Meta { meta } else { &[] };
                 for (key, value) in rows {
-                    db.put(writer, key, seal(table, key, value, &mut Vec::new()))?;
+                    db.put(writer, key, add_checksum(table, key, value, &mut Vec::new()))?;
                 }
             }
             let layers = opener.create_database::<Raw, Raw>(writer, Some(LAYERS))?;
@@ -545,7 +545,7 @@ pub struct WriteTxn<'e> {
     txn: RwTxn<'e>,
     failed: OnceCell<StorageError>,
     /// A buffer for a value with its seal.
-    sealed: Vec<u8>,
+    checksummed: Vec<u8>,
     /// All changes through [`WriteTxn::put`] and [`WriteTxn::delete`], if somebody needs them.
     changes: Option<Memtable>,
     /// The pages of the last commit from which rows were deleted.
@@ -667,7 +667,7 @@ impl WriteTxn<'_> {
         match value {
             Some(value) => {
                 let db = self.checked(Some(table), key)?;
-                Ok(db.put(&mut self.txn, key, stored(table, key, value, &mut self.sealed))?)
+                Ok(db.put(&mut self.txn, key, stored(table, key, value, &mut self.checksummed))?)
             }
             None => self.remove(Some(table), key),
         }
@@ -710,8 +710,8 @@ impl WriteTxn<'_> {
             }
             let mut cursor = self.lmdb.db(table).iter_mut(&mut self.txn)?;
             while let Some((key, Some(value))) = entries.next_if(appends) {
-                let value = stored(table, key, value, &mut self.sealed);
-                // SAFETY: key and value are in the overlay or in `sealed`, so they are not borrowed from this
+                let value = stored(table, key, value, &mut self.checksummed);
+                // SAFETY: key and value are in the overlay or in `checksummed`, so they are not borrowed from this
                 // environment.
                 unsafe { cursor.put_current_with_options::<Raw>(PutFlags::APPEND, key, value)? };
             }
@@ -722,7 +722,7 @@ impl WriteTxn<'_> {
 
 /// Returns the stored form of the value of a short key.
 fn stored<'b>(table: Table, key: &[u8], value: &'b [u8], buf: &'b mut Vec<u8>) -> &'b [u8] {
-    if has_checksum(table, key) { seal(table, key, value, buf) } else { value }
+    if has_checksum(table, key) { add_checksum(table, key, value, buf) } else { value }
 }
 
 /// The rows of long keys of one table in a write transaction.
@@ -738,8 +738,8 @@ impl long_keys::Rows for LongRows<'_, '_> {
 
     fn put(&mut self, place: &Place, value: &[u8]) -> Result<(), StorageError> {
         let db = self.txn.checked(place.table(self.table), &place.key)?;
-        let WriteTxn { txn, sealed, .. } = &mut *self.txn;
-        Ok(db.put(txn, &place.key, seal(self.table, &place.key, value, sealed))?)
+        let WriteTxn { txn, checksummed, .. } = &mut *self.txn;
+        Ok(db.put(txn, &place.key, add_checksum(self.table, &place.key, value, checksummed))?)
     }
 
     fn delete(&mut self, place: &Place) -> Result<(), StorageError> {

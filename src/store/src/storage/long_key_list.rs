@@ -7,7 +7,7 @@
 //! - The ends count from the beginning of the first entry.
 //! - An entry contains the whole key, although all keys of a row have the same beginning. So a scan can return
 //!   the key without copying it out of LMDB's map.
-//! - The list is sealed as a whole (`seal.rs`). Every read still checks its bounds. So a damaged list is
+//! - The list is sealed as a whole (`add_checksum.rs`). Every read still checks its bounds. So a damaged list is
 //!   [`StorageError::Corruption`], and never a panic or a wrong slice of memory.
 
 use std::ops::Range;
@@ -16,12 +16,12 @@ use super::error::StorageError;
 
 /// A parsed list.
 #[derive(Clone, Copy)]
-pub(super) struct Bucket<'t> {
+pub(super) struct LongKeyList<'t> {
     ends: &'t [u8],
     entries: &'t [u8],
 }
 
-impl<'t> Bucket<'t> {
+impl<'t> LongKeyList<'t> {
     /// The list without entries, which is never stored.
     pub(super) const EMPTY: Self = Self { ends: &[], entries: &[] };
 
@@ -50,7 +50,7 @@ impl<'t> Bucket<'t> {
         end.checked_sub(start).ok_or_else(corruption)
     }
 
-    /// Returns the key and value at a place below [`Bucket::len`].
+    /// Returns the key and value at a place below [`LongKeyList::len`].
     pub(super) fn entry(&self, at: usize) -> Result<(&'t [u8], &'t [u8]), StorageError> {
         let start = if at == 0 { 0 } else { self.end(at - 1)? };
         let entry = self.entries.get(start..self.end(at)?).ok_or_else(corruption)?;
@@ -76,7 +76,7 @@ impl<'t> Bucket<'t> {
 
 /// Copies a list with one key changed. Returns `None` if no entry is left.
 pub(super) fn merge(
-    old: Bucket<'_>,
+    old: LongKeyList<'_>,
     key: &[u8],
     value: Option<&[u8]>,
 ) -> Result<Option<Vec<u8>>, StorageError> {
@@ -100,7 +100,7 @@ pub(super) fn merge(
 }
 
 /// Copies a part of a list. The part must not be empty.
-pub(super) fn part(list: Bucket<'_>, part: Range<usize>) -> Result<Vec<u8>, StorageError> {
+pub(super) fn part(list: LongKeyList<'_>, part: Range<usize>) -> Result<Vec<u8>, StorageError> {
     let mut out = Builder::default();
     for at in part {
         let (key, value) = list.entry(at)?;

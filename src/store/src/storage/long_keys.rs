@@ -37,7 +37,7 @@
 //! reports a layer as damage ([`Layer::MARK`]), so it never overlooks the keys.
 
 use super::error::StorageError;
-use super::long_key_list::{self, Bucket, corruption};
+use super::long_key_list::{self, LongKeyList, corruption};
 use super::schema::Table;
 
 /// The longest key that LMDB takes. A logical key of this length is a long key already.
@@ -101,14 +101,14 @@ impl Layer {
 
 /// The content of a row.
 pub(super) enum Node<'t> {
-    List(Bucket<'t>),
+    List(LongKeyList<'t>),
     Layer(Layer),
 }
 
 impl<'t> Node<'t> {
     pub(super) fn parse(stored: &'t [u8]) -> Result<Self, StorageError> {
         let Some(layer) = stored.strip_prefix(&Layer::MARK) else {
-            return Bucket::parse(stored).map(Self::List);
+            return LongKeyList::parse(stored).map(Self::List);
         };
         let (number, rows) = layer.split_first_chunk().ok_or_else(corruption)?;
         let rows = rows.try_into().map_err(|_| corruption())?;
@@ -157,7 +157,7 @@ pub(super) fn set(
     let (existed, list) = loop {
         let node = rows.get(&place)?.map(Node::parse).transpose()?;
         match node {
-            None => break (false, long_key_list::merge(Bucket::EMPTY, key, value)?),
+            None => break (false, long_key_list::merge(LongKeyList::EMPTY, key, value)?),
             Some(Node::List(list)) => break (true, long_key_list::merge(list, key, value)?),
             Some(Node::Layer(layer)) => {
                 let below = place.below(layer, key)?;
@@ -195,7 +195,7 @@ fn put_list(rows: &mut impl Rows, place: Place, stored: &[u8]) -> Result<(), Sto
     if stored.len() <= LIST_BYTES_MAX {
         return rows.put(&place, stored);
     }
-    let list = Bucket::parse(stored)?;
+    let list = LongKeyList::parse(stored)?;
     let mut last_layer = rows.last_layer()?;
     // Parts of the list, each with its place.
     let mut work = vec![(place, 0..list.len())];
@@ -303,7 +303,7 @@ mod tests {
     fn a_list_of_any_length_from_an_older_store_is_read_and_then_divided() {
         let mut list: Option<Vec<u8>> = None;
         for number in 0..200 {
-            let old = list.as_deref().map_or(Bucket::EMPTY, |it| Bucket::parse(it).expect("fine"));
+            let old = list.as_deref().map_or(LongKeyList::EMPTY, |it| LongKeyList::parse(it).expect("fine"));
             list = long_key_list::merge(old, &key(600, number), Some(b"old")).expect("merged");
         }
         let mut rows = Counted::default();
@@ -337,6 +337,6 @@ mod tests {
     #[test]
     fn a_program_that_knows_no_layers_calls_one_damaged() {
         let stored = Layer { number: 1, rows: 2 }.store();
-        assert!(Bucket::parse(&stored).is_err());
+        assert!(LongKeyList::parse(&stored).is_err());
     }
 }

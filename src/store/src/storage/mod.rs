@@ -31,7 +31,7 @@
 //! `begin_flush`. One worker must run all calls of [`FlushJob::run`] and [`Storage::maintenance`]. Views can be
 //! used on any thread.
 //!
-//! **Left out.** Checksums of pages. LMDB has none, so the rows have their own (see `seal.rs` and `mvcc`).
+//! **Left out.** Checksums of pages. LMDB has none, so the rows have their own (see `add_checksum.rs` and `mvcc`).
 //! `lmdb.rs` lists the damage that remains unnoticed. There is also only one environment, and readers cannot
 //! write.
 

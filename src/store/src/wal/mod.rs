@@ -82,7 +82,7 @@ pub use error::WalError;
 use mainstay_runtime::{Disk, DiskFile, FileId, Lock, OpenMode, buggify};
 use mainstay_types::{Index, LogPosition};
 pub use preallocate::PreallocateJob;
-use preallocate::Spares;
+use preallocate::PreallocatedFiles;
 use record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, SegmentHeader, TERMINATOR};
 pub use record::{HardState, Mark, Metadata, WalRecord};
 use recover::Tail;
@@ -139,7 +139,7 @@ pub struct Wal {
     /// The first position of each term among the entries after the mark. The first element may be before the
     /// mark.
     terms: VecDeque<LogPosition>,
-    spares: Spares,
+    preallocated: PreallocatedFiles,
     poisoned: Option<String>,
     _lock: Lock,
 }
@@ -207,7 +207,7 @@ impl Wal {
             return Err(WalError::Exists(dir.to_owned()));
         }
         let metadata = Metadata { cluster, member, boot: 1 };
-        let spares = Spares::adopt(disk, dir, options.segment_bytes)?;
+        let preallocated = PreallocatedFiles::adopt(disk, dir, options.segment_bytes)?;
         let head = begin.map_or_else(Head::default, |(position, hard_state)| Head {
             mark: Some(Mark { position, conf: Bytes::new(), installed: false }),
             hard_state: Some(hard_state),
@@ -215,7 +215,7 @@ impl Wal {
         });
         let pending = new_pending();
         let first = Begin { number: 1, salt, metadata, first_seq: 1, chain: 0, head: &head };
-        let begun = begin_segment(disk, dir, options, &spares, first, &pending, 0)?;
+        let begun = begin_segment(disk, dir, options, &preallocated, first, &pending, 0)?;
         Ok(Self {
             salt,
             metadata,
@@ -229,7 +229,7 @@ impl Wal {
             records: 0,
             pending_max: Index(0),
             terms: VecDeque::new(),
-            spares,
+            preallocated,
             poisoned: None,
             _lock: lock,
             disk: disk.share(),
@@ -254,7 +254,7 @@ impl Wal {
             return Err(WalError::Missing(dir.to_owned()));
         }
         let (replay, tail) = recover::read_all(disk, dir, &numbers)?;
-        let spares = Spares::adopt(disk, dir, options.segment_bytes)?;
+        let preallocated = PreallocatedFiles::adopt(disk, dir, options.segment_bytes)?;
         let current = reopen(disk, dir, options, &tail)?;
         let last = replay.last();
         let segments =
@@ -276,7 +276,7 @@ impl Wal {
             records: 0,
             pending_max: Index(0),
             terms,
-            spares,
+            preallocated,
             poisoned: None,
             _lock: lock,
             disk: disk.share(),
@@ -430,7 +430,7 @@ impl Wal {
         while self.segments.len() > 1 && self.segments[0].max <= self.synced.marked() {
             let path = segment_path(&self.dir, self.segments[0].number);
             let bytes = self.options.segment_bytes;
-            let result = self.spares.recycle(&*self.disk, &self.dir, &path, bytes);
+            let result = self.preallocated.recycle(&*self.disk, &self.dir, &path, bytes);
             self.keep(result)?;
             self.segments.pop_front();
             count += 1;
@@ -441,7 +441,7 @@ impl Wal {
     /// Returns the job that prepares the next segment, or `None` if one is ready. The caller must run it on a
     /// different worker than the log.
     pub fn preallocate_job(&self) -> Option<PreallocateJob> {
-        self.spares.job(&*self.disk, &self.dir, self.options.segment_bytes)
+        self.preallocated.job(&*self.disk, &self.dir, self.options.segment_bytes)
     }
 
     /// Checks that the next start would find all segments. After an error, the log rejects all writes.
@@ -526,9 +526,9 @@ impl Wal {
                 chain: self.chain,
                 head: &self.synced,
             };
-            let (disk, dir, spares) = (&*self.disk, &self.dir, &self.spares);
+            let (disk, dir, preallocated) = (&*self.disk, &self.dir, &self.preallocated);
             let more = &self.pending;
-            let begun = begin_segment(disk, dir, self.options, spares, begin, more, self.records)?;
+            let begun = begin_segment(disk, dir, self.options, preallocated, begin, more, self.records)?;
             self.segments.push_back(SegmentInfo { number, max: Index(0) });
             self.current = begun.current;
             self.chain = begun.chain;
@@ -586,7 +586,7 @@ fn begin_segment(
     disk: &dyn Disk,
     dir: &Path,
     options: WalOptions,
-    spares: &Spares,
+    preallocated: &PreallocatedFiles,
     begin: Begin<'_>,
     pending: &[u8],
     pending_records: u32,
@@ -621,9 +621,9 @@ fn begin_segment(
     let chain = BatchHeader::fill(batch, seed, begin.first_seq, first, begin.chain, records);
     bytes.extend_from_slice(&TERMINATOR);
 
-    let (from, fresh) = match spares.take() {
-        Some(spare) => (spare, false),
-        None => (spares.new_name(dir), true),
+    let (from, fresh) = match preallocated.take() {
+        Some(ready_file) => (ready_file, false),
+        None => (preallocated.new_name(dir), true),
     };
     let how = if fresh { OpenMode::Create } else { OpenMode::Write };
     let file = disk.open(&from, how).at(&from)?;

@@ -1,7 +1,7 @@
 //! Files that are ready to become segments. They are recycled segments or new files that were filled with
 //! zeros. So a write to the log never changes the length of a file and never allocates space.
 //!
-//! File names: `<number>.log` is a segment, `spare.<n>` is ready to become one, and `new.<n>` is still being
+//! File names: `<number>.raft` is a segment, `spare.<n>` is ready to become one, and `new.<n>` is still being
 //! filled. A file only changes its kind by a rename, so its content is always complete for its name.
 
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use mainstay_runtime::{Disk, OpenMode, buggify};
 use super::error::{At, WalError};
 
 /// The most spares that are kept. Further recycled files are deleted.
-const SPARES_MAX: usize = 2;
+const PREALLOCATED_MAX: usize = 2;
 
 /// The size of a write of zeros. Each is synced before the next one, because a sync of the log waits for everything that the
 /// disk has to write. With one sync for all zeros, it waited for 24 ms. Now it waits for 3 to 10 ms.
@@ -27,7 +27,7 @@ const ATTEMPTS_PASSED_OVER: u32 = 1000;
 
 /// The spares of one log, shared with the jobs that make them.
 #[derive(Clone)]
-pub(super) struct Spares {
+pub(super) struct PreallocatedFiles {
     pool: Arc<Mutex<Pool>>,
 }
 
@@ -40,7 +40,7 @@ struct Pool {
     next: u64,
 }
 
-impl Spares {
+impl PreallocatedFiles {
     /// Takes over the files that an earlier process left in the directory. Spares of the right size are kept.
     /// Files that were still being filled are deleted.
     pub(super) fn adopt(disk: &dyn Disk, dir: &Path, bytes: u64) -> Result<Self, WalError> {
@@ -50,7 +50,7 @@ impl Spares {
             if let Some(n) = name.strip_prefix("spare.").and_then(|n| n.parse::<u64>().ok()) {
                 pool.next = pool.next.max(n.saturating_add(1));
                 let len = disk.open(&path, OpenMode::Read).and_then(|file| file.len()).at(&path)?;
-                if len == bytes && pool.ready.len() < SPARES_MAX {
+                if len == bytes && pool.ready.len() < PREALLOCATED_MAX {
                     pool.ready.push(path);
                 } else {
                     disk.remove_file(&path).at(&path)?;
@@ -82,13 +82,13 @@ impl Spares {
     ) -> Result<(), WalError> {
         let len = disk.open(segment, OpenMode::Read).and_then(|file| file.len()).at(segment)?;
         let mut pool = self.pool();
-        let kept = len == bytes && pool.ready.len() < SPARES_MAX;
+        let kept = len == bytes && pool.ready.len() < PREALLOCATED_MAX;
         if kept && !buggify!("spare_is_not_kept") {
-            let spare = dir.join(format!("spare.{}", pool.next));
+            let ready_file = dir.join(format!("spare.{}", pool.next));
             pool.next += 1;
-            disk.rename(segment, &spare).at(segment)?;
+            disk.rename(segment, &ready_file).at(segment)?;
             disk.sync_dir(dir).at(dir)?;
-            pool.ready.push(spare);
+            pool.ready.push(ready_file);
         } else {
             disk.remove_file(segment).at(segment)?;
             disk.sync_dir(dir).at(dir)?;
@@ -117,15 +117,15 @@ impl Spares {
         pool.next += 1;
         let n = pool.next - 1;
         drop(pool);
-        let spares = self.clone();
-        Some(PreallocateJob { spares, disk: disk.share(), dir: dir.to_owned(), n, bytes })
+        let preallocated = self.clone();
+        Some(PreallocateJob { preallocated, disk: disk.share(), dir: dir.to_owned(), n, bytes })
     }
 }
 
 /// Writes one spare. This takes as long as writing a whole segment, so run it on a different worker than the
 /// log.
 pub struct PreallocateJob {
-    spares: Spares,
+    preallocated: PreallocatedFiles,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     n: u64,
@@ -140,7 +140,7 @@ impl PreallocateJob {
         let path = self.dir.join(format!("new.{}", self.n));
         let made = self.make(&path);
         if !matches!(made, Ok(true)) {
-            self.spares.pool().passed_over = ATTEMPTS_PASSED_OVER;
+            self.preallocated.pool().passed_over = ATTEMPTS_PASSED_OVER;
         }
         if made.is_err() && self.disk.exists(&path) {
             // If this fails, the next start deletes the file.
@@ -164,16 +164,16 @@ impl PreallocateJob {
             file.sync_data().at(&path)?;
             offset += u64::try_from(len).expect("a length fits 64 bits");
         }
-        let spare = self.dir.join(format!("spare.{}", self.n));
-        self.disk.rename(&path, &spare).at(&path)?;
+        let ready_file = self.dir.join(format!("spare.{}", self.n));
+        self.disk.rename(&path, &ready_file).at(&path)?;
         self.disk.sync_dir(&self.dir).at(&self.dir)?;
-        self.spares.pool().ready.push(spare);
+        self.preallocated.pool().ready.push(ready_file);
         Ok(true)
     }
 }
 
 impl Drop for PreallocateJob {
     fn drop(&mut self) {
-        self.spares.pool().making = false;
+        self.preallocated.pool().making = false;
     }
 }

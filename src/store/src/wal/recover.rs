@@ -306,7 +306,7 @@ impl Segment {
         }
     }
 
-    fn rot(&self, offset: u64, what: &'static str) -> WalError {
+    fn corruption(&self, offset: u64, what: &'static str) -> WalError {
         WalError::Corruption { segment: self.path.clone(), offset, what }
     }
 
@@ -341,14 +341,14 @@ impl Segment {
             // The header is valid, so this is not an incomplete write. The previous batch is not the one that
             // was there when this batch was written.
             if header.chain != tail.chain {
-                return Err(self.rot(
+                return Err(self.corruption(
                     tail.offset,
                     "a batch that was written after another batch than the previous one",
                 ));
             }
             let Some(mut payload) = self.payload(tail.offset, &header)? else { break };
             if tail.offset == SEGMENT_HEADER as u64 && header.records == 0 {
-                return Err(self.rot(tail.offset, "the first batch of a segment has no records"));
+                return Err(self.corruption(tail.offset, "the first batch of a segment has no records"));
             }
             let mut contradiction = None;
             for _ in 0..header.records {
@@ -393,10 +393,10 @@ impl Segment {
     fn judge(&mut self, tail: &mut Tail) -> Result<(), WalError> {
         if tail.offset == SEGMENT_HEADER as u64 {
             // The first batch was durable before the segment got its name.
-            return Err(self.rot(tail.offset, "the first batch of a segment"));
+            return Err(self.corruption(tail.offset, "the first batch of a segment"));
         }
         if self.has_later_batch(tail)? {
-            return Err(self.rot(tail.offset, "a later batch proves that more was durable here"));
+            return Err(self.corruption(tail.offset, "a later batch proves that more was durable here"));
         }
         let end = self.window.bytes(tail.offset, TERMINATOR.len()).at(&self.path)?;
         if !end.iter().all(|&byte| byte == 0) {
@@ -415,7 +415,7 @@ impl Segment {
         if sound {
             Ok(bytes)
         } else {
-            Err(self.rot(tail.last, "a batch that was valid at the first read"))
+            Err(self.corruption(tail.last, "a batch that was valid at the first read"))
         }
     }
 

@@ -119,26 +119,26 @@ impl Hub {
 
     /// Distributes the history that was read from `from` on. If that history was compacted, the error contains
     /// the compact revision.
-    pub fn supply(&mut self, from: Revision, past: Result<CatchUpBatch, Revision>) {
-        match past {
-            Ok(past) => {
-                if from < past.compact {
-                    self.cut_off(past.compact);
+    pub fn supply(&mut self, from: Revision, history: Result<CatchUpBatch, Revision>) {
+        match history {
+            Ok(history) => {
+                if from < history.compact {
+                    self.cut_off(history.compact);
                 }
-                self.hand_out(from, &past);
+                self.hand_out(from, &history);
             }
             Err(compact) => self.cut_off(compact),
         }
     }
 
-    fn hand_out(&mut self, from: Revision, past: &CatchUpBatch) {
-        assert!(past.next > from, "history from {from} covers nothing");
-        let known = self.revision.max(Revision(past.next.0 - 1));
+    fn hand_out(&mut self, from: Revision, history: &CatchUpBatch) {
+        assert!(history.next > from, "history from {from} covers nothing");
+        let known = self.revision.max(Revision(history.next.0 - 1));
         // The streams whose queue is full, each with the last revision that it got.
         let mut filled: BTreeMap<StreamId, Revision> = BTreeMap::new();
-        for (revision, changes) in &past.revisions {
+        for (revision, changes) in &history.revisions {
             let items = match changes {
-                Changes::Few(events) => self.match_past(from, *revision, events, &filled, known),
+                Changes::Few(events) => self.match_history(from, *revision, events, &filled, known),
                 Changes::Many(bulk) => self.match_bulk(from, bulk, &filled, known),
             };
             let mut touched = BTreeSet::new();
@@ -150,14 +150,14 @@ impl Hub {
                 self.push(stream, item);
             }
             for stream in touched {
-                let bytes = self.streams[&stream].queue.past_bytes();
+                let bytes = self.streams[&stream].queue.history_bytes();
                 let most = buggify!("hub_holds_little_past", 1, self.share());
                 if bytes >= most {
                     filled.insert(stream, *revision);
                 }
             }
         }
-        self.advance(from, past.next, &filled);
+        self.advance(from, history.next, &filled);
     }
 
     /// Returns the watchers that need the deletes of one revision, each with its part.
@@ -181,7 +181,7 @@ impl Hub {
 
     /// Returns the watchers that need the events of one revision, each with its events. The result is ordered
     /// by watcher.
-    fn match_past(
+    fn match_history(
         &self,
         from: Revision,
         revision: Revision,
@@ -203,7 +203,7 @@ impl Hub {
         }
         matched.sort_unstable();
         let item =
-            |key, at: usize| Item::CatchUpBatch { watcher: key, event: events[at].clone(), known };
+            |key, at: usize| Item::History { watcher: key, event: events[at].clone(), known };
         matched.into_iter().map(|(key, at)| (key, item(key, at))).collect()
     }
 
@@ -277,7 +277,7 @@ pub fn catch_up(
 ) -> bool {
     let lock = || hub.lock().expect("nobody panicked while holding the hub");
     let Some(from) = lock().plan() else { return false };
-    let past = read(from);
-    lock().supply(from, past);
+    let history = read(from);
+    lock().supply(from, history);
     true
 }

@@ -23,9 +23,9 @@ pub struct HubOptions {
     pub stream_events_max: usize,
     /// The maximum bytes of history that may be queued for one stream. It gets more when its client has taken
     /// some.
-    pub stream_past_bytes: usize,
+    pub stream_history_bytes: usize,
     /// The memory that all streams together may use for clients that do not read. Each open stream has an equal
-    /// share, which is never more than `stream_past_bytes`.
+    /// share, which is never more than `stream_history_bytes`.
     pub streams_bytes: usize,
     /// The maximum number of queued progress reports for a whole stream. The hub drops further ones, as etcd
     /// does when it is busy.
@@ -37,7 +37,7 @@ impl Default for HubOptions {
         Self {
             ring_bytes: 32 << 20,
             stream_events_max: 1 << 16,
-            stream_past_bytes: 2 << 20,
+            stream_history_bytes: 2 << 20,
             streams_bytes: 64 << 20,
             stream_reports_max: 64,
         }
@@ -213,7 +213,7 @@ impl Hub {
     /// Returns how many bytes of events one stream may keep now.
     pub(super) fn share(&self) -> usize {
         let share = self.options.streams_bytes / self.streams.len().max(1);
-        share.max(SHARE_BYTES_MIN).min(self.options.stream_past_bytes)
+        share.max(SHARE_BYTES_MIN).min(self.options.stream_history_bytes)
     }
 
     /// Opens a stream. The hub calls `wake` when there is something to take.
@@ -365,7 +365,7 @@ impl Hub {
         }
         self.reach(revision);
         if self.synced.is_empty() {
-            return self.answer_progress_requests();
+            return self.serve_progress_requests();
         }
         let mut matched: Vec<(WatcherKey, u64)> = Vec::new();
         for event in events {
@@ -391,7 +391,7 @@ impl Hub {
         }
         self.ring.forget_taken();
         self.cut_ring();
-        self.answer_progress_requests();
+        self.serve_progress_requests();
         self.check_at_times();
     }
 
@@ -409,7 +409,7 @@ impl Hub {
                 self.guard(key, revision);
             }
         }
-        self.answer_progress_requests();
+        self.serve_progress_requests();
         self.check_at_times();
     }
 
@@ -437,7 +437,7 @@ impl Hub {
                     let revision = event.event().revision();
                     (watcher, event, revision)
                 }
-                Item::CatchUpBatch { watcher, event, known } => (watcher, event, known),
+                Item::History { watcher, event, known } => (watcher, event, known),
                 Item::Bulk { watcher, part, known } => {
                     // Later events of this watcher need a new delivery.
                     begun.remove(&watcher);
@@ -525,7 +525,7 @@ impl Hub {
     }
 
     /// Handles the progress requests that wait, if the hub has reached the store.
-    fn answer_progress_requests(&mut self) {
+    fn serve_progress_requests(&mut self) {
         while self.revision >= self.stored
             && let Some((id, requests)) = self.progress_requests.pop_first()
         {
@@ -558,7 +558,7 @@ impl Hub {
                 self.become_unsynced(WatcherKey::try_from(slot).expect("keys fit 32 bits"), next);
             }
         }
-        self.answer_progress_requests();
+        self.serve_progress_requests();
     }
 
     /// Returns the current sizes.
@@ -760,7 +760,7 @@ impl Hub {
                 Item::Progress { watcher, .. } => !lost.contains_key(watcher),
                 // Events from history that come after the lost ones will be read again together with them.
                 Item::Live { watcher, .. }
-                | Item::CatchUpBatch { watcher, .. }
+                | Item::History { watcher, .. }
                 | Item::Bulk { watcher, .. } => {
                     lost.get(watcher).is_none_or(|first| item.revision(ring) < Some(*first))
                 }
@@ -783,7 +783,7 @@ impl Hub {
                 watch_id: self.watcher(*watcher).id,
                 compact_revision: *compact,
             },
-            Item::Live { .. } | Item::CatchUpBatch { .. } | Item::Bulk { .. } => {
+            Item::Live { .. } | Item::History { .. } | Item::Bulk { .. } => {
                 unreachable!("events are delivered as such")
             }
         }
@@ -793,9 +793,9 @@ impl Hub {
     fn after_taking(&mut self, id: StreamId) {
         self.file_head(id);
         self.ring.forget_taken();
-        let half = self.options.stream_past_bytes / 2;
+        let half = self.options.stream_history_bytes / 2;
         let stream = self.stream(id);
-        if stream.full && stream.queue.past_bytes() <= half {
+        if stream.full && stream.queue.history_bytes() <= half {
             stream.full = false;
             let keys: Vec<WatcherKey> = stream.watchers.values().copied().collect();
             for key in keys {

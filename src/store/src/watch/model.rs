@@ -82,7 +82,7 @@ fn key(k: u8) -> Bytes {
 struct WakeFlag(AtomicBool);
 
 impl WakeFlag {
-    fn answer(&self) -> bool {
+    fn response(&self) -> bool {
         self.0.swap(false, Ordering::Relaxed)
     }
 }
@@ -208,8 +208,8 @@ impl World {
                 self.read = self.planned.map(|from| self.store.read(from, budget));
             }
             Step::Supply => {
-                if let (Some(from), Some(past)) = (self.planned, self.read.take()) {
-                    self.hub.supply(from, past);
+                if let (Some(from), Some(history)) = (self.planned, self.read.take()) {
+                    self.hub.supply(from, history);
                     self.planned = None;
                 }
             }
@@ -228,7 +228,7 @@ impl World {
     }
 
     fn plan(&mut self) -> Option<Revision> {
-        self.flag.answer();
+        self.flag.response();
         (self.planned, self.read) = (self.hub.plan(), None);
         self.asleep = self.planned.is_none();
         self.planned
@@ -237,7 +237,7 @@ impl World {
     /// Takes messages from a stream and compares them with the model.
     fn take(&mut self, stream: usize, events: usize) {
         let Client { id, flag, more, watchers } = &mut self.streams[stream];
-        flag.answer();
+        flag.response();
         let taken = self.hub.take(*id, events * 165);
         *more = taken.more;
         for delivery in taken.deliveries {
@@ -292,7 +292,7 @@ impl World {
         }
         loop {
             let mut idle = true;
-            while !self.asleep || self.flag.answer() {
+            while !self.asleep || self.flag.response() {
                 if let Some(from) = self.plan() {
                     self.hub.supply(from, self.store.read(from, 7));
                     self.hub.check();
@@ -301,7 +301,7 @@ impl World {
             }
             for stream in 0..STREAMS {
                 let client = &self.streams[stream];
-                if client.more || client.flag.answer() {
+                if client.more || client.flag.response() {
                     self.take(stream, 3);
                     idle = false;
                 }
@@ -332,12 +332,12 @@ proptest! {
         steps in prop::collection::vec(any_step(), 1..150),
         ring in 1..8usize,
         queue in 1..8usize,
-        past in 1..8usize,
+        history in 1..8usize,
     ) {
         let mut world = World::new(HubOptions {
             ring_bytes: ring * 180,
             stream_events_max: queue,
-            stream_past_bytes: past * 165,
+            stream_history_bytes: history * 165,
             streams_bytes: 0,
             stream_reports_max: 3,
         });

@@ -4,7 +4,7 @@
 //! Invariants
 //! - All items of one watcher and revision are next to each other, so that a delivery can end after them. The
 //!   items of one watcher are ascending.
-//! - `live` is the number of ring events. `past` is the number of events from history, and `past_bytes` is their size.
+//! - `live` is the number of ring events. `history` is the number of events from history, and `history_bytes` is their size.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(super) enum Item {
     /// An event in the ring.
     Live { watcher: WatcherKey, place: u64 },
     /// An event from history. `known` is the revision of the store when it was read.
-    CatchUpBatch { watcher: WatcherKey, event: Arc<Encoded>, known: Revision },
+    History { watcher: WatcherKey, event: Arc<Encoded>, known: Revision },
     /// Many deletes of one revision from history.
     Bulk { watcher: WatcherKey, part: Part, known: Revision },
     /// A progress report for one watcher.
@@ -37,7 +37,7 @@ impl Item {
     pub fn watcher(&self) -> Option<WatcherKey> {
         match self {
             Self::Live { watcher, .. }
-            | Self::CatchUpBatch { watcher, .. }
+            | Self::History { watcher, .. }
             | Self::Bulk { watcher, .. }
             | Self::Progress { watcher, .. }
             | Self::Compacted { watcher, .. } => Some(*watcher),
@@ -49,16 +49,16 @@ impl Item {
     pub fn revision(&self, ring: &Ring) -> Option<Revision> {
         match self {
             Self::Live { place, .. } => Some(ring.revision(*place)),
-            Self::CatchUpBatch { event, .. } => Some(event.event().revision()),
+            Self::History { event, .. } => Some(event.event().revision()),
             Self::Bulk { part, .. } => Some(part.revision()),
             Self::Progress { .. } | Self::StreamProgress { .. } | Self::Compacted { .. } => None,
         }
     }
 
     /// Returns the number and the size of the events, if they are from history.
-    fn past(&self) -> (usize, usize) {
+    fn history(&self) -> (usize, usize) {
         match self {
-            Self::CatchUpBatch { event, .. } => (1, event.cost()),
+            Self::History { event, .. } => (1, event.cost()),
             Self::Bulk { part, .. } => (part.len(), part.cost()),
             _ => (0, 0),
         }
@@ -70,8 +70,8 @@ impl Item {
 pub(super) struct Queue {
     items: VecDeque<Item>,
     live: usize,
-    past: usize,
-    past_bytes: usize,
+    history: usize,
+    history_bytes: usize,
     stream_reports: usize,
 }
 
@@ -85,9 +85,9 @@ impl Queue {
             Item::StreamProgress { .. } => self.stream_reports += 1,
             _ => {}
         }
-        let (events, bytes) = item.past();
-        self.past += events;
-        self.past_bytes += bytes;
+        let (events, bytes) = item.history();
+        self.history += events;
+        self.history_bytes += bytes;
         self.items.push_back(item);
     }
 
@@ -158,11 +158,11 @@ impl Queue {
 
     /// Returns the number of all queued events.
     pub fn events(&self) -> usize {
-        self.live + self.past
+        self.live + self.history
     }
 
-    pub fn past_bytes(&self) -> usize {
-        self.past_bytes
+    pub fn history_bytes(&self) -> usize {
+        self.history_bytes
     }
 
     pub fn stream_reports(&self) -> usize {
@@ -171,7 +171,7 @@ impl Queue {
 
     /// Asserts the counts, and adds up the references to the ring.
     pub fn check(&self, references: &mut BTreeMap<u64, u32>) {
-        let (mut live, mut past, mut past_bytes, mut reports) = (0, 0, 0, 0);
+        let (mut live, mut history, mut history_bytes, mut reports) = (0, 0, 0, 0);
         for item in &self.items {
             match item {
                 Item::Live { place, .. } => {
@@ -181,12 +181,12 @@ impl Queue {
                 Item::StreamProgress { .. } => reports += 1,
                 _ => {}
             }
-            let (events, bytes) = item.past();
-            past += events;
-            past_bytes += bytes;
+            let (events, bytes) = item.history();
+            history += events;
+            history_bytes += bytes;
         }
-        assert_eq!((live, past), (self.live, self.past));
-        assert_eq!((past_bytes, reports), (self.past_bytes, self.stream_reports));
+        assert_eq!((live, history), (self.live, self.history));
+        assert_eq!((history_bytes, reports), (self.history_bytes, self.stream_reports));
     }
 
     fn forget(&mut self, item: &Item) {
@@ -195,8 +195,8 @@ impl Queue {
             Item::StreamProgress { .. } => self.stream_reports -= 1,
             _ => {}
         }
-        let (events, bytes) = item.past();
-        self.past -= events;
-        self.past_bytes -= bytes;
+        let (events, bytes) = item.history();
+        self.history -= events;
+        self.history_bytes -= bytes;
     }
 }

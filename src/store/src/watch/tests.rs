@@ -133,7 +133,7 @@ impl World {
             |key: &str, cost: usize, default: usize| line.number(key, default / cost) * cost;
         let options = HubOptions {
             ring_bytes: events("ring", 180, default.ring_bytes),
-            stream_past_bytes: events("past", 165, default.stream_past_bytes),
+            stream_history_bytes: events("past", 165, default.stream_history_bytes),
             stream_events_max: line.number("queue", default.stream_events_max),
             ..default
         };
@@ -254,8 +254,8 @@ impl Interpreter for World {
             "catch_up" => {
                 for _ in 0..line.number("rounds", 1000) {
                     let Some(from) = self.hub.plan() else { break };
-                    let past = self.store.read(from, line.number("budget", 1000));
-                    self.hub.supply(from, past);
+                    let history = self.store.read(from, line.number("budget", 1000));
+                    self.hub.supply(from, history);
                     self.hub.check();
                 }
             }
@@ -430,7 +430,7 @@ fn streams_that_nobody_reads_share_one_budget() {
         let revisions = revisions.map(|at| (at, store.events(at).to_vec())).collect();
         hub.supply(from, Ok(CatchUpBatch::new(revisions, store.revision().next())));
     }
-    let queued: usize = hub.streams.values().map(|stream| stream.queue.past_bytes()).sum();
+    let queued: usize = hub.streams.values().map(|stream| stream.queue.history_bytes()).sum();
     // Each stream may exceed its share by less than one event.
     assert!((2 << 20..6 << 20).contains(&queued), "{queued} bytes are queued");
     hub.check();
@@ -458,7 +458,7 @@ fn queues_that_nobody_reads_share_the_budget_too() {
 
 /// Each of these first revisions makes a level watcher fall behind: many changes, a full queue, and a full ring.
 #[test]
-fn a_compaction_cancels_a_level_watcher_only_after_its_guard_has_expired() {
+fn a_compaction_cancels_a_synced_watcher_only_after_its_guard_has_expired() {
     let default = HubOptions::default();
     let small_queue = HubOptions { stream_events_max: 5, ..default };
     let small_ring = HubOptions { ring_bytes: 1000, ..default };
@@ -478,7 +478,7 @@ fn a_compaction_cancels_a_level_watcher_only_after_its_guard_has_expired() {
             hub.register(late, WatchSpec { start: 2, ..all }).expect("a watcher");
             (0..intervals).for_each(|_| hub.expire_guards());
             while let Some(from) = hub.plan() {
-                hub.supply(from, store.read(from, 10).map(|past| past.compacted_at(Revision(4))));
+                hub.supply(from, store.read(from, 10).map(|history| history.compacted_at(Revision(4))));
                 hub.check();
             }
             let [synced, late] = [synced, late].map(|stream| print(&hub.take(stream, usize::MAX)));

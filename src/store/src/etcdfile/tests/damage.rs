@@ -18,7 +18,7 @@ fn try_all(bytes: &[u8]) -> Result<Content, FileError> {
 }
 
 /// Adds the hash to a database, which makes it a backup.
-fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
+fn with_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
     use sha2::Digest;
     let hash = sha2::Sha256::digest(&bytes);
     bytes.extend_from_slice(&hash);
@@ -36,7 +36,7 @@ fn small() -> Vec<u8> {
 
 #[test]
 fn a_backup_with_any_flipped_bit_is_rejected_by_its_hash() {
-    let sound = sealed(small());
+    let sound = with_checksum(small());
     let check = |bytes: Vec<u8>| {
         Image::open(Box::new(Memory(bytes)), "test.db").and_then(|image| image.check_hash())
     };

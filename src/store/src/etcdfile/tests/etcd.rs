@@ -14,8 +14,8 @@ fn open(bytes: &[u8]) -> Image {
 }
 
 #[test]
-fn figures_are_those_of_etcds_tool() {
-    let figures = |bytes| status(&open(bytes)).expect("sound");
+fn status_matches_that_of_etcdutl() {
+    let status_of = |bytes| status(&open(bytes)).expect("sound");
     let expected = FileStatus {
         hash: 1_800_281_031,
         revision: 79,
@@ -23,10 +23,10 @@ fn figures_are_those_of_etcds_tool() {
         used_bytes: 57_344,
         version: String::new(),
     };
-    assert_eq!(figures(OLD), expected);
+    assert_eq!(status_of(OLD), expected);
     let version = "3.7.0".to_owned();
     let expected = FileStatus { hash: 757_688_163, used_bytes: 40_960, version, ..expected };
-    assert_eq!(figures(NEW), expected);
+    assert_eq!(status_of(NEW), expected);
 }
 
 #[test]

@@ -86,11 +86,11 @@ impl Writer {
     }
 
     /// Writes the current segment. etcd reserves space at its end.
-    pub(crate) fn save(&self, spare: usize) {
+    pub(crate) fn save(&self, padding: usize) {
         let file = self.disk.open(&self.dir.join(self.name.text()), OpenMode::Create);
         let file = file.expect("made");
         file.write_at(&self.bytes, 0).expect("written");
-        file.set_len((self.bytes.len() + spare) as u64).expect("longer");
+        file.set_len((self.bytes.len() + padding) as u64).expect("longer");
     }
 }
 

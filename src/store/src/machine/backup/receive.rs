@@ -109,8 +109,8 @@ pub(super) fn take_rows(
 ) -> Result<(Revision, Option<Revision>), RestoreError> {
     let compact = facts.compact();
     let mut newest = compact.unwrap_or_default().max(Revision(1));
-    let mut unbroken = GapCheck::above(compact.unwrap_or_default());
-    let mut adopter =
+    let mut gap_check = GapCheck::above(compact.unwrap_or_default());
+    let mut importer =
         RowImporter::new(if compacts_all { Some(Revision(i64::MAX)) } else { compact });
     // If a lease does not exist, etcd keeps the key without it.
     let known = |lease: LeaseId| if leases.contains(&lease) { lease } else { LeaseId(0) };
@@ -130,12 +130,12 @@ pub(super) fn take_rows(
             continue;
         }
         let id = RowId::new(main, sub);
-        unbroken.see(id)?;
+        gap_check.see(id)?;
         let key = RowImporter::key_of(&value).map_err(damaged)?;
         let before = loader.get(Table::Keys, key);
-        let adopted = adopter.adopt(id, tombstone, &value, before.as_deref()).map_err(damaged)?;
-        let (was, is) = (known(adopted.lease_before), known(adopted.lease));
-        for write in lease::keys::moved(&adopted.key, was, is).chain(adopted.writes) {
+        let imported = importer.import(id, tombstone, &value, before.as_deref()).map_err(damaged)?;
+        let (was, is) = (known(imported.lease_before), known(imported.lease));
+        for write in lease::keys::moved(&imported.key, was, is).chain(imported.writes) {
             loader.add(write)?;
         }
         newest = newest.max(main);

@@ -81,7 +81,7 @@ pub struct Backup {
     /// Where the next view starts.
     next: Bound<Bytes>,
     /// Finds missing revisions in the pass that verifies the rows. A restore would reject such a file.
-    unbroken: GapCheck,
+    gap_check: GapCheck,
     layout: Option<Layout>,
     hasher: Sha256,
 }
@@ -113,7 +113,7 @@ impl Backup {
             keyless_ahead: facts.keyless.is_some(),
             writer: Some(begin(Writer::measure())),
             next: Bound::Unbounded,
-            unbroken: GapCheck::above(facts.compact.unwrap_or_default()),
+            gap_check: GapCheck::above(facts.compact.unwrap_or_default()),
             layout: None,
             hasher: Sha256::new(),
         })
@@ -209,7 +209,7 @@ impl Backup {
             let row = if measures {
                 EtcdRow::measure(&key, stored)?
             } else {
-                self.unbroken.see(mvcc::row_id(&key)?)?;
+                self.gap_check.see(mvcc::row_id(&key)?)?;
                 EtcdRow::read(&key, stored)?
             };
             if let Some(keyless) = ahead.take_if(|keyless| keyless.key() < row.key()) {
@@ -229,7 +229,7 @@ impl Backup {
             return Ok(true);
         }
         if !measures {
-            self.unbroken.end(self.revision)?;
+            self.gap_check.end(self.revision)?;
         }
         self.keyless_ahead = false;
         Ok(ahead.map(each).is_some())

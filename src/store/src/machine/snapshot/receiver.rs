@@ -73,7 +73,7 @@ struct Begun {
     stage: Stage,
     /// The key of the last row in the history.
     last: Bytes,
-    unbroken: GapCheck,
+    gap_check: GapCheck,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -129,9 +129,9 @@ impl Receiver {
                 return Err(ReceiveError::OtherCluster(header.cluster_id));
             }
             let tally = Tally::begin(&header);
-            let unbroken = GapCheck::above(header.compact_revision.unwrap_or_default());
+            let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
             let (stage, last) = (Stage::Tables, Bytes::new());
-            self.begun = Some(Begun { header, tally, stage, last, unbroken });
+            self.begun = Some(Begun { header, tally, stage, last, gap_check });
             return Ok(());
         };
         match chunk {
@@ -177,7 +177,7 @@ impl Begun {
             }
             self.tally.add(&row_key, &value);
             let row = ImportedRow::read(&row_key, &value)?;
-            self.unbroken.see(row.id())?;
+            self.gap_check.see(row.id())?;
             let key = Bytes::copy_from_slice(row.key());
             let before = loader.get(Table::Keys, &key);
             let indexed = row.index(before.as_deref())?;
@@ -199,7 +199,7 @@ impl Begun {
         if got != sent {
             return Err(ReceiveError::Damaged { got, sent });
         }
-        self.unbroken.end(self.header.revision)?;
+        self.gap_check.end(self.header.revision)?;
         self.stage = Stage::Complete;
         Ok(())
     }

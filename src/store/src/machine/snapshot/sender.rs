@@ -32,7 +32,7 @@ pub struct Sender {
     /// Where the next rows begin, and the last possible key of a row of the snapshot.
     next: Bound<Bytes>,
     last: Bytes,
-    unbroken: GapCheck,
+    gap_check: GapCheck,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +77,7 @@ impl Sender {
         let last = mvcc::last_row_key(header.revision);
         let tally = Tally::begin(&header);
         let next = Bound::Unbounded;
-        let unbroken = GapCheck::above(header.compact_revision.unwrap_or_default());
+        let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
         Self {
             store,
             _hold: hold,
@@ -87,7 +87,7 @@ impl Sender {
             tables,
             next,
             last,
-            unbroken,
+            gap_check,
         }
     }
 
@@ -155,7 +155,7 @@ impl Sender {
         let mut bytes = 0;
         let most = buggify!("snapshot_reads_each_row", 1, VIEW_ROWS_MAX);
         for (key, value) in view.scan(Table::Rows, from, Bound::Included(&self.last)).take(most) {
-            self.unbroken.see(ImportedRow::read(&key, &value)?.id())?;
+            self.gap_check.see(ImportedRow::read(&key, &value)?.id())?;
             let (key, value) = (Bytes::copy_from_slice(&key), value.to_bytes());
             bytes += key.len() + value.len() + ROW_OVERHEAD;
             self.tally.add(&key, &value);
@@ -167,7 +167,7 @@ impl Sender {
         drop(view);
         match rows.last() {
             Some((key, _)) => self.next = Bound::Excluded(key.clone()),
-            None => self.unbroken.end(self.header.revision)?,
+            None => self.gap_check.end(self.header.revision)?,
         }
         Ok(rows)
     }

@@ -41,7 +41,7 @@ const KEYS: u32 = 600;
 const SEEDS_PER_STORE: u64 = 100;
 
 #[test]
-fn random_flips_cause_no_wrong_answer_and_do_not_spread() {
+fn random_flips_cause_no_wrong_result_and_do_not_spread() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let count = number("FLIPS").unwrap_or(40);
     if let Some(first) = number("FLIPS_CHILD_FROM") {
@@ -82,10 +82,10 @@ fn run(seeds: Seeds<u64>) {
 }
 
 /// The answers to all questions. `None` stands for an error or a panic.
-type Answers = Vec<Option<String>>;
+type Results = Vec<Option<String>>;
 
 /// Something that a member does. It returns no answers if it fails.
-type Trial = fn(&Sample, &mut Machine) -> Option<Answers>;
+type Trial = fn(&Sample, &mut Machine) -> Option<Results>;
 
 const TRIALS: [(&str, Trial); 5] = [
     ("reads", |_, machine| Some(ask(machine))),
@@ -100,7 +100,7 @@ struct Sample {
     file: Vec<u8>,
     pages: Vec<PageUse>,
     later: Vec<Entry>,
-    right: Vec<Answers>,
+    right: Vec<Results>,
 }
 
 impl Sample {
@@ -185,15 +185,15 @@ impl Sample {
             if machine.applied().index.next() != self.later[0].index {
                 return "one commit behind".to_owned();
             }
-            let Some(answers) = attempt(|| trial(self, &mut machine)) else {
+            let Some(results) = attempt(|| trial(self, &mut machine)) else {
                 verdict = "noticed";
                 continue;
             };
             let is_copy = !matches!(name, "reads" | "writes");
-            for (answer, right) in answers.iter().zip(right).filter(|(a, b)| a != b) {
-                if answer.is_some() || is_copy {
+            for (actual, right) in results.iter().zip(right).filter(|(a, b)| a != b) {
+                if actual.is_some() || is_copy {
                     return format!(
-                        "WRONG in {name}, seed {seed}, byte {at}: {answer:.300?} instead of {right:.300?}"
+                        "WRONG in {name}, seed {seed}, byte {at}: {actual:.300?} instead of {right:.300?}"
                     );
                 }
                 verdict = "noticed";
@@ -227,40 +227,40 @@ fn open(storage: Storage) -> Option<Machine> {
 }
 
 /// Asks each question by itself, so that one error does not hide another wrong answer.
-fn ask(machine: &Machine) -> Answers {
+fn ask(machine: &Machine) -> Results {
     let (reader, store) = (machine.reader(), machine.reader().store());
     let (revision, compact) = (store.revision(), store.compact_revision().unwrap_or_default());
     let range = |range: Range| attempt(|| Some(format!("{:?}", store.range(&range).ok()?)));
-    let mut answers =
+    let mut results =
         vec![Some(format!("{revision} {compact} {:?} {:?}", reader.auth(), reader.leases()))];
-    answers.extend((0..=KEYS).map(|n| range(Range::newest(KeyRange::One(key(n))))));
+    results.extend((0..=KEYS).map(|n| range(Range::newest(KeyRange::One(key(n))))));
     for n in (0..KEYS).step_by(5) {
         let some = || Range::newest(KeyRange::from_wire(key(n), key(n + 7)));
-        answers.push(range(some()));
-        answers.push(range(Range {
+        results.push(range(some()));
+        results.push(range(Range {
             limit: 2,
             sort: (SortOrder::Descend, SortTarget::Key),
             ..some()
         }));
-        answers.push(range(Range { count_only: true, ..some() }));
-        answers.push(range(Range { revision: compact.0 + 1, ..some() }));
+        results.push(range(Range { count_only: true, ..some() }));
+        results.push(range(Range { revision: compact.0 + 1, ..some() }));
     }
-    answers.extend(
+    results.extend(
         (1..=8).map(|id| attempt(|| Some(format!("{:?}", reader.lease_keys(LeaseId(id)))))),
     );
     let all = Budget { revisions: usize::MAX, bytes: usize::MAX };
-    answers.push(attempt(|| Some(format!("{:?}", store.history(compact.next(), all).ok()?))));
-    answers.push(attempt(|| Some(format!("{:?}", store.hash_kv(0).ok()?))));
-    answers
+    results.push(attempt(|| Some(format!("{:?}", store.history(compact.next(), all).ok()?))));
+    results.push(attempt(|| Some(format!("{:?}", store.hash_kv(0).ok()?))));
+    results
 }
 
-fn snapshot(machine: &Machine) -> Option<Answers> {
+fn snapshot(machine: &Machine) -> Option<Results> {
     let dir = TempDir::new().unwrap();
     let storage = receive(dir.path(), chunks(&mut Sender::new(machine))).ok()?;
     Some(open(storage).map_or(vec![None], |copy| ask(&copy)))
 }
 
-fn backup(machine: &Machine) -> Option<Answers> {
+fn backup(machine: &Machine) -> Option<Results> {
     let (mut backup, mut file) = (Backup::new(&machine.reader()).ok()?, Vec::new());
     let hash = loop {
         match backup.step().ok()? {
@@ -274,7 +274,7 @@ fn backup(machine: &Machine) -> Option<Answers> {
     Some(attempt(|| Some(ask(&made_of(&file, 0).0))).unwrap_or(vec![None]))
 }
 
-fn defragment(machine: &Machine) -> Option<Answers> {
+fn defragment(machine: &Machine) -> Option<Results> {
     let (storage, dir) = (machine.storage(), TempDir::new().unwrap());
     storage.begin_copy(dir.path(), options()).ok()?;
     while storage.copy_piece(10_000).ok()? == Copied::Piece {}
@@ -282,19 +282,19 @@ fn defragment(machine: &Machine) -> Option<Answers> {
     Some(ask(machine))
 }
 
-fn go_on(machine: &mut Machine, entries: &[Entry]) -> Option<Answers> {
-    let mut answers = Vec::new();
+fn go_on(machine: &mut Machine, entries: &[Entry]) -> Option<Results> {
+    let mut results = Vec::new();
     for entry in entries {
         let outcome =
             attempt(|| Some(format!("{:?}", told(&[machine.apply(std::slice::from_ref(entry))]))));
         let has_stopped = outcome.as_ref().is_none_or(|outcome| outcome.contains("Damaged"));
-        answers.push(outcome.filter(|_| !has_stopped));
+        results.push(outcome.filter(|_| !has_stopped));
         if has_stopped {
-            return Some(answers);
+            return Some(results);
         }
     }
-    answers.extend(attempt(|| settle(machine)).map_or(vec![None], |()| ask(machine)));
-    Some(answers)
+    results.extend(attempt(|| settle(machine)).map_or(vec![None], |()| ask(machine)));
+    Some(results)
 }
 
 /// Writes everything to LMDB, and removes the compacted rows.

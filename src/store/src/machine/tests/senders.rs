@@ -46,7 +46,7 @@ fn privileged() -> [Op; 3] {
 }
 
 #[test]
-fn a_client_needs_its_rights_when_its_entry_is_applied() {
+fn a_client_needs_its_permissions_when_its_entry_is_applied() {
     let world = &mut World::new();
     let [root, deleted, replaced, changed, demoted] =
         ["root", "deleted", "replaced", "changed", "demoted"].map(|it| add_admin(world, it, "old"));

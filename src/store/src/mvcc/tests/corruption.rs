@@ -47,7 +47,7 @@ fn everything() -> Range {
 }
 
 #[test]
-fn a_rotten_row_is_rejected_by_every_read_and_told_once() {
+fn a_corrupt_row_is_rejected_by_every_read_and_reported_once() {
     let member = harmed(Table::Rows, 1, flip);
     let store = member.store();
     assert!(store.range(&Range::newest(KeyRange::One(bytes("a")))).is_ok());
@@ -164,7 +164,7 @@ fn a_store_without_its_newest_row_does_not_open() {
 }
 
 #[test]
-fn a_rotten_index_entry_is_noticed() {
+fn a_corrupt_index_entry_is_noticed() {
     let member = harmed(Table::Keys, 0, flip);
     assert_eq!(member.store().get(b"a"), Err(Rejection::Damaged));
     assert!(matches!(member.store().damage(), Some(Corruption::Key(key)) if key[..] == *b"a"));
@@ -180,7 +180,7 @@ fn applying_over_damage_ends_the_member() {
 }
 
 #[test]
-fn a_store_with_rotten_facts_does_not_open() {
+fn a_store_with_corrupt_facts_does_not_open() {
     for table in [Table::Counts, Table::Meta] {
         // The first rows of `Meta` belong to the storage.
         let nth = if table == Table::Meta { 2 } else { 0 };

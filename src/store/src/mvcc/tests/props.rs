@@ -362,7 +362,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases()))]
 
     #[test]
-    fn the_store_answers_like_the_model(steps in vec(step(), 1..160)) {
+    fn the_store_behaves_like_the_model(steps in vec(step(), 1..160)) {
         run(steps);
     }
 }

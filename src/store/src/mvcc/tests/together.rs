@@ -97,7 +97,7 @@ fn everything() -> Range {
 }
 
 #[test]
-fn readers_see_one_revision_while_it_is_written_compacted_and_scrubbed() {
+fn readers_see_one_revision_during_writes_and_compactions() {
     let mut member = Member::new();
     for number in 0..KEYS {
         let key = bytes(&format!("k{number:05}"));

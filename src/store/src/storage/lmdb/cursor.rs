@@ -8,7 +8,7 @@ use heed::{RoRange, RoRevRange, RoTxn};
 use super::{Db, Entry, Lmdb, Map, Order, PLAIN_KEY_MAX, has_checksum, layers};
 use crate::storage::checksum::strip_checksum;
 use crate::storage::error::StorageError;
-use crate::storage::long_key_list::Bucket;
+use crate::storage::long_key_list::LongKeyList;
 use crate::storage::long_keys::{Node, Place, ROW_KEY_MAX};
 use crate::storage::neighbours::Tree;
 use crate::storage::schema::Table;
@@ -23,7 +23,7 @@ pub(in crate::storage) struct Cursor<'t> {
     layers_db: Option<Db>,
     map: Map,
     /// The current list, and its entries that the scan has not returned yet.
-    open: Option<(Bucket<'t>, std::ops::Range<usize>)>,
+    open: Option<(LongKeyList<'t>, std::ops::Range<usize>)>,
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,
     order: Order,

@@ -117,10 +117,10 @@ fn a_row_under_another_key_or_in_another_table_is_rejected() {
         let [_, up, down] = reads(&other_key, table, &key);
         assert!(is_corruption(&up) && is_corruption(&down), "{table:?}: {up:?}, {down:?}");
     }
-    let sealed = checksum::seal(Table::Members, b"k", b"v", &mut Vec::new()).to_vec();
-    assert!(checksum::strip_checksum(Table::Members, b"k", &sealed).is_ok());
-    assert!(checksum::strip_checksum(Table::Alarms, b"k", &sealed).is_err());
-    assert!(checksum::strip_checksum(Table::Members, b"", &sealed[..3]).is_err());
+    let checksummed = checksum::add_checksum(Table::Members, b"k", b"v", &mut Vec::new()).to_vec();
+    assert!(checksum::strip_checksum(Table::Members, b"k", &checksummed).is_ok());
+    assert!(checksum::strip_checksum(Table::Alarms, b"k", &checksummed).is_err());
+    assert!(checksum::strip_checksum(Table::Members, b"", &checksummed[..3]).is_err());
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn a_long_key_that_is_gone_is_missed_by_a_walk_over_the_table() {
 }
 
 #[test]
-fn a_start_rejects_rot_in_any_of_its_own_facts() {
+fn a_start_rejects_corruption_in_any_of_its_own_facts() {
     let file = stored(key_of);
     let applied = flush::encode_positions(at(1), LogPosition::default());
     let format = [schema::FORMAT_MAGIC, &schema::FORMAT_VERSION.to_be_bytes()].concat();

@@ -357,7 +357,7 @@ fn a_gap_between_entries_is_rejected() {
 }
 
 #[test]
-fn a_spare_takes_no_room_that_is_needed() {
+fn preallocation_takes_no_space_that_is_needed() {
     let names = |disk: &MemDisk| disk.list(dir()).expect("listed");
     let disk = MemDisk::default();
     let mut s = Session::create(&disk, OPTIONS).expect("created");
