@@ -82,19 +82,19 @@ pub struct Restored {
     /// The last index that the machine has durably applied. Later entries are applied again.
     pub applied: Index,
     /// A random number. NB: It must differ at each start of the node, because the ids of forwarded reads begin
-    /// with it. Otherwise, a late answer to a question from before the restart could match a new question.
+    /// with it. Otherwise, a late response to a request from before the restart could match a new request.
     pub seed: u64,
 }
 
 /// The position at which a new cluster's log begins.
 ///
-/// No entry contains the configuration of the founders. The log therefore begins after index 1, as if it
+/// No entry contains the configuration of the initial members. The log therefore begins after index 1, as if it
 /// followed a snapshot. So every member that joins later with an empty log first receives a snapshot, which
 /// contains the configuration.
 const BOOTSTRAP: LogPosition = LogPosition::new(Index(1), Term(1));
 
 impl Restored {
-    /// Makes the state of one founder of a new cluster. All founders must get the same members.
+    /// Makes the state of one initial member of a new cluster. All initial members must get the same members.
     pub fn bootstrap(voters: impl IntoIterator<Item = NodeId>, seed: u64) -> Self {
         Self {
             hard_state: HardState { term: BOOTSTRAP.term, vote: None, commit: BOOTSTRAP.index },

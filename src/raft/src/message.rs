@@ -24,7 +24,7 @@ pub struct Envelope {
 /// The kinds of message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// Asks whether the receiver would vote for the sender in `next_term`. Neither the question nor the answer
+    /// Asks whether the receiver would vote for the sender in `next_term`. Neither the request nor the response
     /// is binding, and no term changes (Ongaro 2014, §9.6).
     PreVote {
         /// The term in which the sender would campaign. It is one more than the sender's own term.
@@ -36,9 +36,9 @@ pub enum Message {
         /// without which the receiver cannot campaign.
         commit: LogPosition,
     },
-    /// The answer to [`Message::PreVote`].
+    /// The response to [`Message::PreVote`].
     PreVoteResponse {
-        /// The term from the question, so that an answer to an older question is not counted.
+        /// The term from the request, so that a response to an older request is not counted.
         next_term: Term,
         /// Whether the sender would vote for the receiver.
         granted: bool,
@@ -57,7 +57,7 @@ pub enum Message {
         /// leader recently.
         transfer: bool,
     },
-    /// The answer to [`Message::Vote`]. A granted vote is sent only after it is durable.
+    /// The response to [`Message::Vote`]. A granted vote is sent only after it is durable.
     VoteResponse {
         /// Whether the vote was given.
         granted: bool,
@@ -72,7 +72,7 @@ pub enum Message {
         /// The leader's commit index.
         commit: Index,
     },
-    /// The answer to [`Message::Append`] and [`Message::InstallSnapshot`].
+    /// The response to [`Message::Append`] and [`Message::InstallSnapshot`].
     AppendResponse(AppendResponse),
     /// Tells the receiver that the sender is still the leader. The clock triggers it, and it does not wait for
     /// the disk.
@@ -82,9 +82,9 @@ pub enum Message {
         /// The latest read round that the leader has begun.
         round: u64,
     },
-    /// The answer to [`Message::Heartbeat`].
+    /// The response to [`Message::Heartbeat`].
     HeartbeatResponse {
-        /// The round from the heartbeat. The answer confirms this round and all earlier ones.
+        /// The round from the heartbeat. The response confirms this round and all earlier ones.
         round: u64,
     },
     /// A snapshot has arrived completely at the receiver, and the receiver's *driver* has checked it. See
@@ -111,9 +111,9 @@ pub enum Message {
         /// Identifies the question. An id is never used twice, not even after a restart.
         forward: u64,
     },
-    /// The answer to [`Message::ReadIndex`].
+    /// The response to [`Message::ReadIndex`].
     ReadIndexResponse {
-        /// The id from the question.
+        /// The id from the request.
         forward: u64,
         /// The index that the reader must have applied. `None` if the receiver of the question could not
         /// confirm that it is the leader.
@@ -121,12 +121,12 @@ pub enum Message {
     },
     /// The leader asks the receiver to campaign immediately.
     TimeoutNow,
-    /// Answers a message from an older term. It only tells an outdated leader or candidate that a newer term
+    /// Responds to a message from an older term. It only tells an outdated leader or candidate that a newer term
     /// exists.
     NewerTerm,
 }
 
-/// A follower's answer to an append.
+/// A follower's response to an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendResponse {
     /// The follower's log is equal to the leader's up to `matched`, and this part is durable.

@@ -253,7 +253,7 @@ impl Node {
                 }
                 match &message {
                     // A pre-vote does not change the term. This applies to the question and to a granted
-                    // answer.
+                    // response.
                     Message::PreVote { .. } | Message::PreVoteResponse { granted: true, .. } => {}
                     _ => self.become_follower(term, None),
                 }
@@ -261,7 +261,7 @@ impl Node {
             Ordering::Less => match &message {
                 Message::PreVote { .. } | Message::PreVoteResponse { .. } => {}
                 // This node campaigned alone during a partition, so its term is newer. It ignores the leader,
-                // and the other nodes reject its pre-votes. With this answer, the leader learns that it needs a
+                // and the other nodes reject its pre-votes. With this response, the leader learns that it needs a
                 // newer term to get this node back.
                 Message::Append { .. }
                 | Message::Heartbeat { .. }

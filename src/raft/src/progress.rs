@@ -8,19 +8,19 @@
 //! ```
 //!
 //! - *Probe*: the leader does not know up to where the logs agree. It sends one append at a time. The next one
-//!   follows after an answer to the append or to a heartbeat, so a lost append costs one heartbeat interval and
+//!   follows after a response to the append or to a heartbeat, so a lost append costs one heartbeat interval and
 //!   causes no flood.
 //! - *Replicate*: appends are pipelined. `next` is ahead of `matched` by the appends in the window. The window
 //!   is limited in number and in bytes, so a slow peer costs bounded memory. After each return from *Probe* the
-//!   window begins with one append and grows with each answer, like the slow start of a TCP sender (RFC 5681,
+//!   window begins with one append and grows with each response, like the slow start of a TCP sender (RFC 5681,
 //!   §3.1).
 //! - *Snapshot*: the peer needs entries that the log does not have any more. The leader sends only heartbeats
 //!   until the driver reports the end of the transfer.
 //!
-//! Answers have to open the window for the following reason. If the network reorders messages, the peer rejects
+//! Responses have to open the window for the following reason. If the network reorders messages, the peer rejects
 //! each append that arrives before its predecessor. These rejections may arrive after the leader has found out
 //! that the logs agree again. If each rejection made the leader send the whole window again, a larger window
-//! would cause more rejections, and these would cause more appends. So only an answer with new information opens
+//! would cause more rejections, and these would cause more appends. So only a response with new information opens
 //! the window, and a rejection closes it. The amount of data that the leader sends is then limited by the amount
 //! that arrives for the first time.
 //!
@@ -54,18 +54,18 @@ pub(crate) struct Progress {
     window: Window,
     /// Whether the leader has heard from the peer since the last quorum check.
     pub(crate) active: bool,
-    /// The latest read round that the peer has answered.
+    /// The latest read round that the peer has acknowledged.
     pub(crate) round: u64,
     /// The highest commit index that was sent to the peer.
     pub(crate) commit_sent: Index,
-    /// Whether a heartbeat of the clock is unanswered.
+    /// Whether a heartbeat of the clock still awaits its response.
     pub(crate) asked: bool,
     /// Whether to send an append even if there is no new entry.
     pub(crate) poke: bool,
 }
 
 impl Progress {
-    /// Creates the state for a peer that has not answered yet. `next` is the leader's guess.
+    /// Creates the state for a peer that has not responded yet. `next` is the leader's guess.
     pub(crate) fn new(next: Index) -> Self {
         Self {
             matched: Index(0),
@@ -131,8 +131,8 @@ impl Progress {
         }
     }
 
-    /// Handles an answer that the peer has everything up to `matched`. `base` is the base of the leader's log.
-    /// Tells whether the answer has new information.
+    /// Handles a response that says the peer has everything up to `matched`. `base` is the base of the leader's log.
+    /// Tells whether the response has new information.
     pub(crate) fn on_accept(&mut self, matched: Index, base: Index) -> bool {
         let news = matched > self.matched;
         self.matched = self.matched.max(matched);
@@ -142,7 +142,7 @@ impl Progress {
         }
         match self.state {
             PeerState::Probe { .. } => self.become_replicate(),
-            // A late answer does not end this state, unless it shows that the peer needs no snapshot.
+            // A late response does not end this state, unless it shows that the peer needs no snapshot.
             PeerState::Snapshot if self.matched >= base => self.become_replicate(),
             PeerState::Replicate | PeerState::Snapshot => {
                 self.next = self.next.max(self.matched.next());
@@ -151,11 +151,11 @@ impl Progress {
         news
     }
 
-    /// Handles an answer that the append after `prev` did not fit. `hint` is the last index at which the logs
-    /// may agree. Tells whether the answer has new information.
+    /// Handles a response that says the append after `prev` did not fit. `hint` is the last index at which the logs
+    /// may agree. Tells whether the response has new information.
     pub(crate) fn on_reject(&mut self, prev: Index, hint: Index) -> bool {
         match self.state {
-            // The answer is older than the last match.
+            // The response is older than the last match.
             PeerState::Probe { .. } | PeerState::Replicate if prev <= self.matched => false,
             PeerState::Replicate => {
                 self.become_probe(self.matched.next());
@@ -171,7 +171,7 @@ impl Progress {
         }
     }
 
-    /// Handles an answer to a heartbeat. The peer is alive, so an unanswered append may be lost.
+    /// Handles a response to a heartbeat. The peer is alive, so an unacknowledged append may be lost.
     pub(crate) fn on_heartbeat(&mut self) {
         match &mut self.state {
             PeerState::Probe { waiting } => *waiting = false,
@@ -200,7 +200,7 @@ impl Progress {
         }
         let held = if ok { at.max(self.matched) } else { self.matched };
         self.become_probe(held.next());
-        // The peer sends an answer when it has installed the snapshot. If not, the answer to a heartbeat causes
+        // The peer sends a response when it has installed the snapshot. If not, the response to a heartbeat causes
         // a retry.
         self.state = PeerState::Probe { waiting: true };
     }
@@ -235,12 +235,12 @@ impl Progress {
     }
 }
 
-/// The appends that are not answered yet, oldest first. Each has its last index and its size.
+/// The appends that are in flight, oldest first. Each has its last index and its size.
 #[derive(Clone, Debug)]
 struct Window {
     sent: VecDeque<(Index, u64)>,
     bytes: u64,
-    /// How many appends may be unanswered at the same time. The number grows with each answer after the last
+    /// How many appends may be in flight at the same time. The number grows with each response after the last
     /// *Probe*.
     earned: usize,
 }

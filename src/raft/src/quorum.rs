@@ -49,7 +49,7 @@ pub enum Tally {
     Pending,
 }
 
-/// Counts a vote. `of` returns the answer of each voter, or `None` if there is no answer yet. Other answers do
+/// Counts a vote. `of` returns the vote of each voter, or `None` if it has not voted yet. Other votes do
 /// not count.
 ///
 /// In a configuration without voters, nobody can win.
@@ -120,7 +120,7 @@ mod tests {
         fn a_vote_is_won_or_lost_exactly_when_no_further_response_can_change_it(
             (conf, numbers) in conf_and_numbers()
         ) {
-            // 0 and 1 answer no, 2 and 3 yes, the rest nothing yet.
+            // 0 and 1 vote no, 2 and 3 yes, the rest nothing yet.
             let response = |id: NodeId| match numbers[&id] { 0 | 1 => Some(false), 2 | 3 => Some(true), _ => None };
             let if_rest = |rest: bool| {
                 let yes = |id: &NodeId| response(*id).unwrap_or(rest);

@@ -1,13 +1,13 @@
 //! Reads that write nothing to the log (Ongaro 2014, §6.4). A leader that has committed an entry of its term
 //! knows the commit index. If a quorum still follows this leader *after* the read began, no other leader has
-//! committed anything. A machine that has applied the commit index may then answer the read.
+//! committed anything. A machine that has applied the commit index may then serve the read.
 //!
 //! All reads that wait when the driver asks for work share one *round*. Heartbeats contain the number of the
-//! round, and their answers return it. An answer to a round also confirms every earlier round.
+//! round, and their responses return it. A response to a round also confirms every earlier round.
 //!
-//! - The number of a round is used only once between two starts of the node, and answers from other terms are
-//!   dropped earlier. So an answer never confirms a round that began after it.
-//! - A follower numbers its questions to the leader, beginning with a random number. So a late answer never
+//! - The number of a round is used only once between two starts of the node, and responses from other terms are
+//!   dropped earlier. So a response never confirms a round that began after it.
+//! - A follower numbers its requests to the leader, beginning with a random number. So a late response never
 //!   matches a question from after a restart or to another leader.
 //! - Waiting rounds are ordered by number, and their indexes never decrease.
 
@@ -44,7 +44,7 @@ struct Forward {
     age_ticks: u32,
 }
 
-/// The reads that a node has not answered yet, as leader or as follower.
+/// The reads that a node has not completed yet, as leader or as follower.
 #[derive(Clone, Debug)]
 pub(crate) struct Reads {
     /// As leader: reads that arrived after the last round began.
@@ -91,7 +91,7 @@ impl Reads {
         Some(self.round)
     }
 
-    /// Leader: takes the reads of all rounds that a quorum has answered.
+    /// Leader: takes the reads of all rounds that a quorum has confirmed.
     pub(crate) fn confirmed(&mut self, upto: u64) -> Vec<(Index, Asker)> {
         let mut responses = Vec::new();
         while self.rounds.front().is_some_and(|round| round.number <= upto) {
@@ -101,7 +101,7 @@ impl Reads {
         responses
     }
 
-    /// Leader: tells whether a round waits for answers.
+    /// Leader: tells whether a round waits for responses.
     pub(crate) fn has_rounds(&self) -> bool {
         !self.rounds.is_empty()
     }
@@ -123,12 +123,12 @@ impl Reads {
         Some(forward)
     }
 
-    /// Follower: takes the reads whose question was answered.
+    /// Follower: takes the reads whose request got a response.
     pub(crate) fn responded(&mut self, forward: u64) -> Vec<ReadId> {
         self.asked.remove(&forward).map_or_else(Vec::new, |forward| forward.reads)
     }
 
-    /// Follower: counts a tick and takes the reads whose question was not answered within `limit` ticks.
+    /// Follower: counts a tick and takes the reads whose request got no response within `limit` ticks.
     pub(crate) fn tick(&mut self, limit: u32) -> Vec<ReadId> {
         let mut expired = Vec::new();
         self.asked.retain(|_, forward| {

@@ -10,7 +10,7 @@ use super::message::{Envelope, Message};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ready {
     /// The leader or the role of this node has changed. This field comes first, because the driver may have to
-    /// fail waiting requests before it answers others.
+    /// fail waiting requests before it responds to others.
     pub soft_state: Option<SoftState>,
     /// Messages that do not depend on unwritten data. They include a leader's appends, so the leader's disk and
     /// the disks of its peers work at the same time.
@@ -35,7 +35,7 @@ pub struct Ready {
     /// Entries to apply. They are on a quorum and durable on this node. There may be more of them in the next
     /// `Ready`.
     pub committed: Vec<Entry>,
-    /// Reads that may be answered when their index is applied.
+    /// Reads that may be served when their index is applied.
     pub reads: Vec<ReadState>,
     /// Reads that have failed. The client may try again.
     pub failed_reads: Vec<FailedRead>,
@@ -76,7 +76,7 @@ pub enum Role {
 pub struct ReadState {
     /// The read.
     pub id: ReadId,
-    /// The read may be answered from a machine that has applied this index.
+    /// The read may be served from a machine that has applied this index.
     pub index: Index,
 }
 
@@ -98,7 +98,7 @@ pub enum ReadFailure {
     /// The leader changed while the read waited.
     #[error("the leader changed")]
     LeaderChanged,
-    /// The leader did not answer within an election timeout.
+    /// The leader did not respond within an election timeout.
     #[error("the leader did not answer")]
     Timeout,
 }
@@ -185,7 +185,7 @@ pub enum Violation {
         from: NodeId,
     },
     /// This node has acknowledged entries that it does not have, because its disk reported a write as done and
-    /// then lost it. The text is etcd's, and an etcd member stops in this case too.
+    /// then lost it. The message is etcd's, and an etcd member stops in this case too.
     #[error(
         "tocommit({}) is out of range [lastIndex({})]. Was the raft log corrupted, truncated, or lost?",
         acknowledged.0, last.0

@@ -2,7 +2,7 @@
 //!
 //! | command | does |
 //! |---|---|
-//! | `cluster 3 election=10 inflight=4 …` | starts the founders n1 to n3 |
+//! | `cluster 3 election=10 inflight=4 …` | starts the initial members n1 to n3 |
 //! | `joiner 4` | starts a node with an empty log |
 //! | `campaign 1`, `tick 1 5` | lets time pass at n1: until it campaigns, or the given number of ticks |
 //! | `deliver 1>2 Append` | delivers waiting messages in order; both filters are optional |
@@ -85,7 +85,7 @@ impl Stage {
         let get = |name: &str| self.config.get(name).copied();
         config.election_ticks = get("election").map_or(10, |n| u32::try_from(n).unwrap());
         config.pre_vote = get("prevote") != Some(0);
-        config.initial_election_tick_advance = get("hasty") == Some(1);
+        config.initial_election_tick_advance = get("tick_advance") == Some(1);
         config.append_bytes_max = get("append").unwrap_or(config.append_bytes_max);
         config.inflight_max = get("inflight").map_or(256, |n| usize::try_from(n).unwrap());
         config.uncommitted_bytes_max = get("uncommitted").unwrap_or(config.uncommitted_bytes_max);
@@ -138,11 +138,11 @@ impl Stage {
     fn drive(&mut self, id: NodeId) {
         self.node(id).check();
         while let Some(ready) = self.node(id).take_ready() {
-            self.honour(id, ready);
+            self.handle_ready(id, ready);
         }
     }
 
-    fn honour(&mut self, id: NodeId, mut ready: Ready) {
+    fn handle_ready(&mut self, id: NodeId, mut ready: Ready) {
         if let Some(soft) = ready.soft_state {
             let leader = soft.leader.map_or("nobody".to_owned(), |leader| leader.to_string());
             self.say(format!("{id} {:?} in {}, {leader} leads", soft.role, soft.term));
@@ -163,7 +163,7 @@ impl Stage {
             self.say(format!("{id} gives up read #{}: {}", read.id.0, read.reason));
         }
         for rejected in &ready.rejected {
-            self.say(format!("{id} refused: {}", rejected.reason));
+            self.say(format!("{id} rejected: {}", rejected.reason));
         }
         for request in &ready.snapshots_to_send {
             let SnapshotRequest { to, at_least, .. } = request;
@@ -384,7 +384,7 @@ impl Interpreter for Stage {
                 let ready = queue.iter().find(|ready| is(ready)).expect("a held ticket").clone();
                 self.step(id(node), Input::Persisted(ready.ticket.expect("it has one")));
             }
-            ("refuse", [node]) => self.host(id(node)).rejects = true,
+            ("reject", [node]) => self.host(id(node)).rejects = true,
             ("lag", [node]) => self.host(id(node)).lags = true,
             ("apply", [node]) => {
                 self.host(id(node)).lags = false;

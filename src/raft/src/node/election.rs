@@ -14,7 +14,7 @@
 //! A broken connection to the leader ends the shield at once and starts a pre-vote early, without waiting for a
 //! timeout. The voters begin in the order of their ids, so that they rarely split the vote.
 //!
-//! A node answers every request for its vote, even if it is not a voter in its own configuration. It may not
+//! A node responds to every request for its vote, even if it is not a voter in its own configuration. It may not
 //! have applied its promotion yet, and the candidate may need this vote.
 //!
 //! Vote requests and rejections contain a position that is committed. Otherwise, two nodes could block each other
@@ -325,7 +325,7 @@ impl Node {
             }
             self.say(from, Message::VoteResponse { granted: false });
             if !self.config.pre_vote {
-                // NB: A rejection must include a committed position, as the answer to a pre-vote does. The
+                // NB: A rejection must include a committed position, as the response to a pre-vote does. The
                 // candidate may be in an old configuration, because it does not know that a change is
                 // committed. If it needs this vote, it would ask for ever (script `rejected_vote_tells_commit`).
                 self.respond_to_pre_vote(from, self.term, false);

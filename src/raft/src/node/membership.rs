@@ -90,7 +90,7 @@ impl Node {
         for id in members {
             self.peers.entry(id).or_insert_with(|| {
                 let mut peer = Progress::new(next);
-                // The new peer had no time to answer. Without this, it would count against the leader in the
+                // The new peer had no time to respond. Without this, it would count against the leader in the
                 // next quorum check.
                 peer.active = true;
                 peer

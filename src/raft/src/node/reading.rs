@@ -1,5 +1,5 @@
 //! Read rounds, and questions to the leader. `reads.rs` stores them. This file decides when a round begins and
-//! which answers confirm it.
+//! which responses confirm it.
 
 use mainstay_types::{Index, NodeId};
 
@@ -44,7 +44,7 @@ impl Node {
         }
     }
 
-    /// Answers the rounds that a quorum has confirmed.
+    /// Completes the rounds that a quorum has confirmed.
     pub(super) fn confirm_reads(&mut self) {
         if self.role != Role::Leader || !self.reads.has_rounds() {
             return;

@@ -22,7 +22,7 @@
 //!
 //! - Step the envelope *after* the content is staged. If the next `Ready` has no `install`, the snapshot is
 //!   outdated, or the node is installing another one. Delete the staged content then. [`Node::wants_snapshot`]
-//!   can give the same answer before the transfer, but only the result after the transfer is binding.
+//!   can give the same response before the transfer, but only the result after the transfer is binding.
 //! - `install` is ordered with the hand-overs to the disk, after all earlier ones and before all later ones.
 //!   First replace the state of the machine durably. Then replace the log by an empty one that begins after the
 //!   snapshot's position. Then step `SnapshotInstalled`.
@@ -31,7 +31,7 @@
 //!   snapshot and were never committed.
 //! - Nothing is appended or delivered during an installation, and there is only one installation at a time.
 //! - A driver may also replace the state of the machine while the log stays, with `StateReplaced`. It needs this if
-//!   its own state does not count (`server/imported.rs`). The node acknowledges appends during the transfer, and it
+//!   its own state does not count (`driver/imported.rs`). The node acknowledges appends during the transfer, and it
 //!   keeps every entry that it has acknowledged.
 //! - Always step `SnapshotSent`, even if the stream broke. Until then, the peer gets only heartbeats.
 

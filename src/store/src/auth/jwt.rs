@@ -1,7 +1,7 @@
 //! Signed tokens (RFC 7519). They have the form `header.claims.signature`, and each part is in base64.
 //!
-//! A signed token contains its user and the auth revision at which the user signed in. Members with the same keys
-//! accept each other's tokens, so a sign-in needs no log entry.
+//! A signed token contains its user and the auth revision at which the user authenticated. Members with the same keys
+//! accept each other's tokens, so an authentication needs no log entry.
 //!
 //! The TLS provider signs and verifies. So all kinds of keys that certificates can have work here, too. Only ECDSA
 //! signatures need a conversion. TLS encodes them in ASN.1, but a token contains two numbers of fixed length.
@@ -42,7 +42,7 @@ pub enum JwtError {
     /// The public key does not belong to the private key.
     #[error("auth: public and private keys don't match")]
     KeyMismatch,
-    /// A user signs in, but this member only has a public key.
+    /// A user authenticates, but this member only has a public key.
     #[error("auth: token signing attempted with verify-only key")]
     VerifyOnly,
 }
@@ -137,7 +137,7 @@ impl Jwt {
         };
         let jwt = Self { name, method, ttl, provider, key };
         // A damaged private key can be read although it cannot sign. The operator must learn this at the start, and not from
-        // users who cannot sign in.
+        // users who cannot authenticate.
         match jwt.signature(b"") {
             Ok(signature) if jwt.is_signature(b"", &signature) => Ok(jwt),
             Err(JwtError::VerifyOnly) => Ok(jwt),

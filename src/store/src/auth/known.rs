@@ -20,7 +20,7 @@ pub struct Known {
 }
 
 impl Auth {
-    /// Checks that the user may read a range, and keeps the user for later checks. Returns `None` if no user has signed in,
+    /// Checks that the user may read a range, and keeps the user for later checks. Returns `None` if no user has authenticated,
     /// because authentication is off.
     ///
     /// # Errors

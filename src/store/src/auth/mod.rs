@@ -1,6 +1,6 @@
 //! Authentication and permissions.
 //!
-//! A *user* signs in with a password or with a certificate. A *role* has permissions on keys and on ranges of
+//! A *user* authenticates with a password or with a certificate. A *role* has permissions on keys and on ranges of
 //! keys, and users have roles. The role `root` permits everything. While authentication is off, nothing is
 //! checked.
 //!
@@ -10,7 +10,7 @@
 //! memory.
 //!
 //! ```text
-//!   sign-in ──bcrypt──→ entry ──→ Auth ──Change──→ Tokens ←── token of a request
+//!   password ─bcrypt──→ entry ──→ Auth ──Change──→ Tokens ←── token of a request
 //!                                  ↑                  │
 //!   request, entry ──permits?──────┘←─── Identity ←───┘
 //! ```
@@ -21,7 +21,7 @@
 //!   when it reads. A write is checked again when its entry is applied.
 //! - **An identity is valid for one auth revision.** An [`Identity`] contains the auth revision at which the user
 //!   was recognised. After a later change of the table, the identity gives no access to keys, and the member
-//!   determines the user again. It cannot do this for a signed token, so the client signs in again.
+//!   determines the user again. It cannot do this for a signed token, so the client authenticates again.
 //! - **A token ends with the password.** After a new password, the deletion of its user, or a time without authentication, a
 //!   token permits nothing ([`Epoch`]). A request that is under way has a [`Principal`], which ends with the password too.
 //! - **A missing user never stands for a member.** The entries of clients and those of members have different marks.
@@ -30,7 +30,7 @@
 //!   renewed any more.
 //! - A range is permitted if the user's roles permit each of its keys. Several permissions together may cover the
 //!   range.
-//! - The computed rights of a user always follow from the users and roles, also after a snapshot.
+//! - The computed permissions of a user always follow from the users and roles, also after a snapshot.
 //! - Each change increases the auth revision by one, and a rejected command changes nothing.
 //! - The stored rows have the same content as in etcd's database, in the buckets `auth`, `authUsers` and
 //!   `authRoles`.
@@ -54,12 +54,12 @@ pub use permits::LeaseKeys;
 pub use table::{Auth, Change};
 pub use tokens::{Epoch, TOKEN_LETTERS, Tokens, token_index};
 
-/// The sender of a request, as the serving member recognised it. The default means that no user has signed in.
+/// The sender of a request, as the serving member recognised it. The default means that no user has authenticated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// The user's name. It is empty if no user has signed in.
+    /// The user's name. It is empty if no user has authenticated.
     pub user: String,
-    /// The auth revision at which the user was recognised. It is 0 if no user has signed in.
+    /// The auth revision at which the user was recognised. It is 0 if no user has authenticated.
     pub revision: u64,
 }
 

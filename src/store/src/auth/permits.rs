@@ -52,7 +52,7 @@ impl Auth {
         if is_current { Ok(()) } else { Err(Rejection::AuthOldRevision) }
     }
 
-    /// Checks that any user has signed in.
+    /// Checks that any user has authenticated.
     ///
     /// # Errors
     /// [`Rejection::UserEmpty`].
@@ -223,7 +223,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Checks that a user has signed in, for the commands that [`Auth::permits_op`] accepts without a user.
+    /// Checks that a user has authenticated, for the commands that [`Auth::permits_op`] accepts without a user.
     ///
     /// # Errors
     /// [`Rejection::UserEmpty`].

@@ -2,7 +2,7 @@
 //!
 //! Invariants
 //! - The auth revision begins at 1 and never decreases. Switching authentication on does not increase it, because
-//!   rights that were read before are still correct.
+//!   permissions that were read before are still correct.
 //! - While authentication is on, there is a user `root` with the role `root`.
 //! - All roles of a user exist, except that `root` needs no row. A role's permissions are sorted by key.
 //! - The [`Permissions`] of each user follow from the users and roles.
@@ -35,7 +35,7 @@ const ROW_REVISION: &[u8] = b"authRevision";
 pub struct User {
     /// The bcrypt hash of the password. It is empty for a user without a password.
     pub password: Secret,
-    /// Whether the user can sign in only with a certificate.
+    /// Whether the user can authenticate only with a certificate.
     pub no_password: bool,
     /// The names of the user's roles.
     pub roles: BTreeSet<String>,
@@ -58,7 +58,7 @@ pub enum Change {
         /// The token is valid while the user has this epoch.
         epoch: Epoch,
     },
-    /// The rights of some users may have changed.
+    /// The permissions of some users may have changed.
     Permissions,
 }
 
@@ -170,7 +170,7 @@ impl Auth {
         self.by_user.get(user)
     }
 
-    /// Applies the entry at `index`. After a sign-in, the changes include the new token.
+    /// Applies the entry at `index`. After an authentication, the changes include the new token.
     ///
     /// # Errors
     /// If the command is rejected. Then the table has not changed.
@@ -303,7 +303,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Applies a sign-in, which changes no user.
+    /// Applies an authentication, which changes no user.
     ///
     /// # Errors
     /// If authentication is off, or if the user cannot have a token.
@@ -377,7 +377,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Computes a user's rights again.
+    /// Computes a user's permissions again.
     fn refresh(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else {
             self.by_user.remove(name);
@@ -439,10 +439,7 @@ impl Auth {
         }
         let mut fresh = self.clone();
         fresh.refresh_all();
-        assert_eq!(
-            fresh.by_user, self.by_user,
-            "rights do not follow from users and roles"
-        );
+        assert_eq!(fresh.by_user, self.by_user, "permissions do not follow from users and roles");
     }
 }
 

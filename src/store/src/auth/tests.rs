@@ -60,7 +60,7 @@ fn change(line: &Line) -> Option<AuthOp> {
     Some(match line.name.as_str() {
         "enable" => AuthOp::Enable,
         "disable" => AuthOp::Disable,
-        "sign_in" => AuthOp::Authenticate { user: name(0), token: Secret(bytes("letters")) },
+        "authenticate" => AuthOp::Authenticate { user: name(0), token: Secret(bytes("letters")) },
         "user_add" => {
             let no_password = line.args.len() < 2;
             AuthOp::UserAdd { user: name(0), password: secret(1), no_password }

@@ -5,9 +5,9 @@
 //! yet waits for it.
 //!
 //! Invariants
-//! - Tokens exist only in memory. After a restart, clients sign in again.
+//! - Tokens exist only in memory. After a restart, clients authenticate again.
 //! - A token expires if it is not used for its time to live, measured by this member's clock.
-//! - A token identifies a user and contains no rights. Each use of the token looks up the current rights.
+//! - A token identifies a user and contains no permissions. Each use of the token looks up the current permissions.
 //! - The table of users alone decides that a token has ended ([`Epoch`]). So no thread can see a new password together with an
 //!   old token.
 
@@ -81,7 +81,7 @@ impl Tokens {
         Self { ttl, users: BTreeMap::new(), swept: Duration::ZERO }
     }
 
-    /// Adds the token of a sign-in.
+    /// Adds the token of an authentication.
     pub fn on(&mut self, change: &Change, now: Duration) {
         if let Change::SignedIn { user, token, epoch } = change {
             self.sweep(now);
@@ -100,7 +100,7 @@ impl Tokens {
         })
     }
 
-    /// Deletes expired tokens, so that memory does not grow with every sign-in.
+    /// Deletes expired tokens, so that memory does not grow with every authentication.
     fn sweep(&mut self, now: Duration) {
         if now.saturating_sub(self.swept) >= SWEEP_INTERVAL {
             self.swept = now;
@@ -109,7 +109,7 @@ impl Tokens {
     }
 }
 
-/// Returns the index of the entry that created a token, or `None` if the text is not a simple token.
+/// Returns the index of the entry that created a token, or `None` if the string is not a simple token.
 pub fn token_index(token: &[u8]) -> Option<Index> {
     let (_, index) = std::str::from_utf8(token).ok()?.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());

@@ -69,7 +69,7 @@ pub(super) fn unknown_field(json: &[u8], others: &[&str]) -> Option<String> {
 }
 
 /// Writes JSON and escapes the characters that only Go's encoder escapes. They only occur within strings, so
-/// they can be replaced in the finished text.
+/// they can be replaced in the finished string.
 pub(super) fn to_go_json(value: &impl Serialize) -> String {
     let text = serde_json::to_string(value).expect("plain records always serialise");
     let mut escaped = String::with_capacity(text.len());

@@ -61,8 +61,8 @@ impl World {
         match self.membership.apply(&change, &mut writes) {
             Ok(()) => self.store(writes, out),
             Err(error) => {
-                assert!(writes.is_empty(), "a refused change wrote something");
-                let _ = writeln!(out, "refused: {error}");
+                assert!(writes.is_empty(), "a rejected change wrote something");
+                let _ = writeln!(out, "rejected: {error}");
             }
         }
     }
@@ -78,7 +78,7 @@ fn ids(line: &Line, key: &str) -> BTreeSet<NodeId> {
 }
 
 fn verdict(result: Result<(), reconfig::UnsafeChange>) -> String {
-    result.map_or_else(|error| format!("refused: {error}"), |()| "may be proposed".into())
+    result.map_or_else(|error| format!("rejected: {error}"), |()| "may be proposed".into())
 }
 
 impl Interpreter for World {
@@ -103,7 +103,7 @@ impl Interpreter for World {
                         let _ = writeln!(out, "cluster {:x}", cluster.0);
                         changes.iter().for_each(|change| self.change(change, &mut out));
                     }
-                    Err(name) => out = format!("refused: {name}"),
+                    Err(name) => out = format!("rejected: {name}"),
                 }
             }
             "add" => {
@@ -128,7 +128,7 @@ impl Interpreter for World {
                 if let Err(error) =
                     self.membership.tie_store(id(), line.number("store", 0), &mut writes)
                 {
-                    let _ = writeln!(out, "refused: {error}");
+                    let _ = writeln!(out, "rejected: {error}");
                 }
                 self.store(writes, &mut out);
             }
@@ -145,7 +145,7 @@ impl Interpreter for World {
                         let target = downgrade_target(target).expect("a version");
                         match self.membership.may_downgrade(target) {
                             Ok(()) => self.membership.downgrade(target, &mut writes),
-                            Err(error) => drop(writeln!(out, "refused: {error}")),
+                            Err(error) => drop(writeln!(out, "rejected: {error}")),
                         }
                     }
                 }

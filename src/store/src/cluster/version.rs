@@ -32,7 +32,7 @@ impl fmt::Display for Version {
     }
 }
 
-/// The text is not a version.
+/// The string is not a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a version of the form X.Y.Z")]
 pub struct NotAVersion;
@@ -57,7 +57,7 @@ impl FromStr for Version {
 /// Why a downgrade cannot start, or cannot be cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DowngradeError {
-    /// The text is not a version.
+    /// The string is not a version.
     #[error("the target is not a version")]
     Format,
     /// The target is not the minor version below that of the cluster.

@@ -1,7 +1,7 @@
 //! Changes of users, roles and the switch of authentication.
 //!
 //! Invariants
-//! - A command never holds a password, only its bcrypt text. The member that serves the request hashes the
+//! - A command never holds a password, only its bcrypt hash. The member that serves the request hashes the
 //!   password before it proposes, because the log keeps what it gets.
 //! - Secrets print as `***`.
 
@@ -29,9 +29,9 @@ pub enum AuthOp {
     UserAdd {
         /// The user's name.
         user: String,
-        /// The bcrypt text of the password.
+        /// The bcrypt hash of the password.
         password: Secret,
-        /// The user has no password, and signs in by certificate only.
+        /// The user has no password, and authenticates by certificate only.
         no_password: bool,
     },
     /// Deletes a user.
@@ -43,7 +43,7 @@ pub enum AuthOp {
     UserChangePassword {
         /// The user's name.
         user: String,
-        /// The bcrypt text of the password.
+        /// The bcrypt hash of the password.
         password: Secret,
     },
     /// Gives a user a role.

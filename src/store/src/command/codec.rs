@@ -655,7 +655,7 @@ impl Range {
         }
     }
 
-    /// Returns the order of a request's answer.
+    /// Returns the order of a request's response.
     ///
     /// # Errors
     /// [`DecodeError::Sort`] for an order or target that does not exist.

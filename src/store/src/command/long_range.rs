@@ -1,7 +1,7 @@
 //! Ranges that take long to read.
 //!
-//! The keys of such a range come in slices, so that other work can come in between. All slices show the same
-//! revision. The member that answers the client reads them while it sends the answer, so the whole result is never
+//! The keys of such a range come in chunks, so that other work can come in between. All chunks show the same
+//! revision. The member that responds to the client reads them while it sends the response, so the whole result is never
 //! in memory.
 
 use std::fmt;
@@ -13,7 +13,7 @@ use super::{KeyValue, OpOutcome, RangeOutcome, Rejection};
 
 /// A range that is being read.
 pub trait LongRange: Send + Sync {
-    /// Reads for a few milliseconds. A slice may have no keys although others follow.
+    /// Reads for a few milliseconds. A chunk may have no keys although others follow.
     ///
     /// # Errors
     /// [`Rejection::Damaged`].
@@ -41,7 +41,7 @@ pub enum RangeChunk {
 }
 
 impl RangeOutcome {
-    /// Reads all slices of a range with `next`, and joins them. `revision` is the current revision that the result
+    /// Reads all chunks of a range with `next`, and joins them. `revision` is the current revision that the result
     /// contains.
     ///
     /// # Errors
@@ -62,7 +62,7 @@ impl RangeOutcome {
 }
 
 /// Keys that only the response to a write or a transaction needs. They are already determined when the entry is
-/// applied, and nothing in the log depends on them. So only the member that answers the client reads them, afterwards.
+/// applied, and nothing in the log depends on them. So only the member that responds to the client reads them, afterwards.
 #[derive(Clone)]
 pub struct Later {
     range: Arc<dyn LongRange>,

@@ -16,7 +16,7 @@
 //!   setting.
 //! - Clients may choose some numbers freely, such as revisions, limits, lease ids, and unknown enum values in
 //!   compares. These are passed on without a change. The machine interprets or rejects them.
-//! - Rejections contain no texts. `api` adds codes and texts.
+//! - Rejections contain no messages. `api` adds codes and messages.
 //!
 //! Left out: how a command is transported, and its effect.
 
@@ -43,7 +43,7 @@ pub use range::{KeyRange, RangeEnd};
 
 /// The id of one proposal. No other proposal of any member ever has the same id.
 ///
-/// The member that proposed finds the waiting caller by this id. Two proposals with one id would answer
+/// The member that proposed finds the waiting caller by this id. Two proposals with one id would complete
 /// each other's callers. The three parts are stored whole, so the id is unique by construction: members
 /// have different ids, each start of a member has its own number, and each start counts its proposals.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -259,7 +259,7 @@ pub struct Put {
     pub value: Bytes,
     /// The lease for the key, or 0 for none.
     pub lease: LeaseId,
-    /// Whether the answer contains the previous state.
+    /// Whether the response contains the previous state.
     pub prev_kv: bool,
     /// Keeps the stored value. The key must exist.
     pub ignore_value: bool,
@@ -272,7 +272,7 @@ pub struct Put {
 pub struct DeleteRange {
     /// Which keys.
     pub range: KeyRange,
-    /// Whether the answer contains the deleted keys.
+    /// Whether the response contains the deleted keys.
     pub prev_kv: bool,
 }
 

@@ -186,7 +186,7 @@ pub enum OpOutcome {
 }
 
 impl TxnOutcome {
-    /// Tells whether there are postponed ranges.
+    /// Tells whether there are deferred ranges.
     pub fn has_later(&self) -> bool {
         self.responses.iter().any(|response| match response {
             OpOutcome::Later(_) => true,
@@ -195,7 +195,7 @@ impl TxnOutcome {
         })
     }
 
-    /// Reads the postponed ranges.
+    /// Reads the deferred ranges.
     ///
     /// # Errors
     /// [`Rejection::Damaged`].
@@ -267,7 +267,7 @@ pub enum Outcome {
         /// The revision of the store.
         revision: Revision,
     },
-    /// Of a sign-in.
+    /// Of an authentication.
     Authenticated {
         /// The whole token.
         token: Secret,
@@ -320,7 +320,7 @@ impl Outcome {
     }
 }
 
-/// Why a request is rejected. `api` adds codes and texts.
+/// Why a request is rejected. `api` adds codes and messages.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("refused: {self:?}")]
 pub enum Rejection {
@@ -361,11 +361,11 @@ pub enum Rejection {
     UserEmpty,
     /// The permissions were changed after the user was checked.
     AuthOldRevision,
-    /// Authentication is off, so nobody can sign in.
+    /// Authentication is off, so nobody can authenticate.
     AuthNotEnabled,
     /// The user or the password is wrong.
     AuthFailed,
-    /// A user without a password cannot sign in with one.
+    /// A user without a password cannot authenticate with one.
     NoPasswordUser,
     /// The change would lock the administrators out, or the range of a permission has no keys.
     InvalidAuthManagement,

@@ -1,4 +1,4 @@
-//! Describes requests and results in log lines. The texts look like etcd's, but they contain the sizes of keys and
+//! Describes requests and results in log lines. The messages look like etcd's, but they contain the sizes of keys and
 //! values, never their bytes.
 
 use super::{

@@ -14,7 +14,7 @@
 //! | log on disk | state flag | what happens |
 //! |---|---|---|
 //! | yes | any | restart: read the ids from the log, and the members and the configuration from the store |
-//! | no | new | found: every founder writes the same first state, as if it had installed a snapshot |
+//! | no | new | bootstrap: every initial member writes the same first state, as if it had installed a snapshot |
 //! | no | existing | join: get the ids from the running members, and start with an empty log |
 //!
 //! On a fresh disk, the store id is written first, then the store, then the log. The log comes last because a
@@ -29,7 +29,7 @@
 //!   is a forgotten `--wal-dir`.
 //! - A directory in which a backup was not restored completely is rejected too. Otherwise, the member would serve an
 //!   empty store instead of the backup.
-//! - A founder is rejected if a running member knows that it has started before. Its disk was wiped and its votes
+//! - A bootstrapping member is rejected if a running member knows that it has started before. Its disk was wiped and its votes
 //!   are lost, so it must be replaced.
 //!
 //! # The owner of a directory
@@ -222,7 +222,7 @@ pub struct NewMember {
     pub id: NodeId,
     /// The id of its cluster.
     pub cluster_id: ClusterId,
-    /// The first entries, which all founders share. A joining member has none, because it gets the whole state
+    /// The first entries, which all initial members share. A joining member has none, because it gets the whole state
     /// from a snapshot.
     pub entries: Vec<raft::Entry>,
 }
@@ -391,7 +391,7 @@ fn create_with<E: From<BootError>>(
     sync_above(disk, paths)?;
     let dir = generations::fresh(disk, &paths.stores).map_err(io(&paths.stores))?;
     let storage = fill(&dir)?;
-    // The founders' entries are applied here and never replicated. So every founder starts as if it had installed
+    // The initial members' entries are applied here and never replicated. So every initial member starts as if it had installed
     // a snapshot of them. A member that joins later has an empty log, so it gets these entries in a snapshot too.
     if !new_member.entries.is_empty() {
         let options = MachineOptions { cluster_id: new_member.cluster_id };
@@ -535,7 +535,7 @@ fn store_id_path(paths: &DataDirPaths) -> PathBuf {
     paths.member.join(STORE_ID)
 }
 
-/// A text after the store id. It decides whether a directory without a log counts as fresh.
+/// A string after the store id. It decides whether a directory without a log counts as fresh.
 pub(super) type Mark = [u8; 4];
 
 /// Nothing but this file is sure to exist.
@@ -552,11 +552,11 @@ const MARK_OFFSET: u64 = 17;
 /// The offset of the checksum. Older files have no checksum and end here.
 const SUM_OFFSET: usize = 21;
 
-/// Returns the text of the file: the id, a mark, and a checksum of the id. The checksum matters because a damaged id would
+/// Returns the content of the file: the id, a mark, and a checksum of the id. The checksum matters because a damaged id would
 /// make the other members believe that this member has lost its data.
 fn store_id_text(id: u64, mark: &Mark) -> String {
     let id = format!("{id:016x}\n");
-    let mark = std::str::from_utf8(mark).expect("the marks are texts");
+    let mark = std::str::from_utf8(mark).expect("the marks are UTF-8");
     format!("{id}{mark}{:08x}\n", crc32c::crc32c(id.as_bytes()))
 }
 
@@ -638,7 +638,7 @@ pub fn find_self(members: &[Member], own_urls: &[String]) -> Option<NodeId> {
     members.iter().find(|member| sorted(&member.peer_urls) == own).map(|member| member.id)
 }
 
-/// Refuses to start a member on the directory of another one. The module's text explains the rule.
+/// Refuses to start a member on the directory of another one. The module docs explain the rule.
 pub fn check_owner(
     paths: &DataDirPaths,
     membership: &Membership,

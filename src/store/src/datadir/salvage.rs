@@ -1,7 +1,7 @@
 //! Saves the data of a member that cannot start, as a backup from which a new cluster is restored.
 //!
 //! The store is the state after some log entry, so it is consistent without the log. The salvage copies it, and applies the
-//! entries that follow it in the log, up to the first damage. Like [`lone_member`](super::force_new_cluster), it also applies
+//! entries that follow it in the log, up to the first damage. Like [`force_new_cluster`](super::force_new_cluster), it also applies
 //! entries that are not known to be committed, because acknowledged writes can be among them.
 //!
 //! Invariants:
@@ -36,7 +36,7 @@ pub enum Loss {
 }
 
 impl BootError {
-    /// Returns what is lost. `None` means that the data may be intact, or that the text of the error has the remedy.
+    /// Returns what is lost. `None` means that the data may be intact, or that the error message has the remedy.
     pub fn loss(&self) -> Option<Loss> {
         use std::io::ErrorKind::{InvalidData, NotFound};
         match self {

@@ -66,7 +66,7 @@ fn decimal(bytes: &[u8]) -> String {
     text + "]"
 }
 
-/// A database file. The text of the module lists what the reader guarantees.
+/// A database file. The module docs list what the reader guarantees.
 pub struct Image {
     file: Box<dyn DiskFile>,
     path: String,
@@ -77,7 +77,7 @@ pub struct Image {
 }
 
 impl Image {
-    /// Opens a database and reads its meta pages. `path` is only used in error texts.
+    /// Opens a database and reads its meta pages. `path` is only used in error messages.
     ///
     /// # Errors
     /// If there is no valid meta page, or if the file is shorter than its meta page says.
@@ -102,7 +102,7 @@ impl Image {
         self.meta.pages * u64::from(self.meta.page_bytes)
     }
 
-    /// Returns the file's name, for error texts.
+    /// Returns the file's name, for error messages.
     pub fn path(&self) -> &str {
         &self.path
     }

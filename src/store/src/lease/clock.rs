@@ -92,7 +92,7 @@ pub enum Proposal {
     },
 }
 
-/// The answer to a renewal.
+/// The response to a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
     /// The lease has its whole TTL again.
@@ -132,7 +132,7 @@ struct Timer {
     report_at: Duration,
     /// The number of pending checkpoints with its end.
     reporting: u32,
-    /// Whether a renewal that arrived in time has no answer yet.
+    /// Whether a renewal that arrived in time has no response yet.
     awaited: bool,
     /// Whether a renewal waits for a reset, which is either needed or pending.
     reset: Reset,
@@ -249,7 +249,7 @@ impl Clock {
     }
 
     /// Renews a lease for a request that has `arrived` at or before `now`, or says why this is not possible yet. Before the
-    /// caller passes the answer on, it must verify that this member still leads.
+    /// caller passes the response on, it must verify that this member still leads.
     pub fn renew(&mut self, id: LeaseId, arrived: Duration, now: Duration) -> Renewal {
         if self.term.is_none() {
             return Renewal::NotLeader;

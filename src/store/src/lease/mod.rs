@@ -7,7 +7,7 @@
 //!   them end. It is part of the replicated state, so only log entries change it, and it is equal on every
 //!   member. It has no clock. A second stored table contains the keys of each lease ([`keys`]). It is ordered
 //!   by lease and never read completely.
-//! - [`Clock`] exists only at the leader. It knows when each lease ends *by its own clock*, and it answers
+//! - [`Clock`] exists only at the leader. It knows when each lease ends *by its own clock*, and it handles
 //!   renewals. It never changes the table. It only returns proposals for the log.
 //!
 //! ```text
@@ -25,7 +25,7 @@
 //! the lease time when it was last stored. For some leases, it also contains the lease time at which they end.
 //! The others were renewed recently and have no end in the table. A new leader gives them their whole TTL.
 //!
-//! - **Never shorter than promised.** A renewal is answered only if no end of the lease is pending, and only if
+//! - **Never shorter than promised.** A renewal is confirmed only if no end of the lease is pending, and only if
 //!   a new leader would grant at least the same time. So if the table contains an end for the lease, this end
 //!   is removed first. All rounding makes leases longer: the lease time in the table is rounded down and is
 //!   never ahead, and the remaining time is rounded up. A new leader continues to count from the stored lease
@@ -46,15 +46,15 @@
 //! - **Only the current leader ends leases.** An expiry takes effect only if its entry has the term in which it
 //!   was proposed, and only for the same grant of the lease. A leader that was paused or cut off cannot end
 //!   leases, because its entries are not committed, and its forwarded proposals get another term.
-//! - **A renewal counts when it arrives.** If it reaches the leader in time, the lease does not end before it is answered.
+//! - **A renewal counts when it arrives.** If it reaches the leader in time, the lease does not end before it is confirmed.
 //! - If the time of a lease is over but its end is not committed yet, a renewal is neither granted nor
 //!   rejected. It waits for the outcome.
 //!
-//! The delay for leases in use cannot be shorter without more log entries. If a renewal is answered without an
+//! The delay for leases in use cannot be shorter without more log entries. If a renewal is confirmed without an
 //! entry, every later leader has to assume that such a renewal happened.
 //!
 //! Left out: permissions and the choice of ids (`api` does both), and the proof that this member still leads
-//! when it answers a renewal. The server gets that proof from a quorum after the clock has decided.
+//! when it responds to a renewal. The server gets that proof from a quorum after the clock has decided.
 
 pub mod clock;
 pub mod keys;

@@ -2,7 +2,7 @@
 //!
 //! `at` sets the time in seconds. Proposals of `poll` and `hand_over` wait in a log. `apply` applies them in
 //! order, either with the given term or with the term in which they were proposed. The output shows writes to
-//! the tables (`stored`, `dropped`), effects of entries, proposals and answers.
+//! the tables (`stored`, `dropped`), effects of entries, proposals and responses.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -121,7 +121,7 @@ impl Interpreter for World {
                 let mut writes = Vec::new();
                 match self.leases.grant(self.index, id(), line.number("ttl", 10), &mut writes) {
                     Ok(lease) => self.changed(Change::Granted(id(), lease), &mut out),
-                    Err(error) => out = format!("refused: {error:?}"),
+                    Err(error) => out = format!("rejected: {error:?}"),
                 }
                 self.store(writes);
             }
@@ -169,7 +169,7 @@ impl Interpreter for World {
                     self.apply(proposal, term, &mut out);
                 }
             }
-            "refuse" => {
+            "reject" => {
                 for proposal in std::mem::take(&mut self.log) {
                     self.clock.rejected(&proposal, self.now);
                 }

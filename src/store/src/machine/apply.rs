@@ -102,13 +102,13 @@ impl Machine {
 /// An entry is short if it needs at most this many keys.
 const SHORT_KEYS: u64 = 1000;
 
-/// The maximum number of postponed deletions at a time. Each one keeps old data of the store.
+/// The maximum number of deferred deletions at a time. Each one keeps old data of the store.
 const LAZY_DELETES_MAX: usize = 4;
 
-/// The deletion of a range looks through at most this many keys with leases before it is postponed.
+/// The deletion of a range looks through at most this many keys with leases before it is deferred.
 const LEASED_KEYS_MAX: usize = 20_000;
 
-/// Decides whether the work for each key of a deletion is postponed. If so, it returns the leases of these keys.
+/// Decides whether the work for each key of a deletion is deferred. If so, it returns the leases of these keys.
 fn leased_if_lazy(store: &Store, delete: &DeleteRange, least: u64) -> Option<Vec<LeaseChange>> {
     let may = matches!(delete.range, KeyRange::Span { .. })
         && !delete.prev_kv
@@ -203,16 +203,16 @@ impl Step<'_> {
             Op::LeaseExpire { leases, .. } => {
                 leases.iter().map(|l| lease_keys_up_to(self.store, l.id, SHORT_KEYS)).sum()
             }
-            // A sign-in changes no user.
+            // An authentication changes no user.
             Op::Auth(AuthOp::Authenticate { .. }) => 0,
-            // It copies all users, and may compute the rights of all of them.
+            // It copies all users, and may compute the permissions of all of them.
             Op::Auth(_) => u64::MAX,
             _ => 0,
         };
         keys > SHORT_KEYS || self.needs_deferred(op) || buggify!("entry_is_applied_apart")
     }
 
-    /// Tells whether an entry needs the rows of a postponed deletion.
+    /// Tells whether an entry needs the rows of a deferred deletion.
     fn needs_deferred(&self, op: &Op) -> bool {
         match op {
             Op::Put(put) => self.store.is_deferred(&KeyRange::One(put.key.clone())),
@@ -544,7 +544,9 @@ impl Step<'_> {
         let index = self.position.index;
         let mut auth = self.machine.shared.read().auth.clone();
         let result = match op {
-            AuthOp::Authenticate { user, token } => auth.authenticate(index, user, token, &mut changes),
+            AuthOp::Authenticate { user, token } => {
+                auth.authenticate(index, user, token, &mut changes)
+            }
             // Readers need the lock, and the change of a role may concern thousands of users. So this changes a copy.
             op => Arc::make_mut(&mut auth).apply(index, op, &mut writes, &mut changes),
         };

@@ -21,7 +21,7 @@
 //!
 //! - **Nothing local has an influence.** An outcome, a revision or a hash depends only on the earlier entries.
 //!   It does not depend on the clock, or on this member's role, id, flags or free space. The progress of its
-//!   flush and scrub does not matter either, and neither does the size of a batch of entries. Only the keys in an outcome
+//!   flushes and physical compaction does not matter either, and neither does the size of a batch of entries. Only the keys in an outcome
 //!   are left out where no client waits for them ([`Machine::respond_to`]).
 //! - **Replay is idempotent.** An entry at or below the applied position is skipped. So each entry takes effect
 //!   once. Request ids are only used to find the waiting caller.
@@ -118,7 +118,7 @@ pub struct Machine {
     applied: LogPosition,
     /// Whether the next entry has to store the id of the cluster.
     name_due: bool,
-    /// The work for each key of a deletion is postponed if there are about this many. This affects no outcome.
+    /// The work for each key of a deletion is deferred if there are about this many. This affects no outcome.
     lazy_delete_keys_min: u64,
     /// The member and the start whose clients wait for outcomes here.
     responds_to: Option<(NodeId, u64)>,
@@ -153,7 +153,7 @@ pub struct Applied {
     pub membership_changed: bool,
     /// Whether an alarm was raised or cleared.
     pub alarms_changed: bool,
-    /// Whether there was a compaction, so that the scrub has work.
+    /// Whether there was a compaction, so that physical compaction has work.
     pub compacted: bool,
 }
 
@@ -284,7 +284,7 @@ impl Machine {
     }
 }
 
-/// Converts a text to the value of a row.
+/// Converts a string to the value of a row.
 fn value(text: String) -> Option<Bytes> {
     Some(Bytes::from(text))
 }

@@ -213,7 +213,7 @@ fn the_machine_stops_before_an_entry_that_it_does_not_understand() {
     }
 }
 
-/// All machines delete the same keys. One of them does not end its transaction with that, so it cannot postpone the work.
+/// All machines delete the same keys. One of them does not end its transaction with that, so it cannot defer the work.
 #[test]
 fn a_deferred_deletion_has_the_effect_of_an_ordinary_one() {
     let key = |n: u32| bytes(&format!("k{n:05}"));

@@ -1,7 +1,7 @@
-//! The *scrub* removes the rows that no read can reach after a compaction. It works slowly in the background,
+//! *Physical compaction* removes the rows that no read can reach after a compaction. It works slowly in the background,
 //! and readers do not notice it.
 //!
-//! A compaction takes effect when it is applied. From then on, reads below its revision are rejected. The scrub
+//! A compaction takes effect when it is applied. From then on, reads below its revision are rejected. Physical compaction
 //! removes the rows later, one compaction after the other, in small steps on the storage worker. Each
 //! compaction has two phases:
 //!
@@ -13,7 +13,7 @@
 //!    of the store.
 //!
 //! Invariants
-//! - Only durable compactions are scrubbed. The compaction is read from LMDB itself, so all rows up to it are
+//! - Only durable compactions are carried out physically. The compaction is read from LMDB itself, so all rows up to it are
 //!   in LMDB too, and a restart never returns to a state before it.
 //! - The rows of the compact revision itself stay until the next compaction, including tombstones, because a
 //!   watcher may still start there.
@@ -40,14 +40,14 @@ use super::store::{Inner, Store};
 use crate::command::RowId;
 use crate::storage::{Table, View, Write, WriteTxn};
 
-/// In `Meta`, followed by the revision of a compaction whose scrub is not complete. The value is the previous
-/// compact revision. The key is written when the compaction is applied, and the scrub removes it.
+/// In `Meta`, followed by the revision of a compaction that is not physically complete. The value is the previous
+/// compact revision. The key is written when the compaction is applied, and physical compaction removes it.
 const META_COMPACTION: &[u8] = b"mvcc/compaction/";
 
-/// In `Meta`, followed by the revision of a compaction. The value is its hash. Only the scrub writes it.
+/// In `Meta`, followed by the revision of a compaction. The value is its hash. Only physical compaction writes it.
 const META_HASH: &[u8] = b"mvcc/hash/";
 
-/// In `Meta`: the last compaction whose scrub is complete. Only the scrub writes it.
+/// In `Meta`: the last compaction that is physically complete. Only physical compaction writes it.
 const META_FINISHED_COMPACTION: &[u8] = b"mvcc/scrubbed";
 
 /// The number of compactions whose hashes are remembered. It is the same as in etcd.
@@ -112,13 +112,13 @@ pub struct HistoryGuard {
     _reading: Reading,
 }
 
-/// The state of the scrub.
+/// The state of physical compaction.
 #[derive(Debug, Default)]
 pub(super) struct PhysicalCompaction {
     /// The newest compaction of which some rows may be deleted. The history is complete from this revision on.
     deleting: Option<Revision>,
     finished_compaction: Option<Revision>,
-    /// The compactions to scrub, oldest first, each with the previous one.
+    /// The unfinished compactions, oldest first, each with the previous one.
     pending: VecDeque<(Revision, Option<Revision>)>,
     hashes: BTreeMap<Revision, HashKv>,
     work: Option<Work>,
@@ -137,7 +137,7 @@ enum Work {
 }
 
 impl PhysicalCompaction {
-    /// Reads the stored state of the scrub.
+    /// Reads the stored state of physical compaction.
     pub(super) fn load(view: &View<'_>, compact: Option<Revision>) -> Result<Self, Corruption> {
         let mut physical_compaction = Self {
             finished_compaction: finished_compaction_in(view)?,
@@ -174,7 +174,7 @@ impl PhysicalCompaction {
     pub(super) fn check(&self, compact: Option<Revision>) {
         let newest =
             self.pending.back().map(|(revision, _)| *revision).or(self.finished_compaction);
-        assert_eq!(newest, compact, "the scrub does not know the newest compaction");
+        assert_eq!(newest, compact, "physical compaction does not know the newest compaction");
         for ((before, _), (revision, previous)) in
             self.pending.iter().zip(self.pending.iter().skip(1))
         {
@@ -186,7 +186,7 @@ impl PhysicalCompaction {
         assert!(self.work.is_none() || !self.pending.is_empty(), "rows are removed for nothing");
     }
 
-    /// Tells whether there may be buckets to merge. Returns true once after each scrub.
+    /// Tells whether there may be buckets to merge. Returns true once after each physical compaction.
     pub(super) fn take_sweep(&mut self) -> bool {
         std::mem::take(&mut self.sweep)
     }
@@ -283,12 +283,12 @@ impl Store {
         is_read || self.inner.holds.load(Ordering::Acquire) > 0
     }
 
-    /// Returns the number of rows that the scrub has removed since the last call.
+    /// Returns the number of rows that physical compaction has removed since the last call.
     pub fn take_removed(&self) -> u64 {
         std::mem::take(&mut self.inner.physical_compaction().removed)
     }
 
-    /// Does one step of the scrub in a maintenance transaction on the storage worker. It reads about `rows_max`
+    /// Does one step of physical compaction in a maintenance transaction on the storage worker. It reads about `rows_max`
     /// rows and deletes at most twice as many.
     ///
     /// If a row is damaged. The member must stop then.
@@ -297,7 +297,7 @@ impl Store {
         txn: &mut WriteTxn<'_>,
         rows_max: usize,
     ) -> Result<CompactionProgress, Corruption> {
-        // NB: Take this lock before the lock of the scrub, in the same order as a commit.
+        // NB: Take this lock before the lock of the compaction state, in the same order as a commit.
         let present = Present::of(&self.inner.published());
         let (target, previous, work) = {
             let mut physical_compaction = self.inner.physical_compaction();
@@ -433,7 +433,7 @@ impl Store {
         );
         txn.delete(Table::Meta, &meta_key(META_COMPACTION, target));
         let front = physical_compaction.pending.pop_front();
-        assert!(front.is_some_and(|(front, _)| front == target), "scrubs out of order");
+        assert!(front.is_some_and(|(front, _)| front == target), "compactions out of order");
         physical_compaction.finished_compaction = Some(target);
         physical_compaction.sweep = true;
         let is_last = physical_compaction.pending.is_empty();
@@ -453,7 +453,7 @@ fn is_durable(txn: &WriteTxn<'_>, compaction: Revision) -> bool {
     txn.get(Table::Meta, &meta_key(META_COMPACTION, compaction)).is_some()
 }
 
-/// Returns the write that adds a compaction to the scrub.
+/// Returns the write that schedules a physical compaction.
 pub(super) fn compaction_write(revision: Revision, previous: Option<Revision>) -> Write {
     let key = meta_key(META_COMPACTION, revision);
     let value = value(&key, previous, None);

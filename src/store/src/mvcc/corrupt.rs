@@ -1,5 +1,5 @@
 //! Changes a value behind the back of a member. The checksum of the changed row is right, so only a comparison with
-//! other members finds the change. The tests of `server/corruption.rs` need this.
+//! other members finds the change. The tests of `maintenance/corruption.rs` need this.
 
 use std::ops::Bound;
 

@@ -29,7 +29,7 @@ pub(super) struct CountCheck {
     pub begun: bool,
 }
 
-/// The running comparison of a walk with a ledger.
+/// The running comparison of a walk with the stored counts.
 pub(super) struct Audit<'l> {
     count_check: Option<&'l CountCheck>,
     direction: Direction,
@@ -41,7 +41,12 @@ pub(super) struct Audit<'l> {
 impl<'l> Audit<'l> {
     pub(super) fn new(count_check: Option<&'l CountCheck>, direction: Direction) -> Self {
         let count_check = count_check.filter(|count_check| !count_check.lives.is_empty());
-        Self { count_check, direction, at: usize::from(count_check.is_some_and(|l| l.begun)), found: 0 }
+        Self {
+            count_check,
+            direction,
+            at: usize::from(count_check.is_some_and(|l| l.begun)),
+            found: 0,
+        }
     }
 
     /// Handles the next key of the walk.
@@ -121,7 +126,11 @@ mod tests {
         let missed = Err(Corruption::Live { found: 9, counted: 10 });
         for direction in [Direction::Up, Direction::Down] {
             for (from, to) in [(0, 100), (10, 90), (15, 85), (0, 95), (35, 100), (9, 21)] {
-                assert_eq!(walk(direction, from, to, &[], None), Ok(()), "{direction:?} {from} {to}");
+                assert_eq!(
+                    walk(direction, from, to, &[], None),
+                    Ok(()),
+                    "{direction:?} {from} {to}"
+                );
             }
             for lost in 0..100 {
                 assert_eq!(walk(direction, 0, 100, &[lost], None), missed, "{direction:?} {lost}");

@@ -29,7 +29,7 @@ pub(super) struct Counting {
 }
 
 impl Counting {
-    /// Returns the current count. The frame must belong to the same moment as the plan.
+    /// Returns the current count. The read view must belong to the same moment as the plan.
     pub(super) fn now(&self, read_view: &ReadView<'_, '_>) -> Result<u64, Corruption> {
         let mut count = self.plan.whole;
         for (start, end) in &self.plan.edges {

@@ -10,7 +10,7 @@
 //! exactly those of the applied position, and nothing has to be counted again.
 //!
 //! The places of the fences differ between members, because they depend on when deleted keys were removed. They
-//! never affect an answer. The counts themselves only change when entries are applied.
+//! never affect a result. The counts themselves only change when entries are applied.
 //!
 //! Invariants (see [`Counts::check`])
 //! - Fences are strictly ascending. The first one is the empty key, so every key has a bucket.
@@ -60,7 +60,7 @@ pub(super) struct Counts {
     pending_fences: Mutex<PendingFences>,
 }
 
-/// The size limits of buckets and groups. They never affect an answer.
+/// The size limits of buckets and groups. They never affect a result.
 #[derive(Clone, Copy, Debug)]
 struct Sizes {
     /// See [`BUCKET_KEYS_MAX`].
@@ -417,7 +417,12 @@ impl Counts {
     pub(super) fn next_large(&self) -> Option<(Bytes, RangeEnd)> {
         let mut pending_fences = self.pending_fences();
         let behind = (Bound::Excluded(&pending_fences.split), Bound::Unbounded);
-        let fence = pending_fences.large.range::<Bytes, _>(behind).next().or(pending_fences.large.first())?.clone();
+        let fence = pending_fences
+            .large
+            .range::<Bytes, _>(behind)
+            .next()
+            .or(pending_fences.large.first())?
+            .clone();
         pending_fences.large.remove(&fence);
         pending_fences.split = fence.clone();
         Some(self.stretch(self.locate(&fence)))
@@ -548,7 +553,7 @@ impl Counts {
     }
 
     fn pending_fences(&self) -> MutexGuard<'_, PendingFences> {
-        self.pending_fences.lock().expect("nobody panicked over the chores")
+        self.pending_fences.lock().expect("nobody panicked over the pending fences")
     }
 
     /// Asserts the invariants.

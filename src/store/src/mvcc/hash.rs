@@ -14,14 +14,14 @@
 //! A store from a backup that was restored with `--bump-revision` has one more row, without key and value
 //! (`store.rs`). It counts like the row of a key that exists.
 //!
-//! etcd remembers up to ten hashes that it computed during compactions. It answers a request for exactly such a
+//! etcd remembers up to ten hashes that it computed during compactions. It responds to a request for exactly such a
 //! revision from memory. This hash covers the rows that existed before the compaction, and its compact revision
 //! is the previous one. etcd's memory is local and lost at a restart. It also skips a compaction that came
 //! before the previous one was finished.
 //!
 //! Mainstay derives these hashes from the log alone, as if each compaction finished at once. It computes a hash
 //! before it removes the first row of the compaction, or earlier on request, and stores it in the tables. So
-//! all members always give the same answer. It is the answer of an etcd that has not restarted since and whose
+//! all members always give the same result. It is the result of an etcd that has not restarted since and whose
 //! compactions did not overlap.
 //!
 //! A hash also finds missing rows. The scan continues to the newest revision, and the number of keys that exist
@@ -39,7 +39,7 @@ use super::store::{Inner, Published, Store};
 use crate::command::{Rejection, RowId};
 use crate::storage::Table;
 
-/// The answer to HashKV.
+/// The result to HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
     /// The hash.
@@ -288,8 +288,8 @@ impl Rows {
     pub(super) fn step(&mut self, inner: &Inner, rows_max: usize) -> Result<bool, Corruption> {
         let entered = inner.enter();
         // Rows below `finished_compaction` only replace rows that are already removed. But rows of the revision `finished_compaction`
-        // itself may replace each other and still exist. NB: Read `finished_compaction` from the view, not from the scrub.
-        // The scrub is ahead of the view by its uncommitted transaction, so rows that are still in the view
+        // itself may replace each other and still exist. NB: Read `finished_compaction` from the view, not from the compaction's state.
+        // Physical compaction is ahead of the view by its uncommitted transaction, so rows that are still in the view
         // would count as removed.
         let start = match self.next {
             Some(next) => next,

@@ -1,4 +1,4 @@
-//! The events in their order, for watchers that are behind, and the state of a key before an event.
+//! The events in their order, for unsynced watchers, and the state of a key before an event.
 //!
 //! The rows are the history. A batch starts at a revision and contains whole revisions. So a watcher that reads
 //! one batch after the other sees each revision exactly once.

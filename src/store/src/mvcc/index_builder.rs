@@ -5,7 +5,7 @@
 //! keys.
 //!
 //! Compaction may have removed the beginning of a key's chain. So this index may have fewer shortcuts to old
-//! rows than the sender's index. Reads of old revisions then take more steps, but their answers are the same.
+//! rows than the sender's index. Reads of old revisions then take more steps, but their results are the same.
 //!
 //! The bytes are not trusted. Invalid bytes are [`Corruption`], and the caller has to reject them.
 

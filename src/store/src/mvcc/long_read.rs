@@ -1,4 +1,4 @@
-//! A read that takes long. It pauses between its slices, so that other work can come in between.
+//! A read that takes long. It pauses between its chunks, so that other work can come in between.
 
 use mainstay_runtime::buggify;
 use mainstay_types::Revision;
@@ -46,7 +46,7 @@ pub(super) fn sorting_bytes() -> usize {
     buggify!("read_sorts_few_keys", 1000, SORTING_BYTES)
 }
 
-/// A read that continues in slices at one revision. It holds no lock and no view between them.
+/// A read that continues in chunks at one revision. It holds no lock and no view between them.
 #[derive(Clone)]
 pub struct LongRead {
     store: Store,

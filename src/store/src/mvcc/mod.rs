@@ -13,7 +13,7 @@
 //! | `Rows` | each row under its revision, with the id of the key's previous row |
 //! | `Keys` | the newest state of each key, in the order of keys; lists and lookups use it as an index |
 //! | `Counts` | the number of existing keys in each part of the key space |
-//! | `Meta` | the current and the compact revision, and the progress of the scrub |
+//! | `Meta` | the current and the compact revision, and the progress of physical compaction |
 //!
 //! Rows are written in ascending order, which is the fastest order for LMDB. It is also the order that
 //! watchers, hashes and backups need. `Keys` is the index. It contains only the newest state of each key, so it
@@ -40,9 +40,9 @@
 //! - A read sees one revision. It is rejected if this revision is compacted, even if that happens during the
 //!   read.
 //! - Some data differs between members: which compacted rows are already removed, where the fences of the
-//!   counts are, and how chains are linked. This data never affects an answer, a hash or a revision.
+//!   counts are, and how chains are linked. This data never affects a result, a hash or a revision.
 //! - Every row and every entry of the index has a checksum, which also covers its key. A wrong checksum is
-//!   [`Corruption`]. It stops the member, and nothing is answered from the damaged data.
+//!   [`Corruption`]. It stops the member, and nothing is served from the damaged data.
 //! - Missing data is damage too. Above the compact revision, each revision must have rows. The chain of a key
 //!   names its rows. If a read needs a row that is missing, the row must have been a tombstone that compaction
 //!   removed. A walk over keys and a hash must find as many keys as are counted. If a lookup of a single key

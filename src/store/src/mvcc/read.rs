@@ -2,8 +2,8 @@
 //!
 //! A read consists of *batches*. Each batch has its own short view, so a long list does not keep old pages in use. All
 //! batches read the same revision. `scan.rs` has the walk over the keys, and `counting.rs` the count. A few batches
-//! are a *slice* ([`Begun::slice`]). A read with more than one batch can continue as a [`LongRead`], which pauses
-//! between its slices.
+//! are a *chunk* ([`Begun::next_chunk`]). A read with more than one batch can continue as a [`LongRead`], which pauses
+//! between its chunks.
 //!
 //! A write reads only single keys for its response. Its other reads follow after the commit (`write/response.rs`).
 //!
@@ -25,10 +25,10 @@ fn keys_in_view() -> usize {
     buggify!("read_takes_one_key", 1, BATCH_KEYS)
 }
 
-/// The number of batches in one slice of a read. They take a few milliseconds.
+/// The number of batches in one chunk of a read. They take a few milliseconds.
 const CHUNK_BATCHES: usize = 8;
 
-/// The maximum number of keys of a sorted result in one slice.
+/// The maximum number of keys of a sorted result in one chunk.
 const SORTED_KEYS: usize = 4096;
 
 /// How often a read of the newest revision starts again.
@@ -168,7 +168,7 @@ impl Store {
         blocking(self.read_in_mode(request, ReadMode::Blocking))
     }
 
-    /// Like [`Store::read`], but returns `None` if the read would first have to complete a postponed deletion.
+    /// Like [`Store::read`], but returns `None` if the read would first have to complete a deferred deletion.
     ///
     /// # Errors
     /// As [`Store::read`].
@@ -199,7 +199,7 @@ impl Store {
     }
 
     /// Reads at a valid revision. The caller has checked it and still holds the lock. `current` is the current
-    /// revision that the answer contains.
+    /// revision that the response contains.
     pub(super) fn range_with(
         &self,
         request: &Range,
@@ -339,11 +339,11 @@ pub enum Read {
 pub(super) enum Retry {
     Again(Rejection),
     Never(Rejection),
-    /// A prompt read has met a postponed deletion.
+    /// A non-blocking read has met a deferred deletion.
     Elsewhere,
 }
 
-/// Whether a read may complete a postponed deletion, which can take seconds.
+/// Whether a read may complete a deferred deletion, which can take seconds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadMode {
     Blocking,
@@ -351,7 +351,7 @@ pub(super) enum ReadMode {
 }
 
 impl ReadMode {
-    /// Ends a prompt read whose keys are postponed.
+    /// Ends a non-blocking read whose keys are deferred.
     ///
     /// NB: Call this under the lock with which the read takes its view. Otherwise, a deletion can come in between.
     pub(super) fn permits(self, is_deferred: impl FnOnce() -> bool) -> Result<(), Retry> {
@@ -359,9 +359,9 @@ impl ReadMode {
     }
 }
 
-/// Returns the result of a patient read.
+/// Returns the result of a blocking read.
 pub(super) fn blocking<T>(read: Result<Option<T>, Rejection>) -> Result<T, Rejection> {
-    read.map(|found| found.expect("only a prompt read gives up"))
+    read.map(|found| found.expect("only a non-blocking read gives up"))
 }
 
 impl From<Rejection> for Retry {

@@ -1,15 +1,15 @@
 //! Reads the keys as they were at one revision, within one view.
 //!
 //! A [`ReadView`] combines a view, the uncommitted writes of a transaction, and a revision. `Keys` has the newest
-//! row of each key. If that row is newer than the frame's revision, the key's chain leads to the row that was
+//! row of each key. If that row is newer than the read view's revision, the key's chain leads to the row that was
 //! the newest at that revision.
 //!
 //! Invariants
-//! - The revision of a frame is at or above the compact revision that was published when the view was taken. So
+//! - The revision of a read view is at or above the compact revision that was published when the view was taken. So
 //!   all rows above the revision exist. If the newest row at the revision is missing, compaction removed it as
 //!   a tombstone, so the key did not exist then.
 //! - A row with a wrong checksum is [`Corruption`], and so is a missing row that compaction cannot have removed.
-//!   Neither leads to an answer.
+//!   Neither leads to a result.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -119,11 +119,11 @@ pub(super) struct ReadView<'v, 's> {
     pub rows: u32,
     /// The compact revision when the view was taken.
     pub compact: Option<Revision>,
-    /// The number of keys that the walk with this frame must find.
+    /// The number of keys that the walk with this read view must find.
     pub count_check: Option<&'v CountCheck>,
 }
 
-/// A key that exists at the frame's revision.
+/// A key that exists at the read view's revision.
 #[derive(Debug)]
 pub(super) struct Found<'v> {
     pub id: RowId,
@@ -156,7 +156,7 @@ impl<'v> Found<'v> {
 }
 
 impl<'v> ReadView<'v, '_> {
-    /// Returns the newest state of a key, which may be newer than the frame's revision.
+    /// Returns the newest state of a key, which may be newer than the read view's revision.
     pub(super) fn state(&self, key: &[u8]) -> Result<Option<KeyState>, Corruption> {
         let stored =
             || self.view.get(Table::Keys, key).map(|it| decode_state(key, &it)).transpose();
@@ -171,7 +171,7 @@ impl<'v> ReadView<'v, '_> {
         }
     }
 
-    /// Returns a key if it exists at the frame's revision.
+    /// Returns a key if it exists at the read view's revision.
     pub(super) fn find(&self, key: &[u8]) -> Result<Option<Found<'v>>, Corruption> {
         match self.state(key)? {
             None => Ok(None),
@@ -179,7 +179,7 @@ impl<'v> ReadView<'v, '_> {
         }
     }
 
-    /// Follows the chain from the newest state of a key to its state at the frame's revision.
+    /// Follows the chain from the newest state of a key to its state at the read view's revision.
     pub(super) fn resolve(&self, state: &KeyState) -> Result<Option<Found<'v>>, Corruption> {
         let end = RowId::new(self.at, self.rows);
         if state.id < end {
@@ -259,7 +259,7 @@ impl<'v> ReadView<'v, '_> {
     }
 
     /// Walks the entries of `Keys` between two bounds, including the transaction's own writes. It also visits
-    /// keys that do not exist at the frame's revision.
+    /// keys that do not exist at the read view's revision.
     pub(super) fn walk(
         &self,
         from: Bound<&[u8]>,
@@ -310,7 +310,7 @@ impl<'v> ReadView<'v, '_> {
         Ok(())
     }
 
-    /// Walks the keys of a range that exist at the frame's revision. It passes at most `keys_max` keys, including
+    /// Walks the keys of a range that exist at the read view's revision. It passes at most `keys_max` keys, including
     /// those that do not exist. If there may be more, it returns the last one of them.
     pub(super) fn walk_living(
         &self,

@@ -119,7 +119,7 @@ impl Scan {
         counts.count_check(from, to, self.direction, BATCH_KEYS.min(left))
     }
 
-    /// Reads the next keys in a frame. It passes at most `keys_max` keys, and stops after about `bytes_max` bytes.
+    /// Reads the next keys in a read view. It passes at most `keys_max` keys, and stops after about `bytes_max` bytes.
     pub(super) fn step(
         &mut self,
         request: &Range,

@@ -366,7 +366,7 @@ impl Inner {
     }
 
     pub(super) fn physical_compaction(&self) -> MutexGuard<'_, PhysicalCompaction> {
-        self.physical_compaction.lock().expect("nobody panicked over the scrub's state")
+        self.physical_compaction.lock().expect("nobody panicked over the compaction state")
     }
 
     pub(super) fn readings(&self) -> MutexGuard<'_, BTreeMap<Revision, usize>> {

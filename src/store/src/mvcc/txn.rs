@@ -40,7 +40,7 @@ pub(super) struct Path {
 
 /// Gives the state before a transaction to its compares.
 pub(super) trait ReadViews {
-    /// Returns the frame of the current view.
+    /// Returns a read view of the current state.
     fn read_view(&self) -> ReadView<'_, '_>;
     /// Replaces the view by a new one of the same state. This comes after each batch of keys, because a view keeps old pages
     /// in use.
@@ -219,7 +219,7 @@ impl Store {
         blocking(self.txn_in_mode(txn, ReadMode::Blocking))
     }
 
-    /// Like [`Store::txn_read_only`], but returns `None` if a read would first have to complete a postponed deletion.
+    /// Like [`Store::txn_read_only`], but returns `None` if a read would first have to complete a deferred deletion.
     ///
     /// # Errors
     /// As [`Store::txn_read_only`].

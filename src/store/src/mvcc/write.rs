@@ -77,7 +77,7 @@ pub struct Finished {
     pub set: ChangeSet,
     /// The events of the last entry, unless [`Writer::pause`] has returned them. Empty if no key changed.
     pub events: Vec<Event>,
-    /// An erased range, whose events are not listed.
+    /// A lazily deleted range, whose events are not listed.
     pub lazily_deleted: Option<LazyDeleted>,
     /// The current revision after the commit.
     pub revision: Revision,
@@ -87,7 +87,7 @@ pub struct Finished {
     pub publish: Publish,
 }
 
-/// Returns the leases of a deletion's keys if the work for each key is to be postponed.
+/// Returns the leases of a deletion's keys if the work for each key is to be deferred.
 pub type Defer<'s> = &'s dyn Fn(&DeleteRange) -> Option<Vec<LeaseChange>>;
 
 /// The write transaction of one entry or group.
@@ -118,7 +118,7 @@ impl Store {
         self.deferring_writer(position, &|_| None)
     }
 
-    /// As [`Store::writer`], but the last change of the entry may be a deletion whose work is postponed.
+    /// As [`Store::writer`], but the last change of the entry may be a deletion whose work is deferred.
     pub fn deferring_writer<'s>(&'s self, position: LogPosition, defer: Defer<'s>) -> Writer<'s> {
         let entered = self.enter();
         Writer {
@@ -251,7 +251,7 @@ impl Writer<'_> {
         let mut lazily_deleted = None;
         if let Some(mut lazy_delete) = self.lazy_delete.take() {
             let rows = self.pending.rows.len();
-            assert!(rows == 0, "an entry erases a range and writes {rows} other rows");
+            assert!(rows == 0, "an entry deletes a range lazily and writes {rows} other rows");
             publish.counts = std::mem::take(&mut lazy_delete.counts);
             publish.recent = recent::Changes::TooMany(
                 -i64::try_from(lazy_delete.lazily_deleted.keys).expect("counts fit"),
@@ -348,7 +348,7 @@ impl Writer<'_> {
             published.counts.start_sweep();
         }
         let mut changes = published.counts.changes(deltas());
-        // The upkeep of the buckets reads their keys, and nobody should wait for a postponed deletion.
+        // The maintenance of the buckets reads their keys, and nobody should wait for a deferred deletion.
         if self.store.storage().unfinished() > 0 {
             return (changes, recent);
         }

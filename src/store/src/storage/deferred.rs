@@ -1,11 +1,11 @@
 //! Writes that are computed later.
 //!
 //! The deletion of many keys writes a row for each of them, and no other entry should wait for that. All these rows follow
-//! from the state before the deletion. So a change set may have a *postponed* part. It only says which parts of the tables
+//! from the state before the deletion. So a change set may have a *deferred* part. It only says which parts of the tables
 //! change, and has a function that computes the writes:
 //!
 //! ```text
-//!   view ──→ [ …, 1 MB, postponed, the rest of its change set, new ]
+//!   view ──→ [ …, 1 MB, deferred, the rest of its change set, new ]
 //!                        └─→ parts of tables + function + the state before
 //! ```
 //!
@@ -56,7 +56,7 @@ impl Part {
     }
 }
 
-/// The number of postponed parts that nobody has computed yet.
+/// The number of deferred parts that nobody has computed yet.
 #[derive(Clone, Default)]
 pub(super) struct Unfinished(Arc<AtomicUsize>);
 
@@ -71,7 +71,7 @@ impl Unfinished {
     }
 }
 
-/// Counts a postponed part until it is computed or dropped.
+/// Counts a deferred part until it is computed or dropped.
 struct Counted(Unfinished);
 
 impl Drop for Counted {
@@ -82,7 +82,7 @@ impl Drop for Counted {
 
 type Compute = Box<dyn FnOnce() -> Vec<Write> + Send>;
 
-/// The postponed part of a change set. See the documentation of the module.
+/// The deferred part of a change set. See the documentation of the module.
 pub struct Deferred {
     parts: Vec<Part>,
     /// The estimated memory of the writes.
@@ -135,6 +135,6 @@ impl Deferred {
 
 impl fmt::Debug for Deferred {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Postponed({:?})", self.parts)
+        write!(f, "Deferred({:?})", self.parts)
     }
 }

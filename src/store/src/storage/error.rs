@@ -1,4 +1,4 @@
-//! The errors of the store, with texts for operators.
+//! The errors of the store, with messages for operators.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ pub enum StorageError {
     Unreadable {
         /// Where.
         dir: PathBuf,
-        /// The error text from LMDB.
+        /// The error message from LMDB.
         reason: String,
     },
     /// The end of LMDB's file is missing.

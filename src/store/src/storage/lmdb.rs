@@ -14,7 +14,7 @@
 //! before their row. Any other short key differs from the long keys within its own length. Reads and scans only
 //! show logical keys.
 //!
-//! **Damage.** Rows get a checksum when they are written, and it is verified when they are read (`add_checksum.rs` says
+//! **Damage.** Rows get a checksum when they are written, and it is verified when they are read (`checksum.rs` says
 //! which rows). Three more checks find rows that are missing or outdated:
 //! - Opening a store verifies that no page has two owners, and that the branch pages are intact (`pages.rs`).
 //! - A lookup that finds nothing, the ends of a scan, and a write verify the rows next to them (`neighbours.rs`).
@@ -363,7 +363,7 @@ impl Lmdb {
         }
     }
 
-    /// Returns the stored value of a short key, including its seal, if it has one.
+    /// Returns the stored value of a short key, including its checksum, if it has one.
     pub(super) fn get_verified<'t>(
         &self,
         txn: &'t ReadTxn,
@@ -544,7 +544,7 @@ pub struct WriteTxn<'e> {
     lmdb: &'e Lmdb,
     txn: RwTxn<'e>,
     failed: OnceCell<StorageError>,
-    /// A buffer for a value with its seal.
+    /// A buffer for a value with its checksum.
     checksummed: Vec<u8>,
     /// All changes through [`WriteTxn::put`] and [`WriteTxn::delete`], if somebody needs them.
     changes: Option<Memtable>,
@@ -772,7 +772,7 @@ fn layers(db: Option<Db>) -> Result<Db, StorageError> {
     db.ok_or_else(|| corruption_in(LAYERS, "is missing"))
 }
 
-/// Tells whether the row of a physical key has a seal.
+/// Tells whether the row of a physical key has a checksum.
 #[inline]
 pub(super) fn has_checksum(table: Table, key: &[u8]) -> bool {
     key.len() > PLAIN_KEY_MAX || !matches!(table, Table::Rows | Table::Keys | Table::Counts)

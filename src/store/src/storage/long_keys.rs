@@ -3,7 +3,7 @@
 //! LMDB takes keys of up to 511 bytes. A key of 510 bytes or fewer is stored as it is. A longer one is a *long
 //! key*. All long keys with the same first 511 bytes share one row of their table, and those bytes are the
 //! row's key. The row has one of two forms:
-//! - a *list* of the long keys with their values (`bucket.rs`);
+//! - a *list* of the long keys with their values (`long_key_list.rs`);
 //! - a *layer*: the number of a set of further rows, which divide the long keys by their next bytes.
 //!
 //! ```text
@@ -303,7 +303,9 @@ mod tests {
     fn a_list_of_any_length_from_an_older_store_is_read_and_then_divided() {
         let mut list: Option<Vec<u8>> = None;
         for number in 0..200 {
-            let old = list.as_deref().map_or(LongKeyList::EMPTY, |it| LongKeyList::parse(it).expect("fine"));
+            let old = list
+                .as_deref()
+                .map_or(LongKeyList::EMPTY, |it| LongKeyList::parse(it).expect("fine"));
             list = long_key_list::merge(old, &key(600, number), Some(b"old")).expect("merged");
         }
         let mut rows = Counted::default();

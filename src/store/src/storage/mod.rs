@@ -31,7 +31,7 @@
 //! `begin_flush`. One worker must run all calls of [`FlushJob::run`] and [`Storage::maintenance`]. Views can be
 //! used on any thread.
 //!
-//! **Left out.** Checksums of pages. LMDB has none, so the rows have their own (see `add_checksum.rs` and `mvcc`).
+//! **Left out.** Checksums of pages. LMDB has none, so the rows have their own (see `checksum.rs` and `mvcc`).
 //! `lmdb.rs` lists the damage that remains unnoticed. There is also only one environment, and readers cannot
 //! write.
 
@@ -330,7 +330,7 @@ impl Storage {
         Prepared::Large(generation)
     }
 
-    /// Returns the postponed part of the next change set. `compute` returns its writes, which must be within the parts of the
+    /// Returns the deferred part of the next change set. `compute` returns its writes, which must be within the parts of the
     /// tables. `bytes` is about their size in memory.
     pub fn defer(
         &self,
@@ -341,13 +341,13 @@ impl Storage {
         Deferred::new(&self.shared.unfinished, parts, bytes, Box::new(compute))
     }
 
-    /// Returns the number of postponed parts that nobody has computed yet.
+    /// Returns the number of deferred parts that nobody has computed yet.
     #[inline]
     pub fn unfinished(&self) -> usize {
         self.shared.unfinished.count()
     }
 
-    /// Tells whether a read between two keys would first have to compute a postponed part. This may take seconds.
+    /// Tells whether a read between two keys would first have to compute a deferred part. This may take seconds.
     #[inline]
     pub fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
         self.unfinished() > 0 && self.shared.read().overlay.is_deferred(table, from, to)
@@ -358,7 +358,7 @@ impl Storage {
         KeptView::new(&self.shared)
     }
 
-    /// Adds a prepared change set to the overlay, with its postponed part. Views that are opened from now on see both.
+    /// Adds a prepared change set to the overlay, with its deferred part. Views that are opened from now on see both.
     /// The set has the changes of all entries from `first` to its position.
     ///
     /// # Panics
@@ -610,7 +610,7 @@ impl OpenStore {
     }
 }
 
-/// Reads the format version from its row, which has a seal. Returns `None` if the row is not from Mainstay.
+/// Reads the format version from its row, which has a checksum. Returns `None` if the row is not from Mainstay.
 fn version_of(stored: &[u8]) -> Result<Option<u32>, StorageError> {
     let version = |format: &[u8]| {
         let version = format.strip_prefix(FORMAT_MAGIC)?;
@@ -618,7 +618,7 @@ fn version_of(stored: &[u8]) -> Result<Option<u32>, StorageError> {
     };
     match checksum::strip_checksum(Table::Meta, META_FORMAT, stored) {
         Ok(format) => Ok(version(format)),
-        // Version 1 had no seals. Any other row without a valid seal is damaged.
+        // Version 1 had no checksums. Any other row without a valid checksum is damaged.
         Err(_) if version(stored) == Some(1) => Ok(Some(1)),
         Err(corruption) => Err(corruption),
     }

@@ -1,9 +1,9 @@
 //! The applied changes that are not in LMDB yet. They are merged in memory, with the newest value for each key.
 //!
 //! A [`Memtable`] collects change sets. It stores `None` for a removed key, because LMDB or an older
-//! generation may have a value for the key.
+//! memtable may have a value for the key.
 //!
-//! The [`Overlay`] has a few generations in layers, and the newest one with a key is right. Views share the layers, so no
+//! The [`Overlay`] has a few memtables in layers, and the newest one with a key is right. Views share the layers, so no
 //! change waits for a view for more than some microseconds:
 //!
 //! ```text
@@ -15,7 +15,7 @@
 //! - A layer that somebody shares never changes.
 //! - The oldest layers may be *frozen*. LMDB gets them in one transaction, and they leave the overlay together.
 //! - There are few layers, because small neighbours are merged.
-//! - The postponed part of a change set (`deferred.rs`) is a layer of its own, directly below the rest of the set.
+//! - The deferred part of a change set (`deferred.rs`) is a layer of its own, directly below the rest of the set.
 
 use std::collections::{BTreeMap, btree_map};
 use std::ops::Bound;
@@ -80,7 +80,7 @@ pub struct Memtable {
     tables: [BTreeMap<Bytes, Option<Bytes>>; Table::COUNT],
     bytes: usize,
     last: Option<LogPosition>,
-    /// If there is a postponed part, the generation has nothing else.
+    /// If there is a deferred part, the memtable has nothing else.
     deferred: Option<Arc<Deferred>>,
 }
 
@@ -90,14 +90,14 @@ impl Memtable {
         Self { bytes, last: Some(position), deferred, ..Self::default() }
     }
 
-    /// Computes a postponed part, if nobody has done that.
+    /// Computes a deferred part, if nobody has done that.
     pub(super) fn complete(&self) {
         if let Some(deferred) = &self.deferred {
             deferred.writes();
         }
     }
 
-    /// Tells whether a read between two keys would have to compute a postponed part.
+    /// Tells whether a read between two keys would have to compute a deferred part.
     pub(super) fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
         let deferred = self.deferred.as_ref();
         deferred.is_some_and(|it| !it.is_computed() && it.meets(table, from, to))
@@ -166,7 +166,7 @@ impl Memtable {
         }
     }
 
-    /// Adds all entries of a newer generation.
+    /// Adds all entries of a newer memtable.
     fn merge(&mut self, newer: &Self) {
         for table in Table::ALL {
             for (key, value) in newer.table(table) {
@@ -176,7 +176,7 @@ impl Memtable {
         self.last = newer.last;
     }
 
-    /// Returns the value that this generation has for a key. `Some(None)` means that the key was removed.
+    /// Returns the value that this memtable has for a key. `Some(None)` means that the key was removed.
     #[inline]
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<&Option<Bytes>> {
         if self.deferred.is_some() {
@@ -285,12 +285,12 @@ impl Overlay {
         }
     }
 
-    /// Adds the postponed part of the next change set. The rest of the set has to follow at once.
+    /// Adds the deferred part of the next change set. The rest of the set has to follow at once.
     pub(super) fn defer(&mut self, position: LogPosition, deferred: Deferred) {
         self.push(Memtable::deferred(position, deferred));
     }
 
-    /// Tells whether a read between two keys would have to compute a postponed part.
+    /// Tells whether a read between two keys would have to compute a deferred part.
     pub(super) fn is_deferred(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
         self.layers.iter().any(|layer| layer.is_deferred(table, from, to))
     }
@@ -338,7 +338,7 @@ impl Overlay {
     }
 }
 
-/// The entries of one table of a generation.
+/// The entries of one table of a memtable.
 pub(super) type Entries<'a> = btree_map::Range<'a, Bytes, Option<Bytes>>;
 
 #[cfg(test)]

@@ -1,14 +1,14 @@
 //! Reads the overlay and LMDB together as one consistent view.
 //!
 //! A [`View`] first takes the lock of the state and *then* begins an LMDB read transaction. In this order,
-//! LMDB always has everything that is no longer in the overlay. This holds because a generation leaves the
+//! LMDB always has everything that is no longer in the overlay. This holds because a memtable leaves the
 //! overlay only after its commit, and only under the write lock. If both have a value for a key, the overlay
 //! wins.
 //!
 //! A view keeps the layers of the overlay and the read transaction, and releases the lock at once. So no change waits for
 //! a view for more than some microseconds (`overlay.rs`).
 //!
-//! Reads return no errors. If LMDB cannot read one of its pages, the store is damaged, and no answer would be
+//! Reads return no errors. If LMDB cannot read one of its pages, the store is damaged, and no result would be
 //! reliable. The store then rejects all further writes, and the reading thread panics.
 
 use std::fmt;

@@ -1,4 +1,4 @@
-//! The errors of the log, with texts for operators.
+//! The errors of the log, with messages for operators.
 
 use std::io;
 use std::path::PathBuf;

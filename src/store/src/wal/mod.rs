@@ -1,4 +1,4 @@
-//! The durable Raft log. A few files contain the entries, the hard state and the beginning of the log.
+//! The write-ahead log (WAL). A few files contain the entries, the hard state and the beginning of the log.
 //!
 //! **The idea.** Appended data is first collected in memory. [`Wal::sync`] writes it as one *batch*, with one
 //! write and one sync. Only then may the member promise any of it to others.
@@ -12,7 +12,7 @@
 //! - The *mark* is the position right before the first entry of the log. *Trim* drops the beginning of the log
 //!   and moves the mark. When a snapshot is *installed*, the mark replaces the whole log.
 //! - The *chain* value is the checksum of a batch's header. The header of the next batch contains it.
-//! - A *spare* is a file that is ready to become a segment.
+//! - A *preallocated file* is ready to become a segment.
 //! - A *seal* is an empty batch after the last one. It proves that the last one was durable.
 //!
 //! **Invariants.**
@@ -46,7 +46,7 @@
 //! 5. The file is shorter than its header says. It had its full length before it got its name.
 //! 6. The commit index in the hard state or the applied index of the store is higher than the last entry. Both
 //!    only refer to entries that were durable here. The member compares them after it has opened both
-//!    (`directory/mod.rs`).
+//!    (`datadir/mod.rs`).
 //!
 //! If there is evidence, the log refuses to open and reports the segment and the offset. Otherwise, the batch
 //! is the last one and may not have been synced, so the log cuts it off.
@@ -306,7 +306,7 @@ impl Wal {
         self.synced.last
     }
 
-    /// Returns the number of segments and their size in bytes, without spares.
+    /// Returns the number of segments and their size in bytes, without preallocated files.
     pub fn size(&self) -> (usize, u64) {
         let count = self.segments.len();
         (count, u64::try_from(count).expect("fits") * self.options.segment_bytes)
@@ -528,7 +528,8 @@ impl Wal {
             };
             let (disk, dir, preallocated) = (&*self.disk, &self.dir, &self.preallocated);
             let more = &self.pending;
-            let begun = begin_segment(disk, dir, self.options, preallocated, begin, more, self.records)?;
+            let begun =
+                begin_segment(disk, dir, self.options, preallocated, begin, more, self.records)?;
             self.segments.push_back(SegmentInfo { number, max: Index(0) });
             self.current = begun.current;
             self.chain = begun.chain;
@@ -581,7 +582,7 @@ struct Begun {
     chain: u32,
 }
 
-/// Writes the header and the first batch to a spare, syncs it, and then gives it its name.
+/// Writes the header and the first batch to a preallocated file, syncs it, and then gives it its name.
 fn begin_segment(
     disk: &dyn Disk,
     dir: &Path,

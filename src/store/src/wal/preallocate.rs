@@ -11,21 +11,21 @@ use mainstay_runtime::{Disk, OpenMode, buggify};
 
 use super::error::{At, WalError};
 
-/// The most spares that are kept. Further recycled files are deleted.
+/// The most preallocated files that are kept. Further recycled files are deleted.
 const PREALLOCATED_MAX: usize = 2;
 
 /// The size of a write of zeros. Each is synced before the next one, because a sync of the log waits for everything that the
 /// disk has to write. With one sync for all zeros, it waited for 24 ms. Now it waits for 3 to 10 ms.
 const ZEROS: usize = 1 << 20;
 
-/// The space that must remain free on the disk after a new spare. A nearly full disk should keep its space for
+/// The space that must remain free on the disk after a new preallocated file. A nearly full disk should keep its space for
 /// entries and for the store, not for zeros.
 const LEAVES_FREE: u64 = 64 << 20;
 
-/// The log asks for a spare after each batch. After a failed attempt, this many requests are ignored.
+/// The log asks for a preallocated file after each batch. After a failed attempt, this many requests are ignored.
 const ATTEMPTS_PASSED_OVER: u32 = 1000;
 
-/// The spares of one log, shared with the jobs that make them.
+/// The preallocated files of one log, shared with the jobs that make them.
 #[derive(Clone)]
 pub(super) struct PreallocatedFiles {
     pool: Arc<Mutex<Pool>>,
@@ -41,7 +41,7 @@ struct Pool {
 }
 
 impl PreallocatedFiles {
-    /// Takes over the files that an earlier process left in the directory. Spares of the right size are kept.
+    /// Takes over the files that an earlier process left in the directory. Preallocated files of the right size are kept.
     /// Files that were still being filled are deleted.
     pub(super) fn adopt(disk: &dyn Disk, dir: &Path, bytes: u64) -> Result<Self, WalError> {
         let mut pool = Pool { ready: Vec::new(), making: false, passed_over: 0, next: 1 };
@@ -66,12 +66,12 @@ impl PreallocatedFiles {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a spare.
+    /// Takes a preallocated file.
     pub(super) fn take(&self) -> Option<PathBuf> {
         if buggify!("spare_is_not_taken") { None } else { self.pool().ready.pop() }
     }
 
-    /// Turns a segment that is not needed any more into a spare, or deletes it. When this returns, the old name
+    /// Turns a segment that is not needed any more into a preallocated file, or deletes it. When this returns, the old name
     /// is gone, even after a crash.
     pub(super) fn recycle(
         &self,
@@ -96,14 +96,14 @@ impl PreallocatedFiles {
         Ok(())
     }
 
-    /// Returns a name for a new file that becomes a segment without being a spare first.
+    /// Returns a name for a new file that becomes a segment without preallocation.
     pub(super) fn new_name(&self, dir: &Path) -> PathBuf {
         let mut pool = self.pool();
         pool.next += 1;
         dir.join(format!("new.{}", pool.next - 1))
     }
 
-    /// Returns the job that makes a spare. Returns `None` if there is a spare or a running job.
+    /// Returns the job that preallocates a file. Returns `None` if a file is ready or a job is running.
     pub(super) fn job(&self, disk: &dyn Disk, dir: &Path, bytes: u64) -> Option<PreallocateJob> {
         let mut pool = self.pool();
         if pool.making || !pool.ready.is_empty() {
@@ -122,7 +122,7 @@ impl PreallocatedFiles {
     }
 }
 
-/// Writes one spare. This takes as long as writing a whole segment, so run it on a different worker than the
+/// Preallocates one file. This takes as long as writing a whole segment, so run it on a different worker than the
 /// log.
 pub struct PreallocateJob {
     preallocated: PreallocatedFiles,
@@ -133,8 +133,8 @@ pub struct PreallocateJob {
 }
 
 impl PreallocateJob {
-    /// Makes the spare, if there is enough free space, and tells whether it did. An error does not harm the
-    /// log, which continues without the spare. A failed attempt deletes its file, because it would take space
+    /// Preallocates the file, if there is enough free space, and tells whether it did. An error does not harm the
+    /// log, which continues without it. A failed attempt deletes its file, because it would take space
     /// that is needed.
     pub fn run(self) -> Result<bool, WalError> {
         let path = self.dir.join(format!("new.{}", self.n));

@@ -348,7 +348,9 @@ impl Segment {
             }
             let Some(mut payload) = self.payload(tail.offset, &header)? else { break };
             if tail.offset == SEGMENT_HEADER as u64 && header.records == 0 {
-                return Err(self.corruption(tail.offset, "the first batch of a segment has no records"));
+                return Err(
+                    self.corruption(tail.offset, "the first batch of a segment has no records")
+                );
             }
             let mut contradiction = None;
             for _ in 0..header.records {
@@ -396,7 +398,9 @@ impl Segment {
             return Err(self.corruption(tail.offset, "the first batch of a segment"));
         }
         if self.has_later_batch(tail)? {
-            return Err(self.corruption(tail.offset, "a later batch proves that more was durable here"));
+            return Err(
+                self.corruption(tail.offset, "a later batch proves that more was durable here")
+            );
         }
         let end = self.window.bytes(tail.offset, TERMINATOR.len()).at(&self.path)?;
         if !end.iter().all(|&byte| byte == 0) {

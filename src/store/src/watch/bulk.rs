@@ -2,7 +2,7 @@
 //!
 //! One request may delete hundreds of thousands of keys. Nobody should wait while somebody looks at each of them: neither those
 //! who need the hub, nor the clients on the thread that writes the responses. So the thread that reads the history encodes
-//! all these events one behind the other, and a watcher gets a part of the result.
+//! all these events one after the other, and a watcher gets a part of the result.
 //!
 //! Invariant: the keys are ascending. So the events of a watcher are next to each other.
 

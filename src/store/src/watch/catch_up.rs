@@ -1,4 +1,4 @@
-//! Gives history to the watchers that are behind, until they are level.
+//! Gives history to unsynced watchers, until they are synced.
 //!
 //! This takes three steps, so that the hub is not locked while the store is read. [`Hub::plan`] returns the
 //! revision from which history is needed, the caller reads the history, and [`Hub::supply`] distributes it. One
@@ -9,15 +9,15 @@
 //!
 //! Between the steps, other things can happen. None of them is a problem, because history never changes and is
 //! only removed from its beginning:
-//! - New revisions are published. The watcher may stay behind. Or it may get more revisions than the hub knows,
+//! - New revisions are published. The watcher may stay unsynced. Or it may get more revisions than the hub knows,
 //!   and its `next` then prevents a second delivery.
 //! - The store is compacted. The history was already read.
 //! - A snapshot is installed. The history from the old store is the same.
 //! - A watcher is cancelled. It then gets nothing.
 //!
-//! A level watcher can fall behind although its client reads at once, because one revision may exceed the limits of its queue or
+//! A synced watcher can fall behind although its client reads at once, because one revision may exceed the limits of its queue or
 //! of the ring. A compaction must not cancel it for that. So it gets a *guard*, which keeps its history in the store until the
-//! watcher is level again. A guard expires, because a slow client must not keep compacted rows ([`Hub::expire_guards`]).
+//! watcher is synced again. A guard expires, because a slow client must not keep compacted rows ([`Hub::expire_guards`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -92,7 +92,7 @@ pub(super) struct Guard {
 }
 
 impl Hub {
-    /// Lets the hub keep history for the level watchers that fall behind.
+    /// Lets the hub keep history for the synced watchers that fall behind.
     pub fn guard_history_with(&mut self, guard_history: GuardHistory) {
         self.guard_history = guard_history;
     }

@@ -1,4 +1,4 @@
-//! The hub: streams, watchers, `publish` and `take`. `catch_up.rs` serves the watchers that are behind.
+//! The hub: streams, watchers, `publish` and `take`. `catch_up.rs` serves unsynced watchers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,7 +59,7 @@ pub struct HubCounts {
     pub streams: usize,
     /// Watchers in any state.
     pub watchers: usize,
-    /// Watchers that are behind.
+    /// Unsynced watchers.
     pub unsynced: usize,
     /// Events that wait until a stream takes them.
     pub queued_events: usize,
@@ -125,7 +125,7 @@ pub(super) struct Stream {
     pub wake: Arc<dyn Wake>,
     pub queue: Queue,
     pub watchers: BTreeMap<i64, WatcherKey>,
-    /// The ids of the watchers that may stand in the way of a progress report. All others are level and have reached their start,
+    /// The ids of the watchers that may stand in the way of a progress report. All others are synced and have reached their start,
     /// or are cancelled. So a request does not look at each watcher, while the applying thread waits for the hub.
     pub unsure: BTreeSet<i64>,
     next_id: i64,
@@ -154,9 +154,9 @@ pub struct Hub {
     next_stream: u64,
     pub(super) synced: Index,
     pub(super) unsynced: Index,
-    /// The watchers that are behind and can get history now, ordered by the first revision that they need.
+    /// The unsynced watchers that can get history now, ordered by the first revision that they need.
     pub(super) waiting: BTreeSet<(Revision, WatcherKey)>,
-    /// The guards of watchers that are behind.
+    /// The guards of unsynced watchers.
     pub(super) guards: BTreeMap<WatcherKey, Guard>,
     pub(super) guard_history: GuardHistory,
     /// The streams with queued ring events, ordered by the oldest revision of these events.
@@ -205,7 +205,7 @@ impl Hub {
         self.stored = self.stored.max(revision);
     }
 
-    /// Returns the newest revision that a client may know. The answers to its requests contain it in their header.
+    /// Returns the newest revision that a client may know. The responses to its requests contain it in their header.
     pub fn newest(&self) -> Revision {
         self.revision.max(self.stored)
     }
@@ -480,7 +480,7 @@ impl Hub {
         Taken { deliveries, more: !self.streams[&id].queue.is_empty() }
     }
 
-    /// Handles the end of a progress interval of a stream. Queues a report for each level watcher that asked
+    /// Handles the end of a progress interval of a stream. Queues a report for each synced watcher that asked
     /// for reports and had no event in the whole interval.
     pub fn progress_tick(&mut self, id: StreamId) {
         if buggify!("hub_skips_progress") {
@@ -500,8 +500,8 @@ impl Hub {
         }
     }
 
-    /// Handles a client's request for the progress of its stream. There is an answer only if every watcher of
-    /// the stream is cancelled, or is level and has reached its start revision. Otherwise, or if the stream has no watchers, the
+    /// Handles a client's request for the progress of its stream. There is a response only if every watcher of
+    /// the stream is cancelled, or is synced and has reached its start revision. Otherwise, or if the stream has no watchers, the
     /// request is dropped. While the store is ahead of the hub, the request waits.
     pub fn request_progress(&mut self, id: StreamId) {
         let revision = self.revision;
@@ -534,7 +534,7 @@ impl Hub {
     }
 
     /// Handles the installation of a snapshot at `revision`. This member has not published the revisions up to
-    /// there. So every watcher is behind, beginning with the first revision that it has not got.
+    /// there. So every watcher is unsynced, beginning with the first revision that it has not got.
     pub fn restore(&mut self, revision: Revision) {
         assert!(
             revision >= self.revision,
@@ -645,12 +645,12 @@ impl Hub {
         assert_eq!(
             synced.contains(&key),
             watcher.state == State::Synced,
-            "watcher {key}: level index"
+            "watcher {key}: synced index"
         );
         assert_eq!(
             unsynced.contains(&key),
             watcher.state == State::Unsynced,
-            "watcher {key}: behind index"
+            "watcher {key}: unsynced index"
         );
         assert!(
             watcher.state == State::Compacted
@@ -662,17 +662,20 @@ impl Hub {
         let expected = watcher.state == State::Unsynced && !self.streams[&stream].full;
         assert_eq!(waits, expected, "watcher {key}: the waiting set is wrong");
         if watcher.state == State::Unsynced {
-            assert!(watcher.next <= self.revision, "watcher {key} is behind what never was");
+            assert!(
+                watcher.next <= self.revision,
+                "watcher {key} is unsynced at a future revision"
+            );
         }
     }
 
-    /// Changes a watcher from level to behind, with `next` as the first revision that it needs. The caller has
+    /// Changes a watcher from synced to unsynced, with `next` as the first revision that it needs. The caller has
     /// to remove queued events from there on.
     pub(super) fn become_unsynced(&mut self, key: WatcherKey, next: Revision) {
         let watcher = self.watchers[usize::try_from(key).expect("32 bits fit")]
             .as_mut()
             .expect("the watcher exists");
-        debug_assert!(watcher.state == State::Synced, "only a level watcher falls behind");
+        debug_assert!(watcher.state == State::Synced, "only a synced watcher falls behind");
         watcher.state = State::Unsynced;
         watcher.next = next;
         self.synced.remove(&watcher.range, key);
@@ -741,7 +744,7 @@ impl Hub {
     }
 
     /// Removes the oldest revisions from the ring until it is within its limit. Watchers that still need them
-    /// are then behind.
+    /// are then unsynced.
     fn cut_ring(&mut self) {
         let Some(cut) = self.ring.overfull() else { return };
         while let Some(&(head, id)) = self.heads.first() {

@@ -4,22 +4,22 @@
 //! applied. Each stream calls [`Hub::take`] to get the messages for its watchers.
 //!
 //! ```text
-//!                        ┌── level watchers: matched at once ──→ ring + the stream's queue ──┐
-//!  publish(r, events) ───┤                                                                   ├─→ take(stream)
-//!                        └── behind watchers: later, from the store's history ──→ the queue ─┘
+//!                        ┌── synced watchers: matched at once ──→ ring + the stream's queue ───┐
+//!  publish(r, events) ───┤                                                                     ├─→ take(stream)
+//!                        └── unsynced watchers: later, from the store's history ──→ the queue ─┘
 //!                              plan → (read history, hub unlocked) → supply
 //! ```
 //!
 //! # Vocabulary
 //!
 //! - A **stream** is the connection of one client. It has any number of **watchers**, each with a key range.
-//! - A watcher is **level** if the hub has queued every event for it so far. It then gets the next events
-//!   directly from `publish`. Otherwise it is **behind**, and `next` is the first revision that it still needs.
-//!   Watchers are behind if they have an old start revision, if their client reads too slowly, or after a
+//! - A watcher is **synced** if the hub has queued every event for it so far. It then gets the next events
+//!   directly from `publish`. Otherwise it is **unsynced**, and `next` is the first revision that it still needs.
+//!   Watchers are unsynced if they have an old start revision, if their client reads too slowly, or after a
 //!   snapshot was installed. The same mechanism serves all of them.
-//! - The **ring** contains the events that level watchers have not taken yet. Each event is stored and encoded
+//! - The **ring** contains the events that synced watchers have not taken yet. Each event is stored and encoded
 //!   only once. The ring is limited in bytes and is only cut between revisions. A watcher that still needs a
-//!   removed event is then behind.
+//!   removed event is then unsynced.
 //! - A revision has **many** changes from 2000 on. Then `publish` only lets the watchers fall behind. The thread that reads the
 //!   history encodes the deletes of such a revision once, and each watcher gets a part of the result (`bulk.rs`).
 //!
@@ -28,11 +28,11 @@
 //! - *Ordered, unique, reliable, resumable*: a watcher gets every event from its start revision on that matches
 //!   its range and filters. It gets each event once, in the order of revisions. If compaction removes history
 //!   that it needs, the hub reports the compact revision and sends nothing more to this watcher. A watcher that
-//!   was level has some seconds to catch up before that (`catch_up.rs`).
+//!   was synced has some seconds to catch up before that (`catch_up.rs`).
 //! - *Atomic*: all events of one revision are in one delivery. So the ring is only cut between revisions, and
 //!   queues are only filled and emptied between revisions.
 //! - *Bookmarkable*: a progress report for revision r comes after all events up to r and before all later ones.
-//!   It uses the same queue as the events, and the hub only makes it for level watchers.
+//!   It uses the same queue as the events, and the hub only makes it for synced watchers.
 //! - *Filtered*: a watcher never gets events from before its start revision, even if this revision is in the
 //!   future. It never gets events that its filters exclude.
 //! - *Not stale*: readers see a revision in the store a moment before the hub gets it. So a watcher without a start revision
@@ -46,11 +46,11 @@
 //!
 //! # Invariants ([`Hub::check`])
 //!
-//! - A watcher is either in the index of level watchers or in the index of those behind. A watcher whose
+//! - A watcher is either in the index of synced watchers or in the index of unsynced ones. A watcher whose
 //!   history was compacted is in neither until its client cancels it.
-//! - If a watcher is behind, its `next` is at most the hub's revision. A level watcher has got everything
+//! - If a watcher is unsynced, its `next` is at most the hub's revision. A synced watcher has got everything
 //!   before `max(next, revision+1)`.
-//! - The queued events of a watcher are ascending. If the watcher is behind, they are before its `next`.
+//! - The queued events of a watcher are ascending. If the watcher is unsynced, they are before its `next`.
 //! - Every queued ring event exists in the ring. A stream is woken when its queue gets its first item.
 //!
 //! Left out: `prev_kv` (`api` reads it from the store with [`Encoded::event`]), splitting large responses

@@ -319,7 +319,11 @@ impl World {
                 );
             }
         }
-        assert_eq!(self.hub.counts().unsynced, 0, "somebody is behind and nothing is left to do");
+        assert_eq!(
+            self.hub.counts().unsynced,
+            0,
+            "a watcher is unsynced and nothing is left to do"
+        );
         assert_eq!(self.hub.counts().ring_events, 0, "the ring keeps what everybody has");
     }
 }

@@ -1,4 +1,4 @@
-//! The events that level watchers have not taken yet. Each event is stored once.
+//! The events that synced watchers have not taken yet. Each event is stored once.
 //!
 //! Every event has a place, which is a number that is never used again. Queues refer to places. The ring
 //! removes events only from its old end. It removes events without references at once. If it exceeds its size

@@ -55,13 +55,13 @@ pub struct Registered {
     pub revision: Revision,
 }
 
-/// Why a watcher was rejected. In all of these cases, etcd answers "created and canceled" with watch id −1.
+/// Why a watcher was rejected. In all of these cases, etcd responds "created and canceled" with watch id −1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {
     /// The range cannot contain a key.
     #[error("the watched range is empty")]
     EmptyRange,
-    /// The start revision is negative. etcd answers as if it were compacted, with compact revision 0.
+    /// The start revision is negative. etcd responds as if it were compacted, with compact revision 0.
     #[error("the start revision is negative")]
     NegativeStart,
     /// The stream already has a watcher with this id.

@@ -133,7 +133,7 @@ impl World {
             |key: &str, cost: usize, default: usize| line.number(key, default / cost) * cost;
         let options = HubOptions {
             ring_bytes: events("ring", 180, default.ring_bytes),
-            stream_history_bytes: events("past", 165, default.stream_history_bytes),
+            stream_history_bytes: events("history", 165, default.stream_history_bytes),
             stream_events_max: line.number("queue", default.stream_events_max),
             ..default
         };
@@ -159,7 +159,7 @@ impl World {
             Ok(registered) => {
                 format!("w{} created at {}", registered.watch_id, registered.revision)
             }
-            Err(error) => format!("refused: {error}"),
+            Err(error) => format!("rejected: {error}"),
         }
     }
 }
@@ -241,7 +241,7 @@ impl Interpreter for World {
                 self.planned = self.hub.plan();
                 out = self
                     .planned
-                    .map_or("nobody is behind\n".into(), |from| format!("from {from}\n"));
+                    .map_or("no unsynced watchers\n".into(), |from| format!("from {from}\n"));
             }
             "read" => {
                 let from = self.planned.expect("planned before");
@@ -281,7 +281,7 @@ impl Interpreter for World {
                 let counts = self.hub.counts();
                 let _ = writeln!(
                     out,
-                    "{} streams, {} watchers, {} behind, {} events in the ring",
+                    "{} streams, {} watchers, {} unsynced, {} events in the ring",
                     counts.streams, counts.watchers, counts.unsynced, counts.ring_events
                 );
             }
@@ -456,7 +456,7 @@ fn queues_that_nobody_reads_share_the_budget_too() {
     hub.check();
 }
 
-/// Each of these first revisions makes a level watcher fall behind: many changes, a full queue, and a full ring.
+/// Each of these first revisions makes a synced watcher fall behind: many changes, a full queue, and a full ring.
 #[test]
 fn a_compaction_cancels_a_synced_watcher_only_after_its_guard_has_expired() {
     let default = HubOptions::default();
@@ -478,7 +478,10 @@ fn a_compaction_cancels_a_synced_watcher_only_after_its_guard_has_expired() {
             hub.register(late, WatchSpec { start: 2, ..all }).expect("a watcher");
             (0..intervals).for_each(|_| hub.expire_guards());
             while let Some(from) = hub.plan() {
-                hub.supply(from, store.read(from, 10).map(|history| history.compacted_at(Revision(4))));
+                hub.supply(
+                    from,
+                    store.read(from, 10).map(|history| history.compacted_at(Revision(4))),
+                );
                 hub.check();
             }
             let [synced, late] = [synced, late].map(|stream| print(&hub.take(stream, usize::MAX)));

@@ -5,7 +5,7 @@
 //! length. So a backup reads all rows twice: first for their lengths, then for their bytes. It needs no temporary file.
 //!
 //! **Restoring** ([`restore`]). The rows go to a new store, which stands before the first log entry. The server then
-//! applies the entries of the founders, which contain the new members.
+//! applies the entries of the initial members, which contain the new members.
 //!
 //! | bucket of etcd | saved | restored |
 //! |---|---|---|

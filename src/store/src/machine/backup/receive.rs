@@ -133,7 +133,8 @@ pub(super) fn take_rows(
         gap_check.see(id)?;
         let key = RowImporter::key_of(&value).map_err(damaged)?;
         let before = loader.get(Table::Keys, key);
-        let imported = importer.import(id, tombstone, &value, before.as_deref()).map_err(damaged)?;
+        let imported =
+            importer.import(id, tombstone, &value, before.as_deref()).map_err(damaged)?;
         let (was, is) = (known(imported.lease_before), known(imported.lease));
         for write in lease::keys::moved(&imported.key, was, is).chain(imported.writes) {
             loader.add(write)?;

@@ -291,7 +291,7 @@ fn meta(view: &View<'_>, facts: &StoredFacts) -> BTreeMap<Bytes, Bytes> {
     if let Some(conf_state) = view.get(Table::Cluster, ROW_CONF_STATE) {
         put(rows::CONF_STATE, &conf_state);
     }
-    // If the scrub has not finished, etcd completes the compaction at its first start.
+    // If physical compaction has not finished, etcd completes the compaction at its first start.
     if let Some(compact) = facts.compact {
         put(rows::SCHEDULED_COMPACTION, &rows::revision_fact(compact));
     }

@@ -50,7 +50,7 @@ impl Sender {
         let store = state.store.clone();
         let (conf_state, cluster_id) = (state.conf_state.clone(), state.membership.cluster_id());
         drop(state);
-        // NB: Take the hold before the view. Otherwise, the scrub could delete some rows of a compaction in
+        // NB: Take the hold before the view. Otherwise, physical compaction could delete some rows of a compaction in
         // between.
         let hold = store.hold_compaction();
         let header = Header {

@@ -128,7 +128,7 @@ fn a_backup_is_of_one_moment_whatever_is_written_and_removed_meanwhile() {
     assert_eq!(told(&copy), wanted);
 }
 
-/// The scrub removes rows that created or deleted a key. It also leaves rows that others have replaced.
+/// Physical compaction removes rows that created or deleted a key. It also leaves rows that others have replaced.
 #[test]
 fn a_backup_is_right_at_every_step_of_a_compaction() {
     let delete = |key| DeleteRange { range: KeyRange::One(bytes(key)), prev_kv: false };

@@ -1,6 +1,6 @@
 //! Flips random bits in the used pages of stores with small keys, leases and users, one bit at a time.
 //!
-//! Each damaged store has to answer questions, send a snapshot, save a backup, defragment itself, and apply more entries. Each of
+//! Each damaged store has to serve reads, send a snapshot, save a backup, defragment itself, and apply more entries. Each of
 //! these may fail, but none may succeed with a wrong result. A flip in a leaf happens after the start for every second seed,
 //! because a start reads the leaves of small tables only.
 //!
@@ -81,10 +81,10 @@ fn run(seeds: Seeds<u64>) {
     }
 }
 
-/// The answers to all questions. `None` stands for an error or a panic.
+/// The results of all reads. `None` stands for an error or a panic.
 type Results = Vec<Option<String>>;
 
-/// Something that a member does. It returns no answers if it fails.
+/// Something that a member does. It returns no results if it fails.
 type Trial = fn(&Sample, &mut Machine) -> Option<Results>;
 
 const TRIALS: [(&str, Trial); 5] = [
@@ -226,7 +226,7 @@ fn open(storage: Storage) -> Option<Machine> {
     Machine::open(storage, MachineOptions { cluster_id: CLUSTER }).ok()
 }
 
-/// Asks each question by itself, so that one error does not hide another wrong answer.
+/// Runs each read by itself, so that one error does not hide another wrong result.
 fn ask(machine: &Machine) -> Results {
     let (reader, store) = (machine.reader(), machine.reader().store());
     let (revision, compact) = (store.revision(), store.compact_revision().unwrap_or_default());

@@ -229,7 +229,7 @@ pub(super) fn told(applied: &[Applied]) -> Vec<String> {
             Changes::LazyDeleted(lazily_deleted) => {
                 format!("{revision}: {} deletions", lazily_deleted.keys)
             }
-            // An erased range has the same text.
+            // A lazily deleted range prints the same.
             Changes::Listed(events) if events.iter().all(|e| matches!(e, Event::Delete { .. })) => {
                 format!("{revision}: {} deletions", events.len())
             }
@@ -287,7 +287,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 10))]
 
     /// One machine applies entry by entry and keeps everything in memory. The other one applies batches,
-    /// flushes and scrubs, and is restarted at any time. Their results must be equal.
+    /// flushes and compacts physically, and is restarted at any time. Their results must be equal.
     #[test]
     fn machines_that_differ_in_everything_local_agree(
         log in any_log(60),
@@ -332,7 +332,7 @@ proptest! {
         busy.machine().check();
         prop_assert_eq!(told(&busy_told), told(&calm_told));
         prop_assert_eq!(picture(busy.machine()), picture(calm.machine()));
-        // Compare again after the scrub is complete.
+        // Compare again after physical compaction is complete.
         busy.flush();
         for _ in 0..20 {
             physical_compaction(&mut busy, 50);

@@ -146,7 +146,7 @@ pub(super) fn print(applied: &Applied, out: &mut String) {
     for (_, outcome) in &applied.outcomes {
         let _ = match outcome {
             Outcome::Rejected(rejection, revision) => {
-                writeln!(out, "refused {rejection:?} at {revision}")
+                writeln!(out, "rejected {rejection:?} at {revision}")
             }
             Outcome::Put { revision, .. } => writeln!(out, "ok at {revision}"),
             Outcome::DeleteRange { revision, deleted, .. } => {
@@ -170,7 +170,7 @@ pub(super) fn print(applied: &Applied, out: &mut String) {
     }
     for (index, result) in &applied.conf {
         let _ = match result {
-            Err(rejection) => writeln!(out, "{index}: members refused: {rejection:?}"),
+            Err(rejection) => writeln!(out, "{index}: members rejected: {rejection:?}"),
             Ok(change) => match &change.kind {
                 ConfChangeKind::Member(item) => writeln!(out, "{index}: members [{item:?}]"),
                 other => writeln!(out, "{index}: members {other:?}"),

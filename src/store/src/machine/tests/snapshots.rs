@@ -123,7 +123,7 @@ fn what_is_written_and_removed_meanwhile_does_not_show() {
         world.flush();
         let store = world.machine().reader().store();
         let storage = world.machine().storage();
-        // The scrub deletes nothing as long as the sender exists.
+        // Physical compaction deletes nothing as long as the sender exists.
         for _ in 0..10 {
             let _ = storage.maintenance(|txn| store.compaction_step(txn, 1000)).unwrap().unwrap();
         }
@@ -324,7 +324,7 @@ fn another_clusters_snapshot_is_rejected() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 10))]
 
-    /// Takes a snapshot of any state, with any progress of flush and scrub. The snapshot must have the same
+    /// Takes a snapshot of any state, with any progress of flush and physical compaction. The snapshot must have the same
     /// state, and the rest of the log must lead to the same result.
     #[test]
     fn a_snapshot_of_any_state_is_that_state(

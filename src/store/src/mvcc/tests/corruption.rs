@@ -1,4 +1,4 @@
-//! A damaged store must report the damage and must not answer from it.
+//! A damaged store must report the damage and must not serve damaged data.
 
 use mainstay_types::{LeaseId, Revision};
 
@@ -96,7 +96,7 @@ fn a_row_that_compaction_keeps_is_missed() {
         // A second compaction removes the tombstone of `b`.
         member.apply(put("d", "4"));
         member.apply(Op::Compact { revision: 6, physical: false });
-        // The scrub has not deleted the tombstone yet, so the new row of `b` names it as its previous row.
+        // Physical compaction has not deleted the tombstone yet, so the new row of `b` names it as its previous row.
         for key in ["a", "b"] {
             member.apply(put(key, "5"));
         }

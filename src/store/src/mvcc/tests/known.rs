@@ -86,7 +86,7 @@ fn hashes_are_those_of_a_real_etcd() {
     check(&member, 7, &[(9, 1_938_573_589)]);
 }
 
-/// Issue: right after a compaction, HashKV returned the hash of a state that never existed. The scrub counted
+/// Issue: right after a compaction, HashKV returned the hash of a state that never existed. Physical compaction counted
 /// as complete before its transaction was committed, so rows that still existed were hashed.
 #[test]
 fn the_hash_is_the_same_at_every_moment_of_the_compaction() {
@@ -108,10 +108,10 @@ fn the_hash_is_the_same_at_every_moment_of_the_compaction() {
         let mut more = true;
         while more {
             let step = store.storage().maintenance(|txn| {
-                // Two steps in one transaction. Others see their effect on the scrub before the commit.
+                // Two steps in one transaction. Others see their effect on physical compaction before the commit.
                 for _ in 0..2 {
                     let progress = store.compaction_step(txn, 3).expect("nothing is damaged");
-                    assert_eq!(hashes(), wanted, "while r{compact} is scrubbed");
+                    assert_eq!(hashes(), wanted, "while r{compact} is physically compacted");
                     more = progress == CompactionProgress::More;
                 }
             });
@@ -140,7 +140,7 @@ fn a_compaction_is_forgotten_only_when_ten_later_ones_are_durable() {
     // Enough steps to reach the rows of the first compaction, if it counted as forgotten, but not enough to
     // delete all of them.
     assert_eq!(member.physical_compaction(1, 3), CompactionProgress::More);
-    // The data that was not durable is gone, and the scrub may run before it is applied again.
+    // The data that was not durable is gone, and physical compaction may run before it is applied again.
     member.stop();
     member.open();
     assert_eq!(member.physical_compaction(1000, 1000), CompactionProgress::Idle);

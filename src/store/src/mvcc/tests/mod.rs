@@ -1,4 +1,4 @@
-//! Tests of the store: a simple model, scripts, known answers of a real etcd, and damage.
+//! Tests of the store: a simple model, scripts, known results of a real etcd, and damage.
 
 mod corruption;
 mod known;
@@ -80,7 +80,7 @@ impl Member {
         }
     }
 
-    /// Runs some steps of the scrub. Returns whether there is more to do.
+    /// Runs some steps of physical compaction. Returns whether there is more to do.
     pub fn physical_compaction(&self, rows: usize, steps: usize) -> CompactionProgress {
         let mut progress = CompactionProgress::Idle;
         for _ in 0..steps {

@@ -1,5 +1,5 @@
 //! Runs random operations against the store and the model. All replies, the history, hashes and counts must be
-//! equal, with flushes, crashes and scrubs in between.
+//! equal, with flushes, crashes and physical compactions in between.
 
 use mainstay_types::{LeaseId, Revision};
 use proptest::collection::vec;
@@ -437,7 +437,7 @@ fn counts_and_lists_are_right_over_many_keys() {
     check(&world);
 }
 
-/// Reads like a server, which may pause a long read between its slices.
+/// Reads like a server, which may pause a long read between its chunks.
 fn in_chunks(store: &Store, request: &Range) -> Result<RangeOutcome, Rejection> {
     let mut read = match store.read(request)? {
         Read::Done(outcome) => return Ok(outcome),

@@ -8,7 +8,7 @@
 //! | `range K [END] [rev=] [limit=] [sort=desc:mod] [keys] [count] [min_mod=] …` | reads |
 //! | `reads …` | runs a transaction as a read-only one |
 //! | `compact N`, `flush`, `restart` | compacts; writes everything to the disk; crashes and starts again |
-//! | `physical_compaction [rows=N] [steps=N]`, `hold`, `release` | runs the scrub; stops its deletions; allows them again |
+//! | `physical_compaction [rows=N] [steps=N]`, `hold`, `release` | runs physical compaction; stops its deletions; allows them again |
 //! | `history N [revisions=N]`, `hash N…` | reads the history; computes hashes |
 //! | `rows`, `keys`, `counts` | shows what is stored |
 //! | `times N put K V` | repeats a put; `#` is the number of the repetition |
@@ -105,13 +105,13 @@ impl Interpreter for World {
                 let compact = store.compact_revision().map_or("never".into(), |c| c.to_string());
                 let _ = writeln!(out, "at {}, compacted {compact}", store.revision());
             }
-            "scrub" => {
+            "physical_compaction" => {
                 let steps = words.value("steps").map_or(1000, |n| n.parse().expect("a number"));
                 let rows = words.value("rows").map_or(1000, |n| n.parse().expect("a number"));
                 let progress = self.member.physical_compaction(rows, steps);
                 let done = self.member.store().finished_compaction();
                 let done = done.map_or("nothing".into(), |done| done.to_string());
-                let _ = writeln!(out, "scrub: {progress:?}, {done} done");
+                let _ = writeln!(out, "physical_compaction: {progress:?}, {done} done");
             }
             "hold" => self.hold = Some(self.member.store().hold_compaction()),
             "release" => (self.hold, self.guard) = (None, None),

@@ -1,4 +1,4 @@
-//! Readers run beside a writer, flushes, compactions and the scrub. Their order differs from run to run, so the
+//! Readers run beside a writer, flushes, and logical and physical compactions. Their order differs from run to run, so the
 //! tests only assert what must be true in every order.
 
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Deletes the many keys of a range without a look at each of them.
 //!
 //! The counts say how many keys there are, so the outcome is known at once. The rows and the new states of the keys follow
-//! from the state before, so their computation is postponed (see `storage/deferred.rs`). Everybody else goes on meanwhile.
+//! from the state before, so their computation is deferred (see `storage/deferred.rs`). Everybody else goes on meanwhile.
 //!
 //! Invariants:
 //! - The rows and states are those of an ordinary deletion ([`Writer::delete_range`]).
@@ -43,7 +43,7 @@ pub(super) struct LazyDelete {
 }
 
 impl Writer<'_> {
-    /// Deletes a range of keys. Postpones the work for each key if this is the only change of the entry, and the machine
+    /// Deletes a range of keys. Defers the work for each key if this is the only change of the entry, and the machine
     /// wants it.
     pub(super) fn delete_now_or_lazily(
         &mut self,
@@ -59,7 +59,7 @@ impl Writer<'_> {
         self.do_delete(&delete.range)
     }
 
-    /// Deletes a range of keys, and postpones the work for each key. Returns the number of keys. This must be the only
+    /// Deletes a range of keys, and defers the work for each key. Returns the number of keys. This must be the only
     /// change of the entry.
     ///
     /// `leased` must contain the lease of each key in the range that has one.
@@ -103,7 +103,7 @@ impl LazyDelete {
         let [from, to] = rows;
         let rows = Part { table: Table::Rows, from, to: Some(to) };
         let KeyRange::Span { start, end } = &self.lazily_deleted.range else {
-            unreachable!("only a span of keys is erased")
+            unreachable!("only a span of keys is deleted lazily")
         };
         let to = match end {
             RangeEnd::Before(end) => Some(end.clone()),
@@ -126,7 +126,7 @@ impl LazyDelete {
     }
 }
 
-/// Computes the rows and the states of an erased range.
+/// Computes the rows and the states of a lazily deleted range.
 fn writes(
     view: &View<'_>,
     range: &KeyRange,

@@ -118,7 +118,7 @@ impl Interpreter for Script {
                     scan.map(|(k, v)| format!("{}={}", show(&k), show(&v))).collect();
                 if entries.is_empty() { "nothing".into() } else { entries.join(" ") }
             }
-            "scrub" => {
+            "physical_compaction" => {
                 let (table, key) = place(words[1]);
                 self.storage().maintenance(|txn| txn.delete(table, &key)).expect("written");
                 String::new()

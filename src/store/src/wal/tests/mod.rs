@@ -366,15 +366,15 @@ fn preallocation_takes_no_space_that_is_needed() {
     let job = s.log().preallocate_job().expect("there is none");
     assert!(!job.run().expect("it only looks"), "too little would be left");
     assert_eq!(names(&disk), before);
-    // The log asks for a spare after each batch. After a failure, many of these requests are ignored.
+    // The log asks for a preallocated file after each batch. After a failure, many of these requests are ignored.
     assert!((0..1000).all(|_| s.log().preallocate_job().is_none()));
-    // The disk reports free space but has none. The incomplete spare must be deleted.
+    // The disk reports free space but has none. The incomplete file must be deleted.
     disk.set_room(1000, u64::MAX);
     let job = s.log().preallocate_job().expect("the while is over");
     assert!(matches!(job.run(), Err(WalError::Io { .. })));
     assert_eq!(names(&disk), before);
     assert!(s.log().preallocate_job().is_none());
-    // The log works without a spare, and it gets one when there is space again.
+    // The log works without a preallocated file, and it gets one when there is space again.
     disk.set_room(usize::MAX, u64::MAX);
     s.append(&[entry(1, 1, 100)]).expect("pending");
     s.sync().expect("synced");
