@@ -90,8 +90,17 @@ number!(
     /// The id of a cluster. It never changes.
     ClusterId(u64), "c");
 number!(
-    /// The number of a client's connection since the start of the member. Work of the member itself has number 0.
+    /// The number of a client's connection since the start of the member.
     ConnectionId(u64), "conn");
+
+/// The source of a request. Fair queues and limits treat each origin separately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Origin {
+    /// The member itself.
+    Internal,
+    /// A client's connection.
+    Client(ConnectionId),
+}
 
 counter!(Term);
 counter!(Index);

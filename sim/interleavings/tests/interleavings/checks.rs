@@ -9,7 +9,7 @@ use std::task::Poll;
 use mainstay_runtime::{Instant, Job, Worker};
 use mainstay_store::command::{Event, KeyRange, KeyValue};
 use mainstay_store::watch::{CatchUpBatch, Delivery, Hub, HubOptions, WatchSpec, catch_up};
-use mainstay_types::{ConnectionId, NodeId, Revision};
+use mainstay_types::{ConnectionId, NodeId, Origin, Revision};
 use shuttle::future::block_on;
 use shuttle::sync::mpsc;
 use shuttle::thread;
@@ -51,7 +51,7 @@ fn every_job_runs_once() {
             for number in 0..2 {
                 let done = done.clone();
                 let job = move || (done.fetch_add(1, Ordering::SeqCst), number).1;
-                let answer = block_on(pool.run(ConnectionId(of), job));
+                let answer = block_on(pool.run(Origin::Client(ConnectionId(of)), job));
                 assert_eq!(answer.ok(), Some(number), "the answer to another request");
             }
         })

@@ -37,7 +37,7 @@ use mainstay_net as net;
 use mainstay_net::tls::PeerIdentity;
 use mainstay_proto::etcdserverpb::ResponseHeader;
 use mainstay_store::command::Secret;
-use mainstay_types::{ConnectionId, Revision};
+use mainstay_types::{Origin, Revision};
 use tonic::{Request, Status};
 
 use crate::common::{Credentials, ServeError};
@@ -148,10 +148,10 @@ impl Api {
             garbled_version: version.is_some_and(|v| std::str::from_utf8(v.as_bytes()).is_err()),
             wants_leader: wants_leader(request),
             proof: self.proof(request),
-            connection: request
+            origin: request
                 .extensions()
                 .get::<Arc<net::ConnectionInfo>>()
-                .map_or(ConnectionId(0), |caller| caller.connection),
+                .map_or(Origin::Internal, |info| Origin::Client(info.connection)),
         };
         async move { self.handle.admit(admission).await.map_err(fail) }
     }

@@ -220,7 +220,7 @@ impl Peer for PeerApi {
         if request.from_leader && self.local.status().leader != Some(own) {
             return Err(fail(&ServeError::NotLeader));
         }
-        let copy = self.local.copy_state().await.map_err(|error| fail(&error))?;
+        let copy = self.local.driver().copy_state().await.map_err(|error| fail(&error))?;
         if copy.header().position.index < Index(request.least_index) {
             return Err(Status::failed_precondition("this member is behind the one that asks"));
         }
@@ -233,7 +233,7 @@ impl Peer for PeerApi {
     ) -> Result<Response<wire::ForwardLeaseKeepAliveResponse>, Status> {
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
-        let ttl = self.local.lease_renew_here(LeaseId(request.id)).await;
+        let ttl = self.local.cluster().lease_renew_here(LeaseId(request.id)).await;
         let ttl = ttl.map_err(|error| fail(&error))?;
         Ok(Response::new(wire::ForwardLeaseKeepAliveResponse { ttl }))
     }
@@ -245,7 +245,8 @@ impl Peer for PeerApi {
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
         let id = LeaseId(request.id);
-        let millis = self.local.lease_remaining_here(id).await.map_err(|error| fail(&error))?;
+        let millis =
+            self.local.cluster().lease_remaining_here(id).await.map_err(|error| fail(&error))?;
         let found = millis.and_then(|ms| self.local.reader().lease(id).map(|l| (ms, l)));
         let (ttl, granted_ttl) = found.map_or((-1, 0), |(millis, lease)| {
             (i64::try_from(millis / 1000).unwrap_or(i64::MAX), lease.granted_seconds)
@@ -264,7 +265,11 @@ impl Peer for PeerApi {
         // An earlier release names no user, so its request succeeds only while authentication is off.
         let by =
             Principal { user: request.user, credential: request.credential.unwrap_or_default() };
-        self.local.promote_here(NodeId(request.id), &by).await.map_err(|error| fail(&error))?;
+        self.local
+            .cluster()
+            .promote_here(NodeId(request.id), &by)
+            .await
+            .map_err(|error| fail(&error))?;
         Ok(Response::new(wire::ForwardMemberPromoteResponse {
             applied_index: self.local.status().applied.index.0,
         }))

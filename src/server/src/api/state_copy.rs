@@ -7,7 +7,7 @@ use mainstay_proto::internal as wire;
 use mainstay_runtime::Executor;
 use mainstay_store::codec::chunks::{copy_envelope, encode_chunk};
 use mainstay_store::machine::snapshot::Sender;
-use mainstay_types::{ConnectionId, NodeId};
+use mainstay_types::{NodeId, Origin};
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -32,7 +32,7 @@ pub(super) fn stream(
     tracing::info!(to = format!("{:x}", to.0), index, "sending a copy of the state");
     let reader = local.clone();
     local.runtime().spawn(Executor::Serve, "copy state", async move {
-        let mut copy = Chunked::new(&reader, ConnectionId(0), copy);
+        let mut copy = Chunked::new(&reader, Origin::Internal, copy);
         // An error means that the member stops.
         while let Ok(Some(part)) = copy.next(Sender::next_chunk).await {
             let part = Ok(encode_chunk(part, &envelope));

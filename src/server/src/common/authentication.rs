@@ -14,7 +14,7 @@ use mainstay_runtime::{Instant, Runtime};
 use mainstay_store::auth::jwt::{Jwt, JwtError};
 use mainstay_store::auth::{Auth, Change, Identity, Known, TOKEN_LETTERS, Tokens, token_index};
 use mainstay_store::command::{Rejection, Secret};
-use mainstay_types::{ConnectionId, Index, Revision};
+use mainstay_types::{Index, Origin, Revision};
 
 use super::error::ServeError;
 use super::worker_pool::WorkerPool;
@@ -181,7 +181,7 @@ impl Authentication {
     /// If the password is too long.
     pub(crate) async fn hash(
         &self,
-        of: ConnectionId,
+        of: Origin,
         password: Secret,
         runtime: &Runtime,
     ) -> Result<Secret, ServeError> {
@@ -201,7 +201,7 @@ impl Authentication {
     /// Tells whether a password matches a hash.
     pub(crate) async fn matches(
         &self,
-        of: ConnectionId,
+        of: Origin,
         password: Secret,
         hashed: Secret,
     ) -> Result<bool, ServeError> {

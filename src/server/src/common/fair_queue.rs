@@ -10,13 +10,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use mainstay_types::ConnectionId;
+use mainstay_types::Origin;
 
 /// The queue. See the module's text.
 pub(crate) struct FairQueue<T> {
-    lines: BTreeMap<ConnectionId, VecDeque<T>>,
+    lines: BTreeMap<Origin, VecDeque<T>>,
     /// The connections with items. The first one is next.
-    order: VecDeque<ConnectionId>,
+    order: VecDeque<Origin>,
     len: usize,
 }
 
@@ -28,7 +28,7 @@ impl<T> Default for FairQueue<T> {
 
 impl<T> FairQueue<T> {
     /// Adds an item to the line of a connection.
-    pub(crate) fn push(&mut self, of: ConnectionId, item: T) {
+    pub(crate) fn push(&mut self, of: Origin, item: T) {
         let line = self.lines.entry(of).or_default();
         if line.is_empty() {
             self.order.push_back(of);
@@ -38,7 +38,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Takes the next item, with its connection.
-    pub(crate) fn pop(&mut self) -> Option<(ConnectionId, T)> {
+    pub(crate) fn pop(&mut self) -> Option<(Origin, T)> {
         let of = self.order.pop_front()?;
         let line = self.lines.get_mut(&of).expect("a connection with a place has a line");
         let item = line.pop_front().expect("a connection with a place has an item");
@@ -52,7 +52,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Tells whether a connection has items.
-    pub(crate) fn has(&self, of: ConnectionId) -> bool {
+    pub(crate) fn has(&self, of: Origin) -> bool {
         self.lines.contains_key(&of)
     }
 
@@ -80,16 +80,20 @@ impl<T> FairQueue<T> {
 mod tests {
     use super::*;
 
+    fn client(connection: u64) -> Origin {
+        Origin::Client(mainstay_types::ConnectionId(connection))
+    }
+
     #[test]
     fn a_connection_with_one_item_does_not_wait_for_all_items_of_another_one() {
         let mut turns = FairQueue::default();
-        (0..1000).for_each(|item| turns.push(ConnectionId(1), item));
-        turns.push(ConnectionId(2), 5000);
-        turns.push(ConnectionId(3), 6000);
-        turns.push(ConnectionId(3), 6001);
-        let first: Vec<(u64, i32)> =
-            (0..6).filter_map(|_| turns.pop()).map(|(of, item)| (of.0, item)).collect();
-        assert_eq!(first, [(1, 0), (2, 5000), (3, 6000), (1, 1), (3, 6001), (1, 2)]);
+        (0..1000).for_each(|item| turns.push(client(1), item));
+        turns.push(client(2), 5000);
+        turns.push(client(3), 6000);
+        turns.push(client(3), 6001);
+        let first: Vec<(Origin, i32)> = (0..6).filter_map(|_| turns.pop()).collect();
+        let expected = [(1, 0), (2, 5000), (3, 6000), (1, 1), (3, 6001), (1, 2)];
+        assert_eq!(first, expected.map(|(of, item)| (client(of), item)));
         assert_eq!(turns.len(), 997);
         let rest: Vec<i32> = std::iter::from_fn(|| turns.pop()).map(|(_, item)| item).collect();
         assert!(rest.is_sorted() && turns.is_empty());

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mainstay_runtime::{Job, Worker};
-use mainstay_types::ConnectionId;
+use mainstay_types::Origin;
 use tokio::sync::oneshot;
 
 use super::error::ServeError;
@@ -62,7 +62,7 @@ impl WorkerPool {
     /// When the member stops, or the work failed.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
-        of: ConnectionId,
+        of: Origin,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServeError> {
         let (reply, answer) = oneshot::channel();
@@ -93,6 +93,10 @@ mod tests {
 
     use super::*;
 
+    fn client(connection: u64) -> Origin {
+        Origin::Client(mainstay_types::ConnectionId(connection))
+    }
+
     type Queue = Arc<Mutex<VecDeque<Job>>>;
 
     fn queue() -> (Queue, Worker) {
@@ -117,7 +121,7 @@ mod tests {
                 let (pool, done) = (pool.clone(), done.clone());
                 Box::pin(async move {
                     let work = move || done.fetch_add(1, Ordering::Relaxed);
-                    pool.run(ConnectionId(of), work).await
+                    pool.run(client(of), work).await
                 })
             })
             .collect();
@@ -138,7 +142,7 @@ mod tests {
         let done = Arc::new(Mutex::new(Vec::new()));
         let work = |of: u64, number: u32| {
             let done = done.clone();
-            pool.run(ConnectionId(of), move || done.lock().unwrap().push((of, number)))
+            pool.run(client(of), move || done.lock().unwrap().push((of, number)))
         };
         let mut many: Vec<_> = (0..5).map(|number| Box::pin(work(1, number))).collect();
         let mut one = pin!(work(2, 0));

@@ -10,7 +10,7 @@ use mainstay_store::cluster::{Change, Member};
 use mainstay_store::command::RequestId;
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::storage::{FlushJob, StorageError};
-use mainstay_types::{ConnectionId, Index, LeaseId, LogPosition, NodeId};
+use mainstay_types::{Index, LeaseId, LogPosition, NodeId, Origin};
 use tokio::sync::oneshot;
 
 use super::wal_writer::LogReport;
@@ -27,7 +27,7 @@ pub(crate) type MembersReply = oneshot::Sender<MembersAnswer>;
 pub(crate) enum Event {
     /// A client or the member itself proposes a command. `data` is the encoded command. It is `urgent` if it helps against
     /// overload.
-    Propose { of: ConnectionId, id: RequestId, data: Bytes, urgent: bool, reply: proposals::Reply },
+    Propose { of: Origin, id: RequestId, data: Bytes, urgent: bool, reply: proposals::Reply },
     /// A linearizable read waits until this member has applied everything that is committed now.
     Read { reply: reads::Reply },
     /// A client renews a lease. Only the leader's clock can answer.

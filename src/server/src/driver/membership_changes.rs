@@ -10,7 +10,7 @@
 //!   [`proposals`](super::proposals))
 //! - a timeout, after which the change may still be applied
 //!
-//! This module never repeats a proposal. The caller decides that (`LocalMember::change_members`), because it knows
+//! This module never repeats a proposal. The caller decides that (`ClusterLink::change_members`), because it knows
 //! whether the change is still wanted and still safe.
 //!
 //! A leader that removed itself may be the only member that knows that the removal is committed. After a success

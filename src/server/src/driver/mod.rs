@@ -67,7 +67,7 @@ use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::machine::{Applied, Machine};
 use mainstay_store::wal::Wal;
 use mainstay_store::watch::Hub;
-use mainstay_types::{ConnectionId, Index, NodeId};
+use mainstay_types::{Index, NodeId, Origin};
 pub(crate) use membership_logging::log_changes;
 pub(crate) use peer_inbox::PeerInbox;
 pub(crate) use pending_requests::CHANGE_TIMEOUT;
@@ -405,7 +405,7 @@ impl Driver {
         self.pending_requests.requests().end_turn();
     }
 
-    fn propose_for(&mut self, of: ConnectionId, proposed: Proposed, now: Instant) {
+    fn propose_for(&mut self, of: Origin, proposed: Proposed, now: Instant) {
         if self.transfers.is_stopping() {
             proposed.reply.send(Err(ServeError::Stopped));
             return;

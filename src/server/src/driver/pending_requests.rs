@@ -23,7 +23,7 @@ use mainstay_store::auth::Principal;
 use mainstay_store::cluster::Change;
 use mainstay_store::command::{Command, Op};
 use mainstay_store::machine::{Applied, Reader};
-use mainstay_types::{ConnectionId, Index, Term};
+use mainstay_types::{Index, Origin, Term};
 
 use super::Settings;
 use super::event::MembersReply;
@@ -98,7 +98,7 @@ impl PendingRequests {
     /// too many others wait.
     pub(super) fn propose(
         &mut self,
-        of: ConnectionId,
+        of: Origin,
         proposed: Proposed,
         now: Instant,
         term: Term,

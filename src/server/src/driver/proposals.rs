@@ -28,7 +28,7 @@ use bytes::Bytes;
 use mainstay_raft::{Payload, Proposal};
 use mainstay_runtime::Instant;
 use mainstay_store::command::{Outcome, RequestId};
-use mainstay_types::{ConnectionId, Term};
+use mainstay_types::{Origin, Term};
 
 use super::replies::{self, Replies};
 use crate::common::error::ServeError;
@@ -39,7 +39,7 @@ pub(crate) type Reply = replies::Reply<Outcome>;
 
 struct Waiter {
     /// The connection of the client, or 0 for the member itself.
-    of: ConnectionId,
+    of: Origin,
     id: RequestId,
     reply: Reply,
     data: Bytes,
@@ -63,7 +63,7 @@ pub(crate) struct Proposals {
     /// The waiters by the sequence number of their request id. The rest of the id is the same for all.
     waiting: BTreeMap<u64, Waiter>,
     /// The number of waiters of each connection.
-    by_connection: BTreeMap<ConnectionId, usize>,
+    by_connection: BTreeMap<Origin, usize>,
     deadlines: VecDeque<(Instant, u64)>,
     /// The proposals to repeat. They are certainly in no log.
     again: Vec<u64>,
@@ -77,8 +77,8 @@ impl Proposals {
 
     /// Tells whether a connection may have another waiter if there should be at most `most` together. When there are
     /// too many, each connection still has an equal share. So one client cannot take the places of all others.
-    pub(crate) fn has_room(&self, of: ConnectionId, most: usize) -> bool {
-        if self.len() < most || of == ConnectionId(0) {
+    pub(crate) fn has_room(&self, of: Origin, most: usize) -> bool {
+        if self.len() < most || of == Origin::Internal {
             return true;
         }
         let own = self.by_connection.get(&of).copied().unwrap_or(0);
@@ -88,7 +88,7 @@ impl Proposals {
     /// Adds a waiter and returns its proposal. The node must get the proposal in `term`.
     pub(crate) fn add(
         &mut self,
-        of: ConnectionId,
+        of: Origin,
         id: RequestId,
         data: Bytes,
         reply: Reply,
@@ -239,6 +239,10 @@ mod tests {
 
     use super::*;
 
+    fn client(connection: u64) -> Origin {
+        Origin::Client(mainstay_types::ConnectionId(connection))
+    }
+
     fn at(seconds: u64) -> Instant {
         Instant(Duration::from_secs(seconds))
     }
@@ -249,14 +253,7 @@ mod tests {
 
     fn add(p: &mut Proposals, sequence: u64) -> oneshot::Receiver<Result<Outcome, ServeError>> {
         let (reply, answer) = oneshot::channel();
-        p.add(
-            ConnectionId(1),
-            id(sequence),
-            Bytes::from_static(b"x"),
-            reply.into(),
-            at(7),
-            Term(3),
-        );
+        p.add(client(1), id(sequence), Bytes::from_static(b"x"), reply.into(), at(7), Term(3));
         answer
     }
 
@@ -294,13 +291,13 @@ mod tests {
     fn a_client_with_many_proposals_leaves_room_for_others() {
         let mut p = Proposals::default();
         let _waits: Vec<_> = (0..10).map(|sequence| add(&mut p, sequence)).collect();
-        assert!(p.has_room(ConnectionId(1), 11));
-        assert!(!p.has_room(ConnectionId(1), 10));
-        assert!(p.has_room(ConnectionId(2), 10), "another client has its share");
-        assert!(p.has_room(ConnectionId(0), 5), "the member itself is never refused");
-        assert!(!p.has_room(ConnectionId(2), 5), "there is a limit for all together");
+        assert!(p.has_room(client(1), 11));
+        assert!(!p.has_room(client(1), 10));
+        assert!(p.has_room(client(2), 10), "another client has its share");
+        assert!(p.has_room(Origin::Internal, 5), "the member itself is never refused");
+        assert!(!p.has_room(client(2), 5), "there is a limit for all together");
         p.expire(at(7), |_| ServeError::Timeout);
-        assert!(p.has_room(ConnectionId(1), 1) && p.by_connection.is_empty());
+        assert!(p.has_room(client(1), 1) && p.by_connection.is_empty());
     }
 
     #[test]

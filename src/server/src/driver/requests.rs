@@ -18,7 +18,7 @@
 use bytes::Bytes;
 use mainstay_runtime::buggify;
 use mainstay_store::command::RequestId;
-use mainstay_types::ConnectionId;
+use mainstay_types::Origin;
 
 use super::Settings;
 use super::proposals::Reply;
@@ -64,8 +64,8 @@ impl Requests {
 
     /// Returns a proposal that the node gets at once, because nobody else waits. Otherwise, the proposal waits in the line
     /// of its connection, or is rejected.
-    pub(super) fn line_up(&mut self, of: ConnectionId, proposed: Proposed) -> Option<Proposed> {
-        if of == ConnectionId(0) {
+    pub(super) fn line_up(&mut self, of: Origin, proposed: Proposed) -> Option<Proposed> {
+        if of == Origin::Internal {
             return Some(proposed);
         }
         if self.waiting.is_empty() && self.passed < PROPOSALS_PER_TURN {
@@ -81,7 +81,7 @@ impl Requests {
     }
 
     /// Returns the next proposal for the node, if it may get another one in this turn.
-    pub(super) fn next(&mut self) -> Option<(ConnectionId, Proposed)> {
+    pub(super) fn next(&mut self) -> Option<(Origin, Proposed)> {
         if self.passed >= buggify!("driver_one_proposal_a_turn", 1, PROPOSALS_PER_TURN) {
             return None;
         }

@@ -11,7 +11,7 @@ use mainstay_store::cluster::{self, Change, DowngradeError, Member, Membership, 
 use mainstay_store::command::{Op, Rejection};
 use mainstay_store::machine::backup::FullHash;
 use mainstay_store::mvcc::HashKv;
-use mainstay_types::{ConnectionId, NodeId};
+use mainstay_types::{NodeId, Origin};
 
 use super::chunked::Chunked;
 use super::handle::{Caller, Handle};
@@ -26,12 +26,12 @@ pub struct Admin<'a> {
     /// The user of the caller.
     by: Principal,
     /// The connection of the caller.
-    of: ConnectionId,
+    of: Origin,
 }
 
 impl<'a> Admin<'a> {
     pub(super) fn new(handle: &'a Handle, caller: &'a Caller, by: Principal) -> Self {
-        Self { handle, local: &handle.local, caller, by, of: caller.connection }
+        Self { handle, local: &handle.local, caller, by, of: caller.origin }
     }
 
     /// Hashes all keys at a revision, as etcd does.
@@ -56,7 +56,8 @@ impl<'a> Admin<'a> {
         let reader = local.reader().clone();
         let damaged = |_| ServeError::Rejected(Rejection::Damaged, local.reader().revision());
         let began = local.runtime().now();
-        let hash = local.slice(self.of, move || FullHash::begin(&reader)).await?;
+        let hash =
+            local.resources().background().slice(self.of, move || FullHash::begin(&reader)).await?;
         let mut hash = Chunked::new(local, self.of, hash.map_err(damaged)?);
         loop {
             if let Some(hash) = hash.next(FullHash::step).await?.map_err(damaged)? {
@@ -81,7 +82,7 @@ impl<'a> Admin<'a> {
     /// When this member does not lead, or when the other member does not take over in time.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
-        self.local.transfer_leader(to).await
+        self.local.driver().transfer_leader(to).await
     }
 
     /// Adds a member. Returns it, and all members afterwards.
@@ -99,8 +100,9 @@ impl<'a> Admin<'a> {
         member.learner = learner;
         let learners_max = Some(local.limits().learners_max);
         let change = Change::Add { member: member.clone(), learners_max };
-        let check = |members: &Membership| cluster::may_add(members, learner, &local.reachable());
-        let members = local.change_members(&change, &self.by, check).await?;
+        let check =
+            |members: &Membership| cluster::may_add(members, learner, &local.cluster().reachable());
+        let members = local.cluster().change_members(&change, &self.by, check).await?;
         Ok((member, members))
     }
 
@@ -110,8 +112,9 @@ impl<'a> Admin<'a> {
     /// As for [`Admin::member_add`].
     pub async fn member_remove(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
         let local = self.local;
-        let check = |members: &Membership| cluster::may_remove(members, id, &local.reachable());
-        local.change_members(&Change::Remove(id), &self.by, check).await
+        let check =
+            |members: &Membership| cluster::may_remove(members, id, &local.cluster().reachable());
+        local.cluster().change_members(&Change::Remove(id), &self.by, check).await
     }
 
     /// Changes the peer URLs of a member. Returns all members.
@@ -123,7 +126,10 @@ impl<'a> Admin<'a> {
         id: NodeId,
         peer_urls: Vec<String>,
     ) -> Result<Vec<Member>, ServeError> {
-        self.local.change_members(&Change::Update { id, peer_urls }, &self.by, |_| Ok(())).await
+        self.local
+            .cluster()
+            .change_members(&Change::Update { id, peer_urls }, &self.by, |_| Ok(()))
+            .await
     }
 
     /// Promotes a learner to a voter. Returns all members.
@@ -131,7 +137,7 @@ impl<'a> Admin<'a> {
     /// # Errors
     /// As for [`Admin::member_add`], and when the learner is not in sync with the leader.
     pub async fn member_promote(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
-        self.local.promote(id, &self.by).await?;
+        self.local.cluster().promote(id, &self.by).await?;
         // The answer lists the members that this member knows. The barrier makes sure that it knows the change.
         self.local.read_barrier().await?;
         Ok(self.local.reader().members().members().cloned().collect())

@@ -19,9 +19,8 @@
 //!   other programs of the machine are busy. There are fewer of them than CPUs, so they leave time to the other threads.
 
 use mainstay_runtime::Runtime;
-use mainstay_types::ConnectionId;
+use mainstay_types::Origin;
 
-use super::local_member::LocalMember;
 use crate::common::error::ServeError;
 use crate::common::worker_pool::WorkerPool;
 
@@ -40,30 +39,28 @@ impl Background {
         };
         Self { slices: pool("slices", 2), jobs: pool("jobs", 4) }
     }
-}
 
-impl LocalMember {
     /// Runs a few milliseconds of work for a connection. It may be one piece of a longer task.
     ///
     /// # Errors
     /// When the member stops, or the work failed.
-    pub async fn slice<T: Send + 'static>(
+    pub(super) async fn slice<T: Send + 'static>(
         &self,
-        of: ConnectionId,
+        of: Origin,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServeError> {
-        self.shared.background.slices.run(of, work).await
+        self.slices.run(of, work).await
     }
 
     /// Runs long work for a connection that cannot be split.
     ///
     /// # Errors
     /// When the member stops, or the work failed.
-    pub async fn job<T: Send + 'static>(
+    pub(super) async fn job<T: Send + 'static>(
         &self,
-        of: ConnectionId,
+        of: Origin,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServeError> {
-        self.shared.background.jobs.run(of, work).await
+        self.jobs.run(of, work).await
     }
 }

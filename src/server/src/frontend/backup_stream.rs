@@ -3,7 +3,7 @@
 use mainstay_runtime::Instant;
 use mainstay_store::command::Rejection;
 use mainstay_store::machine::backup::{Backup, BackupError, Piece};
-use mainstay_types::{ConnectionId, Revision};
+use mainstay_types::{Origin, Revision};
 use tracing::{error, info};
 
 use super::chunked::Chunked;
@@ -31,7 +31,7 @@ impl Drop for BackupStream {
 }
 
 impl BackupStream {
-    pub(super) async fn open(local: LocalMember, of: ConnectionId) -> Result<Self, ServeError> {
+    pub(super) async fn open(local: LocalMember, of: Origin) -> Result<Self, ServeError> {
         if is_in_the_way(&local) {
             info!("a backup waits until compacted rows are deleted");
         }
@@ -42,7 +42,7 @@ impl BackupStream {
             local.runtime().sleep(PAUSE_MAX).await;
         }
         let (reader, began) = (local.reader().clone(), local.runtime().now());
-        let backup = local.slice(of, move || Backup::new(&reader)).await?;
+        let backup = local.resources().background().slice(of, move || Backup::new(&reader)).await?;
         let backup = backup.map_err(|why| failed(&local, &why))?;
         let revision = backup.revision();
         info!(revision = revision.0, "sending database snapshot to client");
@@ -94,7 +94,10 @@ impl BackupStream {
 
 /// Tells whether the deletion of compacted rows has waited for backups too long.
 fn is_in_the_way(local: &LocalMember) -> bool {
-    local.shared.compaction_backlog.is_overdue(&local.reader().store(), local.runtime().now())
+    local
+        .resources()
+        .compaction_backlog()
+        .is_overdue(&local.reader().store(), local.runtime().now())
 }
 
 fn failed(local: &LocalMember, why: &BackupError) -> ServeError {

@@ -1,6 +1,6 @@
 //! A long task for a client that another thread does in slices.
 
-use mainstay_types::ConnectionId;
+use mainstay_types::Origin;
 
 use super::local_member::LocalMember;
 use crate::common::error::ServeError;
@@ -9,13 +9,13 @@ use crate::common::error::ServeError;
 pub struct Chunked<T> {
     local: LocalMember,
     /// The connection of the client.
-    of: ConnectionId,
+    of: Origin,
     /// `None` while the other thread has it, and for good if the work failed or its caller did not wait.
     task: Option<T>,
 }
 
 impl<T: Send + 'static> Chunked<T> {
-    pub(crate) fn new(local: &LocalMember, of: ConnectionId, task: T) -> Self {
+    pub(crate) fn new(local: &LocalMember, of: Origin, task: T) -> Self {
         Self { local: local.clone(), of, task: Some(task) }
     }
 
@@ -32,7 +32,7 @@ impl<T: Send + 'static> Chunked<T> {
             let done = slice(&mut task);
             (task, done)
         };
-        let (task, done) = self.local.slice(self.of, work).await?;
+        let (task, done) = self.local.resources().background().slice(self.of, work).await?;
         self.task = Some(task);
         Ok(done)
     }

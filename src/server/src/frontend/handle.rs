@@ -15,13 +15,14 @@ use mainstay_store::command::{
 };
 use mainstay_store::machine::LeaseInfo;
 use mainstay_store::mvcc::Read;
-use mainstay_types::{ClusterId, ConnectionId, LeaseId, NodeId, Revision, Term};
+use mainstay_types::{ClusterId, LeaseId, NodeId, Origin, Revision, Term};
 use tokio::sync::Notify;
 
 use super::admin::Admin;
 use super::backup_stream::BackupStream;
 use super::chunked::Chunked;
-use super::local_member::{Limits, LocalMember};
+use super::facts::{Availability, Limits};
+use super::local_member::LocalMember;
 use super::response_memory::UnfinishedResponse;
 use super::watch_stream::WatchStream;
 use crate::common::apply_metrics::count_read_only;
@@ -46,7 +47,7 @@ type LeaseCheck = fn(&Auth, &Identity, LeaseId, LeaseKeys<'_>) -> Result<(), Rej
 pub struct Caller {
     proof: Credentials,
     /// Connections take turns where requests have to wait.
-    pub(super) connection: ConnectionId,
+    pub(super) origin: Origin,
 }
 
 /// The properties of a request that are checked before its content.
@@ -61,7 +62,7 @@ pub struct Admission {
     /// The client's proof of its identity.
     pub proof: Credentials,
     /// The connection of the client.
-    pub connection: ConnectionId,
+    pub origin: Origin,
 }
 
 /// The interface for the services that clients call. See the module's text.
@@ -81,7 +82,7 @@ impl Handle {
     /// # Errors
     /// The first check that fails.
     pub async fn admit(&self, request: Admission) -> Result<Caller, ServeError> {
-        let (stopped, is_learner, has_leader) = self.local.admission();
+        let Availability { stopped, is_learner, has_leader } = self.local.facts().availability();
         if stopped {
             return Err(ServeError::Stopped);
         }
@@ -94,20 +95,22 @@ impl Handle {
         if request.wants_leader && !has_leader {
             return Err(ServeError::NoLeader);
         }
-        let authentication = &self.local.shared.authentication;
+        let authentication = self.local.resources().authentication();
         let (proof, auth) = (&request.proof, || self.local.reader().auth());
-        let is_new = authentication.made_at(proof).is_some_and(|at| at > self.local.finished())
+        // The store may be ahead of the last entry that the driver has finished.
+        let finished = || self.local.facts().status().borrow().applied.index;
+        let is_new = authentication.made_at(proof).is_some_and(|at| at > finished())
             || authentication.is_ahead(proof, || auth().revision());
         if is_new && auth().is_enabled() {
             // Another member issued this token a moment ago, and the driver here has not caught up yet.
             self.local.read_barrier().await?;
         }
-        Ok(Caller { proof: request.proof, connection: request.connection })
+        Ok(Caller { proof: request.proof, origin: request.origin })
     }
 
     /// Identifies the caller with a table of users.
     pub(super) fn identify(&self, caller: &Caller, auth: &Auth) -> Result<Identity, ServeError> {
-        let authentication = &self.local.shared.authentication;
+        let authentication = self.local.resources().authentication();
         authentication.identify(&caller.proof, auth, self.local.runtime())
     }
 
@@ -121,7 +124,7 @@ impl Handle {
         let who = self.identify(caller, &auth)?;
         let known = auth.recognise(&who, range).map_err(|rejection| self.rejected(rejection))?;
         let proof = known.map_or_else(|| caller.proof.clone(), Credentials::Known);
-        Ok(Caller { proof, connection: caller.connection })
+        Ok(Caller { proof, origin: caller.origin })
     }
 
     /// Rejects a caller without permission. Returns the users and roles that the decision is based on, for
@@ -157,7 +160,8 @@ impl Handle {
     /// # Errors
     /// When the alarm CORRUPT names this member.
     pub fn check_not_corrupt(&self) -> Result<(), ServeError> {
-        if self.local.status_is_corrupt() { Err(ServeError::CorruptMember) } else { Ok(()) }
+        let is_corrupt = self.local.facts().status().borrow().is_corrupt;
+        if is_corrupt { Err(ServeError::CorruptMember) } else { Ok(()) }
     }
 
     /// Returns the operations for administrators. This check uses the users that this member knows, which may be outdated. So
@@ -236,7 +240,7 @@ impl Handle {
 
     /// Returns the term of the last applied entry. Response headers carry this term.
     pub fn applied_term(&self) -> Term {
-        self.local.applied_term()
+        self.local.facts().status().borrow().applied.term
     }
 
     /// Returns the limits for requests.
@@ -261,7 +265,7 @@ impl Handle {
 
     /// See [`NodeStatus::is_ending`].
     pub fn is_ending(&self) -> bool {
-        self.local.shared.status.borrow().is_ending()
+        self.local.facts().status().borrow().is_ending()
     }
 
     /// Returns the state of this member and the size of its store.
@@ -345,17 +349,17 @@ impl Handle {
         caller: &Caller,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServeError> {
-        self.local.slice(caller.connection, work).await
+        self.local.resources().background().slice(caller.origin, work).await
     }
 
     /// Prepares a long task that a background thread does in slices.
     pub fn chunked<T: Send + 'static>(&self, caller: &Caller, task: T) -> Chunked<T> {
-        Chunked::new(&self.local, caller.connection, task)
+        Chunked::new(&self.local, caller.origin, task)
     }
 
     /// Returns the account for a response that the client has not taken yet.
     pub fn unfinished_response(&self) -> UnfinishedResponse {
-        self.local.shared.response_memory.begin()
+        self.local.resources().begin_response()
     }
 
     /// Runs long work on a background thread, if the work cannot be split.
@@ -367,7 +371,7 @@ impl Handle {
         caller: &Caller,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServeError> {
-        self.local.job(caller.connection, work).await
+        self.local.resources().background().job(caller.origin, work).await
     }
 
     /// Carries out a transaction. A transaction that only reads uses this member's store and does not go through
@@ -437,8 +441,8 @@ impl Handle {
         loop {
             // A member of an earlier release would take such a command without a user for that of a member.
             auth.permits_anybody_to(&who, &op).map_err(|rejection| self.rejected(rejection))?;
-            let (of, sender) = (caller.connection, Sender::Client { credential });
-            let proposed = self.local.propose_as(of, sender, who.clone(), op.clone());
+            let (of, sender) = (caller.origin, Sender::Client { credential });
+            let proposed = self.local.driver().propose_as(of, sender, who.clone(), op.clone());
             let outdated = match proposed.await {
                 Err(ServeError::Rejected(why, at)) if is_about_identity(&why) => (why, at),
                 result => return result,
@@ -463,7 +467,7 @@ impl Handle {
         password: Secret,
     ) -> Result<Secret, ServeError> {
         let (reader, runtime) = (self.local.reader(), self.local.runtime());
-        let authentication = &self.local.shared.authentication;
+        let authentication = self.local.resources().authentication();
         self.local.read_barrier().await?;
         loop {
             let auth = reader.auth();
@@ -474,7 +478,7 @@ impl Handle {
                 Some(known) => Ok(known.password.clone()),
             };
             let hashed = known.map_err(|rejection| self.rejected(rejection))?;
-            if !authentication.matches(caller.connection, password.clone(), hashed).await? {
+            if !authentication.matches(caller.origin, password.clone(), hashed).await? {
                 return Err(self.rejected(Rejection::AuthFailed));
             }
             let who = Identity { user: user.clone(), revision: auth.revision() };
@@ -509,7 +513,7 @@ impl Handle {
     ) -> Result<Secret, ServeError> {
         self.anybody(caller)?;
         let runtime = self.local.runtime();
-        self.local.shared.authentication.hash(caller.connection, password, runtime).await
+        self.local.resources().authentication().hash(caller.origin, password, runtime).await
     }
 
     /// Returns the users and roles, if `check` permits it.
@@ -530,7 +534,7 @@ impl Handle {
     /// # Errors
     /// When no leader confirms it in time.
     pub async fn read_barrier(&self, _caller: &Caller) -> Result<(), ServeError> {
-        self.local.read_barrier_for_client().await
+        self.local.driver().read_barrier_for_client().await
     }
 
     /// Waits until this member's store has deleted the rows of all compactions so far.
@@ -548,7 +552,7 @@ impl Handle {
     pub async fn backup(&self, caller: &Caller) -> Result<BackupStream, ServeError> {
         self.check_not_corrupt()?;
         let auth = self.permit_local_admin(caller).await?;
-        let backup = BackupStream::open(self.local.clone(), caller.connection).await?;
+        let backup = BackupStream::open(self.local.clone(), caller.origin).await?;
         self.still_permit(caller, &auth, Auth::permits_admin)?;
         Ok(backup)
     }
@@ -581,7 +585,7 @@ impl Handle {
     /// When no leader answers in time, or the caller may not write the lease's keys.
     pub async fn lease_renew(&self, caller: &Caller, id: LeaseId) -> Result<i64, ServeError> {
         self.permit_leases(caller, &[id], Auth::permits_lease_end).await?;
-        self.local.lease_renew(id).await
+        self.local.cluster().lease_renew(id).await
     }
 
     /// Rejects a caller without permission for all keys of some leases. The result is that of [`Handle::permit`].
@@ -624,7 +628,7 @@ impl Handle {
         id: LeaseId,
     ) -> Result<Option<(LeaseInfo, u64)>, ServeError> {
         self.anybody(caller)?;
-        let left = self.local.lease_remaining(id).await?;
+        let left = self.local.cluster().lease_remaining(id).await?;
         // The remaining time came from the leader's clock. This member reads the lease itself, so its state must
         // be at least as new.
         self.read_barrier(caller).await?;
@@ -670,7 +674,7 @@ impl Handle {
     pub async fn leases(&self, caller: &Caller) -> Result<Vec<LeaseId>, ServeError> {
         self.read_barrier(caller).await?;
         self.anybody(caller)?;
-        let leases = self.local.leases(caller.connection).await?;
+        let leases = self.local.leases(caller.origin).await?;
         self.permit_leases(caller, &leases, Auth::permits_lease_read).await?;
         Ok(leases)
     }

@@ -3,16 +3,16 @@
 use mainstay_store::auth::Identity;
 use mainstay_store::cluster::alarms::NOSPACE;
 use mainstay_store::command::{AlarmAction, Op, Rejection, Sender, Txn, TxnOp};
-use mainstay_types::ConnectionId;
+use mainstay_types::Origin;
 use tracing::warn;
 
-use super::LocalMember;
+use super::{DriverLink, Facts};
 use crate::common::ServeError;
 
 /// Returns the size at which the store accepts no further data: its quota, or the end of its address space.
-pub(crate) fn quota(local: &LocalMember) -> u64 {
-    let most = local.reader().store().storage().bytes_max();
-    local.limits().quota_bytes.map_or(most, |quota| quota.min(most))
+pub(crate) fn quota(facts: &Facts) -> u64 {
+    let most = facts.reader().store().storage().bytes_max();
+    facts.limits().quota_bytes.map_or(most, |quota| quota.min(most))
 }
 
 /// The bytes that a put counts against the quota in addition to its key and value. The number is etcd's.
@@ -47,9 +47,13 @@ fn txn_cost(txn: &Txn) -> u64 {
 
 /// Rejects a write that would exceed the store's quota, or that this member's disk has no space for. In both
 /// cases, it also raises the alarm, so that every member rejects writes.
-pub(super) async fn check_write(local: &LocalMember, op: &Op) -> Result<(), ServeError> {
-    let disk_space = local.disk_space();
-    let rejected = Err(ServeError::Rejected(Rejection::NoSpace, local.reader().revision()));
+pub(super) async fn check_write(
+    facts: &Facts,
+    driver: &DriverLink,
+    op: &Op,
+) -> Result<(), ServeError> {
+    let disk_space = facts.disk_space();
+    let rejected = Err(ServeError::Rejected(Rejection::NoSpace, facts.reader().revision()));
     if disk_space.is_out() {
         return rejected;
     }
@@ -57,20 +61,20 @@ pub(super) async fn check_write(local: &LocalMember, op: &Op) -> Result<(), Serv
     if bytes == 0 {
         return Ok(());
     }
-    let (quota, used) = (quota(local), local.reader().store().storage().quota_bytes());
+    let (quota, used) = (quota(facts), facts.reader().store().storage().quota_bytes());
     let over = used + bytes >= quota;
     if !over && !disk_space.rejects() {
         return Ok(());
     }
-    let own = local.id().0;
+    let own = facts.id().0;
     // NB: The alarm is raised once. Raising it with each rejected write would fill the log.
-    if local.reader().alarms().iter().any(|on| (on.kind, on.member) == (NOSPACE, own)) {
+    if facts.reader().alarms().iter().any(|on| (on.kind, on.member) == (NOSPACE, own)) {
         return rejected;
     }
     if over {
         warn!(quota, "message exceeded backend quota; raising alarm");
     }
     let alarm = Op::Alarm { action: AlarmAction::ActivateAutomatic, member: own, alarm: NOSPACE };
-    local.submit(ConnectionId(0), Sender::Member, Identity::default(), alarm).await?;
+    driver.submit(Origin::Internal, Sender::Member, Identity::default(), alarm).await?;
     rejected
 }

@@ -9,7 +9,6 @@ use mainstay_types::Revision;
 use tokio::sync::Notify;
 
 use super::handle::{Caller, Handle};
-use super::stream_waker::StreamWaker;
 use crate::common::error::ServeError;
 
 /// The reason for not adding a watcher.
@@ -53,15 +52,15 @@ impl Drop for WatchStream {
 
 impl WatchStream {
     pub(super) fn open(handle: Handle, caller: Caller, due: Arc<Notify>) -> Self {
-        let waker = StreamWaker::new(due, handle.local.shared.streams_due.clone());
-        let id = lock(&handle).open_stream(Arc::new(waker));
+        let waker = handle.local.stream_waker(due);
+        let id = handle.local.resources().hub().open_stream(Arc::new(waker));
         let auth = handle.local.reader().auth();
         let judged = Mutex::new(AuthState { user: None, by: auth.version() });
         Self { handle, caller, id, judged }
     }
 
     fn hub(&self) -> MutexGuard<'_, Hub> {
-        lock(&self.handle)
+        self.handle.local.resources().hub()
     }
 
     /// Locks the hub for a request of the client. The answer will not be older than anything that the client has read here.
@@ -162,8 +161,4 @@ impl WatchStream {
     pub fn previous(&self, event: &Event) -> Option<KeyValue> {
         self.handle.local.reader().store().previous(event).ok().flatten()
     }
-}
-
-fn lock(handle: &Handle) -> MutexGuard<'_, Hub> {
-    handle.local.hub().lock().expect("a panic with this lock held ends the process")
 }

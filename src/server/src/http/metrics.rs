@@ -348,7 +348,7 @@ fn store(page: &mut Page, local: &LocalMember) {
     let events = metrics.events.get();
     page.counter("etcd_debugging_mvcc_events_total", "Events sent to watchers.", events);
     let watches = {
-        let hub = local.hub().lock().expect("a panic with this lock held ends the process");
+        let hub = local.resources().hub();
         hub.counts()
     };
     page.gauge("etcd_debugging_mvcc_watch_stream_total", "Streams of watches.", watches.streams);

@@ -33,7 +33,7 @@ use mainstay_runtime::{Executor, Runtime};
 use mainstay_store::cluster::alarms::CORRUPT;
 use mainstay_store::command::{AlarmAction, Op, Rejection};
 use mainstay_store::mvcc::{HashJob, HashKv};
-use mainstay_types::{ConnectionId, NodeId};
+use mainstay_types::{NodeId, Origin};
 use tracing::{error, info, warn};
 
 use crate::common::error::ServeError;
@@ -64,7 +64,7 @@ impl LocalMember {
     /// When the member stops, or the store is damaged.
     pub async fn hash(
         &self,
-        of: ConnectionId,
+        of: Origin,
         job: HashJob,
     ) -> Result<Result<HashKv, Rejection>, ServeError> {
         let began = self.runtime().now();
@@ -104,7 +104,7 @@ impl LocalMember {
         match job {
             Ok(job) => {
                 let HashKv { hash, compact_revision, .. } =
-                    self.hash(ConnectionId(0), job).await?.map_err(rejected)?;
+                    self.hash(Origin::Internal, job).await?.map_err(rejected)?;
                 Ok(Some(PeerHash::Hash { hash, compact_revision }))
             }
             Err(Rejection::FutureRevision) => Ok(Some(PeerHash::Behind)),
@@ -117,7 +117,7 @@ impl LocalMember {
 /// Compares the members at this interval for as long as the member runs.
 pub(crate) async fn run(runtime: Runtime, local: LocalMember, check: Check, interval: Duration) {
     let mut status = local.watch_status();
-    let shared = std::sync::Arc::downgrade(&local.shared);
+    let weak = local.downgrade();
     let local_member_id = hex(local.id());
     info!("local-member-id" = local_member_id, ?interval, ?check, "enabled corruption checking");
     drop(local);
@@ -127,7 +127,7 @@ pub(crate) async fn run(runtime: Runtime, local: LocalMember, check: Check, inte
     let cycle = async {
         loop {
             runtime.sleep(pause(interval, std::mem::take(&mut hashing))).await;
-            let Some(local) = shared.upgrade().map(|shared| LocalMember { shared }) else {
+            let Some(local) = weak.upgrade() else {
                 return;
             };
             if local.status().role != Role::Leader {
@@ -159,7 +159,7 @@ fn pause(interval: Duration, hashing: Duration) -> Duration {
 /// Gives leadership away whenever this member leads although an alarm names it.
 pub(crate) async fn step_aside(runtime: Runtime, local: LocalMember) {
     let mut status = local.watch_status();
-    let shared = std::sync::Arc::downgrade(&local.shared);
+    let weak = local.downgrade();
     drop(local);
     loop {
         let due = status.wait_for(|status| {
@@ -169,13 +169,13 @@ pub(crate) async fn step_aside(runtime: Runtime, local: LocalMember) {
         if due.await.is_err() || status.borrow().stopped.is_some() {
             return;
         }
-        let Some(local) = shared.upgrade().map(|shared| LocalMember { shared }) else { return };
+        let Some(local) = weak.upgrade() else { return };
         if let Some(transferee) = transferee(&local) {
             info!(
                 to = hex(transferee),
                 "giving leadership away, because the data of this member is corrupt"
             );
-            if let Err(error) = local.transfer_leader(transferee).await {
+            if let Err(error) = local.driver().transfer_leader(transferee).await {
                 warn!(%error, to = hex(transferee), "leadership transfer failed");
             }
         }
@@ -186,7 +186,7 @@ pub(crate) async fn step_aside(runtime: Runtime, local: LocalMember) {
 
 /// Returns a connected voter that no alarm names.
 fn transferee(local: &LocalMember) -> Option<NodeId> {
-    let (members, connected) = (local.reader().members(), local.connected());
+    let (members, connected) = (local.reader().members(), local.cluster().connected());
     members
         .voters()
         .filter(|id| *id != local.id() && connected.contains_key(id))
@@ -219,7 +219,7 @@ async fn ask(local: &LocalMember, of: HashOf, own: HashKv) -> Answers {
         .iter()
         .map(|peer| {
             let (reply, answer) = tokio::sync::oneshot::channel();
-            let call = local.shared.peers.keyspace_hash(*peer, of);
+            let call = local.cluster().keyspace_hash(*peer, of);
             let task = async move { drop(reply.send(call.await)) };
             local.runtime().spawn(Executor::Serve, "ask for a hash", task);
             (*peer, answer)
@@ -256,7 +256,7 @@ async fn compare_keys(local: &LocalMember, hashing: &mut Duration) -> Result<(),
         let rejected = |rejection| ServeError::Rejected(rejection, store.revision());
         let job = store.keyspace_hash_job(0).map_err(rejected)?;
         let began = local.runtime().now();
-        let own = local.hash(ConnectionId(0), job).await?.map_err(rejected)?;
+        let own = local.hash(Origin::Internal, job).await?.map_err(rejected)?;
         *hashing += local.runtime().now() - began;
         let answers = ask(local, HashOf::Revision(own.hash_revision), own).await;
         let compact = store.compact_revision().map_or(-1, |compact| compact.0);

@@ -1,7 +1,7 @@
 //! Checks the free disk space, and raises and clears the NOSPACE alarm. `common/disk_space.rs` has the rules.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_raft::Role;
@@ -12,8 +12,8 @@ use mainstay_types::NodeId;
 use tracing::{error, info, warn};
 
 use crate::common::DiskSpace;
-use crate::frontend::local_member::{LocalMember, OnThread};
 use crate::frontend::quota::quota;
+use crate::frontend::{LocalMember, WeakMember};
 
 /// The time between two checks of the disk.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -32,7 +32,7 @@ fn clear_below(quota: u64) -> u64 {
 pub(crate) async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 2], clears: bool) {
     let disk_space = local.disk_space().clone();
     let mut status = local.watch_status();
-    let member = Watched { shared: Arc::downgrade(&local.shared), clears };
+    let member = Watched { member: local.downgrade(), clears };
     drop(local);
     let worker = runtime.worker("disk-space");
     let mut blind = false;
@@ -79,21 +79,21 @@ async fn ask(
 }
 
 struct Watched {
-    shared: Weak<OnThread>,
+    member: WeakMember,
     clears: bool,
 }
 
 impl Watched {
     /// Returns the bytes in the free pages of the store's file that the next batch will not take.
     fn reusable_bytes(&self) -> u64 {
-        let Some(member) = self.shared.upgrade() else { return 0 };
-        let store = member.reader.store();
+        let Some(member) = self.member.upgrade() else { return 0 };
+        let store = member.reader().store();
         store.storage().file_bytes().saturating_sub(store.storage().quota_bytes())
     }
 
     /// Raises or clears alarms, depending on the free space. Returns `None` once the member is gone.
     async fn act(&self, disk_space: &DiskSpace, turned: bool) -> Option<()> {
-        let local = LocalMember { shared: self.shared.upgrade()? };
+        let local = self.member.upgrade()?;
         let own = local.id();
         let alarms = local.reader().alarms();
         let on = alarms.iter().any(|alarm| alarm.kind == NOSPACE && alarm.member == own.0);
@@ -120,7 +120,7 @@ impl Watched {
         } else if !rejects && self.clears && is_automatic() {
             let used = local.reader().store().storage().quota_bytes();
             // After a restart, the entries that are not applied yet may contain an operator's alarm.
-            if used < clear_below(quota(&local))
+            if used < clear_below(quota(local.facts()))
                 && local.read_barrier().await.is_ok()
                 && is_automatic()
                 && set(&local, AlarmAction::Deactivate, own.0).await
@@ -149,7 +149,7 @@ async fn set(local: &LocalMember, action: AlarmAction, member: u64) -> bool {
 /// break. It becomes false only after the others have been connected for a while. So a short interruption does not
 /// change it back and forth.
 fn needed(local: &LocalMember, was: bool) -> bool {
-    let (members, reachable) = (local.reader().members(), local.reachable());
+    let (members, reachable) = (local.reader().members(), local.cluster().reachable());
     if !members.voters().any(|id| id == local.id()) {
         return false;
     }

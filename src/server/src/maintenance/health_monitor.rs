@@ -76,7 +76,7 @@ fn no_leader(local: &LocalMember) -> Option<Found> {
         return None;
     }
     let voters: Vec<NodeId> = local.reader().members().voters().collect();
-    let connected = local.connected();
+    let connected = local.cluster().connected();
     let (reached, missing): (Vec<NodeId>, Vec<NodeId>) =
         voters.iter().partition(|id| **id == local.id() || connected.contains_key(id));
     let (reached, all) = (reached.len(), voters.len());

@@ -1,18 +1,16 @@
 //! The pauses of a task that looks at the member from time to time.
 
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use mainstay_runtime::{Runtime, latest};
 
 use crate::common::NodeStatus;
-use crate::frontend::LocalMember;
-use crate::frontend::local_member::OnThread;
+use crate::frontend::{LocalMember, WeakMember};
 
 /// A task's access to the member. It keeps no part of the member alive, so a stopped member can close its store.
 pub(crate) struct Periodic {
     runtime: Runtime,
-    member: Weak<OnThread>,
+    member: WeakMember,
     status: latest::Receiver<NodeStatus>,
 }
 
@@ -20,7 +18,7 @@ impl Periodic {
     pub(crate) fn new(local: &LocalMember) -> Self {
         Self {
             runtime: local.runtime().clone(),
-            member: Arc::downgrade(&local.shared),
+            member: local.downgrade(),
             status: local.watch_status(),
         }
     }
@@ -32,7 +30,7 @@ impl Periodic {
 
     /// Returns the member, unless it is gone.
     pub(crate) fn now(&self) -> Option<LocalMember> {
-        self.member.upgrade().map(|shared| LocalMember { shared })
+        self.member.upgrade()
     }
 
     /// Returns the member after a pause, or `None` as soon as the member stops.

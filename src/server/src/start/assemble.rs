@@ -20,7 +20,7 @@ use crate::api::METHODS;
 use crate::api::forward::Forward;
 use crate::common::{Authentication, DiskSpace, NodeStatus, Shares, TokenKind, disk_space};
 use crate::driver::{Driver, Event, PeerInbox, Settings};
-use crate::frontend::{Background, CompactionBacklog, Limits, LocalMember, MemberParts};
+use crate::frontend::{ClientResources, DriverLink, Facts, Limits, LocalMember, PeerCalls};
 use crate::transport::grpc::Silence;
 use crate::transport::{Hello, Inbox, Transport};
 
@@ -139,25 +139,12 @@ pub(super) fn assemble(
         requested,
         status,
     )?;
-    let shared = MemberParts {
-        id,
-        cluster_id,
-        events: events.clone(),
-        requests,
-        ids: driver.ids(),
-        reader,
-        hub,
-        status: published.clone(),
-        limits,
-        peers: Arc::new(Forward::new(transport.clone())),
-        disk_space,
-        metrics,
-        authentication,
-        background: Background::new(runtime),
-        response_memory: Arc::default(),
-        compaction_backlog: CompactionBacklog::default(),
-    };
-    let local = LocalMember::for_threads(shared, runtime);
+    let facts = Facts::new(id, cluster_id, reader, published.clone(), limits, disk_space, metrics);
+    let facts = Arc::new(facts);
+    let link = DriverLink::new(runtime, facts.clone(), events.clone(), requests, driver.ids());
+    let peers: Arc<dyn PeerCalls> = Arc::new(Forward::new(transport.clone()));
+    let resources = Arc::new(ClientResources::new(runtime, hub, authentication));
+    let local = LocalMember::for_threads(runtime, &facts, &link, &peers, &resources);
     let member = Assembled { local, events, status: published, transport, inbox, lock, stores };
     Ok((member, driver))
 }

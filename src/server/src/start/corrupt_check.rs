@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures_util::future::{FutureExt, join_all};
 use mainstay_runtime::{Runtime, timeout};
 use mainstay_store::cluster::Member;
-use mainstay_types::ConnectionId;
+use mainstay_types::Origin;
 use tracing::{info, warn};
 
 use super::{Certificates, StartError, hex};
@@ -41,7 +41,7 @@ pub(super) async fn corrupt_check(
     info!("local-member-id" = hex(own.0), "starting initial corruption check");
     let unable = || StartError::Bootstrap(format!("{:x} cannot hash its own keys", own.0));
     let job = local.reader().store().keyspace_hash_job(0).map_err(|_| unable())?;
-    let Ok(Ok(mine)) = local.hash(ConnectionId(0), job).await else { return Err(unable()) };
+    let Ok(Ok(mine)) = local.hash(Origin::Internal, job).await else { return Err(unable()) };
     let members = local.reader().members();
     let mut differ = 0;
     // The data of a member with the alarm CORRUPT is known to be wrong, so it must not stop the start of others.

@@ -54,7 +54,7 @@ pub(super) fn network(page: &mut Page, local: &LocalMember) {
         page,
         ("etcd_network_active_peers", "gauge", "Members that this one is connected to."),
         &own,
-        local.connected().into_keys().map(|id| (id, 1)),
+        local.cluster().connected().into_keys().map(|id| (id, 1)),
     );
     let dialled = |id| Some((id, metrics.known_peer(id)?.dialled.get()));
     pairs(

@@ -42,7 +42,7 @@ pub(super) fn page(local: &LocalMember, figures: &Stats, busiest: Option<Vec<Bus
 
 /// Says at a glance whether the cluster is well.
 fn notices(local: &LocalMember, figures: &Stats) -> String {
-    let (mut text, connected) = (String::new(), local.connected());
+    let (mut text, connected) = (String::new(), local.cluster().connected());
     let mut say = |class, notice: &str| text += &element("p", class, notice);
     if local.status().leader.is_none() {
         say("notice bad", "This member has no leader. Its writes and consistent reads fail.");
@@ -88,7 +88,7 @@ fn notices(local: &LocalMember, figures: &Stats) -> String {
 }
 
 fn members(local: &LocalMember) -> String {
-    let (leader, connected) = (local.status().leader, local.connected());
+    let (leader, connected) = (local.status().leader, local.cluster().connected());
     let now = local.runtime().now();
     let row = |member: &Member| {
         let role = match leader {

@@ -1,0 +1,54 @@
+//! The resources that the requests of all clients share, on all serving threads.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use mainstay_runtime::Runtime;
+use mainstay_store::watch::Hub;
+
+use super::background::Background;
+use super::compaction_backlog::CompactionBacklog;
+use super::response_memory::{ResponseMemory, UnfinishedResponse};
+use crate::common::Authentication;
+
+/// The watch hub, the worker threads, and the limits on what slow clients may hold.
+pub(crate) struct ClientResources {
+    hub: Arc<Mutex<Hub>>,
+    background: Background,
+    response_memory: Arc<ResponseMemory>,
+    compaction_backlog: CompactionBacklog,
+    authentication: Arc<Authentication>,
+}
+
+impl ClientResources {
+    /// Starts the background threads.
+    pub(crate) fn new(
+        runtime: &Runtime,
+        hub: Arc<Mutex<Hub>>,
+        authentication: Arc<Authentication>,
+    ) -> Self {
+        let (response_memory, compaction_backlog) = Default::default();
+        let background = Background::new(runtime);
+        Self { hub, background, response_memory, compaction_backlog, authentication }
+    }
+
+    /// Locks the watch hub.
+    pub(crate) fn hub(&self) -> MutexGuard<'_, Hub> {
+        self.hub.lock().expect("a panic with this lock held ends the process")
+    }
+
+    pub(super) fn background(&self) -> &Background {
+        &self.background
+    }
+
+    pub(super) fn begin_response(&self) -> UnfinishedResponse {
+        self.response_memory.begin()
+    }
+
+    pub(super) fn compaction_backlog(&self) -> &CompactionBacklog {
+        &self.compaction_backlog
+    }
+
+    pub(super) fn authentication(&self) -> &Authentication {
+        &self.authentication
+    }
+}

@@ -1,0 +1,298 @@
+//! The requests that involve other members. Lease renewals and membership changes go to the leader, which may be this member.
+//!
+//! Invariant: nothing is proposed for a caller that has given up. If Raft did not accept a request, the request is
+//! proposed again only while its caller waits. If Raft accepted it and the caller leaves, the request may still be
+//! applied.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_runtime::{BoxFuture, Instant, Runtime};
+use mainstay_store::auth::Principal;
+use mainstay_store::cluster::{self, Change, Member, Membership, Reachable, UnsafeChange};
+use mainstay_store::command::Rejection;
+use mainstay_types::{Index, LeaseId, NodeId};
+
+use super::driver_link::DriverLink;
+use super::facts::Facts;
+use crate::common::error::ServeError;
+use crate::driver::{CHANGE_TIMEOUT, Event};
+
+/// The pause before a membership change is proposed again if Raft did not accept it.
+const CHANGE_RETRY: Duration = Duration::from_millis(100);
+
+/// The keys that a member has to hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HashOf {
+    /// The keys at this revision, with the current compact revision.
+    Revision(i64),
+    /// The keys that the compaction at this revision has found.
+    Compaction(i64),
+}
+
+/// The answer of another member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerHash {
+    /// The hash, and the compact revision that it belongs to.
+    Hash {
+        /// The hash.
+        hash: u32,
+        /// The compact revision, or −1 if there is none.
+        compact_revision: i64,
+    },
+    /// The member has applied everything that was committed, and its store has never reached the revision.
+    Behind,
+}
+
+/// Calls that a member forwards to the leader.
+pub trait PeerCalls: Send + Sync {
+    /// Renews a lease at the leader. Returns its TTL in seconds, or 0 if there is no such lease.
+    fn lease_keep_alive(
+        &self,
+        leader: NodeId,
+        id: LeaseId,
+    ) -> BoxFuture<'static, Result<i64, ServeError>>;
+    /// Asks the leader for the remaining milliseconds of a lease. Returns `None` if there is no such lease.
+    fn lease_remaining(
+        &self,
+        leader: NodeId,
+        id: LeaseId,
+    ) -> BoxFuture<'static, Result<Option<u64>, ServeError>>;
+    /// Asks another member for the hash of its keys. The error is a text for the log.
+    fn keyspace_hash(
+        &self,
+        member: NodeId,
+        of: HashOf,
+    ) -> BoxFuture<'static, Result<PeerHash, String>>;
+    /// Promotes a learner at the leader.
+    fn promote(
+        &self,
+        leader: NodeId,
+        id: NodeId,
+        by: Principal,
+    ) -> BoxFuture<'static, Result<(), ServeError>>;
+    /// Returns the peers that this member is connected to, and the start of each connection.
+    fn connected(&self) -> BTreeMap<NodeId, Instant>;
+}
+
+/// The link from one serving thread to the leader and the other members.
+pub(crate) struct ClusterLink {
+    driver: DriverLink,
+    facts: Arc<Facts>,
+    peers: Arc<dyn PeerCalls>,
+    runtime: Runtime,
+}
+
+impl ClusterLink {
+    pub(super) fn new(
+        runtime: Runtime,
+        facts: Arc<Facts>,
+        driver: DriverLink,
+        peers: Arc<dyn PeerCalls>,
+    ) -> Self {
+        Self { driver, facts, peers, runtime }
+    }
+
+    /// Returns the peers that this member is connected to, and the start of each connection.
+    pub(crate) fn connected(&self) -> BTreeMap<NodeId, Instant> {
+        self.peers.connected()
+    }
+
+    /// Renews a lease through the leader. Returns its TTL in seconds, or 0 if there is no such lease.
+    pub(crate) async fn lease_renew(&self, id: LeaseId) -> Result<i64, ServeError> {
+        self.on_leader(
+            |leader| self.peers.lease_keep_alive(leader, id),
+            || self.lease_renew_here(id),
+        )
+        .await
+    }
+
+    /// Renews a lease at this member, which must lead.
+    pub(crate) async fn lease_renew_here(&self, id: LeaseId) -> Result<i64, ServeError> {
+        let arrived = self.runtime.now();
+        let renew = || {
+            self.driver.ask(|reply| Event::Renew { id, arrived, reply: self.driver.reply(reply) })
+        };
+        let mut renewed = renew().await;
+        if renewed == Err(ServeError::NotPrimaryLessor)
+            && self.facts.status().borrow().leader == Some(self.facts.id())
+        {
+            // The clock of a new leader starts when it has applied the entries of its predecessors.
+            self.driver.read_barrier().await?;
+            renewed = renew().await;
+        }
+        if renewed.as_ref().is_ok_and(|ttl| *ttl > 0) {
+            self.facts.metrics().leases_renewed.inc();
+        }
+        renewed
+    }
+
+    /// Asks the leader for the remaining milliseconds of a lease. Returns `None` if there is no such lease.
+    pub(crate) async fn lease_remaining(&self, id: LeaseId) -> Result<Option<u64>, ServeError> {
+        self.on_leader(
+            |leader| self.peers.lease_remaining(leader, id),
+            || self.lease_remaining_here(id),
+        )
+        .await
+    }
+
+    /// Returns the remaining milliseconds of a lease by the clock of this member, which must lead.
+    pub(crate) async fn lease_remaining_here(
+        &self,
+        id: LeaseId,
+    ) -> Result<Option<u64>, ServeError> {
+        self.driver.read_barrier().await?;
+        self.driver.ask(|reply| Event::Remaining { id, reply }).await
+    }
+
+    /// Runs `here` if this member leads, and `there` otherwise. Repeats that until one works or the time is up.
+    async fn on_leader<T, F>(
+        &self,
+        there: impl Fn(NodeId) -> BoxFuture<'static, Result<T, ServeError>>,
+        here: impl Fn() -> F,
+    ) -> Result<T, ServeError>
+    where
+        F: Future<Output = Result<T, ServeError>>,
+    {
+        let deadline = self.runtime.now() + self.facts.limits().request_timeout;
+        loop {
+            let leader = self.facts.status().borrow().leader;
+            let outcome = match leader {
+                _ if mainstay_runtime::buggify!("handle_knows_no_leader") => {
+                    Err(ServeError::NoLeader)
+                }
+                Some(leader) if leader == self.facts.id() => here().await,
+                Some(leader) => tokio::select! {
+                    biased;
+                    outcome = there(leader) => outcome,
+                    // A frozen leader does not answer, but the others soon elect another one.
+                    () = self.no_longer_leads(leader) => Err(ServeError::NotLeader),
+                },
+                None => Err(ServeError::NoLeader),
+            };
+            match outcome {
+                Err(
+                    ServeError::NoLeader | ServeError::NotLeader | ServeError::NotPrimaryLessor,
+                ) if self.runtime.now() < deadline => {
+                    self.runtime.sleep(Duration::from_millis(50)).await;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Completes when this member knows that `leader` has lost its office.
+    async fn no_longer_leads(&self, leader: NodeId) {
+        let mut status = self.facts.status().clone();
+        while status.borrow_and_update().leader == Some(leader) {
+            if status.changed().await.is_err() {
+                // This member stops, and its callers get an error.
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    /// Asks another member for the hash of its keys. The error is a message for the log.
+    pub(crate) fn keyspace_hash(
+        &self,
+        member: NodeId,
+        of: HashOf,
+    ) -> BoxFuture<'static, Result<PeerHash, String>> {
+        self.peers.keyspace_hash(member, of)
+    }
+
+    /// Returns the peers that count towards the quorum after a membership change.
+    pub(crate) fn reachable(&self) -> Reachable {
+        let now = self.runtime.now();
+        let connected = self.peers.connected();
+        let settled = connected
+            .iter()
+            .filter(|(_, since)| now - **since >= Duration::from_secs(5))
+            .map(|(id, _)| *id)
+            .collect();
+        Reachable { own: self.facts.id(), settled, connected: connected.into_keys().collect() }
+    }
+
+    /// Proposes a membership change. Returns all members afterwards.
+    ///
+    /// Raft does not accept a change while there is no leader or while another change is pending. This method
+    /// proposes the change again as long as the caller waits. Each time, `check` decides about the change again, because
+    /// members may have left or lost their connections meanwhile.
+    pub(super) async fn change_members(
+        &self,
+        change: &Change,
+        by: &Principal,
+        check: impl Fn(&Membership) -> Result<(), UnsafeChange>,
+    ) -> Result<Vec<Member>, ServeError> {
+        let deadline = self.runtime.now() + CHANGE_TIMEOUT;
+        loop {
+            if self.facts.limits().strict_reconfig {
+                check(&self.facts.reader().members()).map_err(ServeError::UnsafeChange)?;
+            }
+            let (change, by) = (change.clone(), by.clone());
+            if let Some(members) =
+                self.driver.ask(|reply| Event::Member { change, by, reply }).await?
+            {
+                return Ok(members);
+            }
+            if self.runtime.now() >= deadline {
+                return Err(ServeError::Deadline);
+            }
+            self.runtime.sleep(CHANGE_RETRY).await;
+        }
+    }
+
+    /// Promotes a learner to a voter. Asks the leader, because only the leader knows how much of the log the learner
+    /// has.
+    pub(super) async fn promote(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
+        let there = |leader| self.peers.promote(leader, id, by.clone());
+        self.on_leader(there, || self.promote_here(id, by)).await
+    }
+
+    /// Promotes a learner at this member, which must lead.
+    pub(crate) async fn promote_here(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
+        let promoted = self.try_promote(id, by).await;
+        let metrics = self.facts.metrics();
+        match &promoted {
+            Ok(()) => metrics.promotions.inc(),
+            Err(ServeError::NotLeader) => {}
+            Err(error) => metrics.promotions_rejected.of(rejection_label(error)).inc(),
+        }
+        promoted
+    }
+
+    async fn try_promote(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
+        let (matched, commit) = self.driver.ask(|reply| Event::Progress { of: id, reply }).await?;
+        let check = |members: &Membership| {
+            // A learner that was added a moment ago may be in the membership but not yet among the leader's peers.
+            // Such a learner is not in sync, but it is not an unknown member either (scenario
+            // `promoted-too-soon`). The leader is not among its own peers. It has the whole log, and the change is
+            // rejected because the leader is a voter.
+            let member = members.members().find(|member| member.id == id);
+            let absent = member.map(|member| if member.learner { Index(0) } else { commit });
+            let strict = self.facts.limits().strict_reconfig;
+            cluster::may_promote(members, matched.or(absent), commit, strict)
+        };
+        check(&self.facts.reader().members()).map_err(ServeError::UnsafeChange)?;
+        self.change_members(&Change::Promote(id), by, check).await.map(drop)
+    }
+}
+
+/// Returns the text with which etcd's metrics name the reason for rejecting a promotion.
+fn rejection_label(error: &ServeError) -> String {
+    match error {
+        ServeError::UnsafeChange(UnsafeChange::LearnerNotReady)
+        | ServeError::Rejected(Rejection::LearnerNotReady, _) => {
+            "etcdserver: can only promote a learner member which is in sync with leader".to_owned()
+        }
+        ServeError::UnsafeChange(UnsafeChange::Unknown)
+        | ServeError::Rejected(Rejection::MemberNotFound, _) => {
+            "membership: ID not found".to_owned()
+        }
+        ServeError::Rejected(Rejection::NotLearner, _) => {
+            "membership: can only promote a learner member".to_owned()
+        }
+        error => format!("etcdserver: {error}"),
+    }
+}

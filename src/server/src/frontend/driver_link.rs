@@ -1,0 +1,151 @@
+//! The link from one serving thread to the driver. It sends events, such as proposals and read barriers, and waits for the replies.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mainstay_runtime::Runtime;
+use mainstay_store::auth::Identity;
+use mainstay_store::command::{Command, Op, Outcome, Sender};
+use mainstay_store::machine::snapshot;
+use mainstay_types::{NodeId, Origin};
+use tokio::sync::{mpsc, oneshot};
+
+use super::facts::Facts;
+use crate::common::error::ServeError;
+use crate::common::request_ids::RequestIds;
+use crate::driver::Event;
+use crate::driver::replies::Reply;
+
+/// The driver's queues, as one serving thread uses them.
+#[derive(Clone)]
+pub(crate) struct DriverLink {
+    /// The member's own events. The driver handles them first.
+    events: mpsc::UnboundedSender<Event>,
+    /// The requests of clients.
+    requests: mpsc::UnboundedSender<Event>,
+    ids: Arc<RequestIds>,
+    facts: Arc<Facts>,
+    runtime: Runtime,
+    /// The number of the thread, see [`Runtime::for_clients`].
+    thread: usize,
+}
+
+impl DriverLink {
+    pub(crate) fn new(
+        runtime: &Runtime,
+        facts: Arc<Facts>,
+        events: mpsc::UnboundedSender<Event>,
+        requests: mpsc::UnboundedSender<Event>,
+        ids: Arc<RequestIds>,
+    ) -> Self {
+        Self { events, requests, ids, facts, runtime: runtime.clone(), thread: 0 }
+    }
+
+    /// Returns the link for a serving thread.
+    pub(super) fn for_thread(&self, thread: usize, runtime: Runtime) -> Self {
+        Self { runtime, thread, ..self.clone() }
+    }
+
+    /// Sends an event of the member itself and waits for the reply.
+    pub(super) async fn ask<T>(
+        &self,
+        event: impl FnOnce(oneshot::Sender<Result<T, ServeError>>) -> Event,
+    ) -> Result<T, ServeError> {
+        call(&self.events, event).await
+    }
+
+    /// Makes the channel for a frequent answer to a caller on this thread.
+    pub(super) fn reply<T>(&self, to: oneshot::Sender<Result<T, ServeError>>) -> Reply<T> {
+        Reply::new(self.thread, to)
+    }
+
+    /// Proposes a command if the store has space for it. The machine checks the permissions of a client.
+    pub(super) async fn propose_as(
+        &self,
+        of: Origin,
+        sender: Sender,
+        who: Identity,
+        op: Op,
+    ) -> Result<Outcome, ServeError> {
+        super::quota::check_write(&self.facts, self, &op).await?;
+        self.submit(of, sender, who, op).await
+    }
+
+    /// Proposes a command without checking the quota and the disk space.
+    pub(super) async fn submit(
+        &self,
+        of: Origin,
+        sender: Sender,
+        who: Identity,
+        op: Op,
+    ) -> Result<Outcome, ServeError> {
+        let id = self.ids.next();
+        // As in etcd, because the end of a lease can free much.
+        let urgent = matches!(op, Op::LeaseRevoke { .. });
+        let kind = op.kind();
+        // An operator must be able to list and clear alarms in an overloaded cluster.
+        let is_alarm = matches!(op, Op::Alarm { .. });
+        let command = Command { id, sender, user: who.user, auth_revision: who.revision, op };
+        let data: Bytes = command.encode();
+        if data.len() > self.facts.limits().request_bytes_max {
+            return Err(ServeError::TooLarge);
+        }
+        let began = self.runtime.now();
+        let of = if is_alarm { Origin::Internal } else { of };
+        let queue = if of == Origin::Internal { &self.events } else { &self.requests };
+        let propose = |reply| Event::Propose { of, id, data, urgent, reply: self.reply(reply) };
+        let outcome = call(queue, propose).await;
+        let took = self.runtime.now() - began;
+        // As in etcd, a request that has a result is successful, even if the result is a rejection.
+        let has_result = matches!(outcome, Ok(_) | Err(ServeError::Rejected(..)));
+        self.facts.metrics().requests.observe(kind, has_result, took);
+        outcome
+    }
+
+    /// Waits until this member has applied everything that was committed when it was called.
+    pub(crate) async fn read_barrier(&self) -> Result<(), ServeError> {
+        self.ask(|reply| Event::Read { reply: self.reply(reply) }).await
+    }
+
+    /// Like [`DriverLink::read_barrier`], for a read of a client. In a cluster of one, it usually need not ask the driver.
+    pub(super) async fn read_barrier_for_client(&self) -> Result<(), ServeError> {
+        if self.facts.status().borrow().barrier_is_open {
+            return Ok(());
+        }
+        call(&self.requests, |reply| Event::Read { reply: self.reply(reply) }).await
+    }
+
+    /// Starts a copy of this member's whole state, for another member.
+    ///
+    /// # Errors
+    /// When the member stops, or when its state is known to be wrong.
+    pub(crate) async fn copy_state(&self) -> Result<snapshot::Sender, ServeError> {
+        if self.facts.status().borrow().is_corrupt {
+            return Err(ServeError::CorruptMember);
+        }
+        self.ask(|reply| Event::CopyState { reply }).await
+    }
+
+    /// Replaces this member's store with a compact copy, while the member serves.
+    ///
+    /// # Errors
+    /// When the disk has no space for the copy, a disk error occurs, or the member stops.
+    pub(crate) async fn defragment(&self) -> Result<(), ServeError> {
+        self.ask(|reply| Event::Defragment { reply }).await
+    }
+
+    /// Transfers leadership to another voter. This member must lead.
+    pub(crate) async fn transfer_leader(&self, to: NodeId) -> Result<(), ServeError> {
+        self.ask(|reply| Event::Transfer { to, reply }).await
+    }
+}
+
+/// Sends an event with a channel for the reply, and waits for the reply.
+async fn call<T>(
+    queue: &mpsc::UnboundedSender<Event>,
+    event: impl FnOnce(oneshot::Sender<Result<T, ServeError>>) -> Event,
+) -> Result<T, ServeError> {
+    let (reply, outcome) = oneshot::channel();
+    queue.send(event(reply)).map_err(|_| ServeError::Stopped)?;
+    outcome.await.unwrap_or(Err(ServeError::Stopped))
+}

@@ -1,0 +1,106 @@
+//! What the frontend reads about its member: identity, limits, state and metrics. Nothing here waits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_metrics::Metrics;
+use mainstay_runtime::latest;
+use mainstay_store::machine::Reader;
+use mainstay_types::{ClusterId, NodeId};
+
+use crate::common::{DiskSpace, NodeStatus};
+
+/// The configuration values that request handlers use.
+#[derive(Clone, Debug)]
+pub struct Limits {
+    /// The largest encoded command, in bytes.
+    pub request_bytes_max: usize,
+    /// The most operations in a transaction.
+    pub txn_ops_max: usize,
+    /// The maximum number of learners.
+    pub learners_max: u32,
+    /// Whether membership changes that endanger the quorum are rejected.
+    pub strict_reconfig: bool,
+    /// The store's quota in bytes; `None` for no limit.
+    pub quota_bytes: Option<u64>,
+    /// The feature gates: their names, their stages, and whether they are on.
+    pub features: Vec<(&'static str, &'static str, bool)>,
+    /// The quota as configured. The Status method reports this value.
+    pub quota_configured: i64,
+    /// The election timeout.
+    pub election_timeout: Duration,
+    /// How long a request may wait for Raft.
+    pub request_timeout: Duration,
+    /// The shortest lease, in seconds.
+    pub lease_ttl_min: i64,
+    /// A read that takes longer is logged.
+    pub slow_read: Duration,
+    /// The time between progress notices of a watch.
+    pub watch_progress_interval: Duration,
+}
+
+/// The part of the member's status that every request is checked against.
+pub(super) struct Availability {
+    pub(super) stopped: bool,
+    pub(super) is_learner: bool,
+    pub(super) has_leader: bool,
+}
+
+/// The facts that all serving threads share.
+pub(crate) struct Facts {
+    id: NodeId,
+    cluster_id: ClusterId,
+    reader: Reader,
+    status: latest::Receiver<NodeStatus>,
+    limits: Limits,
+    disk_space: Arc<DiskSpace>,
+    metrics: Arc<Metrics>,
+}
+
+impl Facts {
+    pub(crate) fn new(
+        id: NodeId,
+        cluster_id: ClusterId,
+        reader: Reader,
+        status: latest::Receiver<NodeStatus>,
+        limits: Limits,
+        disk_space: Arc<DiskSpace>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        Self { id, cluster_id, reader, status, limits, disk_space, metrics }
+    }
+
+    pub(super) fn id(&self) -> NodeId {
+        self.id
+    }
+
+    pub(super) fn cluster_id(&self) -> ClusterId {
+        self.cluster_id
+    }
+
+    pub(super) fn reader(&self) -> &Reader {
+        &self.reader
+    }
+
+    pub(super) fn status(&self) -> &latest::Receiver<NodeStatus> {
+        &self.status
+    }
+
+    pub(super) fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    pub(super) fn disk_space(&self) -> &Arc<DiskSpace> {
+        &self.disk_space
+    }
+
+    pub(super) fn metrics(&self) -> &Arc<Metrics> {
+        &self.metrics
+    }
+
+    pub(super) fn availability(&self) -> Availability {
+        let status = self.status.borrow();
+        let (stopped, has_leader) = (status.stopped.is_some(), status.leader.is_some());
+        Availability { stopped, is_learner: status.is_learner, has_leader }
+    }
+}
