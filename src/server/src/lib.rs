@@ -21,27 +21,28 @@
 //!
 //! | thread | does | hands over |
 //! |---|---|---|
-//! | serving, `serve-1`, … | client connections, short reads, answers | long reads and large answers to `background` |
+//! | serving, `serve-1`, … | client connections, short reads, responses | long reads and large responses to `background` |
 //! | `peers` | connections between members | messages to the driver |
 //! | `engine` | the `driver`: Raft, short entries, deadlines | long entries, with the machine, to `applying` |
 //! | `apply` | one long entry at a time | the machine back to the driver |
-//! | `slices`, `jobs` | long reads in turns; work that cannot be split | answers to the serving threads |
+//! | `slices`, `jobs` | chunks of long reads, round-robin; work that cannot be split | responses to the serving threads |
 //! | `history` | reads of old events for watchers | events to the watch hub |
 //! | `log`, `store` | the two disks' writes, in order | reports to the driver |
 //!
-//! A connection stays on one serving thread, and each of these threads has `LocalMember` of its own. They share the following:
+//! A connection stays on one serving thread, and each of these threads has a `LocalMember` of its own. They share the
+//! following:
 //!
 //! | shared | why two threads cannot harm it |
 //! |---|---|
 //! | the ids of requests | one atomic addition makes each of them (`request_ids`) |
 //! | the driver's queue | it has any number of senders; the requests of a connection come from one thread, in order |
-//! | the driver's answers | each thread gets its own (`replies`) |
+//! | the driver's responses | each thread gets its own (`replies`) |
 //! | the watch hub | each call leaves it consistent; a stream is woken on its own thread (`stream_waker`) |
 //! | the store and the hub together | the store has a revision first, so each request to the hub names it (`watch_stream`) |
 //! | the store and other state | a lease ends under one lock with its keys; the Status method reports at least the store's index |
 //! | users and tokens | the table of users alone decides that a token has ended; a new token waits for the driver |
-//! | answers and the member's status | the driver publishes the status first |
-//! | postponed deletions | a read decides under the lock of its view whether it must go to `background` |
+//! | responses and the member's status | the driver publishes the status first |
+//! | deferred deletions | a read decides under the lock of its view whether it must go to `background` |
 //! | descriptors, addresses | the runtime fits the threads to the limits, and keeps their descriptors from clients |
 //! | the store | a view never changes, and changes come from the machine only |
 //! | the workers for long work | a lock for the queue; every job has a worker that was told about it (`worker_pool`) |
@@ -55,7 +56,7 @@
 //!
 //! The following rules ensure this:
 //! - The driver and the `peers` thread never wait for a client's work, so no client can delay a heartbeat.
-//! - Wherever requests of clients wait, their connections take `fair_queue`. So a client with few requests does not wait
+//! - Wherever requests of clients wait, their connections share a `fair_queue`. So a client with few requests does not wait
 //!   for all requests of another one. Renewals of leases and requests about alarms do not wait there at all.
 //! - A thread holds a view of the store for at most one batch of keys, because a view keeps old data. No change waits for a
 //!   view for more than some microseconds.

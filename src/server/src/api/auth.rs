@@ -1,6 +1,6 @@
-//! `etcdserverpb.Auth`: signing in, users, roles, and switching authentication on and off.
+//! `etcdserverpb.Auth`: authentication, users, roles, and switching it on and off.
 //!
-//! Changes go through the log. Questions are answered from this member's table, after a read barrier.
+//! Changes go through the log. Reads are served from this member's table, after a read barrier.
 //!
 //! A client with a user name calls `Authenticate` before any other method. If the response says that
 //! authentication is not enabled, the client continues without a token. After any other error, it gives up.
@@ -146,7 +146,8 @@ impl Api {
     ) -> GrpcResult<pb::AuthenticateResponse> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let token = self.handle.sign_in(&caller, name, secret(password)).await.map_err(fail)?;
+        let token =
+            self.handle.authenticate(&caller, name, secret(password)).await.map_err(fail)?;
         // Tokens are made of ASCII characters.
         let token = String::from_utf8_lossy(&token.0).into_owned();
         Ok(Response::new(pb::AuthenticateResponse { header: self.header_now(), token }))
@@ -189,7 +190,7 @@ impl Api {
     ) -> GrpcResult<pb::AuthUserChangePasswordResponse> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let request = request.into_inner();
-        // NB: As in etcd, a client may send a hash instead of a password. If it sends neither, nobody can sign in
+        // NB: As in etcd, a client may send a hash instead of a password. If it sends neither, nobody can authenticate
         // as this user.
         let password = if request.password.is_empty() {
             let hashed = BASE64_STANDARD.decode(request.hashed_password);

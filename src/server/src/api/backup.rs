@@ -21,7 +21,7 @@ const MESSAGES_MAX: usize = 4;
 
 type Message = Result<pb::SnapshotResponse, Status>;
 
-/// Sends a backup. It reads the next piece only when the client has taken the previous one.
+/// Sends a backup. It fetches the next piece only when the client has read the previous one.
 pub(super) fn stream(
     handle: &Handle,
     backup: BackupStream,

@@ -7,8 +7,8 @@
 //! libraries wait in the same queue.
 //!
 //! Invariants:
-//! - A request gets its answer only when no earlier key exists and its own key still exists, at one revision.
-//! - If the client leaves before it has the answer, this member deletes the key. So a task of its own waits for the
+//! - A request gets its response only when no earlier key exists and its own key still exists, at one revision.
+//! - If the client leaves before it has the response, this member deletes the key. So a task of its own waits for the
 //!   lock. The request's handler ends when the client leaves.
 //! - Each request writes its key, even if the key exists. This member deletes the key of a client that has left only
 //!   if no later request has written it. Otherwise, a client that repeats a request could lose its lock without
@@ -214,8 +214,8 @@ impl Changes {
     }
 }
 
-/// The answer to a candidate: its place, and the revision at which it was the owner. The sender confirms that the client
-/// gets the answer.
+/// The response to a candidate: its place, and the revision at which it was the owner. The sender confirms that the client
+/// gets the response.
 type Owned = (Place, Revision, oneshot::Sender<()>);
 
 impl Api {
@@ -224,7 +224,7 @@ impl Api {
     /// key that exists.
     ///
     /// NB: The caller must respond without waiting for anything else. Otherwise, the client could leave without the
-    /// answer, and its key would remain.
+    /// response, and its key would remain.
     pub(super) async fn queue_up(
         &self,
         caller: Caller,
@@ -267,7 +267,7 @@ impl Api {
             owned = self.first_in_queue(&caller, &queue, &place, gone, &mut waited) => Some(owned),
         };
         let (key, written) = (place.key.clone(), place.written);
-        let has_answer = match owned {
+        let has_response = match owned {
             Some(Ok(revision)) => {
                 let (confirm, confirmed) = oneshot::channel();
                 tell.send(Ok((place, revision, confirm))).is_ok() && confirmed.await.is_ok()
@@ -280,7 +280,7 @@ impl Api {
         };
         // A client that was the owner before may know it from an earlier request.
         let is_known = !is_new && !waited;
-        if !has_answer && !is_known {
+        if !has_response && !is_known {
             self.withdraw(&caller, &key, written).await;
         }
     }

@@ -1,4 +1,4 @@
-//! Calls that only the leader can answer. Other members pass them on to the leader.
+//! Calls that only the leader can serve. Other members pass them on to the leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,14 +49,14 @@ pub(crate) async fn keyspace_hash(
         revision,
         of_compaction: matches!(of, HashOf::Compaction(_)),
     };
-    let answer = client.keyspace_hash(request).await?.into_inner();
-    if answer.behind {
+    let response = client.keyspace_hash(request).await?.into_inner();
+    if response.behind {
         return Ok(PeerHash::Behind);
     }
-    if !answer.exact {
+    if !response.exact {
         return Err(Status::unimplemented("an older release computes another kind of hash"));
     }
-    Ok(PeerHash::Hash { hash: answer.hash, compact_revision: answer.compact_revision })
+    Ok(PeerHash::Hash { hash: response.hash, compact_revision: response.compact_revision })
 }
 
 impl PeerCalls for Forward {
@@ -73,7 +73,7 @@ impl PeerCalls for Forward {
                 id: id.0,
             };
             let call = client.forward_lease_keep_alive(request);
-            transport.call(call).await.map(|answer| answer.ttl).map_err(|s| forwarded(&s))
+            transport.call(call).await.map(|response| response.ttl).map_err(|s| forwarded(&s))
         })
     }
 
@@ -91,8 +91,8 @@ impl PeerCalls for Forward {
                 keys: false,
             };
             let call = client.forward_lease_time_to_live(request);
-            let answer = transport.call(call).await.map_err(|status| forwarded(&status))?;
-            Ok(u64::try_from(answer.ttl).ok().map(|seconds| seconds * 1000))
+            let response = transport.call(call).await.map_err(|status| forwarded(&status))?;
+            Ok(u64::try_from(response.ttl).ok().map(|seconds| seconds * 1000))
         })
     }
 
@@ -107,7 +107,7 @@ impl PeerCalls for Forward {
             let (cluster_id, runtime) = (transport.cluster_id(), transport.runtime());
             let call = keyspace_hash(client, cluster_id, of);
             match timeout(runtime, HASH_TIMEOUT, call).await {
-                Ok(answer) => answer.map_err(|status| status.message().to_owned()),
+                Ok(response) => response.map_err(|status| status.message().to_owned()),
                 Err(_) => Err("it took too long".to_owned()),
             }
         })

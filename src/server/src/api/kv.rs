@@ -1,6 +1,6 @@
 //! `etcdserverpb.KV`: reads, writes, transactions, compaction.
 //!
-//! A linearizable read waits for a read barrier, and then this member answers it from its own store. Writes go
+//! A linearizable read waits for a read barrier, and then this member serves it from its own store. Writes go
 //! through the log. A transaction without writes is treated as a read. No code here holds a lock across an await.
 
 use std::pin::Pin;
@@ -277,7 +277,7 @@ impl Api {
             Read::Long(read) => read,
         };
         let header = self.header(range.revision());
-        let mut range = self.slices(caller, range);
+        let mut range = self.chunked(caller, range);
         loop {
             match range.next(|range| range.next_chunk()).await? {
                 RangeChunk::Keys(kvs) if kvs.is_empty() => {}
@@ -299,7 +299,7 @@ impl Api {
     }
 }
 
-/// Sends chunks as soon as the client takes them.
+/// Sends chunks as soon as the client reads them.
 async fn send_chunks(
     part: Vec<pb::RangeResponse>,
     to: &Chunks,

@@ -3,7 +3,7 @@
 //!
 //! gRPC sends the length of a message first. So a [`Draft`] measures the message while it is read. The beginning stays
 //! in memory as encoded pieces, as far as it fits ([`UnfinishedResponse`]). The rest is dropped and read once more when
-//! the client takes it. Both passes see the same revision, so they have the same bytes.
+//! the client reads it. Both passes see the same revision, so they have the same bytes.
 
 use bytes::{Bytes, BytesMut};
 use mainstay_net::grpc::encoded::Encoded;
@@ -104,27 +104,27 @@ impl Draft {
     }
 }
 
-/// A long range that another thread reads in slices.
-pub(super) struct Slices(Chunked<Box<dyn LongRange>>);
+/// A long range that another thread reads in chunks.
+pub(super) struct ChunkedRange(Chunked<Box<dyn LongRange>>);
 
-impl Slices {
-    /// Reads the next slice with `read`, which may also encode it.
+impl ChunkedRange {
+    /// Reads the next chunk with `read`, which may also encode it.
     pub(super) async fn next<T: Send + 'static>(
         &mut self,
         read: impl FnOnce(&mut dyn LongRange) -> Result<T, Rejection> + Send + 'static,
     ) -> Result<T, Status> {
-        let slice = self.0.next(move |range| read(&mut **range)).await.map_err(fail)?;
-        slice.map_err(|rejection| rejected(&rejection))
+        let chunk = self.0.next(move |range| read(&mut **range)).await.map_err(fail)?;
+        chunk.map_err(|rejection| rejected(&rejection))
     }
 }
 
 impl Api {
     /// Starts to read a long range.
-    pub(super) fn slices(&self, caller: &Caller, range: Box<dyn LongRange>) -> Slices {
-        Slices(self.handle.chunked(caller, range))
+    pub(super) fn chunked(&self, caller: &Caller, range: Box<dyn LongRange>) -> ChunkedRange {
+        ChunkedRange(self.handle.chunked(caller, range))
     }
 
-    /// Reads the keys of a response in slices. Other long reads get their turn between two slices.
+    /// Reads the keys of a response in chunks. Other long reads get their turn between two chunks.
     pub(super) async fn long_range<M: Default>(
         &self,
         caller: &Caller,
@@ -147,12 +147,12 @@ impl Api {
     ) -> Result<Draft, Status> {
         let mut draft = Draft::default();
         draft.push(head(of, header));
-        // A transaction may have thousands of ranges, so even the first slice stays only if there is memory.
+        // A transaction may have thousands of ranges, so even the first chunk stays only if there is memory.
         let (mut fits, mut has_rest) = (memory.add(0), false);
-        let mut range = self.slices(caller, range);
+        let mut range = self.chunked(caller, range);
         loop {
             let begins_rest = !fits && !has_rest;
-            let slice = move |range: &mut dyn LongRange| {
+            let read_chunk = move |range: &mut dyn LongRange| {
                 let rest = begins_rest.then(|| range.fork());
                 Ok(match range.next_chunk()? {
                     RangeChunk::Keys(kvs) => (rest, keys(of, kvs), false),
@@ -162,7 +162,7 @@ impl Api {
                     RangeChunk::End { .. } => (rest, Bytes::new(), true),
                 })
             };
-            let (rest, bytes, is_end) = range.next(slice).await?;
+            let (rest, bytes, is_end) = range.next(read_chunk).await?;
             if let Some(rest) = rest {
                 draft.parts.push(Part::Keys(of, rest));
                 has_rest = true;
@@ -172,7 +172,7 @@ impl Api {
                 return Ok(draft);
             }
             if has_rest {
-                // It is read again when the client takes it.
+                // It is fetched again when the client is ready for it.
                 draft.bytes += bytes.len();
             } else if !bytes.is_empty() {
                 fits = memory.add(bytes.len());
@@ -208,7 +208,7 @@ impl Api {
         encoded_response(Encoded::streamed(bytes, stream))
     }
 
-    /// Sends the parts of a draft while the client takes them. The error is `None` if the client has gone.
+    /// Sends the parts of a draft while the client reads them. The error is `None` if the client has gone.
     async fn stream(
         &self,
         caller: &Caller,
@@ -222,14 +222,14 @@ impl Api {
                     send_timeout.send(pieces, bytes.len(), Ok(bytes)).await?;
                     continue;
                 }
-                Part::Keys(of, range) => (of, self.slices(caller, range)),
+                Part::Keys(of, range) => (of, self.chunked(caller, range)),
             };
-            let slice = move |range: &mut dyn LongRange| match range.next_chunk()? {
+            let read_chunk = move |range: &mut dyn LongRange| match range.next_chunk()? {
                 RangeChunk::Keys(kvs) => Ok(Some(keys(of, kvs))),
                 // The last part of the range is already encoded.
                 RangeChunk::End { .. } => Ok(None),
             };
-            while let Some(bytes) = range.next(slice).await.map_err(Some)? {
+            while let Some(bytes) = range.next(read_chunk).await.map_err(Some)? {
                 send_timeout.send(pieces, bytes.len(), Ok(bytes)).await?;
             }
         }
@@ -296,7 +296,7 @@ impl Api {
         })
     }
 
-    /// Reads the postponed ranges of a transaction.
+    /// Reads the deferred ranges of a transaction.
     pub(super) async fn settled(
         &self,
         caller: &Caller,

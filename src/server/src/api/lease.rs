@@ -127,7 +127,7 @@ impl Lease for Api {
 }
 
 impl Api {
-    /// Answers one request of a stream of renewals. Returns `None` if the client has gone.
+    /// Serves one request of a stream of renewals. Returns `None` if the client has gone.
     async fn renew(
         &self,
         caller: &Caller,

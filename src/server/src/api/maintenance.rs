@@ -18,7 +18,7 @@ pub const SERVER_VERSION: &str = mainstay_config::ETCD_VERSION;
 /// The quota that etcd reports when none is configured.
 const DEFAULT_QUOTA_BYTES: i64 = 2_147_483_648;
 
-fn alarm_text(member: u64, alarm: i32) -> String {
+fn alarm_message(member: u64, alarm: i32) -> String {
     let name = pb::AlarmType::try_from(alarm).map_or("NONE", |alarm| alarm.as_str_name());
     format!("memberID:{member} alarm:{name}")
 }
@@ -66,7 +66,7 @@ impl Maintenance for Api {
         if status.leader.is_none() {
             errors.push("etcdserver: no leader".to_owned());
         }
-        errors.extend(state.alarms.iter().map(|a| alarm_text(a.member, a.kind)));
+        errors.extend(state.alarms.iter().map(|a| alarm_message(a.member, a.kind)));
         let bytes = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         let quota = self.handle.limits().quota_configured;
         let version = state.members.version();

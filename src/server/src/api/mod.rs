@@ -3,7 +3,7 @@
 //! [`crate::frontend::Handle`] executes the requests, and `net` transports the bytes.
 //!
 //! - [`convert`] turns requests into commands and outcomes into responses.
-//! - [`status`] contains every error code and text.
+//! - [`status`] contains every error code and message.
 //! - Each service has one file: [`kv`], [`watch`], [`lease`], [`cluster`], [`maintenance`], [`auth`], [`lock`],
 //!   [`election`], [`health`].
 //!
@@ -147,7 +147,7 @@ impl Api {
             voters_only: kind == ServedBy::Voter,
             garbled_version: version.is_some_and(|v| std::str::from_utf8(v.as_bytes()).is_err()),
             wants_leader: wants_leader(request),
-            proof: self.proof(request),
+            credentials: self.credentials(request),
             origin: request
                 .extensions()
                 .get::<Arc<net::ConnectionInfo>>()
@@ -161,8 +161,8 @@ impl Api {
         self.handle.admin(caller).map_err(fail)
     }
 
-    /// Returns the client's proof of its identity: its token, or otherwise the name in its certificate.
-    fn proof<T>(&self, request: &Request<T>) -> Credentials {
+    /// Returns the client's credentials: its token, or otherwise the name in its certificate.
+    fn credentials<T>(&self, request: &Request<T>) -> Credentials {
         let metadata = request.metadata();
         if let Some(token) = metadata.get("token").or_else(|| metadata.get("authorization")) {
             let token = token.as_bytes();

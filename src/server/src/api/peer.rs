@@ -2,7 +2,7 @@
 //!
 //! - Raft messages go to the inbox of the transport.
 //! - Snapshots go to [`crate::driver::Incoming`].
-//! - Calls that only a leader can answer use the same [`crate::frontend::LocalMember`] as this member's own clients.
+//! - Calls that only a leader can serve use the same [`crate::frontend::LocalMember`] as this member's own clients.
 
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -31,7 +31,7 @@ use crate::frontend::{HashOf, LocalMember, PeerHash};
 use crate::transport::Inbox;
 use crate::transport::grpc::{Back, Transport, serve_exchange};
 
-/// How long the answer to a snapshot waits if the disk has no space for it.
+/// How long the response to a snapshot waits if the disk has no space for it.
 const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);
 
 /// The service.
@@ -90,7 +90,7 @@ impl PeerApi {
                 if let IncomingError::NoSpace(free) = error {
                     warn!(free, "the disk has no space for a snapshot from the leader");
                     drop(incoming);
-                    // The leader tries again as soon as it has the answer.
+                    // The leader tries again as soon as it has the response.
                     self.local.runtime().sleep(NO_SPACE_PAUSE).await;
                 }
                 return Err(Status::failed_precondition(error.to_string()));
@@ -193,8 +193,8 @@ impl Peer for PeerApi {
         } else {
             HashOf::Revision(revision)
         };
-        let answer = self.local.hash_for_peer(of).await.map_err(|error| fail(&error))?;
-        Ok(Response::new(match answer {
+        let response = self.local.hash_for_peer(of).await.map_err(|error| fail(&error))?;
+        Ok(Response::new(match response {
             Some(PeerHash::Hash { hash, compact_revision }) => {
                 wire::KeyspaceHashResponse { hash, compact_revision, exact: true, behind: false }
             }

@@ -1,9 +1,9 @@
-//! How long a member waits for a client that takes a large response slowly.
+//! How long a member waits for a client that reads a large response slowly.
 //!
 //! While a response is unfinished, the store keeps rows that a compaction would delete. So there must be an end. A limit for each
 //! message would not be enough: a client could take one message in every few minutes, and block the deletion for days.
 //!
-//! A client may pause for [`PAUSE_MAX`] in total. Each byte that it takes gives it more time, so no client is cut off if it
+//! A client may pause for [`PAUSE_MAX`] in total. Each byte that it reads gives it more time, so no client is cut off if it
 //! takes at least [`BYTES_PER_SECOND_MIN`].
 
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub(super) fn too_slow() -> Status {
     Status::deadline_exceeded("mainstay: the client takes the response too slowly")
 }
 
-/// The patience with one client during one response.
+/// The time that one client has left to read one response.
 pub(super) struct SendTimeout {
     runtime: Runtime,
     waited: Duration,
@@ -39,7 +39,7 @@ impl SendTimeout {
         (PAUSE_MAX + earned).saturating_sub(self.waited)
     }
 
-    /// Sends a message of this size as soon as the client takes it. The error is `None` if the client has gone. Otherwise, the
+    /// Sends a message of this size as soon as the client reads it. The error is `None` if the client has gone. Otherwise, the
     /// client was too slow and should get the error.
     pub(super) async fn send<T>(
         &mut self,

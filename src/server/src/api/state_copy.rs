@@ -16,11 +16,11 @@ use crate::frontend::{Chunked, LocalMember};
 /// The number of parts that may wait for the network.
 const PARTS_MAX: usize = 2;
 
-/// The time after which the copy ends if the other member takes no part. The limit is needed because superseded rows
+/// The time after which the copy ends if the other member reads no part. The limit is needed because superseded rows
 /// cannot be deleted meanwhile.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// Starts to send a copy. It reads the next part only when the other member has taken an earlier one.
+/// Starts to send a copy. It fetches the next part only when the other member has read an earlier one.
 pub(super) fn stream(
     local: &LocalMember,
     copy: Sender,

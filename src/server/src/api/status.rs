@@ -1,6 +1,6 @@
-//! All errors that clients can see, with exactly etcd's gRPC codes and texts.
+//! All errors that clients can see, with exactly etcd's gRPC codes and messages.
 //!
-//! Clients compare the texts, so the texts must be the same as in etcd, including the prefix.
+//! Clients compare the messages, so the messages must be the same as in etcd, including the prefix.
 //!
 //! For some errors, etcd declares a code but its server sends `Unknown`. The reason is that the server maps them
 //! to the error type of the client library. We send `Unknown` as well. Comments in the table mark these errors.
@@ -38,7 +38,7 @@ pub fn status(error: &ServeError) -> Status {
             "etcdserver: request timed out, waiting for the applied index took too long",
         ),
         // NB: Without a leader, a proposal in etcd waits until its context ends. So this error has the code and
-        // the text of the context, without the prefix.
+        // the message of the context, without the prefix.
         ServeError::Deadline => (Code::DeadlineExceeded, "context deadline exceeded"),
         // NB: etcd declares `ResourceExhausted` for this error, but its server sends `Unknown`.
         ServeError::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
@@ -144,7 +144,7 @@ pub fn rejected(rejection: &Rejection) -> Status {
         Rejection::AuthFailed => {
             (InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
         }
-        // NB: etcd declares no code for this error. So its server sends `Unknown`, and the text has no prefix.
+        // NB: etcd declares no code for this error. So its server sends `Unknown`, and the message has no prefix.
         Rejection::NoPasswordUser => {
             (Unknown, "auth: authentication failed, password was given for no password user")
         }
@@ -185,10 +185,10 @@ pub fn rejected(rejection: &Rejection) -> Status {
     Status::new(code, text)
 }
 
-/// The error text for a read or a watch below the compact revision. Watchers get the text without a status.
+/// The error message for a read or a watch below the compact revision. Watchers get the message without a status.
 pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
-/// Converts a status back into our own error. The status comes from a peer that answered a request in place of
+/// Converts a status back into our own error. The status comes from a peer that served a request in place of
 /// this member.
 pub fn read_back(status: &Status) -> Option<ServeError> {
     let zero = mainstay_types::Revision(0);
@@ -228,7 +228,7 @@ pub fn user_has_no_password() -> Status {
 }
 
 /// Formats a status as Go prints it. Watchers get errors in this form.
-pub fn as_text(status: &Status) -> String {
+pub fn as_message(status: &Status) -> String {
     format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }
 

@@ -295,7 +295,7 @@ impl Session {
                 created: true,
                 canceled: true,
                 cancel_reason: match error {
-                    WatchError::Denied(error) => status::as_text(&fail(error)),
+                    WatchError::Denied(error) => status::as_message(&fail(error)),
                     WatchError::Unusable(RegisterError::EmptyRange) => {
                         "mvcc: watcher range is empty".to_owned()
                     }
@@ -328,7 +328,7 @@ impl Session {
             for (watch_id, rejection) in ended {
                 self.send(WatchHead {
                     canceled: true,
-                    cancel_reason: status::as_text(&status::rejected(&rejection)),
+                    cancel_reason: status::as_message(&status::rejected(&rejection)),
                     ..self.head(watch_id, self.api.handle.revision())
                 })
                 .await?;

@@ -3,8 +3,8 @@
 //! Invariants:
 //! - A password leaves this module only as a bcrypt hash, and it is never logged.
 //! - Hashing takes a tenth of a second of CPU time, so it runs on workers. Other requests do not wait for
-//!   it, and connections take turns. The workers have the normal priority, because clients wait for them. There are only a
-//!   few, so they leave CPU time to the other threads.
+//!   it, and connections are served round-robin. The workers have the normal priority, because clients wait for them. There
+//!   are only a few, so they leave CPU time to the other threads.
 //! - If an entry makes a token invalid, this module rejects the token with every table of users that has the entry.
 
 use std::sync::Mutex;
@@ -28,10 +28,10 @@ const WORKERS_MAX: usize = 4;
 /// The number of letters in a simple token.
 const TOKEN_LENGTH: usize = 16;
 
-/// A request's proof of its sender's identity.
+/// The credentials of a request's sender.
 #[derive(Clone, Debug, Default)]
 pub enum Credentials {
-    /// No proof.
+    /// No credentials.
     #[default]
     Nothing,
     /// A token.
@@ -48,7 +48,7 @@ pub(crate) enum TokenKind {
     Simple(Mutex<Tokens>),
     /// Signed tokens.
     Signed(Box<Jwt>),
-    /// No tokens. Users can only sign in with a certificate.
+    /// No tokens. Users can only authenticate with a certificate.
     Disabled,
 }
 
@@ -59,7 +59,7 @@ impl TokenKind {
     }
 }
 
-/// Identifies callers. See the module's text.
+/// Identifies callers. See the module docs.
 pub(crate) struct Authentication {
     tokens: TokenKind,
     bcrypt_cost: u32,
@@ -91,30 +91,34 @@ impl Authentication {
     }
 
     /// Returns the index that this member must have applied before it can know a token.
-    pub(crate) fn made_at(&self, proof: &Credentials) -> Option<Index> {
-        match (&self.tokens, proof) {
+    pub(crate) fn made_at(&self, credentials: &Credentials) -> Option<Index> {
+        match (&self.tokens, credentials) {
             (TokenKind::Simple(_), Credentials::Token(token)) => token_index(&token.0),
             _ => None,
         }
     }
 
     /// Tells whether a signed token was issued for a newer table of users than that at `revision`.
-    pub(crate) fn is_ahead(&self, proof: &Credentials, revision: impl FnOnce() -> u64) -> bool {
-        self.binding(proof).is_some_and(|(_, issued)| issued > revision())
+    pub(crate) fn is_ahead(
+        &self,
+        credentials: &Credentials,
+        revision: impl FnOnce() -> u64,
+    ) -> bool {
+        self.binding(credentials).is_some_and(|(_, issued)| issued > revision())
     }
 
-    fn binding(&self, proof: &Credentials) -> Option<(u32, u64)> {
-        match (&self.tokens, proof) {
+    fn binding(&self, credentials: &Credentials) -> Option<(u32, u64)> {
+        match (&self.tokens, credentials) {
             (TokenKind::Signed(_), Credentials::Token(token)) => Jwt::binding(&token.0),
             _ => None,
         }
     }
 
-    /// Returns the identity that belongs to a proof. It normally has the current revision of the permissions. For
+    /// Returns the identity that belongs to credentials. It normally has the current revision of the permissions. For
     /// a signed token, it has the revision at which the token was made.
     pub(crate) fn identify(
         &self,
-        proof: &Credentials,
+        credentials: &Credentials,
         auth: &Auth,
         runtime: &Runtime,
     ) -> Result<Identity, ServeError> {
@@ -122,7 +126,7 @@ impl Authentication {
             return Ok(Identity::default());
         }
         let now = |user: String| Identity { user, revision: auth.revision() };
-        let known = match (proof, &self.tokens) {
+        let known = match (credentials, &self.tokens) {
             (Credentials::Nothing, _) => return Ok(Identity::default()),
             (Credentials::Certificate(name), _) => return Ok(now(name.clone())),
             (Credentials::Known(known), _) => return Ok(auth.renewed(known)),
@@ -136,7 +140,7 @@ impl Authentication {
         };
         let who = known.ok_or(ServeError::InvalidToken)?;
         // A restore lowers the auth revision, so the revision alone does not show that the password has changed.
-        let binding = self.binding(proof);
+        let binding = self.binding(credentials);
         let has_changed = binding.is_some_and(|(bound, _)| bound != auth.credential(&who.user));
         if has_changed || auth.has_revoked(&who) {
             return Err(ServeError::Rejected(Rejection::AuthOldRevision, Revision(0)));
@@ -207,7 +211,7 @@ impl Authentication {
     ) -> Result<bool, ServeError> {
         let verify = move || {
             let text = std::str::from_utf8(&hashed.0).unwrap_or_default();
-            // A text that is not a valid hash matches no password.
+            // A string that is not a valid hash matches no password.
             bcrypt::verify(&password.0, text).unwrap_or(false)
         };
         self.workers.run(of, verify).await

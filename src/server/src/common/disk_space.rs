@@ -127,7 +127,7 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Creates the state at the start of the member. If the alarm is on ([`found`]), the disk may still be short.
+    /// Creates the state at the start of the member. If the alarm is on ([`is_alarm_raised`]), the disk may still be short.
     pub(crate) fn new(alarm_is_on: bool, shares: Shares) -> Self {
         Self {
             shares,
@@ -212,7 +212,7 @@ impl DiskSpace {
 
 /// Tells whether the alarm of member `own` is on at the start. The store may be older than the entry that raised
 /// the alarm, so the entries after it in the log (`ahead`) count too.
-pub(crate) fn found<'a>(
+pub(crate) fn is_alarm_raised<'a>(
     own: NodeId,
     on: &[Alarm],
     ahead: impl IntoIterator<Item = &'a Payload>,
@@ -303,10 +303,13 @@ mod tests {
             entry(AlarmAction::Get, 7, NOSPACE),
         ];
         let (own, on) = (NodeId(7), [Alarm { kind: NOSPACE, member: 7 }]);
-        assert!(!found(own, &[], &others) && found(own, &on, &others));
-        assert!(found(own, &[], others.iter().chain([&raised]).chain(&others)));
-        assert!(!found(own, &[], [&raised, &cleared]) && !found(own, &on, [&cleared]));
-        assert!(found(own, &on, [&cleared, &raised]));
+        assert!(!is_alarm_raised(own, &[], &others) && is_alarm_raised(own, &on, &others));
+        assert!(is_alarm_raised(own, &[], others.iter().chain([&raised]).chain(&others)));
+        assert!(
+            !is_alarm_raised(own, &[], [&raised, &cleared])
+                && !is_alarm_raised(own, &on, [&cleared])
+        );
+        assert!(is_alarm_raised(own, &on, [&cleared, &raised]));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The reasons for not serving a request. The API maps each reason to a code and a text. This module does not
+//! The reasons for not serving a request. The API maps each reason to a code and a message. This module does not
 //! depend on gRPC.
 
 use mainstay_store::auth::jwt::JwtError;
@@ -18,7 +18,7 @@ pub enum ServeError {
     /// No leader is known.
     #[error("no leader")]
     NoLeader,
-    /// Raft accepted the request, but no answer came in time.
+    /// Raft accepted the request, but no response came in time.
     #[error("request timed out")]
     Timeout,
     /// As [`ServeError::Timeout`]. A new leader was elected meanwhile, so the former one may have lost the request.
@@ -78,7 +78,7 @@ pub enum ServeError {
          free"
     )]
     NoSpaceForCopy(u64, u64),
-    /// The store contains something that the format of backups cannot hold. The text says what to do.
+    /// The store contains something that the format of backups cannot hold. The message says what to do.
     #[error("{0}")]
     NoBackup(String),
     /// The store could not be defragmented. It continues as it was, unless the member stops.

@@ -1,7 +1,7 @@
-//! A queue in which client connections take turns.
+//! A fair queue: round-robin over client connections.
 //!
 //! With a plain queue, a client that sends a thousand requests at once makes everybody else wait for all of them.
-//! Here, each connection has a line of its own, and the next item always comes from the next connection. So a client
+//! Here, each connection has a queue of its own, and the next item always comes from the next connection. So a client
 //! with one request waits for at most one item of each other connection.
 //!
 //! Invariants:
@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use mainstay_types::Origin;
 
-/// The queue. See the module's text.
+/// The queue. See the module docs.
 pub(crate) struct FairQueue<T> {
-    lines: BTreeMap<Origin, VecDeque<T>>,
+    queues: BTreeMap<Origin, VecDeque<T>>,
     /// The connections with items. The first one is next.
     order: VecDeque<Origin>,
     len: usize,
@@ -22,28 +22,28 @@ pub(crate) struct FairQueue<T> {
 
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        Self { lines: BTreeMap::new(), order: VecDeque::new(), len: 0 }
+        Self { queues: BTreeMap::new(), order: VecDeque::new(), len: 0 }
     }
 }
 
 impl<T> FairQueue<T> {
-    /// Adds an item to the line of a connection.
+    /// Adds an item to the queue of a connection.
     pub(crate) fn push(&mut self, of: Origin, item: T) {
-        let line = self.lines.entry(of).or_default();
-        if line.is_empty() {
+        let queue = self.queues.entry(of).or_default();
+        if queue.is_empty() {
             self.order.push_back(of);
         }
-        line.push_back(item);
+        queue.push_back(item);
         self.len += 1;
     }
 
     /// Takes the next item, with its connection.
     pub(crate) fn pop(&mut self) -> Option<(Origin, T)> {
         let of = self.order.pop_front()?;
-        let line = self.lines.get_mut(&of).expect("a connection with a place has a line");
-        let item = line.pop_front().expect("a connection with a place has an item");
-        if line.is_empty() {
-            self.lines.remove(&of);
+        let queue = self.queues.get_mut(&of).expect("a connection with a place has a queue");
+        let item = queue.pop_front().expect("a connection with a place has an item");
+        if queue.is_empty() {
+            self.queues.remove(&of);
         } else {
             self.order.push_back(of);
         }
@@ -53,7 +53,7 @@ impl<T> FairQueue<T> {
 
     /// Tells whether a connection has items.
     pub(crate) fn has(&self, of: Origin) -> bool {
-        self.lines.contains_key(&of)
+        self.queues.contains_key(&of)
     }
 
     /// Returns the number of items.
@@ -68,10 +68,10 @@ impl<T> FairQueue<T> {
 
     /// Asserts that each connection with items gets its turn.
     pub(crate) fn check(&self) {
-        let items: usize = self.lines.values().map(VecDeque::len).sum();
+        let items: usize = self.queues.values().map(VecDeque::len).sum();
         assert_eq!(items, self.len, "the number of items is wrong");
-        assert_eq!(self.order.len(), self.lines.len(), "a connection has no place, or two");
-        let stray = self.order.iter().find(|of| !self.lines.contains_key(of));
+        assert_eq!(self.order.len(), self.queues.len(), "a connection has no place, or two");
+        let stray = self.order.iter().find(|of| !self.queues.contains_key(of));
         assert!(stray.is_none(), "{stray:?} has a place and no items");
     }
 }
@@ -86,17 +86,17 @@ mod tests {
 
     #[test]
     fn a_connection_with_one_item_does_not_wait_for_all_items_of_another_one() {
-        let mut turns = FairQueue::default();
-        (0..1000).for_each(|item| turns.push(client(1), item));
-        turns.push(client(2), 5000);
-        turns.push(client(3), 6000);
-        turns.push(client(3), 6001);
-        let first: Vec<(Origin, i32)> = (0..6).filter_map(|_| turns.pop()).collect();
+        let mut queue = FairQueue::default();
+        (0..1000).for_each(|item| queue.push(client(1), item));
+        queue.push(client(2), 5000);
+        queue.push(client(3), 6000);
+        queue.push(client(3), 6001);
+        let first: Vec<(Origin, i32)> = (0..6).filter_map(|_| queue.pop()).collect();
         let expected = [(1, 0), (2, 5000), (3, 6000), (1, 1), (3, 6001), (1, 2)];
         assert_eq!(first, expected.map(|(of, item)| (client(of), item)));
-        assert_eq!(turns.len(), 997);
-        let rest: Vec<i32> = std::iter::from_fn(|| turns.pop()).map(|(_, item)| item).collect();
-        assert!(rest.is_sorted() && turns.is_empty());
-        assert!(turns.lines.is_empty() && turns.order.is_empty());
+        assert_eq!(queue.len(), 997);
+        let rest: Vec<i32> = std::iter::from_fn(|| queue.pop()).map(|(_, item)| item).collect();
+        assert!(rest.is_sorted() && queue.is_empty());
+        assert!(queue.queues.is_empty() && queue.order.is_empty());
     }
 }

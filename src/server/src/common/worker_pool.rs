@@ -1,4 +1,4 @@
-//! Some workers that share one queue, in which the connections of clients take turns.
+//! A pool of workers that share one fair queue.
 //!
 //! Invariants:
 //! - Every job runs once, unless its caller has given up.
@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use super::error::ServeError;
 use super::fair_queue::FairQueue;
 
-/// The workers. See the module's text.
+/// The workers. See the module docs.
 pub(crate) struct WorkerPool {
     members: Vec<Arc<PoolWorker>>,
     waiting: Arc<Mutex<FairQueue<Job>>>,
@@ -65,7 +65,7 @@ impl WorkerPool {
         of: Origin,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServeError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, result) = oneshot::channel();
         let job = move || {
             if reply.is_closed() {
                 return;
@@ -80,7 +80,7 @@ impl WorkerPool {
         lock(&self.waiting).push(of, Box::new(job));
         let free = self.members.iter().min_by_key(|member| member.told.load(Ordering::Relaxed));
         free.expect("a crew has a member").tell(self.waiting.clone());
-        answer.await.map_err(|_| ServeError::Stopped)
+        result.await.map_err(|_| ServeError::Stopped)
     }
 }
 

@@ -18,7 +18,7 @@
 //!   requested them.
 //! - The machine applies each entry once, in log order.
 //! - An entry has the same effects in the same order, whether the driver's thread or the worker applies it. The effects
-//!   are events, inputs for the core, and answers. The events come first.
+//!   are events, inputs for the core, and responses. The events come first.
 //! - [`Applier::applied`] is the last entry that the driver has finished. The store may be one page ahead of it.
 
 use std::collections::VecDeque;
@@ -317,7 +317,7 @@ impl Applier {
         stored
     }
 
-    /// Logs a warning if a page of entries took long to apply. The text is etcd's.
+    /// Logs a warning if a page of entries took long to apply. The message is etcd's.
     ///
     /// NB: Never log the entries themselves, because they contain values.
     pub(super) fn warn_if_slow(

@@ -3,8 +3,8 @@
 //! Only this part steps the node, so the node needs no lock. Others may read the node's state ([`Consensus::node`]).
 //!
 //! Invariants:
-//! - The log writer gets the node's hand-overs in the order of their tickets, and reports them in the same order.
-//! - Promises (`messages_after_persist`) wait here until the log writer has reported their ticket as durable.
+//! - The WAL writer gets the node's hand-overs in the order of their tickets, and reports them in the same order.
+//! - Promises (`messages_after_persist`) wait here until the WAL writer has reported their ticket as durable.
 //! - The log on disk keeps every entry that the store's file lacks.
 //! - The entries after a sent snapshot stay in memory until the peer has caught up, the connection breaks, or the
 //!   entries take too much memory. Otherwise, the log could be trimmed during a long transfer, and the peer would
@@ -26,7 +26,7 @@ use mainstay_types::{Index, NodeId};
 use tracing::{info, warn};
 
 use super::Settings;
-use super::wal_writer::{HandOver, LogWriter};
+use super::wal_writer::{HandOver, WalWriter};
 use crate::common::error::ServeError;
 use crate::transport::Transport;
 
@@ -36,13 +36,13 @@ const LOG_BYTES_MAX: u64 = 64 << 20;
 /// The maximum size of the log in memory while it keeps entries for peers that were sent a snapshot.
 const KEPT_BYTES_MAX: u64 = 256 << 20;
 
-/// The node and everything that its promises depend on. See the module's text.
+/// The node and everything that its promises depend on. See the module docs.
 pub(super) struct Consensus {
     node: Node,
-    log: LogWriter,
+    wal: WalWriter,
     transport: Transport,
     metrics: Arc<Metrics>,
-    /// The number of the last ticket that the log writer got.
+    /// The number of the last ticket that the WAL writer got.
     submitted: u64,
     /// The number of the last ticket that is durable.
     durable: u64,
@@ -59,13 +59,13 @@ pub(super) struct Consensus {
 impl Consensus {
     pub(super) fn new(
         node: Node,
-        log: LogWriter,
+        wal: WalWriter,
         transport: Transport,
         metrics: Arc<Metrics>,
     ) -> Self {
         Self {
             node,
-            log,
+            wal,
             transport,
             metrics,
             submitted: 0,
@@ -88,8 +88,8 @@ impl Consensus {
     }
 
     /// Lets the log's worker check that no segment is gone.
-    pub(super) fn check_log_files(&self) {
-        self.log.check_files();
+    pub(super) fn check_wal_files(&self) {
+        self.wal.check_files();
     }
 
     /// Tells the node that the time between two heartbeats has passed.
@@ -159,7 +159,7 @@ impl Consensus {
         if !ready.messages_after_persist.is_empty() {
             self.held.insert(ticket.number, std::mem::take(&mut ready.messages_after_persist));
         }
-        self.log.submit(HandOver {
+        self.wal.submit(HandOver {
             ticket: Some(ticket),
             mark: None,
             hard_state: ready.hard_state,
@@ -168,7 +168,7 @@ impl Consensus {
         });
     }
 
-    /// Handles the log writer's report of durable tickets, and sends the promises that waited for them. `marked` tells
+    /// Handles the WAL writer's report of durable tickets, and sends the promises that waited for them. `marked` tells
     /// whether the log has started again after a snapshot.
     pub(super) fn written(&mut self, tickets: Vec<Ticket>, marked: bool) {
         if marked && let Some(meta) = self.installing.take() {
@@ -235,11 +235,11 @@ impl Consensus {
 
     /// Lets the log start again after a snapshot that has replaced this member's state. The node learns of it once that
     /// is durable.
-    pub(super) fn restart_log(&mut self, meta: SnapshotMeta) {
+    pub(super) fn restart_wal(&mut self, meta: SnapshotMeta) {
         let mark = Mark { position: meta.position, conf: Bytes::new(), installed: true };
         let before = self.installing.replace(meta);
         assert!(before.is_none(), "the log starts again after {before:?}, and again");
-        self.log.submit(HandOver { mark: Some(mark), ..HandOver::default() });
+        self.wal.submit(HandOver { mark: Some(mark), ..HandOver::default() });
     }
 
     /// Notes that another member's state has replaced this member's own, while the log stays as it is.
@@ -254,7 +254,7 @@ impl Consensus {
             return false;
         }
         assert!(below <= applied, "the store's file has {below}, and only {applied} is applied");
-        self.log.trim(below);
+        self.wal.trim(below);
         let (steps, bytes) = (settings.trim_every, self.node.log_bytes());
         let all = buggify!("driver_trims_all");
         if !all && !trim_is_due(applied, self.trimmed_at, steps, bytes) {
@@ -292,7 +292,7 @@ impl Consensus {
         Ok((status.peers.get(&of).map(|peer| peer.matched), status.commit))
     }
 
-    /// Reports heartbeats that this leader sends later than one interval after their time. The text is etcd's.
+    /// Reports heartbeats that this leader sends later than one interval after their time. The message is etcd's.
     pub(super) fn note_late_heartbeats(&self, late: Duration, interval: Duration) {
         if late <= interval || self.node.role() != Role::Leader {
             return;

@@ -1,4 +1,4 @@
-//! Defragments the store while the member serves. `storage/copying.rs` says why the copy is correct. This module decides
+//! Defragments the store while the member serves. `storage/defrag.rs` says why the copy is correct. This module decides
 //! when each piece is copied.
 //!
 //! ```text
@@ -79,8 +79,8 @@ impl Defragmentation {
         self.begin(reader);
     }
 
-    /// Answers the callers, and begins the next run if somebody waits for it. Returns an error if the run has left the store
-    /// in an unknown state.
+    /// Responds to the callers, and begins the next run if somebody waits for it. Returns an error if the run has left the
+    /// store in an unknown state.
     pub(super) fn ended(
         &mut self,
         result: &Result<(), ServeError>,

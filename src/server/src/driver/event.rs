@@ -13,15 +13,15 @@ use mainstay_store::storage::{FlushJob, StorageError};
 use mainstay_types::{Index, LeaseId, LogPosition, NodeId, Origin};
 use tokio::sync::oneshot;
 
-use super::wal_writer::LogReport;
+use super::wal_writer::WalReport;
 use super::{proposals, reads};
 use crate::common::error::ServeError;
 
 /// The members after a change. `None` means that Raft did not accept the change, so it is in no log.
-pub(crate) type MembersAnswer = Result<Option<Vec<Member>>, ServeError>;
+pub(crate) type MembersResult = Result<Option<Vec<Member>>, ServeError>;
 
 /// The channel to the caller that waits for them.
-pub(crate) type MembersReply = oneshot::Sender<MembersAnswer>;
+pub(crate) type MembersReply = oneshot::Sender<MembersResult>;
 
 /// One event.
 pub(crate) enum Event {
@@ -30,11 +30,11 @@ pub(crate) enum Event {
     Propose { of: Origin, id: RequestId, data: Bytes, urgent: bool, reply: proposals::Reply },
     /// A linearizable read waits until this member has applied everything that is committed now.
     Read { reply: reads::Reply },
-    /// A client renews a lease. Only the leader's clock can answer.
+    /// A client renews a lease. Only the leader's clock can respond.
     Renew { id: LeaseId, arrived: Instant, reply: super::leases::RenewReply },
-    /// A client asks for the remaining milliseconds of a lease. The answer is `None` if the lease does not exist.
+    /// A client asks for the remaining milliseconds of a lease. The response is `None` if the lease does not exist.
     Remaining { id: LeaseId, reply: oneshot::Sender<Result<Option<u64>, ServeError>> },
-    /// A client asks for all leases. The leader's clock knows when each one ends. The answer contains only the first
+    /// A client asks for all leases. The leader's clock knows when each one ends. The response contains only the first
     /// leases whose ids are greater than `after`.
     Deadlines {
         after: Option<LeaseId>,
@@ -62,11 +62,11 @@ pub(crate) enum Event {
     /// A peer reports that this member was removed. This member's log may not contain the removal, because the
     /// other members stopped sending entries to it.
     ToldRemoved,
-    /// This member cannot follow the cluster, because it does not understand an entry or a snapshot. The text says which.
+    /// This member cannot follow the cluster, because it does not understand an entry or a snapshot. The message says which.
     Unreadable(String),
-    /// The log writer reports what is durable, or an error.
-    Log(LogReport),
-    /// A file of this member was deleted, moved or replaced. The text names it.
+    /// The WAL writer reports what is durable, or an error.
+    Wal(WalReport),
+    /// A file of this member was deleted, moved or replaced. The message names it.
     FilesGone(String),
     /// The worker has applied a long entry and returns the machine.
     ApplyFinished(Box<super::applying::ApplyFinished>),

@@ -6,7 +6,7 @@
 //! A renewal does not wait for the machine, because any slow write would then end other clients' leases:
 //! 1. The clock decides when the renewal arrives. It knows the applied entries, and this module looks ahead at the
 //!    committed ones. Only an entry about the same lease with an unknown effect makes the renewal wait.
-//! 2. The answer leaves when a quorum has confirmed that this member still leads. This needs no log entry.
+//! 2. The response leaves when a quorum has confirmed that this member still leads. This needs no log entry.
 //!
 //! Invariants:
 //! - This module sees each committed entry before any other member or client can learn of the commit.
@@ -37,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time between two polls while more leases are due than one poll may propose. In between, other writes have their turn.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The number of leases in one answer to a request for all of them.
+/// The number of leases in one response to a request for all of them.
 pub(crate) const LEASES_PER_PAGE: usize = 4096;
 
 /// The channel for the TTL of a renewed lease in seconds, or 0 if there is no such lease.
@@ -69,7 +69,7 @@ impl Ahead {
     }
 }
 
-/// The lease clock and the callers that wait for it. See the module's text.
+/// The lease clock and the callers that wait for it. See the module docs.
 pub(crate) struct LeaderLeases {
     clock: Clock,
     /// The clock is not polled before this time.
@@ -78,9 +78,9 @@ pub(crate) struct LeaderLeases {
     ahead: Ahead,
     /// The renewals that wait for an entry.
     waiting: BTreeMap<LeaseId, Vec<RenewReply>>,
-    /// The answers for which no quorum was asked yet.
+    /// The responses for which no quorum was asked yet.
     decided: Vec<(RenewReply, i64)>,
-    /// The answers that wait for a quorum.
+    /// The responses that wait for a quorum.
     unconfirmed: BTreeMap<ReadId, Vec<(RenewReply, i64)>>,
 }
 
@@ -232,19 +232,19 @@ impl LeaderLeases {
         }
     }
 
-    /// Tells whether answers need a request for a read index.
+    /// Tells whether responses need a request for a read index.
     pub(crate) fn needs_quorum(&self) -> bool {
         !self.decided.is_empty()
     }
 
-    /// Lets the answers so far wait for a request for a read index. The node must get the request afterwards.
+    /// Lets the responses so far wait for a request for a read index. The node must get the request afterwards.
     pub(crate) fn quorum_asked(&mut self, id: ReadId) {
         if self.needs_quorum() {
             self.unconfirmed.insert(id, std::mem::take(&mut self.decided));
         }
     }
 
-    /// Sends the answers that a quorum has confirmed.
+    /// Sends the responses that a quorum has confirmed.
     pub(crate) fn quorum_confirmed(&mut self, id: ReadId, replies: &mut Replies) {
         for (reply, ttl) in self.unconfirmed.remove(&id).unwrap_or_default() {
             replies.renewal(reply, ttl);
@@ -258,20 +258,20 @@ impl LeaderLeases {
         }
     }
 
-    /// Answers with the remaining milliseconds of a lease.
+    /// Responds with the remaining milliseconds of a lease.
     pub(crate) fn remaining(
         &self,
         id: LeaseId,
         now: Instant,
         reply: oneshot::Sender<Result<Option<u64>, ServeError>>,
     ) {
-        let answer = if self.clock.leads().is_some() {
+        let result = if self.clock.leads().is_some() {
             let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
             Ok(self.clock.remaining(id, now.0).map(millis))
         } else {
             Err(ServeError::NotLeader)
         };
-        let _ = reply.send(answer);
+        let _ = reply.send(result);
     }
 
     /// Returns the end of up to [`LEASES_PER_PAGE`] leases whose ids are greater than `after`. The result is empty if this
@@ -344,7 +344,7 @@ impl LeaderLeases {
         assert!(clock.is_some() || waits == 0, "{waits} leases are renewed without a clock");
     }
 
-    /// Answers all waiters, because the member stops.
+    /// Responds to all waiters, because the member stops.
     pub(crate) fn stop(&mut self) {
         self.reject_all(&ServeError::Stopped);
     }

@@ -26,7 +26,7 @@ use crate::common::status::NodeStatus;
 /// How long a removed member keeps running, so that it can tell the others what is committed. The value is etcd's.
 const REMOVED_LINGER: Duration = Duration::from_secs(1);
 
-/// See the module's text.
+/// See the module docs.
 pub(super) struct MemberState {
     own: NodeId,
     status: latest::Sender<NodeStatus>,
@@ -114,7 +114,7 @@ impl MemberState {
         }
     }
 
-    /// Returns the latest time for answers that are held back because this member was removed.
+    /// Returns the latest time for responses that are held back because this member was removed.
     pub(super) fn release_at(&self) -> Option<Instant> {
         self.removed.map(|since| since + REMOVED_LINGER / 2)
     }
@@ -141,7 +141,7 @@ impl MemberState {
         self.failed.as_ref()
     }
 
-    /// Publishes the state. The driver does this before it sends answers.
+    /// Publishes the state. The driver does this before it sends responses.
     pub(super) fn publish(&self, node: &Node, applied: LogPosition) {
         self.status.send_if_modified(|published| {
             let was_corrupt = std::mem::replace(&mut published.is_corrupt, self.is_corrupt);

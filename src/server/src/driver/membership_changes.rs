@@ -3,7 +3,7 @@
 //! The entry has etcd's format. The machine adds the request id to the entry's context, and this id leads to the
 //! waiter.
 //!
-//! Invariant: every waiter gets exactly one answer. The possible answers are:
+//! Invariant: every waiter gets exactly one response. The possible responses are:
 //! - the members after the change
 //! - the machine's rejection
 //! - the information that the change will never be applied, because Raft rejected it or lost it with a leader (see
@@ -26,7 +26,7 @@ use mainstay_store::command::{Outcome, RequestId};
 use mainstay_store::machine::{Reader, conf_change_by};
 use mainstay_types::Term;
 
-use super::event::{MembersAnswer, MembersReply};
+use super::event::{MembersReply, MembersResult};
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 
@@ -42,8 +42,8 @@ struct Waiter {
 #[derive(Default)]
 pub(crate) struct MembershipChanges {
     waiting: Vec<Waiter>,
-    /// The answers that are held back.
-    held: Vec<(MembersReply, MembersAnswer)>,
+    /// The responses that are held back.
+    held: Vec<(MembersReply, MembersResult)>,
 }
 
 impl MembershipChanges {
@@ -68,11 +68,11 @@ impl MembershipChanges {
         let Some(at) = self.waiting.iter().position(|waiter| waiter.id == id) else {
             return false;
         };
-        let answer = match reason {
+        let result = match reason {
             RaftRejection::ConfChangeInvalid => Err(ServeError::Deadline),
             _ => Ok(None),
         };
-        let _ = self.waiting.remove(at).reply.send(answer);
+        let _ = self.waiting.remove(at).reply.send(result);
         true
     }
 
@@ -89,7 +89,7 @@ impl MembershipChanges {
         self.waiting.iter_mut().for_each(|waiter| waiter.taken = None);
     }
 
-    /// Answers the waiter of an applied entry, if it has one here. With `hold`, the answer is held back.
+    /// Responds to the waiter of an applied entry, if it has one here. With `hold`, the response is held back.
     pub(crate) fn applied(
         &mut self,
         id: RequestId,
@@ -98,15 +98,15 @@ impl MembershipChanges {
         hold: bool,
     ) {
         let Some(at) = self.waiting.iter().position(|waiter| waiter.id == id) else { return };
-        let answer = match outcome {
+        let result = match outcome {
             Outcome::Rejected(rejection, at) => Err(ServeError::Rejected(rejection.clone(), *at)),
             _ => Ok(Some(reader.members().members().cloned().collect())),
         };
         let reply = self.waiting.remove(at).reply;
         if hold {
-            self.held.push((reply, answer));
+            self.held.push((reply, result));
         } else {
-            let _ = reply.send(answer);
+            let _ = reply.send(result);
         }
     }
 
@@ -116,26 +116,26 @@ impl MembershipChanges {
         assert!(early.is_none(), "{:?} waits in {term}", early.map(|waiter| waiter.id));
     }
 
-    /// Tells whether answers are held back.
+    /// Tells whether responses are held back.
     pub(crate) fn holds(&self) -> bool {
         !self.held.is_empty()
     }
 
-    /// Sends the answers that were held back.
+    /// Sends the responses that were held back.
     pub(crate) fn release(&mut self) {
-        for (reply, answer) in self.held.drain(..) {
-            let _ = reply.send(answer);
+        for (reply, result) in self.held.drain(..) {
+            let _ = reply.send(result);
         }
     }
 
-    /// Answers the waiters whose deadline has passed. Their changes may still be applied.
+    /// Responds to the waiters whose deadline has passed. Their changes may still be applied.
     pub(crate) fn expire(&mut self, now: Instant) {
         for waiter in self.waiting.extract_if(.., |waiter| waiter.deadline <= now) {
             let _ = waiter.reply.send(Err(ServeError::Timeout));
         }
     }
 
-    /// Answers all waiters, because the member stops.
+    /// Responds to all waiters, because the member stops.
     pub(crate) fn stop(&mut self) {
         let waiting = self.waiting.drain(..).map(|waiter| waiter.reply);
         for reply in waiting.chain(self.held.drain(..).map(|(reply, _)| reply)) {

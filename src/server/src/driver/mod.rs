@@ -4,14 +4,14 @@
 //! ```text
 //!            Event                     Input                 Ready
 //!  clients ─┐        ┌────────────┐  ─────────→ ┌────────┐ ─────────→ messages → transport
-//!  peers   ─┼──────→ │   driver   │             │  node  │            log      → log worker
+//!  peers   ─┼──────→ │   driver   │             │  node  │            log      → WAL worker
 //!  workers ─┘        └────────────┘ ←────────── └────────┘            committed → machine → hub, waiters
 //! ```
 //!
 //! The driver has the loop, the timers and the order of effects. Each part has its own state:
 //! - [`Consensus`] steps the node, writes the log, and keeps promises until they are durable.
 //! - [`Applier`] applies entries, publishes their events, and writes the store's file.
-//! - [`PendingRequests`] are those who wait for an answer.
+//! - [`PendingRequests`] are those who wait for a response.
 //!
 //! The loop never waits for a disk, a peer or a long computation. Their results arrive as events.
 //!
@@ -19,7 +19,7 @@
 //! - The driver processes the fields of a [`raft::Ready`] in their order.
 //! - The node never counts an entry as applied before the machine has applied it.
 //! - While the machine applies entries, every linearizable read asks the driver ([`NodeStatus::barrier_is_open`]).
-//! - The driver publishes the member's status before it answers. So a client's next request sees at least that status.
+//! - The driver publishes the member's status before it responds. So a client's next request sees at least that status.
 //! - After a failure, the driver carries out nothing more, and ends after the turn.
 //! - After an orderly stop, the store's file has everything that was applied.
 //!
@@ -87,7 +87,7 @@ use self::requests::Proposed;
 use self::snapshots::{Arrived, Opened, Snapshots, Staged};
 use self::store_writer::StoreWriter;
 use self::transfer::Transfers;
-use self::wal_writer::{LogReport, LogWriter};
+use self::wal_writer::{WalReport, WalWriter};
 use crate::common::disk_space::has_space;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
@@ -99,7 +99,7 @@ use crate::transport::Transport;
 /// The maximum number of events in one turn. It limits how long the first of them waits for the node's reaction.
 const EVENTS_PER_TURN_MAX: usize = 1024;
 
-/// The maximum number of clients' requests that the driver sorts into their lines in one turn.
+/// The maximum number of clients' requests that the driver sorts into their queues in one turn.
 const REQUESTS_PER_TURN: usize = 4096;
 
 /// The maximum number of entries that are applied before the driver checks the time. They take a few milliseconds.
@@ -111,12 +111,12 @@ const PUMP_TIME: Duration = Duration::from_millis(5);
 /// How long a member that stops waits until its last changes are in the store's file.
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// See the module's text.
+/// See the module docs.
 pub(crate) struct Driver {
     runtime: Runtime,
     settings: Settings,
     inbox: mpsc::UnboundedReceiver<Event>,
-    /// The requests of clients. The driver handles its mailbox first.
+    /// The requests of clients. The driver handles its inbox first.
     requests: mpsc::UnboundedReceiver<Event>,
     consensus: Consensus,
     applier: Applier,
@@ -140,7 +140,7 @@ impl Driver {
         transport: Transport,
         machine: Machine,
         restored: raft::Restored,
-        (log, stores): (Wal, std::path::PathBuf),
+        (wal, stores): (Wal, std::path::PathBuf),
         hub: Arc<Mutex<Hub>>,
         (events, inbox): (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>),
         requests: mpsc::UnboundedReceiver<Event>,
@@ -156,9 +156,9 @@ impl Driver {
         let node = raft::Node::new(config, restored)?;
         let reports = events.clone();
         let (disk_space, metrics) = (settings.disk_space.clone(), settings.metrics.clone());
-        let log = LogWriter::new(runtime, log, disk_space, metrics.clone(), move |report| {
+        let wal = WalWriter::new(runtime, wal, disk_space, metrics.clone(), move |report| {
             // An error means that the driver has ended, so nobody needs the report.
-            let _ = reports.send(Event::Log(report));
+            let _ = reports.send(Event::Wal(report));
         });
         let (disk, dir) = (runtime.disk(), stores.clone());
         let store_writer = StoreWriter::new(
@@ -187,7 +187,7 @@ impl Driver {
                 &settings,
             ),
             snapshots: Snapshots::new(runtime, stores, reading, events.clone(), metrics.clone()),
-            consensus: Consensus::new(node, log, transport, metrics),
+            consensus: Consensus::new(node, wal, transport, metrics),
             imported: machine.imported_from().map(Imported::new),
             transfers: Transfers::default(),
             member: MemberState::new(settings.id, &machine.reader(), status),
@@ -251,7 +251,7 @@ impl Driver {
                 match self.inbox.recv().await {
                     Some(Event::ApplyFinished(back)) => drop(self.applier.take_back(*back)),
                     Some(Event::Unreadable(_)) | None => return,
-                    // Everybody who waits for an answer already has one.
+                    // Everybody who waits for a response already has one.
                     Some(_) => {}
                 }
             }
@@ -289,10 +289,10 @@ impl Driver {
         others.into_iter().flatten().fold(self.next_tick, Instant::min)
     }
 
-    /// Returns the latest time for the answers that are held back because this member was removed. `None` if there
+    /// Returns the latest time for the responses that are held back because this member was removed. `None` if there
     /// are none.
     fn release_at(&self) -> Option<Instant> {
-        self.member.release_at().filter(|_| self.pending_requests.holds_answers())
+        self.member.release_at().filter(|_| self.pending_requests.holds_responses())
     }
 
     /// Does everything that is due by time, and carries out the node's requests. Returns whether all of them were
@@ -310,7 +310,7 @@ impl Driver {
         self.pump();
         let leads = self.consensus.node().role() == Role::Leader;
         if self.release_at().is_some_and(|at| now >= at || !leads) {
-            self.pending_requests.release_answers();
+            self.pending_requests.release_responses();
         }
         if !buggify!("driver_polls_leases_later") {
             for op in self.pending_requests.leases().poll(now) {
@@ -357,7 +357,7 @@ impl Driver {
         self.transfers.expire(now);
         self.seek_state(now);
         if self.file_check.start_if_due(now) {
-            self.consensus.check_log_files();
+            self.consensus.check_wal_files();
         }
         let store = self.applier.reader().store();
         let damage = store.damage().map(ToString::to_string);
@@ -383,8 +383,8 @@ impl Driver {
             self.member.check(self.applier.reader());
         }
         assert!(
-            !self.pending_requests.holds_answers() || self.member.ends_at().is_some(),
-            "answers are held back, and nobody releases them"
+            !self.pending_requests.holds_responses() || self.member.ends_at().is_some(),
+            "responses are held back, and nobody releases them"
         );
         let known = node.applied();
         assert!(
@@ -430,7 +430,7 @@ impl Driver {
         match event {
             Event::Propose { of, id, data, urgent, reply } => {
                 let proposed = Proposed { id, data, urgent, reply };
-                if let Some(proposed) = self.pending_requests.requests().line_up(of, proposed) {
+                if let Some(proposed) = self.pending_requests.requests().enqueue(of, proposed) {
                     self.propose_for(of, proposed, now);
                 }
             }
@@ -468,10 +468,10 @@ impl Driver {
                 "{what}. Another member probably runs a newer release. Upgrade this member to that release"
             )),
             Event::ConnectionLost(peer) => self.consensus.connection_lost(peer),
-            Event::Log(LogReport::Durable(tickets, marked)) => {
+            Event::Wal(WalReport::Durable(tickets, marked)) => {
                 self.consensus.written(tickets, marked);
             }
-            Event::Log(LogReport::Failed(error)) => self.fail(&error.to_string()),
+            Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
             Event::FilesGone(reason) => self.fail(&reason),
             Event::ApplyFinished(back) => {
                 let (entries, applied, took) = self.applier.take_back(*back);
@@ -534,20 +534,20 @@ impl Driver {
             let long = ready.committed.len() >= ENTRIES_PER_PAGE_MAX;
             self.carry_out(ready);
             if buggify!("driver_answers_early") {
-                self.send_answers();
+                self.send_responses();
             }
             if enough(long) {
                 break;
             }
         }
-        self.send_answers();
+        self.send_responses();
         done
     }
 
-    /// Publishes the member's status, and then sends the collected answers.
-    fn send_answers(&mut self) {
+    /// Publishes the member's status, and then sends the collected responses.
+    fn send_responses(&mut self) {
         self.publish_status();
-        self.pending_requests.send_answers();
+        self.pending_requests.send_responses();
     }
 
     fn publish_status(&self) {
@@ -576,7 +576,7 @@ impl Driver {
         if delivers {
             self.committed(std::mem::take(&mut ready.committed));
         }
-        self.pending_requests.reads_answered(&ready, self.applier.applied().index, now);
+        self.pending_requests.on_read_indexes(&ready, self.applier.applied().index, now);
         for rejected in ready.rejected {
             self.pending_requests.rejected(rejected, now);
         }
@@ -659,7 +659,7 @@ impl Driver {
             self.pending_requests.term_began(applied.position.term);
             self.propose_again();
         }
-        self.answer_wanted(&applied.states_wanted, last);
+        self.serve_wanted_states(&applied.states_wanted, last);
         if applied.membership_changed {
             self.members_changed();
         }
@@ -698,7 +698,7 @@ impl Driver {
         };
         self.snapshots.stage(state);
         self.consensus.receive([envelope]);
-        // An error means that the sender has given up, so nobody needs the answer.
+        // An error means that the sender has given up, so nobody needs the response.
         let _ = staged.send(());
         self.pump_until(|_| false);
         // If the snapshot is still staged, the core does not want it.
@@ -742,7 +742,7 @@ impl Driver {
         if let Some(useless) = before.and_then(Imported::into_arrived) {
             self.snapshots.remove(useless.storage);
         }
-        self.consensus.restart_log(meta);
+        self.consensus.restart_wal(meta);
         self.members_changed();
         self.alarms_changed();
     }
@@ -793,7 +793,7 @@ impl Driver {
     }
 
     /// Sends the state to members that have asked for it. Only the leader does this.
-    fn answer_wanted(&mut self, wanted: &[NodeId], at_least: Index) {
+    fn serve_wanted_states(&mut self, wanted: &[NodeId], at_least: Index) {
         let node = self.consensus.node();
         if node.role() != Role::Leader || self.imported.is_some() {
             return;

@@ -12,7 +12,7 @@ use tracing::warn;
 use super::event::Event;
 use crate::transport::{Hello, Inbox, REMOVED};
 
-/// The text with which a member of another cluster is rejected.
+/// The message with which a member of another cluster is rejected.
 const OTHER_CLUSTER: &str = "cluster ID mismatch";
 
 /// How often the log says that this member rejects a peer. The peer may try again many times per second.

@@ -1,4 +1,4 @@
-//! Everybody who waits for an answer that needs the consensus: clients with proposals and reads, operators who change the
+//! Everybody who waits for a response that needs the consensus: clients with proposals and reads, operators who change the
 //! members, and the leader's lease clock.
 //!
 //! [`RequestIds`] lead from an applied entry back to its caller. Each kind of caller has a module of its own:
@@ -6,10 +6,10 @@
 //! [`membership_changes`](super::membership_changes) and [`leases`](super::leases).
 //!
 //! Invariants:
-//! - Every caller gets one answer, or learns from its closed channel that the member has stopped.
-//! - A caller gets its answer after the events of its entry are published. So when a client knows the revision of its
+//! - Every caller gets one response, or learns from its closed channel that the member has stopped.
+//! - A caller gets its response after the events of its entry are published. So when a client knows the revision of its
 //!   write, the watch hub has reached that revision too.
-//! - No answer waits longer than until the end of the driver's turn.
+//! - No response waits longer than until the end of the driver's turn.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ const READ_RETRY: Duration = Duration::from_millis(500);
 /// The pause before the driver repeats such a request because the leader has changed.
 const NEXT_LEADER_RETRY: Duration = Duration::from_millis(10);
 
-/// All callers of one member. See the module's text.
+/// All callers of one member. See the module docs.
 pub(super) struct PendingRequests {
     ids: Arc<RequestIds>,
     requests: Requests,
@@ -173,8 +173,8 @@ impl PendingRequests {
         Some(id)
     }
 
-    /// Handles the node's answers to requests for a read index. Only the entries up to `applied` are applied.
-    pub(super) fn reads_answered(&mut self, ready: &Ready, applied: Index, now: Instant) {
+    /// Handles the node's responses to requests for a read index. Only the entries up to `applied` are applied.
+    pub(super) fn on_read_indexes(&mut self, ready: &Ready, applied: Index, now: Instant) {
         for read in &ready.reads {
             self.leases.quorum_confirmed(read.id, &mut self.replies);
             if buggify!("driver_asks_for_reads_again") {
@@ -235,18 +235,18 @@ impl PendingRequests {
         self.membership_changes.snapshot_installed();
     }
 
-    /// Tells whether answers about membership changes are held back, because this leader was removed.
-    pub(super) fn holds_answers(&self) -> bool {
+    /// Tells whether responses about membership changes are held back, because this leader was removed.
+    pub(super) fn holds_responses(&self) -> bool {
         self.membership_changes.holds()
     }
 
-    /// Sends the answers that were held back.
-    pub(super) fn release_answers(&mut self) {
+    /// Sends the responses that were held back.
+    pub(super) fn release_responses(&mut self) {
         self.membership_changes.release();
     }
 
-    /// Sends the answers that were collected in this turn.
-    pub(super) fn send_answers(&mut self) {
+    /// Sends the responses that were collected in this turn.
+    pub(super) fn send_responses(&mut self) {
         self.replies.end_turn();
     }
 
@@ -255,7 +255,7 @@ impl PendingRequests {
         self.reads.wake_at().into_iter().chain(self.leases.wake_at()).min()
     }
 
-    /// Answers the callers whose time is over. `seen` returns what this member knows about the probable reason.
+    /// Responds to the callers whose time is over. `seen` returns what this member knows about the probable reason.
     pub(super) fn expire(&mut self, now: Instant, seen: impl Fn() -> TimeoutCause) {
         let mut timeout_cause = None;
         let late = self.proposals.expire(now, |deadline| {
@@ -272,7 +272,7 @@ impl PendingRequests {
         self.metrics.proposals_pending.set(self.proposals.len() + self.requests.len());
     }
 
-    /// Answers everybody, because the member stops.
+    /// Responds to everybody, because the member stops.
     pub(super) fn stop(&mut self) {
         self.requests.stop();
         self.proposals.stop();

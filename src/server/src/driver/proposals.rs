@@ -1,11 +1,11 @@
 //! The callers that wait for the outcome of a proposal.
 //!
 //! The log contains the [`RequestId`] of each command. When an entry is applied, its id leads to the waiter. The
-//! id names this member and this start of it. So an entry of another member or a replayed entry answers no caller
+//! id names this member and this start of it. So an entry of another member or a replayed entry responds to no caller
 //! here.
 //!
 //! Invariants:
-//! - Every waiter gets exactly one answer: the outcome, an error at its deadline, or an error when the member
+//! - Every waiter gets exactly one response: the outcome, an error at its deadline, or an error when the member
 //!   stops.
 //! - A proposal is repeated only if it will *certainly* never be applied: Raft has rejected it, or its term has ended without
 //!   it.
@@ -15,7 +15,7 @@
 //!
 //! # When a term has ended
 //!
-//! A leader may lose its office before it has replicated a proposal, and messages to it may get lost. Nobody reports that.
+//! A leader may lose its leadership before it has replicated a proposal, and messages to it may get lost. Nobody reports that.
 //! But a proposal of one term can only become an entry of the same term, and terms never decrease along the log. So no
 //! proposal of an earlier term can follow the first entry of a later one. When this member applies that entry, all earlier
 //! proposals without an outcome are lost. The member proposes them again, and their callers notice only a short delay.
@@ -103,16 +103,16 @@ impl Proposals {
         Proposal { id: RequestIds::proposal(id), payload: Payload::Command(data) }
     }
 
-    /// Answers the waiter, if it still exists. The id must be from this start of the member
+    /// Responds to the waiter, if it still exists. The id must be from this start of the member
     /// ([`RequestIds::made`]).
     pub(crate) fn resolve(&mut self, id: RequestId, outcome: Outcome, replies: &mut Replies) {
         if let Some(waiter) = self.remove(id.sequence) {
             debug_assert!(waiter.fate != Fate::Lost, "{id} counted as lost, and it was applied");
-            let answer = match outcome {
+            let result = match outcome {
                 Outcome::Rejected(rejection, at) => Err(ServeError::Rejected(rejection, at)),
                 outcome => Ok(outcome),
             };
-            replies.outcome(waiter.reply, answer);
+            replies.outcome(waiter.reply, result);
         }
     }
 
@@ -176,7 +176,7 @@ impl Proposals {
         proposals
     }
 
-    /// Answers the waiters whose deadline has passed. Returns their number. `late` returns the error for a proposal
+    /// Responds to the waiters whose deadline has passed. Returns their number. `late` returns the error for a proposal
     /// that Raft has accepted, from its deadline.
     pub(crate) fn expire(
         &mut self,
@@ -221,7 +221,7 @@ impl Proposals {
         }
     }
 
-    /// Answers all waiters, because the member stops.
+    /// Responds to all waiters, because the member stops.
     pub(crate) fn stop(&mut self) {
         self.by_connection.clear();
         for (_, waiter) in std::mem::take(&mut self.waiting) {
@@ -252,9 +252,9 @@ mod tests {
     }
 
     fn add(p: &mut Proposals, sequence: u64) -> oneshot::Receiver<Result<Outcome, ServeError>> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, result) = oneshot::channel();
         p.add(client(1), id(sequence), Bytes::from_static(b"x"), reply.into(), at(7), Term(3));
-        answer
+        result
     }
 
     fn again(p: &mut Proposals, term: u64) -> Vec<u64> {
@@ -329,9 +329,9 @@ mod tests {
     }
 
     #[test]
-    fn a_rejected_proposal_is_put_again_once_and_answered_once() {
+    fn a_rejected_proposal_is_put_again_once_and_gets_one_response() {
         let mut p = Proposals::default();
-        let mut answer = add(&mut p, 1);
+        let mut result = add(&mut p, 1);
         p.rejected(id(1), None);
         assert_eq!(again(&mut p, 3), [1]);
         assert!(again(&mut p, 3).is_empty());
@@ -339,7 +339,7 @@ mod tests {
         p.resolve(id(1), Outcome::Compact { revision: Revision(4) }, &mut replies);
         p.resolve(id(1), Outcome::Compact { revision: Revision(5) }, &mut replies);
         replies.give_here();
-        assert_eq!(answer.try_recv(), Ok(Ok(Outcome::Compact { revision: Revision(4) })));
+        assert_eq!(result.try_recv(), Ok(Ok(Outcome::Compact { revision: Revision(4) })));
         assert_eq!(p.len(), 0);
     }
 }

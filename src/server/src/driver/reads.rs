@@ -1,14 +1,14 @@
 //! Read barriers. A linearizable read waits until this member has applied everything that was committed when the
 //! read arrived.
 //!
-//! All reads that arrive in one turn of the driver share one request to Raft ([`ReadId`]). Raft answers with an
+//! All reads that arrive in one turn of the driver share one request to Raft ([`ReadId`]). Raft responds with an
 //! index. The reads continue once the machine has applied that index (Ongaro 2014, §6.4).
 //!
 //! If the leader changes meanwhile, this member asks again, as soon as it knows a leader. etcd returns an error then.
 //!
 //! Invariants:
-//! - A barrier opens only with the answer to a request that was sent *after* the barrier was set.
-//! - Every waiter gets exactly one answer.
+//! - A barrier opens only with the response to a request that was sent *after* the barrier was set.
+//! - Every waiter gets exactly one response.
 
 use std::collections::BTreeMap;
 
@@ -73,7 +73,7 @@ impl Reads {
         ReadId(self.next)
     }
 
-    /// Handles Raft's answer. The reads of this request continue once `index` is applied.
+    /// Handles Raft's response. The reads of this request continue once `index` is applied.
     pub(crate) fn confirm(&mut self, id: ReadId, index: Index) {
         if let Some(waiters) = self.asked.remove(&id) {
             self.confirmed.entry(index).or_default().extend(waiters);
@@ -106,15 +106,15 @@ impl Reads {
         }
     }
 
-    /// Answers the waiters whose deadline has passed. Returns the number of requests to Raft that got no answer in
+    /// Responds to the waiters whose deadline has passed. Returns the number of requests to Raft that got no response in
     /// time.
     pub(crate) fn expire(&mut self, now: Instant) -> usize {
-        let mut unanswered = 0;
+        let mut timed_out = 0;
         for waiters in self.asked.values_mut() {
             let late = waiters.extract_if(.., |waiter| waiter.deadline <= now);
-            unanswered += usize::from(reject(late, &ServeError::Timeout));
+            timed_out += usize::from(reject(late, &ServeError::Timeout));
         }
-        // Raft has answered these ones, but this member has not applied the entries before the answer.
+        // Raft has responded to these, but this member has not applied the entries before the response.
         for waiters in self.confirmed.values_mut() {
             let late = waiters.extract_if(.., |waiter| waiter.deadline <= now);
             reject(late, &ServeError::TimeoutNotApplied);
@@ -122,8 +122,8 @@ impl Reads {
         self.asked.retain(|_, waiters| !waiters.is_empty());
         self.confirmed.retain(|_, waiters| !waiters.is_empty());
         let late = self.again.extract_if(.., |(_, waiter)| waiter.deadline <= now);
-        unanswered += usize::from(reject(late.map(|(_, waiter)| waiter), &ServeError::Timeout));
-        unanswered
+        timed_out += usize::from(reject(late.map(|(_, waiter)| waiter), &ServeError::Timeout));
+        timed_out
     }
 
     /// Asserts the invariants. The node knows that the entries up to `applied` are applied.
@@ -134,7 +134,7 @@ impl Reads {
         assert!(open.is_none(), "a read waits for {open:?}, and {applied} is applied");
     }
 
-    /// Answers all waiters, because the member stops.
+    /// Responds to all waiters, because the member stops.
     pub(crate) fn stop(&mut self) {
         let all = std::mem::take(self);
         let waiters = all.new.into_iter();
@@ -146,7 +146,7 @@ impl Reads {
     }
 }
 
-/// Answers waiters with an error. Returns whether there were any.
+/// Responds to waiters with an error. Returns whether there were any.
 fn reject(waiters: impl Iterator<Item = Waiter>, error: &ServeError) -> bool {
     waiters.fold(false, |_, waiter| {
         // An error means that the caller has given up.
@@ -174,13 +174,13 @@ mod tests {
     }
 
     fn add(reads: &mut Reads) -> oneshot::Receiver<Result<(), ServeError>> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, result) = oneshot::channel();
         reads.add(reply.into(), at(7));
-        answer
+        result
     }
 
     #[test]
-    fn a_barrier_set_after_the_question_is_not_opened_by_its_answer() {
+    fn a_barrier_set_after_a_request_is_not_opened_by_its_response() {
         let mut reads = Reads::default();
         let mut early = add(&mut reads);
         let first = reads.ask(at(0)).expect("somebody waits");
@@ -201,21 +201,21 @@ mod tests {
     #[test]
     fn a_failed_question_is_asked_again_until_the_deadline() {
         let mut reads = Reads::default();
-        let mut answer = add(&mut reads);
+        let mut result = add(&mut reads);
         let first = reads.ask(at(0)).expect("somebody waits");
         reads.failed(first, at(1));
         assert_eq!(reads.ask(at(0)), None, "not before its time");
         let second = reads.ask(at(1)).expect("its time has come");
         reads.failed(second, at(2));
         assert_eq!(reads.expire(at(7)), 1);
-        assert_eq!(answer.try_recv(), Ok(Err(ServeError::Timeout)));
+        assert_eq!(result.try_recv(), Ok(Err(ServeError::Timeout)));
         assert_eq!(reads.ask(at(8)), None);
     }
 
     #[test]
     fn a_read_that_lost_its_leader_asks_the_next_one_at_once() {
         let mut reads = Reads::default();
-        let mut answer = add(&mut reads);
+        let mut result = add(&mut reads);
         let first = reads.ask(at(0)).expect("somebody waits");
         reads.failed(first, at(5));
         assert_eq!(reads.wake_at(), Some(at(5)));
@@ -224,7 +224,7 @@ mod tests {
         let second = reads.ask(at(1)).expect("there is a leader");
         reads.confirm(second, Index(5));
         applied(&mut reads, 5);
-        assert_eq!(answer.try_recv(), Ok(Ok(())));
+        assert_eq!(result.try_recv(), Ok(Ok(())));
     }
 
     #[test]
@@ -235,7 +235,7 @@ mod tests {
         let mut unheard = add(&mut reads);
         reads.ask(at(0)).expect("somebody waits");
         reads.confirm(first, Index(5));
-        assert_eq!(reads.expire(at(7)), 1, "only the second question got no answer");
+        assert_eq!(reads.expire(at(7)), 1, "only the second request got no response");
         assert_eq!(slow.try_recv(), Ok(Err(ServeError::TimeoutNotApplied)));
         assert_eq!(unheard.try_recv(), Ok(Err(ServeError::Timeout)));
     }

@@ -1,19 +1,19 @@
-//! Lets the proposals of clients wait until the node gets them. Connections take turns, and the member's own events come
-//! first.
+//! Lets the proposals of clients wait until the node gets them. Connections are served round-robin, and the member's own
+//! events come first.
 //!
 //! ```text
 //!   peers, log, store, timers ──→ events   ─────────────────────────────→ driver
-//!   clients                   ──→ requests ──→ a line per connection ──→   few per turn
+//!   clients                   ──→ requests ──→ queue per connection  ──→   few per turn
 //! ```
 //!
 //! A client may send thousands of writes at once. Each of them costs the driver some microseconds, and the entries in
-//! the log are applied in order. So the driver takes only some proposals in each of its turns, in turns from all
+//! the log are applied in order. So the driver takes only some proposals in each of its turns, round-robin from all
 //! connections. Between them, it handles everything else. A client with a single write then waits for a few
 //! milliseconds, and heartbeats do not wait for clients.
 //!
 //! Invariants:
 //! - The proposals of one connection stay in their order.
-//! - Every caller gets an answer, or its channel is closed when the member stops.
+//! - Every caller gets a response, or its channel is closed when the member stops.
 
 use bytes::Bytes;
 use mainstay_runtime::buggify;
@@ -62,9 +62,9 @@ impl Requests {
         self.waiting.is_empty()
     }
 
-    /// Returns a proposal that the node gets at once, because nobody else waits. Otherwise, the proposal waits in the line
+    /// Returns a proposal that the node gets at once, because nobody else waits. Otherwise, the proposal waits in the queue
     /// of its connection, or is rejected.
-    pub(super) fn line_up(&mut self, of: Origin, proposed: Proposed) -> Option<Proposed> {
+    pub(super) fn enqueue(&mut self, of: Origin, proposed: Proposed) -> Option<Proposed> {
         if of == Origin::Internal {
             return Some(proposed);
         }

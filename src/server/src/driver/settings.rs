@@ -46,7 +46,7 @@ pub(crate) struct Settings {
     pub(crate) boot: u64,
     /// The options of the leader's lease clock.
     pub(crate) lease_clock: mainstay_store::lease::ClockOptions,
-    /// The state of the disk space. The log writer reports what it uses.
+    /// The state of the disk space. The WAL writer reports what it uses.
     pub(crate) disk_space: Arc<DiskSpace>,
     /// The counters of this member.
     pub(crate) metrics: Arc<Metrics>,

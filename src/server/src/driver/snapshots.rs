@@ -5,7 +5,7 @@
 //! ```text
 //!  arrive (worker: a new generation's directory) → stage → the core requests the installation
 //!    → switch the generation (store worker) → swap the machine, re-read by watchers
-//!    → the log starts again after it (log worker) → the core is told
+//!    → the log starts again after it (WAL worker) → the core is told
 //! ```
 //!
 //! Invariants:

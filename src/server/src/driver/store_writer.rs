@@ -2,12 +2,12 @@
 //!
 //! A batch is closed after [`Settings::flush_interval`](super::Settings), or when the changes in memory reach
 //! [`FLUSH_BYTES`]. The `store` worker writes the batch in one transaction, together with the applied index. The
-//! same worker runs physical compaction (scrubbing) in steps of [`Settings::compaction_rows`](super::Settings), with a
+//! same worker runs physical compaction in steps of [`Settings::compaction_rows`](super::Settings), with a
 //! pause between them.
 //!
 //! Invariants:
-//! - The worker runs one batch or scrub step at a time. All write transactions run on the worker.
-//! - A scrub step only deletes rows that are already in the file, so flushing comes first.
+//! - The worker runs one batch or compaction step at a time. All write transactions run on the worker.
+//! - A compaction step only deletes rows that are already in the file, so flushing comes first.
 //! - While the disk is full, nothing is written, because a failed write would stop the member. Only if too much is in
 //!   memory does the member try nevertheless.
 
@@ -38,7 +38,7 @@ const KEPT_BYTES: usize = 64 << 20;
 /// The time before the next attempt on a full disk.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
 
-/// Schedules the work of the `store` worker. See the module's text.
+/// Schedules the work of the `store` worker. See the module docs.
 pub(crate) struct StoreWriter {
     worker: Worker,
     events: mpsc::UnboundedSender<Event>,
@@ -56,14 +56,14 @@ pub(crate) struct StoreWriter {
     /// When the oldest change that is not in a closed batch was applied.
     dirty_since: Option<Instant>,
     busy: bool,
-    /// When the next scrub step may run, if there is something to scrub.
+    /// When the next compaction step may run, if there are rows to delete.
     compaction_at: Option<Instant>,
     /// When the first step of the current compaction began.
     compacting_since: Option<Instant>,
     trim: Option<Index>,
 }
 
-/// A successful scrub step.
+/// A successful compaction step.
 #[derive(Debug)]
 pub(crate) struct CompactionStepDone {
     progress: CompactionProgress,
@@ -74,7 +74,7 @@ pub(crate) struct CompactionStepDone {
     is_last: bool,
 }
 
-/// Returns how far the scrub is. Damage in the store stops the member, like a failed write.
+/// Returns the progress of the physical compaction. Corruption in the store stops the member, like a failed write.
 fn compaction_outcome(
     done: Result<Result<CompactionProgress, Corruption>, StorageError>,
 ) -> Result<CompactionProgress, String> {
@@ -159,7 +159,7 @@ impl StoreWriter {
         }
     }
 
-    /// Notes that a scrub step is done. Returns whether it was the last one of a compaction.
+    /// Notes that a compaction step is done. Returns whether it was the last one of a compaction.
     pub(crate) fn finished_compaction(&mut self, done: &CompactionStepDone, now: Instant) -> bool {
         self.end_job();
         let more = done.progress != CompactionProgress::Idle;
@@ -177,7 +177,7 @@ impl StoreWriter {
         done.is_last
     }
 
-    /// Returns the time when the next batch or scrub step is due.
+    /// Returns the time when the next batch or compaction step is due.
     pub(crate) fn wake_at(&self) -> Option<Instant> {
         if self.busy {
             return None;
@@ -186,7 +186,7 @@ impl StoreWriter {
         flush.into_iter().chain(self.compaction_at).min().map(|at| at.max(self.resume_at))
     }
 
-    /// Starts a batch or a scrub step if one is due.
+    /// Starts a batch or a compaction step if one is due.
     pub(crate) fn turn(&mut self, now: Instant, machine: &Machine) -> Turn {
         let storage = machine.storage();
         let trimmed = self.trim.take().map(|_| storage.trim_floor());
@@ -267,7 +267,7 @@ impl StoreWriter {
         self.worker.clone()
     }
 
-    /// Runs `job` on the store's worker, after the batches and scrub steps that are already queued.
+    /// Runs `job` on the store's worker, after the batches and compaction steps that are already queued.
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
         self.worker.run(job);
     }

@@ -54,7 +54,7 @@ impl Transfers {
         consensus: &mut Consensus,
     ) {
         let node = consensus.node();
-        let answer = if node.role() != Role::Leader {
+        let result = if node.role() != Role::Leader {
             Err(ServeError::NotLeader)
         } else if to == node.id() {
             Ok(())
@@ -63,18 +63,18 @@ impl Transfers {
         } else {
             log_start(node.id(), to);
             consensus.transfer_to(to);
-            let patience =
+            let time_limit =
                 buggify!("driver_gives_up_a_transfer", Duration::ZERO, settings.request_timeout);
-            let transfer = Transfer { to, began: now, deadline: now + patience, reply };
+            let transfer = Transfer { to, began: now, deadline: now + time_limit, reply };
             if let Some(earlier) = self.requested.replace(transfer) {
                 let _ = earlier.reply.send(Err(ServeError::TransferTimeout));
             }
             return;
         };
-        let _ = reply.send(answer);
+        let _ = reply.send(result);
     }
 
-    /// Answers the operator if the transfer takes too long.
+    /// Responds to the operator if the transfer takes too long.
     pub(super) fn expire(&mut self, now: Instant) {
         if let Some(late) = self.requested.take_if(|transfer| transfer.deadline <= now) {
             let _ = late.reply.send(Err(ServeError::TransferTimeout));
@@ -151,8 +151,8 @@ impl Transfers {
     ) {
         if let Some(Stopping { transfer: Some((_, deadline)), .. }) = &mut self.stopping {
             // An election takes about this long.
-            let patience = settings.heartbeat_interval * settings.election_ticks;
-            *deadline = (now + patience).min(*deadline);
+            let time_limit = settings.heartbeat_interval * settings.election_ticks;
+            *deadline = (now + time_limit).min(*deadline);
         }
         let Some(leader) = leader else { return };
         let Some(transfer) = self.requested.take() else { return };
@@ -163,7 +163,7 @@ impl Transfers {
         let _ = transfer.reply.send(if moved { Ok(()) } else { Err(ServeError::TransferTimeout) });
     }
 
-    /// Answers the operator, because the member stops.
+    /// Responds to the operator, because the member stops.
     pub(super) fn stop(&mut self) {
         if let Some(transfer) = self.requested.take() {
             let _ = transfer.reply.send(Err(ServeError::Stopped));

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - Hand-overs are written in the order in which they were queued.
 //! - A ticket is reported as durable only after a sync that covers it and everything before it.
-//! - After a failed write or sync, nothing more is written or reported as durable. The log rejects all writes, and
+//! - After a failed write or sync, nothing more is written or reported as durable. The WAL rejects all writes, and
 //!   the driver stops the member.
 
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -24,9 +24,9 @@ use crate::common::disk_space::DiskSpace;
 /// One set of writes.
 #[derive(Default)]
 pub(crate) struct HandOver {
-    /// The core's name for it. A hand-over that only starts the log again has none.
+    /// The core's name for it. A hand-over that only starts the WAL again has none.
     pub(crate) ticket: Option<Ticket>,
-    /// The log starts again at this mark, after an installed snapshot.
+    /// The WAL starts again at this mark, after an installed snapshot.
     pub(crate) mark: Option<Mark>,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) truncate_from: Option<Index>,
@@ -34,26 +34,26 @@ pub(crate) struct HandOver {
 }
 
 /// A report to the driver.
-pub(crate) enum LogReport {
-    /// These tickets are durable. The flag tells whether the log has started again at a mark.
+pub(crate) enum WalReport {
+    /// These tickets are durable. The flag tells whether the WAL has started again at a mark.
     Durable(Vec<Ticket>, bool),
-    /// A write failed. The log cannot be used until a restart.
+    /// A write failed. The WAL cannot be used until a restart.
     Failed(WalError),
 }
 
-/// The log, the hand-overs that wait for it, and what the jobs need to write them.
-struct QueuedLog {
-    log: Mutex<Wal>,
+/// The WAL, the hand-overs that wait for it, and what the jobs need to write them.
+struct QueuedWal {
+    wal: Mutex<Wal>,
     queue: Mutex<Queue>,
-    report: Box<dyn Fn(LogReport) + Send + Sync>,
+    report: Box<dyn Fn(WalReport) + Send + Sync>,
     runtime: Runtime,
-    spares: Worker,
+    preallocator: Worker,
     disk_space: Arc<DiskSpace>,
     metrics: Arc<Metrics>,
 }
 
-impl QueuedLog {
-    /// Runs work on the log's disk, so that the member notices if the disk hangs.
+impl QueuedWal {
+    /// Runs work on the WAL's disk, so that the member notices if the disk hangs.
     fn timed<T>(&self, work: impl FnOnce() -> T) -> T {
         self.metrics.log_waits.during(|| self.runtime.now().0, work)
     }
@@ -66,9 +66,9 @@ struct Queue {
     broken: bool,
 }
 
-/// The log and the worker that writes it.
-pub(crate) struct LogWriter {
-    shared: Arc<QueuedLog>,
+/// The WAL and the worker that writes it.
+pub(crate) struct WalWriter {
+    shared: Arc<QueuedWal>,
     worker: Worker,
 }
 
@@ -76,26 +76,26 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("a panic with this lock held ends the process")
 }
 
-impl LogWriter {
+impl WalWriter {
     /// Starts the writer of an opened log. The worker's thread calls `report` with each report.
     pub(crate) fn new(
         runtime: &Runtime,
-        log: Wal,
+        wal: Wal,
         disk_space: Arc<DiskSpace>,
         metrics: Arc<Metrics>,
-        report: impl Fn(LogReport) + Send + Sync + 'static,
+        report: impl Fn(WalReport) + Send + Sync + 'static,
     ) -> Self {
         let worker = runtime.worker("log");
-        let shared = Arc::new(QueuedLog {
-            log: Mutex::new(log),
+        let shared = Arc::new(QueuedWal {
+            wal: Mutex::new(wal),
             queue: Mutex::new(Queue::default()),
             report: Box::new(report),
             runtime: runtime.clone(),
-            spares: runtime.worker("log spares"),
+            preallocator: runtime.worker("log spares"),
             disk_space,
             metrics,
         });
-        Self::prepare_spare(&shared);
+        Self::preallocate(&shared);
         Self { shared, worker }
     }
 
@@ -110,25 +110,25 @@ impl LogWriter {
         }
     }
 
-    /// Deletes the log's entries up to `index`. They must be durable in the store.
+    /// Deletes the WAL's entries up to `index`. They must be durable in the store.
     pub(crate) fn trim(&self, index: Index) {
         if buggify!("log_trims_later") {
             return;
         }
         let shared = self.shared.clone();
         self.worker.run(move || {
-            let trimmed = shared.timed(|| lock(&shared.log).trim(index));
+            let trimmed = shared.timed(|| lock(&shared.wal).trim(index));
             if let Err(error) = trimmed {
                 fail(&shared, error);
             }
         });
     }
 
-    /// Stops the member if a segment of the log is gone.
+    /// Stops the member if a segment of the WAL is gone.
     pub(crate) fn check_files(&self) {
         let shared = self.shared.clone();
         self.worker.run(move || {
-            let checked = shared.timed(|| lock(&shared.log).check_files());
+            let checked = shared.timed(|| lock(&shared.wal).check_files());
             if let Err(error) = checked {
                 fail(&shared, error);
             }
@@ -137,9 +137,9 @@ impl LogWriter {
 
     /// If no hand-over is waiting, writes a seal after the last batch. The seal proves that the batch was durable.
     /// So a later start can distinguish damage to the batch from an interrupted write.
-    fn seal_if_idle(shared: &Arc<QueuedLog>) {
+    fn seal_if_idle(shared: &Arc<QueuedWal>) {
         if lock(&shared.queue).waiting.is_empty() && !buggify!("log_is_not_sealed") {
-            let sealed = lock(&shared.log).seal();
+            let sealed = lock(&shared.wal).seal();
             if let Err(error) = sealed {
                 fail(shared, error);
             }
@@ -147,13 +147,13 @@ impl LogWriter {
     }
 
     /// Creates the next log segment in advance, on a separate worker.
-    fn prepare_spare(shared: &Arc<QueuedLog>) {
+    fn preallocate(shared: &Arc<QueuedWal>) {
         if buggify!("log_prepares_no_segment") {
             return;
         }
-        if let Some(job) = lock(&shared.log).preallocate_job() {
-            shared.spares.run(move || {
-                // If this fails, the log creates the segment itself when it needs one, and reports any error then.
+        if let Some(job) = lock(&shared.wal).preallocate_job() {
+            shared.preallocator.run(move || {
+                // If this fails, the WAL creates the segment itself when it needs one, and reports any error then.
                 match job.run() {
                     Ok(true) => {}
                     Ok(false) => tracing::debug!("no room to prepare a log segment"),
@@ -165,12 +165,12 @@ impl LogWriter {
 }
 
 /// Writes nothing more, and lets the driver stop the member.
-fn fail(shared: &QueuedLog, error: WalError) {
+fn fail(shared: &QueuedWal, error: WalError) {
     lock(&shared.queue).broken = true;
-    (shared.report)(LogReport::Failed(error));
+    (shared.report)(WalReport::Failed(error));
 }
 
-fn write_queue(shared: &Arc<QueuedLog>) {
+fn write_queue(shared: &Arc<QueuedWal>) {
     let batch = {
         let mut queue = lock(&shared.queue);
         let is_only = std::mem::take(&mut queue.scheduled);
@@ -184,7 +184,7 @@ fn write_queue(shared: &Arc<QueuedLog>) {
     }
 }
 
-fn write_batch(shared: &Arc<QueuedLog>, batch: &[HandOver]) {
+fn write_batch(shared: &Arc<QueuedWal>, batch: &[HandOver]) {
     if lock(&shared.queue).broken {
         return;
     }
@@ -197,32 +197,32 @@ fn write_batch(shared: &Arc<QueuedLog>, batch: &[HandOver]) {
             shared.runtime.crash_point("log_synced");
             let tickets = batch.iter().filter_map(|hand_over| hand_over.ticket).collect();
             let marked = batch.iter().any(|hand_over| hand_over.mark.is_some());
-            (shared.report)(LogReport::Durable(tickets, marked));
-            LogWriter::seal_if_idle(shared);
-            LogWriter::prepare_spare(shared);
+            (shared.report)(WalReport::Durable(tickets, marked));
+            WalWriter::seal_if_idle(shared);
+            WalWriter::preallocate(shared);
         }
         Err(error) => fail(shared, error),
     }
 }
 
 /// Writes and syncs a batch. Returns its approximate size in bytes.
-fn write_all(shared: &QueuedLog, batch: &[HandOver]) -> Result<usize, WalError> {
-    let (mut log, mut bytes) = (lock(&shared.log), 0);
+fn write_all(shared: &QueuedWal, batch: &[HandOver]) -> Result<usize, WalError> {
+    let (mut wal, mut bytes) = (lock(&shared.wal), 0);
     let began = shared.runtime.now();
     for hand_over in batch {
         if let Some(mark) = &hand_over.mark {
-            log.mark(mark.clone())?;
+            wal.mark(mark.clone())?;
         }
         let records: Vec<WalRecord> = hand_over.entries.iter().map(records::record).collect();
         bytes += records.iter().map(|record| record.data.len()).sum::<usize>();
-        log.append(WalBatch {
+        wal.append(WalBatch {
             hard_state: hand_over.hard_state.map(records::stored),
             truncate_from: hand_over.truncate_from,
             entries: &records,
         })?;
     }
     let written = shared.runtime.now();
-    log.sync()?;
+    wal.sync()?;
     shared.metrics.log_write.observe(written - began);
     shared.metrics.log_sync.observe(shared.runtime.now() - written);
     shared.metrics.log_bytes.add_len(bytes);

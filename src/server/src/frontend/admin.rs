@@ -57,7 +57,7 @@ impl<'a> Admin<'a> {
         let damaged = |_| ServeError::Rejected(Rejection::Damaged, local.reader().revision());
         let began = local.runtime().now();
         let hash =
-            local.resources().background().slice(self.of, move || FullHash::begin(&reader)).await?;
+            local.resources().background().chunk(self.of, move || FullHash::begin(&reader)).await?;
         let mut hash = Chunked::new(local, self.of, hash.map_err(damaged)?);
         loop {
             if let Some(hash) = hash.next(FullHash::step).await?.map_err(damaged)? {
@@ -138,7 +138,7 @@ impl<'a> Admin<'a> {
     /// As for [`Admin::member_add`], and when the learner is not in sync with the leader.
     pub async fn member_promote(&self, id: NodeId) -> Result<Vec<Member>, ServeError> {
         self.local.cluster().promote(id, &self.by).await?;
-        // The answer lists the members that this member knows. The barrier makes sure that it knows the change.
+        // The response lists the members that this member knows. The barrier makes sure that it knows the change.
         self.local.read_barrier().await?;
         Ok(self.local.reader().members().members().cloned().collect())
     }
@@ -147,7 +147,7 @@ impl<'a> Admin<'a> {
     /// it.
     ///
     /// # Errors
-    /// When the target is wrong, a downgrade was already started, or no leader answers in time.
+    /// When the target is wrong, a downgrade was already started, or no leader responds in time.
     pub async fn downgrade(&self, target: &str, start: bool) -> Result<Version, ServeError> {
         let target = cluster::downgrade_target(target).map_err(ServeError::DowngradeError)?;
         self.handle.auth(self.caller, Auth::permits_admin).await?;
@@ -163,7 +163,7 @@ impl<'a> Admin<'a> {
     /// Cancels a downgrade, and returns the version that the cluster had until now.
     ///
     /// # Errors
-    /// When there is no downgrade, or no leader answers in time.
+    /// When there is no downgrade, or no leader responds in time.
     pub async fn cancel_downgrade(&self) -> Result<Option<Version>, ServeError> {
         self.handle.auth(self.caller, Auth::permits_admin).await?;
         let members = self.local.reader().members();

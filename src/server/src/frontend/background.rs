@@ -1,20 +1,20 @@
 //! Threads for long work that clients request, so that this work does not delay other requests.
 //!
-//! A serving thread answers a request itself only if that takes far less than a millisecond. These threads do
-//! everything that may take longer: reading long ranges, hashing the keyspace, encoding large answers.
+//! A serving thread handles a request itself only if that takes far less than a millisecond. These threads do
+//! everything that may take longer: reading long ranges, hashing the keyspace, encoding large responses.
 //!
 //! ```text
-//!   request → serving thread ── first batch of a read ──→ done: answered at once
+//!   request → serving thread ── first batch of a read ──→ done: served at once
 //!                  │
-//!                  ├─ slice → "slices" → slice → … → answer   one slice of each read in turn
-//!                  └─ job   → "jobs"   → answer               one after the other
+//!                  ├─ chunk → "slices" → chunk → … → response   round-robin over reads
+//!                  └─ job   → "jobs"   → response               one after the other
 //! ```
 //!
 //! Invariants:
-//! - The connections of clients take turns ([`WorkerPool`]), and long reads do one slice per turn. So neither a long read
+//! - Client connections are served round-robin ([`WorkerPool`]), and long reads do one chunk per round. So neither a long read
 //!   nor a client with many requests holds up the others.
 //! - Work does not start if its caller has given up. If the caller of a long read gives up, the read ends after
-//!   its current slice.
+//!   its current chunk.
 //! - The threads have the normal priority, because a client waits for them. With a lower one, they would hardly run while
 //!   other programs of the machine are busy. There are fewer of them than CPUs, so they leave time to the other threads.
 
@@ -24,9 +24,9 @@ use mainstay_types::Origin;
 use crate::common::error::ServeError;
 use crate::common::worker_pool::WorkerPool;
 
-/// The threads for long work. See the module's text.
+/// The threads for long work. See the module docs.
 pub(crate) struct Background {
-    slices: WorkerPool,
+    chunks: WorkerPool,
     jobs: WorkerPool,
 }
 
@@ -37,19 +37,19 @@ impl Background {
             let count = (runtime.cpus() / cpus_each).max(1);
             WorkerPool::new((0..count).map(|_| runtime.computer(name, false)).collect())
         };
-        Self { slices: pool("slices", 2), jobs: pool("jobs", 4) }
+        Self { chunks: pool("slices", 2), jobs: pool("jobs", 4) }
     }
 
     /// Runs a few milliseconds of work for a connection. It may be one piece of a longer task.
     ///
     /// # Errors
     /// When the member stops, or the work failed.
-    pub(super) async fn slice<T: Send + 'static>(
+    pub(super) async fn chunk<T: Send + 'static>(
         &self,
         of: Origin,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServeError> {
-        self.slices.run(of, work).await
+        self.chunks.run(of, work).await
     }
 
     /// Runs long work for a connection that cannot be split.

@@ -11,7 +11,7 @@ use super::compaction_backlog::PAUSE_MAX;
 use super::local_member::LocalMember;
 use crate::common::error::ServeError;
 
-/// A backup that is being sent. A background thread reads the store. If there are several backups, they take turns
+/// A backup that is being sent. A background thread reads the store. If there are several backups, they alternate
 /// on that thread.
 ///
 /// NB: While this value exists, the store keeps rows that compaction would delete. Drop it if the client is too
@@ -42,7 +42,7 @@ impl BackupStream {
             local.runtime().sleep(PAUSE_MAX).await;
         }
         let (reader, began) = (local.reader().clone(), local.runtime().now());
-        let backup = local.resources().background().slice(of, move || Backup::new(&reader)).await?;
+        let backup = local.resources().background().chunk(of, move || Backup::new(&reader)).await?;
         let backup = backup.map_err(|why| failed(&local, &why))?;
         let revision = backup.revision();
         info!(revision = revision.0, "sending database snapshot to client");
@@ -69,8 +69,8 @@ impl BackupStream {
         Ok(piece)
     }
 
-    /// Completes if the client has taken nothing for a while, and the store cannot wait for it any longer. Begin this anew with each
-    /// message.
+    /// Completes if the client has read nothing for a while, and the store cannot wait for it any longer. Begin this anew
+    /// with each message.
     pub async fn must_end(&self) {
         loop {
             self.local.runtime().sleep(PAUSE_MAX).await;
@@ -80,7 +80,7 @@ impl BackupStream {
         }
     }
 
-    /// Returns the version of the cluster, or an empty text if the cluster has not decided on one.
+    /// Returns the version of the cluster, or an empty string if the cluster has not decided on one.
     pub fn version(&self) -> String {
         let version = self.local.reader().members().version();
         version.map(|version| version.to_string()).unwrap_or_default()

@@ -1,11 +1,11 @@
-//! A long task for a client that another thread does in slices.
+//! A long task for a client that another thread does in chunks.
 
 use mainstay_types::Origin;
 
 use super::local_member::LocalMember;
 use crate::common::error::ServeError;
 
-/// A task in progress. Other long work takes turns with it between two slices (`background.rs`).
+/// A task in progress. Other long work can run between two chunks (`background.rs`).
 pub struct Chunked<T> {
     local: LocalMember,
     /// The connection of the client.
@@ -19,25 +19,25 @@ impl<T: Send + 'static> Chunked<T> {
         Self { local: local.clone(), of, task: Some(task) }
     }
 
-    /// Does the next slice, which should take a few milliseconds.
+    /// Does the next chunk, which should take a few milliseconds.
     ///
     /// # Errors
     /// When the member stops, or the work failed.
     pub async fn next<R: Send + 'static>(
         &mut self,
-        slice: impl FnOnce(&mut T) -> R + Send + 'static,
+        chunk: impl FnOnce(&mut T) -> R + Send + 'static,
     ) -> Result<R, ServeError> {
         let mut task = self.task.take().ok_or(ServeError::Stopped)?;
         let work = move || {
-            let done = slice(&mut task);
+            let done = chunk(&mut task);
             (task, done)
         };
-        let (task, done) = self.local.resources().background().slice(self.of, work).await?;
+        let (task, done) = self.local.resources().background().chunk(self.of, work).await?;
         self.task = Some(task);
         Ok(done)
     }
 
-    /// Returns the task between two slices.
+    /// Returns the task between two chunks.
     pub(super) fn task(&self) -> Option<&T> {
         self.task.as_ref()
     }

@@ -31,7 +31,7 @@ pub enum HashOf {
     Compaction(i64),
 }
 
-/// The answer of another member.
+/// The response of another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerHash {
     /// The hash, and the compact revision that it belongs to.
@@ -59,7 +59,7 @@ pub trait PeerCalls: Send + Sync {
         leader: NodeId,
         id: LeaseId,
     ) -> BoxFuture<'static, Result<Option<u64>, ServeError>>;
-    /// Asks another member for the hash of its keys. The error is a text for the log.
+    /// Asks another member for the hash of its keys. The error is a message for the log.
     fn keyspace_hash(
         &self,
         member: NodeId,
@@ -166,7 +166,7 @@ impl ClusterLink {
                 Some(leader) => tokio::select! {
                     biased;
                     outcome = there(leader) => outcome,
-                    // A frozen leader does not answer, but the others soon elect another one.
+                    // A frozen leader does not respond, but the others soon elect another one.
                     () = self.no_longer_leads(leader) => Err(ServeError::NotLeader),
                 },
                 None => Err(ServeError::NoLeader),
@@ -182,7 +182,7 @@ impl ClusterLink {
         }
     }
 
-    /// Completes when this member knows that `leader` has lost its office.
+    /// Completes when this member knows that `leader` has lost its leadership.
     async fn no_longer_leads(&self, leader: NodeId) {
         let mut status = self.facts.status().clone();
         while status.borrow_and_update().leader == Some(leader) {
@@ -279,7 +279,7 @@ impl ClusterLink {
     }
 }
 
-/// Returns the text with which etcd's metrics name the reason for rejecting a promotion.
+/// Returns the label with which etcd's metrics name the reason for rejecting a promotion.
 fn rejection_label(error: &ServeError) -> String {
     match error {
         ServeError::UnsafeChange(UnsafeChange::LearnerNotReady)

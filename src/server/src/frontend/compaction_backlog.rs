@@ -1,11 +1,11 @@
-//! Limits how long backups postpone the deletion of compacted rows.
+//! Limits how long backups defer the deletion of compacted rows.
 //!
-//! A compaction does not delete rows while a backup reads the store. A client that takes its backup too slowly loses it
-//! (`api/patience.rs`), but the next one may begin before that. So without another limit, the deletion might never have its turn,
-//! and the store would only grow.
+//! A compaction does not delete rows while a backup reads the store. A client that reads its backup too slowly loses it
+//! (`api/send_timeout.rs`), but the next one may begin before that. So without another limit, the deletion might never have
+//! its turn, and the store would only grow.
 //!
-//! A deletion that has waited for [`BACKLOG_MAX`] is *overdue*. Then a client that takes nothing for [`PAUSE_MAX`] loses its
-//! backup, and new backups wait. A client that takes its backup without pauses keeps it. When nobody reads, the deletion has
+//! A deletion that has waited for [`BACKLOG_MAX`] is *overdue*. Then a client that reads nothing for [`PAUSE_MAX`] loses its
+//! backup, and new backups wait. A client that reads its backup without pauses keeps it. When nobody reads, the deletion has
 //! [`TURN_MAX`]. If that is not enough, for example because the disk is full, backups go on.
 //!
 //! Left out: snapshots for other members. The leader sends one at a time to each of them, and they have limits of their own.
@@ -20,7 +20,7 @@ use mainstay_types::Revision;
 /// How long deletions wait for backups before they are overdue.
 const BACKLOG_MAX: Duration = Duration::from_secs(600);
 
-/// How long a client may take nothing while a deletion is overdue. New backups look as often whether it is their turn.
+/// How long a client may read nothing while a deletion is overdue. New backups look as often whether it is their turn.
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// How long new backups wait when no other one is left.

@@ -1,4 +1,5 @@
-//! The link from one serving thread to the driver. It sends events, such as proposals and read barriers, and waits for the replies.
+//! The link from one serving thread to the driver. It sends events, such as proposals and read barriers, and waits for the
+//! replies.
 
 use std::sync::Arc;
 
@@ -54,7 +55,7 @@ impl DriverLink {
         call(&self.events, event).await
     }
 
-    /// Makes the channel for a frequent answer to a caller on this thread.
+    /// Makes the channel for a frequent response to a caller on this thread.
     pub(super) fn reply<T>(&self, to: oneshot::Sender<Result<T, ServeError>>) -> Reply<T> {
         Reply::new(self.thread, to)
     }

@@ -41,12 +41,12 @@ type LeaseCheck = fn(&Auth, &Identity, LeaseId, LeaseKeys<'_>) -> Result<(), Rej
 
 /// The sender of a request that passed [`Handle::admit`].
 ///
-/// A caller has a proof instead of an identity. A stream may stay open for a long time, so each of its requests is
+/// A caller has credentials instead of an identity. A stream may stay open for a long time, so each of its requests is
 /// checked against the user's current permissions.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    proof: Credentials,
-    /// Connections take turns where requests have to wait.
+    credentials: Credentials,
+    /// Where requests have to wait, their origins are served round-robin.
     pub(super) origin: Origin,
 }
 
@@ -57,15 +57,15 @@ pub struct Admission {
     pub voters_only: bool,
     /// The client version in the request's header is not readable text.
     pub garbled_version: bool,
-    /// The client prefers an error to an answer from a member without a leader.
+    /// The client prefers an error to a response from a member without a leader.
     pub wants_leader: bool,
-    /// The client's proof of its identity.
-    pub proof: Credentials,
+    /// The client's credentials.
+    pub credentials: Credentials,
     /// The connection of the client.
     pub origin: Origin,
 }
 
-/// The interface for the services that clients call. See the module's text.
+/// The interface for the services that clients call. See the module docs.
 #[derive(Clone)]
 pub struct Handle {
     pub(super) local: LocalMember,
@@ -96,22 +96,22 @@ impl Handle {
             return Err(ServeError::NoLeader);
         }
         let authentication = self.local.resources().authentication();
-        let (proof, auth) = (&request.proof, || self.local.reader().auth());
+        let (credentials, auth) = (&request.credentials, || self.local.reader().auth());
         // The store may be ahead of the last entry that the driver has finished.
         let finished = || self.local.facts().status().borrow().applied.index;
-        let is_new = authentication.made_at(proof).is_some_and(|at| at > finished())
-            || authentication.is_ahead(proof, || auth().revision());
+        let is_new = authentication.made_at(credentials).is_some_and(|at| at > finished())
+            || authentication.is_ahead(credentials, || auth().revision());
         if is_new && auth().is_enabled() {
             // Another member issued this token a moment ago, and the driver here has not caught up yet.
             self.local.read_barrier().await?;
         }
-        Ok(Caller { proof: request.proof, origin: request.origin })
+        Ok(Caller { credentials: request.credentials, origin: request.origin })
     }
 
     /// Identifies the caller with a table of users.
     pub(super) fn identify(&self, caller: &Caller, auth: &Auth) -> Result<Identity, ServeError> {
         let authentication = self.local.resources().authentication();
-        authentication.identify(&caller.proof, auth, self.local.runtime())
+        authentication.identify(&caller.credentials, auth, self.local.runtime())
     }
 
     /// Returns a caller that remains the same user for the rest of a long call about a range. A token may expire while the
@@ -123,8 +123,8 @@ impl Handle {
         let auth = self.local.reader().auth();
         let who = self.identify(caller, &auth)?;
         let known = auth.recognise(&who, range).map_err(|rejection| self.rejected(rejection))?;
-        let proof = known.map_or_else(|| caller.proof.clone(), Credentials::Known);
-        Ok(Caller { proof, origin: caller.origin })
+        let credentials = known.map_or_else(|| caller.credentials.clone(), Credentials::Known);
+        Ok(Caller { credentials, origin: caller.origin })
     }
 
     /// Rejects a caller without permission. Returns the users and roles that the decision is based on, for
@@ -189,7 +189,7 @@ impl Handle {
     /// Authorises an administrator's operation that does not go through the log. The result is that of [`Handle::permit`].
     ///
     /// The read barrier makes the check see every acknowledged change of users. But an operator must be able to examine and
-    /// back up a cluster that has lost its quorum. So a member with authentication off continues if no leader answers. Until
+    /// back up a cluster that has lost its quorum. So a member with authentication off continues if no leader responds. Until
     /// that member learns of a change, anybody can read its keys with a serializable request anyway.
     pub(super) async fn permit_local_admin(
         &self,
@@ -214,7 +214,7 @@ impl Handle {
         Ok(StreamGuard { handle: self.clone(), caller: caller.clone(), user })
     }
 
-    /// Rejects a caller who has not signed in.
+    /// Rejects a caller who has not authenticated.
     fn anybody(&self, caller: &Caller) -> Result<(), ServeError> {
         self.permit(caller, |auth, who| auth.permits_anybody(who)).map(drop)
     }
@@ -271,7 +271,7 @@ impl Handle {
     /// Returns the state of this member and the size of its store.
     ///
     /// # Errors
-    /// When authentication is on and the caller has not signed in.
+    /// When authentication is on and the caller has not authenticated.
     pub fn status(&self, caller: &Caller) -> Result<Status, ServeError> {
         self.anybody(caller)?;
         let reader = self.local.reader();
@@ -321,7 +321,7 @@ impl Handle {
         Ok(read)
     }
 
-    /// Reads one piece of a longer answer. It does not wait for a read barrier, and metrics do not count it as a
+    /// Reads one piece of a longer response. It does not wait for a read barrier, and metrics do not count it as a
     /// request.
     ///
     /// # Errors
@@ -335,7 +335,7 @@ impl Handle {
             let page = store.range(&wanted);
             page.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))
         };
-        let page = self.slice(caller, page).await??;
+        let page = self.chunk(caller, page).await??;
         self.still_permit(caller, &auth, check)?;
         Ok(page)
     }
@@ -344,20 +344,20 @@ impl Handle {
     ///
     /// # Errors
     /// When the member stops, or the work failed.
-    pub async fn slice<T: Send + 'static>(
+    pub async fn chunk<T: Send + 'static>(
         &self,
         caller: &Caller,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServeError> {
-        self.local.resources().background().slice(caller.origin, work).await
+        self.local.resources().background().chunk(caller.origin, work).await
     }
 
-    /// Prepares a long task that a background thread does in slices.
+    /// Prepares a long task that a background thread does in chunks.
     pub fn chunked<T: Send + 'static>(&self, caller: &Caller, task: T) -> Chunked<T> {
         Chunked::new(&self.local, caller.origin, task)
     }
 
-    /// Returns the account for a response that the client has not taken yet.
+    /// Returns the account for a response that the client has not read yet.
     pub fn unfinished_response(&self) -> UnfinishedResponse {
         self.local.resources().begin_response()
     }
@@ -405,7 +405,7 @@ impl Handle {
             store.try_txn_read_only(&txn)
         } else if store.about_txn(&txn) <= CHUNK_KEYS {
             let (store, txn) = reading();
-            self.slice(caller, move || store.try_txn_read_only(&txn)).await?
+            self.chunk(caller, move || store.try_txn_read_only(&txn)).await?
         } else {
             Ok(None)
         };
@@ -426,8 +426,8 @@ impl Handle {
     /// Proposes a command and returns its outcome. The machine checks the caller's permissions.
     ///
     /// Users or roles may change before the command is applied. Then the machine rejects it, because the identity in it
-    /// is outdated. A rejected command has no effect. So if the caller's proof is still valid, the member proposes the
-    /// command again with the new identity. A signed token keeps its identity, so its user has to sign in again.
+    /// is outdated. A rejected command has no effect. So if the caller's credentials are still valid, the member proposes the
+    /// command again with the new identity. A signed token keeps its identity, so its user has to authenticate again.
     ///
     /// # Errors
     /// As for [`LocalMember::propose`], and when the caller has no permission.
@@ -456,11 +456,11 @@ impl Handle {
         }
     }
 
-    /// Signs in a user and returns a token.
+    /// Authenticates a user and returns a token.
     ///
     /// # Errors
-    /// When authentication is off, when user or password is wrong, or when no leader answers in time.
-    pub async fn sign_in(
+    /// When authentication is off, when user or password is wrong, or when no leader responds in time.
+    pub async fn authenticate(
         &self,
         caller: &Caller,
         user: String,
@@ -491,7 +491,7 @@ impl Handle {
                         Outcome::Authenticated { token, auth_revision, .. } => {
                             (token, auth_revision)
                         }
-                        other => unreachable!("a sign-in came to {other:?}"),
+                        other => unreachable!("an authentication came to {other:?}"),
                     }
                 }
             };
@@ -505,7 +505,7 @@ impl Handle {
     /// Returns the bcrypt hash of a new password.
     ///
     /// # Errors
-    /// When the password is too long, or authentication is on and the caller has not signed in.
+    /// When the password is too long, or authentication is on and the caller has not authenticated.
     pub async fn hash_password(
         &self,
         caller: &Caller,
@@ -519,7 +519,7 @@ impl Handle {
     /// Returns the users and roles, if `check` permits it.
     ///
     /// # Errors
-    /// When `check` rejects the caller, or no leader answers in time.
+    /// When `check` rejects the caller, or no leader responds in time.
     pub async fn auth(
         &self,
         caller: &Caller,
@@ -582,7 +582,7 @@ impl Handle {
     /// Renews a lease and returns its TTL in seconds, or 0 if there is no such lease. The leader decides.
     ///
     /// # Errors
-    /// When no leader answers in time, or the caller may not write the lease's keys.
+    /// When no leader responds in time, or the caller may not write the lease's keys.
     pub async fn lease_renew(&self, caller: &Caller, id: LeaseId) -> Result<i64, ServeError> {
         self.permit_leases(caller, &[id], Auth::permits_lease_end).await?;
         self.local.cluster().lease_renew(id).await
@@ -591,7 +591,7 @@ impl Handle {
     /// Rejects a caller without permission for all keys of some leases. The result is that of [`Handle::permit`].
     ///
     /// The check of a lease reads one key for each permission of the user. If these are many keys, another thread reads them
-    /// in slices.
+    /// in chunks.
     async fn permit_leases(
         &self,
         caller: &Caller,
@@ -612,7 +612,7 @@ impl Handle {
                 let key_from = |id, from: &[u8]| reader.lease_key_from(id, from);
                 leases.into_iter().try_for_each(|id| check(&auth, &who, id, &key_from))
             };
-            let checked = if is_short { check() } else { self.slice(caller, check).await? };
+            let checked = if is_short { check() } else { self.chunk(caller, check).await? };
             checked.map_err(|rejection| self.rejected(rejection))?;
         }
         Ok(auth)
@@ -621,7 +621,7 @@ impl Handle {
     /// Returns a lease and the milliseconds that it has left, or `None` if there is no such lease.
     ///
     /// # Errors
-    /// When no leader answers in time, or the caller has not signed in.
+    /// When no leader responds in time, or the caller has not authenticated.
     pub async fn lease(
         &self,
         caller: &Caller,
@@ -670,7 +670,7 @@ impl Handle {
     /// Returns the ids of all leases. The one that ends first comes first, as far as this member knows.
     ///
     /// # Errors
-    /// When no leader answers in time, or the caller may not read all keys that are attached to leases.
+    /// When no leader responds in time, or the caller may not read all keys that are attached to leases.
     pub async fn leases(&self, caller: &Caller) -> Result<Vec<LeaseId>, ServeError> {
         self.read_barrier(caller).await?;
         self.anybody(caller)?;
@@ -682,7 +682,7 @@ impl Handle {
     /// Returns all members of the cluster.
     ///
     /// # Errors
-    /// When authentication is on and the caller has not signed in.
+    /// When authentication is on and the caller has not authenticated.
     pub fn members(&self, caller: &Caller) -> Result<Vec<Member>, ServeError> {
         self.anybody(caller)?;
         Ok(self.local.reader().members().members().cloned().collect())

@@ -1,11 +1,11 @@
-//! The memory for long responses that clients have not taken yet.
+//! The memory for long responses that clients have not read yet.
 //!
 //! A client may ask for a large part of the store and then read the response slowly, or not at all. All such responses
 //! together may keep [`RESPONSES_BYTES`]. If a response does not fit, only its beginning stays in memory. The rest is
-//! read from the store again while the client takes it. So every client gets its response, and a slow one costs time
+//! fetched from the store again while the client reads it. So every client gets its response, and a slow one costs time
 //! instead of memory.
 //!
-//! Invariant: the sum of all [`UnfinishedResponse`] values is the used memory, plus at most one slice of a read for
+//! Invariant: the sum of all [`UnfinishedResponse`] values is the used memory, plus at most one chunk of a read for
 //! each.
 
 use std::sync::Arc;
@@ -35,7 +35,7 @@ impl ResponseMemory {
     }
 }
 
-/// The part of the memory that one response uses. Drop it when the client has taken the response, or has gone.
+/// The part of the memory that one response uses. Drop it when the client has read the response, or has gone.
 #[derive(Debug)]
 pub struct UnfinishedResponse {
     memory: Arc<ResponseMemory>,

@@ -13,7 +13,7 @@ const WOKEN_TOGETHER: usize = 16;
 /// The streams that have to be woken, in their order.
 pub(crate) type Due = mpsc::UnboundedReceiver<Arc<Notify>>;
 
-/// Tells [`wake_round_robin`] that a stream has something to take.
+/// Tells [`wake_round_robin`] that a stream has something to deliver.
 pub(crate) struct StreamWaker {
     stream: Arc<Notify>,
     due: mpsc::UnboundedSender<Arc<Notify>>,

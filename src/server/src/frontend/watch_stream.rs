@@ -32,13 +32,13 @@ pub struct WatchStream {
     /// The caller that opened the stream.
     caller: Caller,
     id: StreamId,
-    judged: Mutex<AuthState>,
+    auth_state: Mutex<AuthState>,
 }
 
 /// The basis of the last check of the stream's permissions.
 #[derive(Default)]
 struct AuthState {
-    /// The user, if one has signed in. It is stored because a token may expire before the watchers end.
+    /// The user, if one has authenticated. It is stored because a token may expire before the watchers end.
     user: Option<Known>,
     /// Whether authentication was on, and the auth revision.
     by: (bool, u64),
@@ -55,15 +55,15 @@ impl WatchStream {
         let waker = handle.local.stream_waker(due);
         let id = handle.local.resources().hub().open_stream(Arc::new(waker));
         let auth = handle.local.reader().auth();
-        let judged = Mutex::new(AuthState { user: None, by: auth.version() });
-        Self { handle, caller, id, judged }
+        let auth_state = Mutex::new(AuthState { user: None, by: auth.version() });
+        Self { handle, caller, id, auth_state }
     }
 
     fn hub(&self) -> MutexGuard<'_, Hub> {
         self.handle.local.resources().hub()
     }
 
-    /// Locks the hub for a request of the client. The answer will not be older than anything that the client has read here.
+    /// Locks the hub for a request of the client. The response will not be older than anything that the client has read here.
     fn hub_for_request(&self) -> MutexGuard<'_, Hub> {
         let stored = self.handle.local.reader().revision();
         let mut hub = self.hub();
@@ -88,13 +88,13 @@ impl WatchStream {
         let known = auth.recognise(&who, &spec.range);
         let known = known.map_err(|rejection| ServeError::Rejected(rejection, Revision(0)))?;
         if known.is_some() {
-            self.judged().user = known;
+            self.auth_state().user = known;
         }
         Ok(())
     }
 
-    fn judged(&self) -> MutexGuard<'_, AuthState> {
-        self.judged.lock().expect("a panic with this lock held ends the process")
+    fn auth_state(&self) -> MutexGuard<'_, AuthState> {
+        self.auth_state.lock().expect("a panic with this lock held ends the process")
     }
 
     /// Ends a watcher, and returns the member's revision. Returns `None` if there is no such watcher.
@@ -107,7 +107,7 @@ impl WatchStream {
     /// ended because their user may not read their range any more.
     pub fn take(&self, bytes_max: usize) -> (Taken, Vec<(i64, Rejection)>) {
         let mut taken = self.hub().take(self.id, bytes_max);
-        let ended = self.judge();
+        let ended = self.recheck_permissions();
         if !ended.is_empty() {
             let has_ended = |id: i64| ended.iter().any(|(ended, _)| *ended == id);
             taken.deliveries.retain(|delivery| !delivery.watch_id().is_some_and(has_ended));
@@ -116,19 +116,19 @@ impl WatchStream {
     }
 
     /// Ends the watchers that have lost their permission, if permissions have changed.
-    fn judge(&self) -> Vec<(i64, Rejection)> {
+    fn recheck_permissions(&self) -> Vec<(i64, Rejection)> {
         let auth = self.handle.local.reader().auth();
-        let mut judged = self.judged();
-        if judged.by == auth.version() {
+        let mut auth_state = self.auth_state();
+        if auth_state.by == auth.version() {
             return Vec::new();
         }
-        judged.by = auth.version();
-        let who = match &judged.user {
+        auth_state.by = auth.version();
+        let who = match &auth_state.user {
             Some(known) => auth.renewed(known),
             // The watchers began while authentication was off.
             None => self.handle.identify(&self.caller, &auth).unwrap_or_default(),
         };
-        drop(judged);
+        drop(auth_state);
         let (mut user, mut ended) = (None, Vec::new());
         let mut hub = self.hub();
         for (id, range) in hub.ranges(self.id) {
@@ -142,7 +142,7 @@ impl WatchStream {
         }
         drop(hub);
         if user.is_some() {
-            self.judged().user = user;
+            self.auth_state().user = user;
         }
         ended
     }

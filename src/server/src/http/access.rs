@@ -36,7 +36,7 @@ pub fn restrict(routes: Router, origins: &BTreeSet<String>, hosts: &BTreeSet<Str
     let access = Arc::new(Access { origins: origins.clone(), hosts: hosts.clone() });
     routes.layer(from_fn(move |request: Request, next: Next| {
         let access = access.clone();
-        async move { access.answer(request, next).await }
+        async move { access.respond(request, next).await }
     }))
 }
 
@@ -63,7 +63,7 @@ pub fn reject_names(routes: Router, local: LocalMember) -> Router {
 }
 
 impl Access {
-    async fn answer(&self, request: Request, next: Next) -> Response {
+    async fn respond(&self, request: Request, next: Next) -> Response {
         let secure =
             request.extensions().get::<Arc<ConnectionInfo>>().is_some_and(|caller| caller.secure);
         let host = host(&request);

@@ -1,4 +1,4 @@
-//! `/health`, `/livez` and `/readyz`. These probes return the same texts as etcd.
+//! `/health`, `/livez` and `/readyz`. These probes return the same messages as etcd.
 
 use axum::extract::{Path, RawQuery, State};
 use axum::http::{Method, StatusCode, header};
@@ -64,7 +64,7 @@ pub(super) async fn health(
     }
 }
 
-/// Returns the name of an alarm for texts and labels.
+/// Returns the name of an alarm for messages and labels.
 pub(super) fn alarm_name(kind: i32) -> &'static str {
     match AlarmType::try_from(kind) {
         Ok(AlarmType::Nospace) => "NOSPACE",

@@ -6,7 +6,7 @@
 //! names end with `_total`.
 //!
 //! Some of etcd's metrics have no equivalent in Mainstay. They are absent, because a zero would suppress an alert:
-//! - the figures of the Go runtime
+//! - the metrics of the Go runtime
 //! - etcd's old store and its proxy
 //! - the phases of a bbolt commit
 //! - `.snap` files

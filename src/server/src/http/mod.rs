@@ -1,6 +1,6 @@
 //! The HTTP side of a port: health, version, metrics. gRPC requests do not reach this module.
 //!
-//! Kubelets and load balancers use `/health`, `/livez`, `/readyz`, `/version` and `/metrics`, so paths and texts
+//! Kubelets and load balancers use `/health`, `/livez`, `/readyz`, `/version` and `/metrics`, so paths and messages
 //! are the same as in etcd. [`gateway`] serves the gRPC API as JSON, and [`access`] decides which web pages may
 //! use a client port. [`short_bodies`] makes sure that a client sees a response that comes early. [`clean_paths`]
 //! corrects paths such as `//health`. [`status`] is a page for people.

@@ -1,6 +1,6 @@
-//! Reads the short body of a request before a route may answer it.
+//! Reads the short body of a request before a route may respond to it.
 //!
-//! Some routes answer without the body, for example if they reject the request. HTTP/2 then resets the stream, and
+//! Some routes respond without the body, for example if they reject the request. HTTP/2 then resets the stream, and
 //! HTTP/1.1 closes the connection. Some clients (curl 7.88) lose the response if the reset arrives together with it.
 
 use axum::Router;
@@ -13,12 +13,12 @@ use axum::response::{IntoResponse, Response};
 /// The longest body that counts as short. The client of a longer one may still lose an early response.
 const SHORT_BYTES: usize = 64 << 10;
 
-/// Lets these routes answer a request only after its body has arrived, if that is short.
+/// Lets these routes respond to a request only after its body has arrived, if that is short.
 pub fn read_first(routes: Router) -> Router {
-    routes.layer(from_fn(answer))
+    routes.layer(from_fn(respond))
 }
 
-async fn answer(request: Request, next: Next) -> Response {
+async fn respond(request: Request, next: Next) -> Response {
     // NB: A body without a length can be a stream that waits for responses, for example one of the JSON gateway.
     let length = request.headers().get(header::CONTENT_LENGTH);
     let length = length.and_then(|it| it.to_str().ok()?.parse::<usize>().ok());
@@ -42,8 +42,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns what the routes answer at once to a request whose body has not arrived.
-    fn answer_before(length: Option<usize>) -> Option<StatusCode> {
+    /// Returns the immediate response of the routes to a request whose body has not arrived.
+    fn status_before_body(length: Option<usize>) -> Option<StatusCode> {
         let mut routes = read_first(Router::new().fallback(|| async { StatusCode::NOT_FOUND }));
         let never = http_body_util::StreamBody::new(futures_util::stream::pending::<
             Result<http_body::Frame<bytes::Bytes>, std::convert::Infallible>,
@@ -52,8 +52,8 @@ mod tests {
         if let Some(length) = length {
             request.headers_mut().insert(header::CONTENT_LENGTH, length.into());
         }
-        let answer = pin!(routes.call(request));
-        match answer.poll(&mut Context::from_waker(Waker::noop())) {
+        let future = pin!(routes.call(request));
+        match future.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Ok(response)) => Some(response.status()),
             Poll::Ready(Err(never)) => match never {},
             Poll::Pending => None,
@@ -62,10 +62,10 @@ mod tests {
 
     #[test]
     fn only_short_bodies_are_awaited() {
-        assert_eq!(answer_before(Some(14)), None);
-        assert_eq!(answer_before(Some(SHORT_BYTES)), None);
+        assert_eq!(status_before_body(Some(14)), None);
+        assert_eq!(status_before_body(Some(SHORT_BYTES)), None);
         for at_once in [None, Some(0), Some(SHORT_BYTES + 1)] {
-            assert_eq!(answer_before(at_once), Some(StatusCode::NOT_FOUND), "{at_once:?}");
+            assert_eq!(status_before_body(at_once), Some(StatusCode::NOT_FOUND), "{at_once:?}");
         }
     }
 }

@@ -5,12 +5,12 @@
 //!
 //! There are two checks. Every member runs both tasks, but only the leader does anything:
 //! - [`Check::Keys`] hashes all keys at the newest revision (`--corrupt-check-time`). It is on by default. The members
-//!   hash in slices that share a fair queue with client requests, and a large store is hashed less often ([`pause`]).
+//!   hash in chunks that share a fair queue with client requests, and a large store is hashed less often ([`pause`]).
 //! - [`Check::Compactions`] compares the hashes that each member computes during a compaction (`CompactHashCheck`).
 //!   It costs almost nothing.
 //!
 //! Members with equal keys have equal hashes only at the same revision *and* the same compact revision. So an
-//! answer with another compact revision is never compared. If there was a compaction during a round, the leader
+//! response with another compact revision is never compared. If there was a compaction during a round, the leader
 //! repeats the round.
 //!
 //! The majority is right. Each member outside it gets the alarm CORRUPT, which names the member. Without a majority,
@@ -58,7 +58,7 @@ pub(crate) enum Check {
 }
 
 impl LocalMember {
-    /// Computes a hash for a connection. It does this in short pieces, so that other long work takes turns with it.
+    /// Computes a hash for a connection. It does this in chunks, so that other long work can run in between.
     ///
     /// # Errors
     /// When the member stops, or the store is damaged.
@@ -193,45 +193,45 @@ fn transferee(local: &LocalMember) -> Option<NodeId> {
         .find(|id| !local.reader().is_corrupt(*id))
 }
 
-/// The answers of the other members to one question.
-struct Answers {
+/// The responses of the other members to one request.
+struct Responses {
     /// The hashes that can be compared. `None` stands for a store that never reached the revision.
     hashes: BTreeMap<NodeId, Option<u32>>,
-    /// The number of members that should have answered.
+    /// The number of members that should have responded.
     asked: usize,
 }
 
-impl Answers {
+impl Responses {
     fn are_complete(&self) -> bool {
         self.hashes.len() == self.asked + 1
     }
 }
 
 /// Asks all other members for a hash. `own` is the hash of this member.
-async fn ask(local: &LocalMember, of: HashOf, own: HashKv) -> Answers {
+async fn ask(local: &LocalMember, of: HashOf, own: HashKv) -> Responses {
     let members = local.reader().members();
     let peers: Vec<NodeId> =
         members.members().map(|member| member.id).filter(|id| *id != local.id()).collect();
-    let mut answers =
-        Answers { hashes: BTreeMap::from([(local.id(), Some(own.hash))]), asked: peers.len() };
+    let mut responses =
+        Responses { hashes: BTreeMap::from([(local.id(), Some(own.hash))]), asked: peers.len() };
     // All members compute their hashes at the same time.
     let calls: Vec<_> = peers
         .iter()
         .map(|peer| {
-            let (reply, answer) = tokio::sync::oneshot::channel();
+            let (reply, response) = tokio::sync::oneshot::channel();
             let call = local.cluster().keyspace_hash(*peer, of);
             let task = async move { drop(reply.send(call.await)) };
             local.runtime().spawn(Executor::Serve, "ask for a hash", task);
-            (*peer, answer)
+            (*peer, response)
         })
         .collect();
-    for (peer, answer) in calls {
+    for (peer, response) in calls {
         let remote_peer_id = hex(peer);
-        match answer.await.unwrap_or_else(|_| Err("the call ended".to_owned())) {
+        match response.await.unwrap_or_else(|_| Err("the call ended".to_owned())) {
             Ok(PeerHash::Hash { hash, compact_revision })
                 if compact_revision == own.compact_revision =>
             {
-                answers.hashes.insert(peer, Some(hash));
+                responses.hashes.insert(peer, Some(hash));
             }
             Ok(PeerHash::Hash { compact_revision, .. }) => warn!(
                 "remote-peer-id" = remote_peer_id,
@@ -239,13 +239,13 @@ async fn ask(local: &LocalMember, of: HashOf, own: HashKv) -> Answers {
                 "remote-peer-compact-revision" = compact_revision,
                 "skipped a hash, because the compactions differ"
             ),
-            Ok(PeerHash::Behind) => drop(answers.hashes.insert(peer, None)),
+            Ok(PeerHash::Behind) => drop(responses.hashes.insert(peer, None)),
             Err(error) => {
                 warn!("remote-peer-id" = remote_peer_id, error, "failed hash kv request");
             }
         }
     }
-    answers
+    responses
 }
 
 /// Compares all keys at the newest revision. Adds the time for this member's hashes to `hashing`.
@@ -258,13 +258,13 @@ async fn compare_keys(local: &LocalMember, hashing: &mut Duration) -> Result<(),
         let began = local.runtime().now();
         let own = local.hash(Origin::Internal, job).await?.map_err(rejected)?;
         *hashing += local.runtime().now() - began;
-        let answers = ask(local, HashOf::Revision(own.hash_revision), own).await;
+        let responses = ask(local, HashOf::Revision(own.hash_revision), own).await;
         let compact = store.compact_revision().map_or(-1, |compact| compact.0);
-        if !answers.are_complete() && compact != own.compact_revision {
+        if !responses.are_complete() && compact != own.compact_revision {
             continue;
         }
-        act(local, &answers, own).await?;
-        let checked = answers.hashes.len() - 1;
+        act(local, &responses, own).await?;
+        let checked = responses.hashes.len() - 1;
         info!("number-of-peers-checked" = checked, "finished peer corruption check");
         return Ok(());
     }
@@ -280,18 +280,18 @@ async fn compare_compactions(local: &LocalMember, verified: &mut i64) -> Result<
         if own.hash_revision <= *verified {
             break;
         }
-        let answers = ask(local, HashOf::Compaction(own.hash_revision), own).await;
+        let responses = ask(local, HashOf::Compaction(own.hash_revision), own).await;
         checked += 1;
-        let agreed = act(local, &answers, own).await?;
-        if agreed && answers.are_complete() {
+        let agreed = act(local, &responses, own).await?;
+        if agreed && responses.are_complete() {
             *verified = own.hash_revision;
             info!(
-                "number-of-peers-checked" = answers.asked,
+                "number-of-peers-checked" = responses.asked,
                 revision = own.hash_revision,
                 "successfully checked hash on whole cluster"
             );
         }
-        if !agreed || answers.are_complete() {
+        if !agreed || responses.are_complete() {
             break;
         }
     }
@@ -300,8 +300,8 @@ async fn compare_compactions(local: &LocalMember, verified: &mut i64) -> Result<
 }
 
 /// Raises the alarm for the members with wrong keys. Returns whether there are none.
-async fn act(local: &LocalMember, answers: &Answers, own: HashKv) -> Result<bool, ServeError> {
-    let wrong = match judge(&answers.hashes, answers.asked + 1) {
+async fn act(local: &LocalMember, responses: &Responses, own: HashKv) -> Result<bool, ServeError> {
+    let wrong = match compare_hashes(&responses.hashes, responses.asked + 1) {
         Verdict::Equal => return Ok(true),
         Verdict::Wrong(members) => members,
         Verdict::Undecided => vec![NodeId(0)],
@@ -309,7 +309,7 @@ async fn act(local: &LocalMember, answers: &Answers, own: HashKv) -> Result<bool
     error!(
         revision = own.hash_revision,
         "compact-revision" = own.compact_revision,
-        hashes = ?answers.hashes.iter().map(|(id, hash)| (hex(*id), hash)).collect::<Vec<_>>(),
+        hashes = ?responses.hashes.iter().map(|(id, hash)| (hex(*id), hash)).collect::<Vec<_>>(),
         "corrupted-members" = ?wrong.iter().map(|id| hex(*id)).collect::<Vec<_>>(),
         "the members have different keys at the same revision"
     );
@@ -334,10 +334,10 @@ enum Verdict {
 }
 
 /// Compares the hashes of members. `members` is the size of the whole cluster.
-fn judge(hashes: &BTreeMap<NodeId, Option<u32>>, members: usize) -> Verdict {
+fn compare_hashes(hashes: &BTreeMap<NodeId, Option<u32>>, members: usize) -> Verdict {
     let count = |wanted: &Option<u32>| hashes.values().filter(|hash| *hash == wanted).count();
     let Some(most) = hashes.values().max_by_key(|hash| count(hash)) else { return Verdict::Equal };
-    assert!(hashes.len() <= members, "{} of {members} members have answered", hashes.len());
+    assert!(hashes.len() <= members, "{} of {members} members have responded", hashes.len());
     if count(most) == hashes.len() {
         return Verdict::Equal;
     }
@@ -357,7 +357,7 @@ mod tests {
     use super::*;
 
     fn verdict(hashes: &[Option<u32>], members: usize) -> Verdict {
-        judge(&(1..).map(NodeId).zip(hashes.iter().copied()).collect(), members)
+        compare_hashes(&(1..).map(NodeId).zip(hashes.iter().copied()).collect(), members)
     }
 
     #[test]

@@ -145,7 +145,7 @@ async fn set(local: &LocalMember, action: AlarmAction, member: u64) -> bool {
     local.propose(Op::Alarm { action, member, alarm: NOSPACE }).await.is_ok()
 }
 
-/// Tells whether the cluster needs this member for its quorum. The answer becomes true as soon as connections
+/// Tells whether the cluster needs this member for its quorum. The result becomes true as soon as connections
 /// break. It becomes false only after the others have been connected for a while. So a short interruption does not
 /// change it back and forth.
 fn needed(local: &LocalMember, was: bool) -> bool {

@@ -37,17 +37,17 @@ pub(super) async fn look_up(
     runtime: &Runtime,
 ) -> BTreeMap<String, Result<String, String>> {
     let deadline = runtime.now() + LOOKUP_TIMEOUT;
-    let mut answers = BTreeMap::new();
+    let mut responses = BTreeMap::new();
     for address in config.addresses_to_resolve() {
         let (host, port) = address.rsplit_once(':').unwrap_or((&address, ""));
         let host = host.trim_matches(['[', ']']);
-        let answer = address_of(runtime, host, deadline).await.map(|ip| match ip {
+        let response = address_of(runtime, host, deadline).await.map(|ip| match ip {
             IpAddr::V6(ip) => format!("[{ip}]:{port}"),
             IpAddr::V4(ip) => format!("{ip}:{port}"),
         });
-        answers.insert(address, answer);
+        responses.insert(address, response);
     }
-    answers
+    responses
 }
 
 /// Looks up the address of a host. It repeats failed lookups until the deadline.

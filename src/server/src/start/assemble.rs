@@ -1,4 +1,4 @@
-//! Connects the parts of a member: store, log, Raft, watch hub, transport and the internals for the services.
+//! Connects the parts of a member: store, log, Raft, watch hub, transport and the frontend for the services.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -28,7 +28,8 @@ use crate::transport::{Hello, Inbox, Transport};
 /// yet has the same limit.
 const PROPOSALS_MAX: usize = 5000;
 
-/// A level watcher that falls behind has at least this long to catch up before a compaction cancels it, and at most twice as long.
+/// A synced watcher that falls behind has at least this long to catch up before a compaction cancels it, and at most twice as
+/// long.
 const CATCH_UP_GRACE: Duration = Duration::from_secs(5);
 
 /// The parts that [`assemble`] makes, except the driver.
@@ -77,18 +78,19 @@ pub(super) fn assemble(
         inbox.clone(),
     );
     transport.set_peers(crate::driver::peer_addresses(&reader.members(), id));
-    let behind = Arc::new(Notify::new());
-    let mut hub = Hub::new(reader.store().revision(), HubOptions::default(), behind.clone());
+    let unsynced = Arc::new(Notify::new());
+    let mut hub = Hub::new(reader.store().revision(), HubOptions::default(), unsynced.clone());
     let history = reader.clone();
     hub.guard_history_with(Box::new(move |from| {
         Some(Box::new(history.store().guard_history(from)?))
     }));
     let hub = Arc::new(Mutex::new(hub));
-    start_catching_up(runtime, &hub, &reader, behind);
+    start_catching_up(runtime, &hub, &reader, unsynced);
     start_expiring_guards(runtime, &hub);
     let (status, published) = latest::channel(NodeStatus::new(machine.applied()));
     let ahead = restored.entries.iter().filter(|entry| entry.index > restored.applied);
-    let alarm = disk_space::found(id, &reader.alarms(), ahead.map(|entry| &entry.payload));
+    let alarm =
+        disk_space::is_alarm_raised(id, &reader.alarms(), ahead.map(|entry| &entry.payload));
     let disk_space = Arc::new(DiskSpace::new(alarm, Shares::of(&*runtime.disk(), paths)));
     let limits = Limits {
         request_bytes_max: config.max_request_bytes,
@@ -151,22 +153,22 @@ pub(super) fn assemble(
 
 /// Returns how long a connection to another member may be silent.
 pub(super) fn silence(config: &Config) -> Silence {
-    Silence { answer_within: config.peer_timeout(), ..Silence::default() }
+    Silence { respond_within: config.peer_timeout(), ..Silence::default() }
 }
 
-/// Starts a task that sends old events to watchers that are behind. A worker reads them, because a revision may have
+/// Starts a task that sends old events to unsynced watchers. A worker reads them, because a revision may have
 /// many events.
 fn start_catching_up(
     runtime: &Runtime,
     hub: &Arc<Mutex<Hub>>,
     reader: &Reader,
-    behind: Arc<Notify>,
+    unsynced: Arc<Notify>,
 ) {
     let (hub, reader, clock) = (Arc::downgrade(hub), reader.clone(), runtime.clone());
     let worker = runtime.computer("history", false);
     let task = async move {
         loop {
-            behind.notified().await;
+            unsynced.notified().await;
             if mainstay_runtime::buggify!("watchers_catch_up_late") {
                 clock.sleep(Duration::from_millis(50)).await;
             }

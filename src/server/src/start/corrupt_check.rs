@@ -6,10 +6,10 @@
 //! has damaged data. This member then refuses to serve, because it cannot know which of the two it is.
 //!
 //! In these cases, the check cannot compare the hashes and only logs a warning:
-//! - The peer does not answer.
+//! - The peer does not respond.
 //! - The peer has another compact revision.
 //!
-//! So members that restart together do not wait for each other. `server/corruption.rs` has the checks of a running
+//! So members that restart together do not wait for each other. `maintenance/corruption.rs` has the checks of a running
 //! member.
 
 use std::time::Duration;
@@ -47,13 +47,13 @@ pub(super) async fn corrupt_check(
     // The data of a member with the alarm CORRUPT is known to be wrong, so it must not stop the start of others.
     let sound = |member: &&Member| member.id != own && !local.reader().is_corrupt(member.id);
     let peers: Vec<&Member> = members.members().filter(sound).collect();
-    // All peers compute their hashes at the same time, so a peer that does not answer delays the start only once.
+    // All peers compute their hashes at the same time, so a peer that does not respond delays the start only once.
     let revision = mine.hash_revision;
     let asked = peers.iter().map(|peer| ask(runtime, local, tls, peer, revision).boxed());
-    let answers = join_all(asked).await;
-    for (peer, answer) in peers.iter().zip(answers) {
+    let responses = join_all(asked).await;
+    for (peer, response) in peers.iter().zip(responses) {
         let remote_peer_id = hex(peer.id.0);
-        let hash = match answer {
+        let hash = match response {
             Err(error) => {
                 warn!("remote-peer-id" = remote_peer_id, error, "failed hash kv request");
                 continue;
@@ -94,7 +94,7 @@ pub(super) async fn corrupt_check(
     Ok(())
 }
 
-/// Asks a peer at each of its URLs until it answers.
+/// Asks a peer at each of its URLs until it responds.
 async fn ask(
     runtime: &Runtime,
     local: &LocalMember,
@@ -102,19 +102,19 @@ async fn ask(
     peer: &Member,
     revision: i64,
 ) -> Result<PeerHash, String> {
-    let mut answer = Err("it has no URL".to_owned());
+    let mut response = Err("it has no URL".to_owned());
     for url in &peer.peer_urls {
         let call = async {
             let client = client_at(runtime, url, tls.dial.as_ref())?;
             keyspace_hash(client, local.cluster_id(), HashOf::Revision(revision)).await
         };
-        answer = match timeout(runtime, PEER_TIMEOUT, call).await {
-            Ok(answer) => answer.map_err(|status| status.message().to_owned()),
+        response = match timeout(runtime, PEER_TIMEOUT, call).await {
+            Ok(response) => response.map_err(|status| status.message().to_owned()),
             Err(_) => Err("context deadline exceeded".to_owned()),
         };
-        if answer.is_ok() {
+        if response.is_ok() {
             break;
         }
     }
-    answer
+    response
 }

@@ -72,7 +72,7 @@ struct Registry {
     client: Client,
     limit: Duration,
     size_key: String,
-    /// The keys of all members begin with this text.
+    /// The keys of all members begin with this prefix.
     members_key: String,
     own_key: String,
 }
@@ -117,13 +117,13 @@ impl Registry {
         }
     }
 
-    /// Reads the number of members, the members by their age, and the revision of this answer.
+    /// Reads the number of members, the members by their age, and the revision of this response.
     async fn found(&self) -> Result<(usize, Vec<Entry>, i64), String> {
         let size = self.read(&self.size_key, false).await;
         let size = size_of(&entries(size))?;
-        let answer = self.read(&self.members_key, true).await;
-        let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-        let members = members_of(entries(answer));
+        let response = self.read(&self.members_key, true).await;
+        let revision = response.header.as_ref().map_or(0, |header| header.revision);
+        let members = members_of(entries(response));
         if is_full(&members, size, &self.own_key) {
             return Err("discovery: cluster is full".to_owned());
         }
@@ -149,8 +149,8 @@ impl Registry {
         });
         loop {
             match watcher.next().await {
-                Ok(answer) if answer.canceled => break,
-                Ok(answer) if !answer.events.is_empty() => return,
+                Ok(response) if response.canceled => break,
+                Ok(response) if !response.events.is_empty() => return,
                 Ok(_) => {}
                 Err(error) => {
                     warn!(%error, "failed to watch the members in the discovery service");
@@ -169,7 +169,7 @@ impl Registry {
         let mut failures = 0;
         loop {
             let error = match request().await {
-                Ok(answer) => return answer,
+                Ok(response) => return response,
                 Err(error) => error,
             };
             failures = DOUBLINGS_MAX.min(failures + 1);
@@ -216,14 +216,14 @@ fn options(discovery: &Discovery) -> Options {
     }
 }
 
-fn entries(answer: RangeResponse) -> Vec<Entry> {
+fn entries(response: RangeResponse) -> Vec<Entry> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     let entry = |kv: &mainstay_proto::mvccpb::KeyValue| Entry {
         key: text(&kv.key),
         value: text(&kv.value),
         created: kv.create_revision,
     };
-    answer.kvs.iter().map(entry).collect()
+    response.kvs.iter().map(entry).collect()
 }
 
 /// Returns the first key after all keys that begin with `prefix`.

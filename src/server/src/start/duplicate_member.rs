@@ -3,11 +3,11 @@
 //! Both processes would vote in the name of one member, so the cluster could lose acknowledged writes. The lock of the
 //! data directory does not prevent that, because each copy has its own lock.
 //!
-//! So a restarted member asks at all its peer URLs whether somebody answers there in its name. Its own ports do not
-//! answer yet, so an answer comes from another process. Such URLs are those in the flags and those in the data. The
+//! So a restarted member asks at all its peer URLs whether somebody responds there in its name. Its own ports do not
+//! respond yet, so a response comes from another process. Such URLs are those in the flags and those in the data. The
 //! latter lead to the original if the copy has other flags.
 //!
-//! Not covered: an original that does not answer, because it is frozen or cannot be reached at these URLs.
+//! Not covered: an original that does not respond, because it is frozen or cannot be reached at these URLs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,8 +21,8 @@ use mainstay_types::NodeId;
 use super::{Certificates, StartError};
 use crate::transport::grpc::describe;
 
-/// How long to wait for an answer at one URL. A member that has moved to another address waits for this time.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for a response at one URL. A member that has moved to another address waits for this time.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns an error if another process runs as the member `own`.
 pub(super) async fn check_not_running(
@@ -38,11 +38,17 @@ pub(super) async fn check_not_running(
     // Ask all at the same time, because the member may have moved away from several addresses.
     let asked = urls.into_iter().map(|url| async move {
         let asked = describe(runtime, &url, tls.dial.as_ref(), Some(membership.cluster_id()));
-        let answer = timeout(runtime, ANSWER_TIMEOUT, asked).await;
-        answer.is_ok_and(|answer| answer.is_ok_and(|found| found.member_id == own.0)).then_some(url)
+        let response = timeout(runtime, RESPONSE_TIMEOUT, asked).await;
+        response
+            .is_ok_and(|response| response.is_ok_and(|found| found.member_id == own.0))
+            .then_some(url)
     });
     if let Some(url) = join_all(asked).await.into_iter().flatten().next() {
-        return Err(StartError::Copied { id: own.0, url, data_dir: config.data_dir.clone() });
+        return Err(StartError::DuplicateMember {
+            id: own.0,
+            url,
+            data_dir: config.data_dir.clone(),
+        });
     }
     Ok(())
 }
@@ -56,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_that_do_not_answer_are_asked_at_the_same_time() {
+    fn urls_that_do_not_respond_are_asked_at_the_same_time() {
         let dir = tempfile::tempdir().expect("dir");
         let sockets = ["1", "2", "3"].map(|name| dir.path().join(name));
         let urls = sockets.each_ref().map(|socket| format!("unix://{}", socket.display()));
@@ -87,7 +93,7 @@ mod tests {
             let membership = Membership::new(ClusterId(1));
             let checked = check_not_running(&config, &rt, &tls, &membership, NodeId(1));
             let (checked, ()) = tokio::join!(checked, all_wait);
-            checked.expect("nobody answers");
+            checked.expect("nobody responds");
         });
     }
 }

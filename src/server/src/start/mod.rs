@@ -129,7 +129,7 @@ pub enum StartError {
         "member {id:x} runs already: another process answers at {url}. Is {} a copy of its data directory? Two processes \
          must not be one member. To look into a copy, start it alone with --force-new-cluster", data_dir.display()
     )]
-    Copied {
+    DuplicateMember {
         /// The id of the member.
         id: u64,
         /// The peer URL of the other process.
@@ -300,7 +300,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
             tls = Certificates::load_for(&config, &runtime, domain)?;
         }
     }
-    startup_log::announce(&config, exists);
+    startup_log::log_startup(&config, exists);
     let add_remedy =
         |error| remedy::add(error, &config, datadir::salvage::has_store(&*runtime.disk(), &paths));
     let (booted, origin) = tokio::select! {
@@ -471,7 +471,7 @@ fn connection_limits(descriptors: usize) -> (Arc<Connections>, Arc<Connections>)
     (Connections::at_most(descriptors - reserved), Connections::at_most(reserved * 2 / 3))
 }
 
-/// Closes every connection from a peer as long as this member does not know its own identity. Founders that start
+/// Closes every connection from a peer as long as this member does not know its own identity. Initial members that start
 /// together ask each other whether the cluster exists. Without this function, each of them would wait until its
 /// requests time out.
 async fn turn_away(listeners: &mut [Box<dyn Listener>]) {
@@ -566,7 +566,7 @@ fn defragment(config: &Config, disk: &dyn Disk, paths: &DataDirPaths, storage: &
     }
 }
 
-/// Reports the state of a restarted member, or the founders of a new cluster.
+/// Reports the state of a restarted member, or the initial members of a new cluster.
 fn log_members(booted: &Booted, origin: Origin) {
     if origin == Origin::New {
         let members = booted.machine.reader().members();

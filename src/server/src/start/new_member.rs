@@ -1,25 +1,27 @@
-//! Determines the identity of a member that starts without data. Either it founds its cluster, or it joins an
+//! Determines the identity of a member that starts without data. Either it bootstraps its cluster, or it joins an
 //! existing one.
 //!
 //! In both cases, it asks the other members that its command line names. They can be members of Mainstay or of etcd.
-//! - A founder must not have been started before. If another member knows that it was started before, the founder
-//!   has lost its disk and therefore its votes. Then the start fails.
-//! - A founder must not meet a running cluster that it does not belong to. Otherwise, it would found a second cluster
-//!   beside it. The section below says what it does instead.
+//! - A bootstrapping member must not have been started before. If another member knows that it was started before, the
+//!   bootstrapping member has lost its disk and therefore its votes. Then the start fails.
+//! - A bootstrapping member must not meet a running cluster that it does not belong to. Otherwise, it would bootstrap a
+//!   second cluster beside it. The section below says what it does instead.
 //! - A member that joins must be in the list of members, and it must not have been started before.
 //! - Nobody can form a cluster with members of etcd. An operator replaces them with `mainstayutl import`.
 //!
-//! # A founder that meets another cluster
+//! # A bootstrapping member that meets another cluster
 //!
 //! Either the directory of a member is lost, or the operator replaces all members by blank ones, one by one, to get a new
-//! cluster. A founder cannot always tell. etcd founds the new cluster at once. So the new cluster serves an empty store as soon
-//! as it has a majority, even if two directories were lost and the last member still has all data.
+//! cluster. A bootstrapping member cannot always tell. etcd bootstraps the new cluster at once. So the new cluster serves an
+//! empty store as soon as it has a majority, even if two directories were lost and the last member still has all data.
 //!
-//! - If the running cluster has a member with an id from these flags, it was founded with the same flags. The directory is lost,
-//!   and the start fails. The start also fails beside members of etcd, whose data the operator probably wants to keep.
-//! - Otherwise, the ids come from another `--initial-cluster-token`, so the operator may want a new cluster. The founder waits
-//!   until no member of the old cluster answers any more, and says so in the log. So clients get the old data until the old
-//!   cluster loses its majority, and the new cluster begins when the last member is replaced or has been silent for a while.
+//! - If the running cluster has a member with an id from these flags, it was bootstrapped with the same flags. The directory
+//!   is lost, and the start fails. The start also fails beside members of etcd, whose data the operator probably wants to
+//!   keep.
+//! - Otherwise, the ids come from another `--initial-cluster-token`, so the operator may want a new cluster. The
+//!   bootstrapping member waits until no member of the old cluster responds any more, and says so in the log. So clients get
+//!   the old data until the old cluster loses its majority, and the new cluster begins when the last member is replaced or
+//!   has been silent for a while.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,21 +44,21 @@ use super::discovery::join;
 use super::{Certificates, StartError};
 use crate::transport::grpc::{describe, target};
 
-/// How long to wait for the answer of a member of etcd.
+/// How long to wait for the response of a member of etcd.
 const ETCD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often a founder looks whether another cluster still runs.
+/// How often a bootstrapping member looks whether another cluster still runs.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How long the members of another cluster must be silent before a founder goes on. One of them may just restart.
+/// How long the members of another cluster must be silent before a bootstrapping member goes on. One of them may just restart.
 const SILENCE: Duration = Duration::from_secs(30);
 
-/// How often the log repeats why a founder waits.
+/// How often the log repeats why a bootstrapping member waits.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The answer of a running member about its cluster.
+/// The response of a running member about its cluster.
 #[derive(Clone, Debug)]
-struct Answer {
+struct PeerView {
     url: String,
     /// Whether the member is one of etcd.
     is_etcd: bool,
@@ -65,7 +67,7 @@ struct Answer {
     members: Vec<Member>,
 }
 
-/// Determines whether a member without data is a founder or joins, and returns its identity.
+/// Determines whether a member without data bootstraps or joins, and returns its identity.
 pub(super) async fn new_member(
     config: &Config,
     runtime: &Runtime,
@@ -74,14 +76,15 @@ pub(super) async fn new_member(
     let resolved = look_up(config, runtime).await;
     config.check_bootstrap(&resolved).map_err(StartError::Bootstrap)?;
     let (ids, _) = config.initial_ids();
-    let founders: Vec<Member> = config
+    let initial_members: Vec<Member> = config
         .initial_cluster
         .iter()
         .zip(&ids)
         .map(|((name, urls), id)| Member { name: name.clone(), ..Member::new(*id, texts(urls)) })
         .collect();
-    let own = founders.iter().find(|member| member.name == config.name).map(|member| member.id);
-    let own = own.expect("the check found this member among the founders");
+    let own =
+        initial_members.iter().find(|member| member.name == config.name).map(|member| member.id);
+    let own = own.expect("the check found this member among the initial members");
     let own_urls = texts(config.initial_self().unwrap_or_default());
     match config.initial_cluster_state {
         ClusterState::New => {
@@ -89,22 +92,26 @@ pub(super) async fn new_member(
                 let members = join(runtime, discovery, own, &config.cluster_text()).await?;
                 members.into_iter().map(|urls| (String::new(), texts(&urls))).collect()
             } else {
-                // Founders that use DNS do not know the names of the others, and all must write the same entries. Each
+                // Initial members that use DNS do not know the names of the others, and all must write the same entries. Each
                 // member publishes its name later.
                 let named = config.discovery_srv.is_empty();
                 let name = |name: String| if named { name } else { String::new() };
-                founders.into_iter().map(|member| (name(member.name), member.peer_urls)).collect()
+                initial_members
+                    .into_iter()
+                    .map(|member| (name(member.name), member.peer_urls))
+                    .collect()
             };
             let token = &config.initial_cluster_token;
-            let (cluster_id, founders, entries) =
+            let (cluster_id, initial_members, entries) =
                 bootstrap_entries(&named, token).map_err(StartError::Bootstrap)?;
             // NB: With a discovery service, the flags do not name the others. So this member asks them only now.
-            let check = |found: &Answer| may_found(own, &founders.voters, cluster_id, found);
+            let check =
+                |found: &PeerView| may_bootstrap(own, &initial_members.voters, cluster_id, found);
             wait_for_end(runtime, tls, &named, &own_urls, check).await?;
             Ok(NewMember { id: own, cluster_id, entries })
         }
         ClusterState::Existing => {
-            let all = founders.iter().map(|member| &member.peer_urls);
+            let all = initial_members.iter().map(|member| &member.peer_urls);
             let Some(found) = ask_others(runtime, tls, all, &own_urls, true).await else {
                 return Err(StartError::Bootstrap(
                     "cannot fetch cluster info from peer urls: could not retrieve cluster \
@@ -142,17 +149,17 @@ fn mixed(url: &str) -> StartError {
     ))
 }
 
-/// Waits as long as `check` finds that another cluster runs at the URLs of the founders.
+/// Waits as long as `check` finds that another cluster runs at the URLs of the initial members.
 async fn wait_for_end(
     runtime: &Runtime,
     tls: &Certificates,
-    founders: &[(String, Vec<String>)],
+    initial_members: &[(String, Vec<String>)],
     own: &[String],
-    check: impl Fn(&Answer) -> Result<Option<String>, StartError>,
+    check: impl Fn(&PeerView) -> Result<Option<String>, StartError>,
 ) -> Result<(), StartError> {
     let (mut seen, mut warned) = (None, None);
     loop {
-        let all = founders.iter().map(|(_, urls)| urls);
+        let all = initial_members.iter().map(|(_, urls)| urls);
         let found = ask_others(runtime, tls, all, own, false).await;
         let now = runtime.now();
         let is_due = |last: Option<Instant>, after| last.is_none_or(|last| now - last >= after);
@@ -174,13 +181,13 @@ async fn wait_for_end(
     }
 }
 
-/// Checks that a founder does not found a second cluster beside a running one. `ids` are those of all founders. Returns a
-/// reason if the founder must wait.
-fn may_found(
+/// Checks that a bootstrapping member does not bootstrap a second cluster beside a running one. `ids` are those of all
+/// initial members. Returns a reason if the bootstrapping member must wait.
+fn may_bootstrap(
     own: NodeId,
     ids: &BTreeSet<NodeId>,
     cluster_id: ClusterId,
-    found: &Answer,
+    found: &PeerView,
 ) -> Result<Option<String>, StartError> {
     // A member that has just joined does not know any member yet.
     if found.members.is_empty() {
@@ -229,7 +236,7 @@ fn suits(config: &Config, members: &[Member]) -> Result<(), String> {
 }
 
 /// Asks the other members for the list of members, and returns the newest one. `all` has the peer URLs of each member. It asks
-/// all of them at the same time, so members that do not answer delay the start only once.
+/// all of them at the same time, so members that do not respond delay the start only once.
 ///
 /// A member that lags may not know yet that this member was added. It may even name another member at the same URL,
 /// which was removed since. So the list of the member with the most applied entries counts. etcd uses the first list
@@ -237,41 +244,42 @@ fn suits(config: &Config, members: &[Member]) -> Result<(), String> {
 ///
 /// Members of etcd do not tell their position, so their lists count only if there is no other one.
 ///
-/// A member that `joins` needs an answer, so the log says why a peer gives none. Founders often start before their peers.
+/// A member that `joins` needs a response, so the log says why a peer gives none. Initial members often start before their
+/// peers.
 async fn ask_others<'m>(
     runtime: &Runtime,
     tls: &Certificates,
     all: impl Iterator<Item = &'m Vec<String>>,
     own: &[String],
     joins: bool,
-) -> Option<Answer> {
+) -> Option<PeerView> {
     let others = all.filter(|urls| *urls != own).flatten();
     let asked = others.map(|url| ask(runtime, tls, url, joins).boxed());
-    let mut newest: Option<Answer> = None;
-    for answer in join_all(asked).await.into_iter().flatten() {
-        let rank = |answer: &Answer| (!answer.is_etcd, answer.applied_index);
-        if newest.as_ref().is_none_or(|newest| rank(&answer) > rank(newest)) {
-            newest = Some(answer);
+    let mut newest: Option<PeerView> = None;
+    for response in join_all(asked).await.into_iter().flatten() {
+        let rank = |response: &PeerView| (!response.is_etcd, response.applied_index);
+        if newest.as_ref().is_none_or(|newest| rank(&response) > rank(newest)) {
+            newest = Some(response);
         }
     }
     newest
 }
 
 /// Asks the member at a URL for the members of its cluster.
-async fn ask(runtime: &Runtime, tls: &Certificates, url: &str, joins: bool) -> Option<Answer> {
+async fn ask(runtime: &Runtime, tls: &Certificates, url: &str, joins: bool) -> Option<PeerView> {
     let error = match describe(runtime, url, tls.dial.as_ref(), None).await {
-        Ok(found) => return Some(answer(url, found)),
+        Ok(found) => return Some(peer_view(url, found)),
         Err(error) => error,
     };
     let asked = ask_etcd(runtime, url, tls.dial.as_ref());
-    let answer = timeout(runtime, ETCD_TIMEOUT, asked).await.ok().flatten();
-    if joins && answer.is_none() {
+    let response = timeout(runtime, ETCD_TIMEOUT, asked).await.ok().flatten();
+    if joins && response.is_none() {
         warn!(address = url, error = error.message(), "failed to get cluster response");
     }
-    answer
+    response
 }
 
-fn answer(url: &str, found: DescribeResponse) -> Answer {
+fn peer_view(url: &str, found: DescribeResponse) -> PeerView {
     let members = found.members.into_iter().map(|member| Member {
         id: NodeId(member.id),
         peer_urls: member.peer_urls,
@@ -279,7 +287,7 @@ fn answer(url: &str, found: DescribeResponse) -> Answer {
         name: member.name,
         client_urls: member.client_urls,
     });
-    Answer {
+    PeerView {
         url: url.to_owned(),
         is_etcd: false,
         cluster_id: ClusterId(found.cluster_id),
@@ -289,7 +297,7 @@ fn answer(url: &str, found: DescribeResponse) -> Answer {
 }
 
 /// Asks a member of etcd for the members of its cluster.
-async fn ask_etcd(runtime: &Runtime, url: &str, tls: Option<&Arc<ClientTls>>) -> Option<Answer> {
+async fn ask_etcd(runtime: &Runtime, url: &str, tls: Option<&Arc<ClientTls>>) -> Option<PeerView> {
     let (address, tls) = target(url, tls).ok()?;
     let (head, body) = fetch(runtime, &address, tls.as_ref(), "/members").await.ok()?;
     read_etcd(url, &head, &body)
@@ -297,7 +305,7 @@ async fn ask_etcd(runtime: &Runtime, url: &str, tls: Option<&Arc<ClientTls>>) ->
 
 /// Reads etcd's page with the members. The id of the cluster is in the head. Returns `None` for the page of a member of
 /// Mainstay, which may have begun to serve a moment ago.
-fn read_etcd(url: &str, head: &str, body: &[u8]) -> Option<Answer> {
+fn read_etcd(url: &str, head: &str, body: &[u8]) -> Option<PeerView> {
     let field = |wanted: &str| {
         let mut fields = head.lines().filter_map(|line| line.split_once(':'));
         fields.find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.trim())
@@ -306,7 +314,7 @@ fn read_etcd(url: &str, head: &str, body: &[u8]) -> Option<Answer> {
         return None;
     }
     let id = field("x-etcd-cluster-id")?;
-    Some(Answer {
+    Some(PeerView {
         url: url.to_owned(),
         is_etcd: true,
         cluster_id: ClusterId(u64::from_str_radix(id, 16).ok()?),
@@ -327,23 +335,24 @@ mod tests {
     "#;
 
     #[test]
-    fn a_founder_beside_a_running_cluster_is_rejected() {
+    fn a_bootstrap_beside_a_running_cluster_is_rejected() {
         let cluster = ClusterId(0xce2a_822c_ea30_bfca);
         let etcd = read_etcd("http://a:2380", HEAD, BODY).expect("etcd's page");
         let ids = BTreeSet::from([NodeId(8), NodeId(9)]);
-        let said = |own, cluster, found: &Answer| match may_found(NodeId(own), &ids, cluster, found)
-        {
-            Ok(None) => String::new(),
-            Ok(Some(reason)) => format!("waits: {reason}"),
-            Err(error) => error.to_string(),
-        };
+        let said =
+            |own, cluster, found: &PeerView| match may_bootstrap(NodeId(own), &ids, cluster, found)
+            {
+                Ok(None) => String::new(),
+                Ok(Some(reason)) => format!("waits: {reason}"),
+                Err(error) => error.to_string(),
+            };
         assert!(said(7, cluster, &etcd).contains("member 7 has already been bootstrapped"));
         assert!(said(8, cluster, &etcd).contains("is one of etcd"));
         assert!(said(9, cluster, &etcd).contains("permanently removed"));
         let text = "the member at http://a:2380 belongs to cluster ce2a822cea30bfca";
         assert!(said(8, ClusterId(1), &etcd).starts_with(text));
-        let mut ours = Answer { is_etcd: false, ..etcd };
-        assert_eq!(said(8, cluster, &ours), "", "another founder was faster");
+        let mut ours = PeerView { is_etcd: false, ..etcd };
+        assert_eq!(said(8, cluster, &ours), "", "another initial member was faster");
         assert!(said(8, ClusterId(1), &ours).starts_with(text), "the same token");
         ours.members[1].id = NodeId(7777);
         assert!(said(8, ClusterId(1), &ours).starts_with(&format!("waits: {text}")));

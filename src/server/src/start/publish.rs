@@ -59,7 +59,7 @@ pub(super) async fn publish(config: &Config, local: &LocalMember, store_id: u64)
     }
 }
 
-/// How long the first attempt waits for an answer. Each further attempt waits twice as long.
+/// How long the first attempt waits for a response. Each further attempt waits twice as long.
 const FIRST_LIMIT: Duration = Duration::from_millis(500);
 
 /// The number of attempts that end before the deadline of their proposal.
@@ -68,8 +68,9 @@ const SHORT_ATTEMPTS: u32 = 3;
 /// Proposes a command until the cluster has taken it. Never returns if the member stops. If the cluster knows the content
 /// already (`is_known`), a full disk is no reason to wait, because this member can still serve reads.
 ///
-/// A member that gets a snapshot at its start may find its own entry in there. It does not apply this entry, so nobody answers.
-/// Without the short attempts, it would serve its clients only after the deadline. The cluster may take the command several times.
+/// A member that gets a snapshot at its start may find its own entry in there. It does not apply this entry, so nobody
+/// responds. Without the short attempts, it would serve its clients only after the deadline. The cluster may take the command
+/// several times.
 async fn until_taken<F>(
     sleep: impl Fn(Duration) -> BoxFuture<'static, ()>,
     is_known: bool,
@@ -84,12 +85,12 @@ async fn until_taken<F>(
                 _ => std::future::pending().await,
             }
         };
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
-            answer = propose() => answer,
+            response = propose() => response,
             () = limit => continue,
         };
-        match answer {
+        match response {
             Ok(_) => return,
             Err(ServeError::Rejected(Rejection::NoSpace, _)) if is_known => return,
             Err(ServeError::Stopped) => return std::future::pending().await,

@@ -109,8 +109,9 @@ async fn copy(
         from_leader,
     };
     let late = |_| "it sends nothing".to_owned();
-    let answer = timeout(runtime, PART_TIMEOUT, client.copy_state(request)).await.map_err(late)?;
-    let mut parts = answer.map_err(text)?.into_inner();
+    let response =
+        timeout(runtime, PART_TIMEOUT, client.copy_state(request)).await.map_err(late)?;
+    let mut parts = response.map_err(text)?.into_inner();
     let disk = runtime.disk();
     let mut copy = Copy::begin(&*disk, paths, identity.cluster_id).map_err(|e| e.to_string())?;
     let received = async {

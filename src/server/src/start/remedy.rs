@@ -55,7 +55,7 @@ fn path(path: &Path) -> String {
     word(&path.display().to_string())
 }
 
-/// Quotes a text for a shell, if necessary.
+/// Quotes a string for a shell, if necessary.
 fn word(text: &str) -> String {
     if text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:=,".contains(c)) {
         text.to_owned()

@@ -4,8 +4,8 @@
 //! The member recognises its own record by its address. DNS does not know the names of the other members, so they are
 //! numbered here, as in etcd.
 //!
-//! NB: All founders must find the same members. Otherwise, they would found different clusters. etcd leaves out a host
-//! whose address is not known yet. Here, the start waits for the address, and fails if it does not appear.
+//! NB: All initial members must find the same members. Otherwise, they would bootstrap different clusters. etcd leaves out a
+//! host whose address is not known yet. Here, the start waits for the address, and fails if it does not appear.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -10,7 +10,7 @@ use tracing::info;
 /// Logs the settings that the member uses, whatever they come from: a flag, the environment, a file or a default.
 ///
 /// NB: None of them may be a secret. The paths of keys are left out as well.
-pub(super) fn announce(config: &Config, initialized: bool) {
+pub(super) fn log_startup(config: &Config, initialized: bool) {
     let wal_dir = config.wal_dir.as_ref().map(|dir| dir.display().to_string());
     let local_address = config.peer_source_address.map(|address| address.to_string());
     let discovery = config.discovery.as_ref();

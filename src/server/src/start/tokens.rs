@@ -28,7 +28,7 @@ pub(super) fn token_kind(config: &Config, runtime: &Runtime) -> Result<TokenKind
         AuthToken::Disabled => return Ok(TokenKind::Disabled),
         AuthToken::Jwt(options) => options,
     };
-    // Like etcd, log the reason, but return the same error text for all reasons.
+    // Like etcd, log the reason, but return the same error message for all reasons.
     let invalid = |reason: String| {
         error!(error = reason, "problem loading JWT options");
         StartError::Auth("auth: invalid auth options".to_owned())

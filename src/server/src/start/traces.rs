@@ -125,7 +125,7 @@ async fn send(
     }
 }
 
-/// The kind of a span for a call that this server answered.
+/// The kind of a span for a call that this server handled.
 const KIND_SERVER: i32 = 2;
 
 /// The status of a call that failed because of the server.

@@ -75,13 +75,13 @@ const WARN_INTERVAL: Duration = Duration::from_secs(30);
 pub(crate) struct Silence {
     /// After this time without data, the other side gets a ping.
     pub(crate) ping_after: Duration,
-    /// The other side has to answer the ping within this time.
-    pub(crate) answer_within: Duration,
+    /// The other side has to respond to the ping within this time.
+    pub(crate) respond_within: Duration,
 }
 
 impl Default for Silence {
     fn default() -> Self {
-        Self { ping_after: Duration::from_secs(2), answer_within: Duration::from_secs(5) }
+        Self { ping_after: Duration::from_secs(2), respond_within: Duration::from_secs(5) }
     }
 }
 
@@ -89,7 +89,7 @@ impl Silence {
     /// Applies the limits to a connection.
     pub(crate) fn limit(self, http2: &mut Http2) {
         http2.keepalive_interval = self.ping_after;
-        http2.keepalive_timeout = self.answer_within;
+        http2.keepalive_timeout = self.respond_within;
     }
 }
 
@@ -171,15 +171,15 @@ impl Inner {
     }
 
     /// Passes a peer's batch on to the inbox.
-    fn deliver(&self, from: NodeId, figures: &PeerMetrics, batch: wire::PeerBatch) {
-        figures.received_bytes.add_len(batch.encoded_len());
+    fn deliver(&self, from: NodeId, peer_metrics: &PeerMetrics, batch: wire::PeerBatch) {
+        peer_metrics.received_bytes.add_len(batch.encoded_len());
         let mut messages = Vec::with_capacity(batch.messages.len());
         for message in batch.messages {
             match messages::decode(message) {
                 // A peer may only send messages in its own name.
                 Ok(message) if message.from == from => messages.push(message),
                 Ok(message) => {
-                    figures.received_failures.inc();
+                    peer_metrics.received_failures.inc();
                     let claimed = hex(message.from);
                     self.problems.log(&hex(from), "another name", |since, left_out| {
                         warn!(
@@ -195,7 +195,7 @@ impl Inner {
                 Err(error @ CodecError::Entry(..)) => self.inbox.unreadable(error.to_string()),
                 // The message may come from a newer release. It counts as lost.
                 Err(error) => {
-                    figures.received_failures.inc();
+                    peer_metrics.received_failures.inc();
                     self.problems.log(&hex(from), &error.to_string(), |since, left_out| {
                         warn!(peer = hex(from), %error, since, left_out, "a message from a peer cannot be decoded");
                     });
@@ -229,7 +229,7 @@ struct Peer {
     address: PeerAddress,
     queue: mpsc::Sender<Envelope>,
     link: Arc<Mutex<Link>>,
-    figures: Arc<PeerMetrics>,
+    peer_metrics: Arc<PeerMetrics>,
     task: TaskHandle,
 }
 
@@ -279,7 +279,7 @@ impl Transport {
     }
 
     /// Stores the address of an accepted member if it is unknown. A new member has an empty configuration.
-    /// Without this, it could not answer its leader, not even to ask for a snapshot.
+    /// Without this, it could not respond to its leader, not even to ask for a snapshot.
     fn introduce(&self, id: NodeId, urls: Vec<String>) {
         let mut peers = lock(&self.inner.peers);
         if urls.is_empty() || peers.contains_key(&id) {
@@ -293,18 +293,18 @@ impl Transport {
     fn start_peer(&self, id: NodeId, address: PeerAddress) -> Peer {
         let (queue, messages) = mpsc::channel(QUEUE_MESSAGES_MAX);
         let link = Arc::new(Mutex::new(Link { since: None, channel: None }));
-        let figures = self.inner.metrics.peer(id);
+        let peer_metrics = self.inner.metrics.peer(id);
         let dialer = Dialer {
             inner: self.inner.clone(),
             id,
             urls: address.urls.clone(),
             link: link.clone(),
-            figures: figures.clone(),
+            peer_metrics: peer_metrics.clone(),
             messages,
             problems: LogLimit::new(&self.inner.runtime, WARN_INTERVAL),
         };
         let task = self.inner.runtime.spawn(Executor::Serve, "peer", dialer.run());
-        Peer { address, queue, link, figures, task }
+        Peer { address, queue, link, peer_metrics, task }
     }
 
     /// Returns a client for calls to a peer, if there is a connection at the moment.
@@ -360,7 +360,7 @@ pub(crate) fn target(
     match tls {
         _ if !url.is_tls() => Ok((address, None)),
         Some(tls) => Ok((address, Some(tls.clone()))),
-        // NB: Never send anything without TLS instead. Anybody could answer at that address.
+        // NB: Never send anything without TLS instead. Anybody could respond at that address.
         None => Err(Status::failed_precondition("this member has no TLS settings for its peers")),
     }
 }
@@ -426,7 +426,7 @@ impl Transport {
             let sent = peer.map(|peer| peer.queue.try_send(message));
             if !matches!(sent, Some(Ok(()))) {
                 if let Some(peer) = peer {
-                    peer.figures.sent_failures.inc();
+                    peer.peer_metrics.sent_failures.inc();
                 }
                 self.inner.inbox.unreachable(to);
             }
@@ -455,10 +455,11 @@ impl Transport {
         mut chunks: mpsc::Receiver<Chunk>,
     ) -> impl Future<Output = bool> + Send + 'static {
         let client = self.client(envelope.to);
-        let (runtime, figures) = (self.inner.runtime.clone(), self.inner.metrics.peer(envelope.to));
+        let (runtime, peer_metrics) =
+            (self.inner.runtime.clone(), self.inner.metrics.peer(envelope.to));
         let inner = self.inner.clone();
         async move {
-            let (began, transfer) = (runtime.now(), Transfer::begin(&figures.snapshots_sent));
+            let (began, transfer) = (runtime.now(), Transfer::begin(&peer_metrics.snapshots_sent));
             let Some(mut client) = client else { return false };
             let (pieces, stream) = mpsc::channel(2);
             let feed = async {
@@ -469,8 +470,8 @@ impl Transport {
                 }
                 drop(pieces);
             };
-            let answer = tokio::join!(biased; client.install_snapshot(Batches(stream)), feed).0;
-            match answer {
+            let response = tokio::join!(biased; client.install_snapshot(Batches(stream)), feed).0;
+            match response {
                 Ok(_) => {
                     transfer.succeed(runtime.now() - began);
                     true
@@ -504,7 +505,7 @@ struct Dialer {
     id: NodeId,
     urls: Vec<String>,
     link: Arc<Mutex<Link>>,
-    figures: Arc<PeerMetrics>,
+    peer_metrics: Arc<PeerMetrics>,
     messages: mpsc::Receiver<Envelope>,
     /// The log lines about failed connections.
     problems: LogLimit,
@@ -516,11 +517,11 @@ impl Dialer {
         while !self.urls.is_empty() {
             let url = self.urls[attempt % self.urls.len()].clone();
             attempt += 1;
-            self.figures.dialled.set(0);
+            self.peer_metrics.dialled.set(0);
             match self.exchange(&url).await {
                 Ok(()) => {
                     pause = REDIAL.0;
-                    self.figures.disconnected.inc();
+                    self.peer_metrics.disconnected.inc();
                     self.inner.inbox.connection_lost(self.id);
                 }
                 Err(status) => {
@@ -535,7 +536,7 @@ impl Dialer {
             *lock(&self.link) = Link { since: None, channel: None };
             // The messages that waited for the lost connection are outdated.
             while self.messages.try_recv().is_ok() {
-                self.figures.sent_failures.inc();
+                self.peer_metrics.sent_failures.inc();
             }
             let wait = self.inner.runtime.sleep(pause);
             self.meanwhile(wait).await;
@@ -543,7 +544,7 @@ impl Dialer {
         }
     }
 
-    /// Logs why there is no stream to the peer. The text for a peer that does not answer is etcd's.
+    /// Logs why there is no stream to the peer. The message for a peer that does not respond is etcd's.
     fn warn(&self, url: &str, status: &Status) {
         let (remote_peer_id, error) = (hex(self.id), status.message());
         self.problems.log(url, error, |since, left_out| match status.code() {
@@ -573,9 +574,9 @@ impl Dialer {
                     }
                     let mut batch = encode_batch(&mut waiting);
                     batch.hello = Some(self.inner.hello(self.id));
-                    self.figures.sent_bytes.add_len(batch.encoded_len());
+                    self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
                     if back.is_none_or(|back| back.try_send(Ok(batch)).is_err()) {
-                        self.figures.sent_failures.inc();
+                        self.peer_metrics.sent_failures.inc();
                         self.inner.inbox.unreachable(self.id);
                     }
                 }
@@ -602,7 +603,7 @@ impl Dialer {
             .map_err(|_| Status::unavailable("the stream was not opened in time"))??
             .into_inner();
         self.problems.clear();
-        self.figures.dialled.set(1);
+        self.peer_metrics.dialled.set(1);
         info!(peer = hex(self.id), url, "established the stream to a peer");
         *lock(&self.link) = Link { since: Some(runtime.now()), channel: Some(channel) };
         let mut waiting = Vec::new();
@@ -628,7 +629,7 @@ impl Dialer {
                         return Ok(());
                     }
                     let batch = encode_batch(&mut waiting);
-                    self.figures.sent_bytes.add_len(batch.encoded_len());
+                    self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
                     // If the stream accepts no more data, it may end. So also wait for its end here.
                     let mut send = std::pin::pin!(batches.send(batch));
                     loop {
@@ -649,7 +650,7 @@ impl Dialer {
                     if probing.is_some() =>
                 {
                     if let Some(took) = took {
-                        self.figures.round_trip.observe(took);
+                        self.peer_metrics.round_trip.observe(took);
                     }
                     probing = None;
                     let pause = Duration::from_millis(20);
@@ -671,12 +672,12 @@ impl Dialer {
             .as_ref()
             .is_some_and(|hello| hello.member_id == self.id.0 && self.inner.admit(hello).is_ok());
         if admitted {
-            self.inner.deliver(self.id, &self.figures, batch);
+            self.inner.deliver(self.id, &self.peer_metrics, batch);
         }
     }
 }
 
-/// A running measurement of the round-trip time. Returns `None` if there was no answer.
+/// A running measurement of the round-trip time. Returns `None` if there was no response.
 type Probe = Pin<Box<dyn Future<Output = Option<Duration>> + Send>>;
 
 /// Sends a small request to a peer over the connection that also transports the messages.
@@ -724,7 +725,7 @@ pub(crate) async fn serve_exchange(
     let hello = transport.inner.admit(hello)?;
     let from = hello.member_id;
     transport.introduce(from, hello.peer_urls.clone());
-    let figures = transport.inner.metrics.peer(from);
+    let peer_metrics = transport.inner.metrics.peer(from);
     let (alive, back) = mpsc::channel(CONNECTION_BATCHES_MAX);
     let (inbox, inner) = (inbox.clone(), transport.inner.clone());
     let link = BackLink { since: inner.runtime.now(), batches: alive.clone() };
@@ -741,7 +742,7 @@ pub(crate) async fn serve_exchange(
                 Ok(Some(batch)) => batch,
                 Ok(None) => break,
                 Err(_) => {
-                    figures.received_failures.inc();
+                    peer_metrics.received_failures.inc();
                     break;
                 }
             };
@@ -755,7 +756,7 @@ pub(crate) async fn serve_exchange(
             if std::mem::replace(&mut changes, now) != now && inbox.admit(&hello).is_err() {
                 break;
             }
-            inner.deliver(from, &figures, batch);
+            inner.deliver(from, &peer_metrics, batch);
         }
         let mut backs = lock(&inner.backs);
         // The peer may have opened a newer stream in the meantime.

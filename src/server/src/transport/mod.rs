@@ -50,7 +50,7 @@ pub trait Inbox: Send + Sync + 'static {
     /// Decides whether a peer may send messages to this member.
     ///
     /// # Errors
-    /// The reason as a text. The peer gets this text.
+    /// The reason as a string. The peer gets this text.
     fn admit(&self, hello: &Hello) -> Result<(), &'static str>;
 
     /// Messages have arrived.
@@ -70,5 +70,5 @@ pub trait Inbox: Send + Sync + 'static {
     fn removed(&self);
 }
 
-/// The text with which a removed member is rejected.
+/// The message with which a removed member is rejected.
 pub(crate) const REMOVED: &str = "removed member";

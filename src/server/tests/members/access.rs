@@ -14,7 +14,7 @@ use tonic::{Request, Status};
 use super::authority::Authority;
 use super::*;
 
-/// The rights that a caller has or a method needs. Each level includes the lower ones.
+/// The permissions that a caller has or a method needs. Each level includes the lower ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Level {
     /// A token that is not valid. A method of this level ignores tokens.
@@ -195,7 +195,7 @@ impl Member {
         response.into_inner().message().await
     }
 
-    /// Calls a method, and returns the text of its error, which is empty after a success.
+    /// Calls a method, and returns its error message, which is empty after a success.
     async fn error_of(&self, name: &str, token: &str, json: &str) -> String {
         let result = if name == "Watch.Watch" {
             let first = self.call::<pb::WatchResponse>(name, token, json).await;
@@ -375,7 +375,7 @@ async fn drain<M>(mut stream: tonic::Streaming<M>) -> Result<(), Status> {
 }
 
 #[test]
-fn a_long_response_ends_with_the_rights_of_its_user_and_not_before() {
+fn a_long_response_ends_with_the_permissions_of_its_user_and_not_before() {
     let dir = tempfile::tempdir().expect("dir");
     run(|rt| async move {
         let member = Member::start(&rt, dir.path(), &[&signed(dir.path())]).await;

@@ -10,7 +10,7 @@ use tonic::{Code, Request};
 
 use super::*;
 
-/// bcrypt's lowest cost, because these tests sign in often.
+/// bcrypt's lowest cost, because these tests authenticate often.
 const CHEAP: &str = "--bcrypt-cost=4";
 
 fn client_of(rt: &Runtime, server: &Server, credentials: Credentials) -> Client {
@@ -19,7 +19,7 @@ fn client_of(rt: &Runtime, server: &Server, credentials: Credentials) -> Client 
     Client::new(rt, &options).expect("an endpoint")
 }
 
-/// Signs in as a user whose password is the name.
+/// Authenticates as a user whose password is the name.
 fn user(rt: &Runtime, server: &Server, name: &str) -> Client {
     let (user, password) = (name.to_owned(), name.to_owned());
     client_of(rt, server, Credentials::Password { user, password })
@@ -64,7 +64,7 @@ async fn get(
     end: &'static str,
 ) -> Result<usize, (Code, String)> {
     let request = pb::RangeRequest { key: key.into(), range_end: end.into(), ..Default::default() };
-    client.range(request, None).await.map(|answer| answer.kvs.len()).map_err(told)
+    client.range(request, None).await.map(|response| response.kvs.len()).map_err(told)
 }
 
 fn told(error: Error) -> (Code, String) {
@@ -111,14 +111,14 @@ fn a_watch_sees_its_own_range_and_ends_with_the_permission() {
         // An open end is another range than the one key that it begins with.
         for end in ["\0", "d"] {
             let spec = WatchSpec { key: "a".into(), range_end: end.into(), ..Default::default() };
-            let rejected = alice.watch(spec).next().await.expect("an answer");
+            let rejected = alice.watch(spec).next().await.expect("a response");
             assert!(rejected.created && rejected.canceled && rejected.watch_id == -1);
             let reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
             assert_eq!(rejected.cancel_reason, reason);
         }
         let spec = WatchSpec { key: "a".into(), range_end: "c".into(), ..Default::default() };
         let mut watch = alice.watch(spec);
-        assert!(watch.next().await.expect("an answer").created);
+        assert!(watch.next().await.expect("a response").created);
         put(&root, "b").await.expect("root may");
         assert_eq!(watch.next().await.expect("an event").events.len(), 1);
         let revoke = pb::AuthRoleRevokePermissionRequest {
@@ -128,7 +128,7 @@ fn a_watch_sees_its_own_range_and_ends_with_the_permission() {
         };
         root.role_revoke_permission(revoke, None).await.expect("root may");
         put(&root, "b").await.expect("root may");
-        let last = watch.next().await.expect("an answer");
+        let last = watch.next().await.expect("a response");
         assert!(last.canceled && last.events.is_empty(), "{last:?}");
         server.stop().await;
     });
@@ -194,7 +194,7 @@ fn a_signed_token_is_good_until_permissions_change() {
         let old = "etcdserver: revision of auth store is old".to_owned();
         assert_eq!(put(&with_token, "a").await, Err((Code::InvalidArgument, old.clone())));
         assert_eq!(observe(&token).await, Err(old));
-        // A client with a password signs in again by itself.
+        // A client with a password authenticates again by itself.
         assert_eq!(put(&user(&rt, &server, "alice"), "x").await, Ok(()));
         let forged = client_of(&rt, &server, Credentials::Token("a.b.c".into()));
         let rejected = (Code::Unauthenticated, "etcdserver: invalid auth token".to_owned());

@@ -77,7 +77,7 @@ fn a_client_without_grpc_writes_reads_and_gets_errors() {
 }
 
 #[test]
-fn a_watch_answers_line_by_line_and_goes_on_after_its_request() {
+fn a_watch_responds_line_by_line_and_goes_on_after_its_request() {
     let dir = tempfile::tempdir().expect("dir");
     run(|rt| async move {
         let server = start(config(dir.path(), &[]), rt.clone()).await.expect("started");
@@ -129,7 +129,7 @@ fn a_browser_sends_and_receives_on_one_websocket() {
         }
         let head = String::from_utf8(head).expect("text");
         assert!(head.starts_with("HTTP/1.1 101 "), "{head}");
-        // RFC 6455 has this key and its answer as an example.
+        // RFC 6455 has this key and its response as an example.
         assert!(head.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="), "{head}");
         let mut socket = WebSocketStream::from_raw_socket(stream, Role::Client, None).await;
         for (key, id) in [("YQ==", ""), ("Yg==", r#""watch_id":"1","#)] {

@@ -197,12 +197,12 @@ fn two_processes_are_never_one_member() {
         run(|rt| async move { start(config, rt).await.expect("it is alone").stop().await });
     };
     runs_alone(member("a", "1"));
-    // Founders with the same flags have the same id, as if one directory were a copy of the other.
+    // Initial members with the same flags have the same id, as if one directory were a copy of the other.
     let (original, copy) = (member("b", "1"), member("a", "2"));
     run(|rt| async move {
         let original = start(original, rt.clone()).await.expect("started");
         let rejected = start(copy, rt.clone()).await.err().expect("it runs already");
-        assert!(matches!(rejected, StartError::Copied { .. }), "{rejected}");
+        assert!(matches!(rejected, StartError::DuplicateMember { .. }), "{rejected}");
         original.stop().await;
     });
     runs_alone(member("a", "2"));
@@ -210,7 +210,7 @@ fn two_processes_are_never_one_member() {
 
 /// An operator replaces the members of a cluster one by one by blank ones with a new token. Here, the old cluster has one.
 #[test]
-fn a_founder_waits_until_another_cluster_has_stopped() {
+fn a_bootstrap_waits_until_another_cluster_has_stopped() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().expect("dir"));
     run(|rt| async move {
         let url = peer_url(dirs[0].path(), "peer");

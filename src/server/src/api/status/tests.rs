@@ -1,4 +1,4 @@
-//! Compares every error that a client can see with the code and the text of etcd 3.7.
+//! Compares every error that a client can see with the code and the message of etcd 3.7.
 //!
 //! The tables name each variant, so the tests do not compile if an error has no row.
 
@@ -6,7 +6,7 @@ use mainstay_types::Revision;
 
 use super::*;
 
-/// Makes a list of errors with etcd's codes and texts, and checks that the list is complete.
+/// Makes a list of errors with etcd's codes and messages, and checks that the list is complete.
 macro_rules! table {
     ($all:ident, $error:ident: $($variant:ident $(($argument:expr))? => $code:ident, $text:literal;)*) => {
         fn $all() -> Vec<($error, Code, &'static str)> {

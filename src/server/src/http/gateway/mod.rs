@@ -85,11 +85,11 @@ where
                 let (gateway, local) = (gateway.clone(), local.clone());
                 async move {
                     if !websocket::is_upgrade(&request) {
-                        return gateway.answer(request).await;
+                        return gateway.respond(request).await;
                     }
                     let most = gateway.text_bytes_max;
-                    let answer = move |request| Box::pin(gateway.answer(request)) as BoxFuture<_>;
-                    websocket::accept(request, &local, most, answer)
+                    let respond = move |request| Box::pin(gateway.respond(request)) as BoxFuture<_>;
+                    websocket::accept(request, &local, most, respond)
                 }
             };
             routes = routes.route(&path, any(serve));
@@ -104,7 +104,7 @@ where
     B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<axum::BoxError>,
 {
-    async fn answer(self, request: Request) -> Response {
+    async fn respond(self, request: Request) -> Response {
         let path = request.uri().path();
         let path = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
         let Some(method) = path.and_then(|path| self.methods.get(path)).cloned() else {

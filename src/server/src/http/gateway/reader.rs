@@ -8,7 +8,7 @@
 //! - A number may be a string, and may have a fraction or an exponent if its value is an integer.
 //! - An enum is a name or a number. Unknown names count as left out, like unknown fields.
 //!
-//! The texts of errors are those of that library, with one exception: errors in the syntax have the words of our own parser.
+//! The error messages are those of that library, with one exception: errors in the syntax have the words of our own parser.
 //!
 //! Left out: the library reads only the beginning of a number in a string, so it accepts `"1,x"`. Here, this is an error.
 

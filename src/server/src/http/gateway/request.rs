@@ -5,7 +5,7 @@
 //! the rest. If the body is empty, its message is empty, too.
 //!
 //! A body that cannot be read ends with an error. The service then drops the call without a response, because it
-//! assumes that the client is gone. So [`Requests`] also sends the reason to the part of the gateway that answers
+//! assumes that the client is gone. So [`Requests`] also sends the reason to the part of the gateway that responds
 //! the client.
 
 use std::pin::Pin;

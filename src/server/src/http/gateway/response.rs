@@ -1,7 +1,7 @@
 //! The direction from the services to the client. gRPC messages and errors become JSON.
 //!
-//! The gateway translates a response while the client takes it. So the JSON of a large response is never in memory as a whole, and
-//! the events of a slow watcher wait as for every other client.
+//! The gateway translates a response while the client reads it. So the JSON of a large response is never in memory as a
+//! whole, and the events of a slow watcher wait as for every other client.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -122,7 +122,7 @@ impl Messages {
     }
 }
 
-/// The body of a response that the gateway translates while the client takes it.
+/// The body of a response that the gateway translates while the client reads it.
 pub(super) struct Pieces {
     messages: Messages,
     /// The first piece. The gateway had to read it earlier, because the status of the response depends on it.
@@ -172,7 +172,7 @@ impl http_body::Body for Pieces {
 
 fn error_json(status: &Status) -> serde_json::Value {
     let mut json = serde_json::Map::new();
-    // Like all zeros, an empty text is left out. The code of an error is never 0.
+    // Like all zeros, an empty string is left out. The code of an error is never 0.
     json.insert("code".to_owned(), (status.code() as i32).into());
     if !status.message().is_empty() {
         json.insert("message".to_owned(), status.message().into());

@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 use super::paths::methods;
 use super::reader::from_json;
 use super::request::Requests;
-use super::response::{Messages, Pieces as Answer};
+use super::response::{Messages, Pieces as ResponseBody};
 use super::writer::{PIECE_BYTES, write_json};
 
 fn kind(name: &str) -> MessageDescriptor {
@@ -207,7 +207,7 @@ impl http_body::Body for Response {
 }
 
 /// Returns the JSON of a response that arrives in pieces of 10,000 bytes and ends with this status. Also returns the counter.
-fn answer(path: &str, message: &[u8], status: &'static str) -> (Messages, Arc<AtomicUsize>) {
+fn respond(path: &str, message: &[u8], status: &'static str) -> (Messages, Arc<AtomicUsize>) {
     let length = u32::try_from(message.len()).expect("short").to_be_bytes();
     let bytes = [&[0][..], &length, message].concat();
     let mut frames: Vec<_> =
@@ -240,10 +240,10 @@ fn a_large_response_is_translated_only_as_far_as_the_client_takes_it() {
     };
     let range = pb::RangeResponse { kvs: vec![kv.clone(), kv], count: 2, ..Default::default() };
     let expected = show("RangeResponse", &range);
-    let (mut messages, taken) = answer("kv/range", &range.encode_to_vec(), "0");
+    let (mut messages, taken) = respond("kv/range", &range.encode_to_vec(), "0");
     let first = ready(|cx| messages.poll_next(cx)).expect("no error").expect("a piece");
     assert!(!first.is_last);
-    let mut body = Answer::new(messages, first);
+    let mut body = ResponseBody::new(messages, first);
     let mut text = Vec::new();
     while let Some(frame) = ready(|cx| Pin::new(&mut body).poll_frame(cx)) {
         let piece = frame.expect("no error").into_data().expect("no trailers");
@@ -258,9 +258,9 @@ fn a_large_response_is_translated_only_as_far_as_the_client_takes_it() {
 #[test]
 fn a_response_that_fails_within_a_message_ends_with_an_error_of_the_connection() {
     let text = |path: &str, message: &[u8], status| {
-        let (mut messages, _) = answer(path, message, status);
+        let (mut messages, _) = respond(path, message, status);
         let first = ready(|cx| messages.poll_next(cx)).expect("no error").expect("a piece");
-        let mut body = Answer::new(messages, first);
+        let mut body = ResponseBody::new(messages, first);
         let mut text = Vec::new();
         while let Some(frame) = ready(|cx| Pin::new(&mut body).poll_frame(cx)) {
             text.extend_from_slice(&frame.ok()?.into_data().expect("no trailers"));

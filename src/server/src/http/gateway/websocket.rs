@@ -42,7 +42,7 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
 use crate::frontend::LocalMember;
 
-/// RFC 6455 defines this text. A server adds it to the client's key, to show that it knows the protocol.
+/// RFC 6455 defines this string. A server adds it to the client's key, to show that it knows the protocol.
 const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 /// The size of the buffer for reads. Every connection has one, also if it only watches.
@@ -75,12 +75,12 @@ fn inner(request: &Request, messages: mpsc::Receiver<Bytes>) -> Request {
     inner
 }
 
-/// Accepts a WebSocket connection, and serves it with `answer`, which is the gateway.
+/// Accepts a WebSocket connection, and serves it with `respond`, which is the gateway.
 pub(super) fn accept(
     mut request: Request,
     local: &LocalMember,
     message_bytes_max: usize,
-    answer: impl FnOnce(Request) -> BoxFuture<'static, Response> + Send + 'static,
+    respond: impl FnOnce(Request) -> BoxFuture<'static, Response> + Send + 'static,
 ) -> Response {
     let Some(key) = request.headers().get(SEC_WEBSOCKET_KEY).cloned() else {
         return (StatusCode::BAD_REQUEST, "Bad Request\n").into_response();
@@ -111,7 +111,7 @@ pub(super) fn accept(
             }
         };
         let write = async {
-            let mut body = answer(inner).await.into_body();
+            let mut body = respond(inner).await.into_body();
             // A long line comes in several pieces, which become frames of one message.
             let mut part = Data::Text;
             while let Some(frame) = body.frame().await {
@@ -142,13 +142,14 @@ pub(super) fn accept(
     };
     local.runtime().spawn(Executor::Serve, "websocket", task);
 
-    let proof = Sha1::new().chain_update(key.as_bytes()).chain_update(KEY_SUFFIX).finalize();
-    let proof = HeaderValue::try_from(BASE64_STANDARD.encode(proof)).expect("base64 is text");
+    let accept_key = Sha1::new().chain_update(key.as_bytes()).chain_update(KEY_SUFFIX).finalize();
+    let accept_key =
+        HeaderValue::try_from(BASE64_STANDARD.encode(accept_key)).expect("base64 is text");
     let mut response = StatusCode::SWITCHING_PROTOCOLS.into_response();
     let headers = response.headers_mut();
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    headers.insert(SEC_WEBSOCKET_ACCEPT, proof);
+    headers.insert(SEC_WEBSOCKET_ACCEPT, accept_key);
     if bears {
         headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }

@@ -1,8 +1,8 @@
 //! Writes an encoded message as JSON, while its bytes arrive.
 //!
 //! A list can have many megabytes, and a watcher may not take its events. If the gateway translated a message as a whole, it would
-//! delay all other requests, and the text would stay in memory until the client takes it. A [`Writer`] keeps only its place in
-//! the message. So the gateway translates as much as the client takes.
+//! delay all other requests, and the text would stay in memory until the client reads it. A [`Writer`] keeps only its place in
+//! the message. So the gateway translates as much as the client reads.
 //!
 //! The JSON has protobuf's standard form. 64-bit integers are strings, bytes are base64, and zeros are left out.
 //!

@@ -1,6 +1,6 @@
 //! The content of the status page. `page.html` has its frame, its style, and the script that refreshes it.
 //!
-//! NB: Clients choose keys, and members choose names. So every text goes through [`element`], which escapes it.
+//! NB: Clients choose keys, and members choose names. So every string goes through [`element`], which escapes it.
 
 use mainstay_config::{ETCD_VERSION, timestamp};
 use mainstay_metrics::stats::{Busy, Stats, WINDOW, units};
@@ -14,7 +14,7 @@ use crate::http::health::alarm_name;
 const PREFIXES_SHOWN: usize = 8;
 
 /// Makes the whole page. `busiest` is `None` if the page must not show keys.
-pub(super) fn page(local: &LocalMember, figures: &Stats, busiest: Option<Vec<Busy>>) -> String {
+pub(super) fn page(local: &LocalMember, stats: &Stats, busiest: Option<Vec<Busy>>) -> String {
     let name = name_of(local, local.id());
     let facts = format!(
         "cluster {:x} · term {} · revision {} · API {ETCD_VERSION} · {} UTC",
@@ -31,9 +31,9 @@ pub(super) fn page(local: &LocalMember, figures: &Stats, busiest: Option<Vec<Bus
     let content = [
         element("h1", "", &format!("Mainstay · {name}")),
         element("p", "dim", &facts),
-        notices(local, figures),
+        notices(local, stats),
         members(local),
-        format!("<div class=\"cards\">{}</div>", cards(figures)),
+        format!("<div class=\"cards\">{}</div>", cards(stats)),
         format!("<div class=\"cards wide\">{}</div>", prefixes(busiest)),
         element("p", "dim", &footer),
     ];
@@ -41,7 +41,7 @@ pub(super) fn page(local: &LocalMember, figures: &Stats, busiest: Option<Vec<Bus
 }
 
 /// Says at a glance whether the cluster is well.
-fn notices(local: &LocalMember, figures: &Stats) -> String {
+fn notices(local: &LocalMember, stats: &Stats) -> String {
     let (mut text, connected) = (String::new(), local.cluster().connected());
     let mut say = |class, notice: &str| text += &element("p", class, notice);
     if local.status().leader.is_none() {
@@ -51,7 +51,7 @@ fn notices(local: &LocalMember, figures: &Stats) -> String {
         let (kind, member) = (alarm_name(alarm.kind), name_of(local, NodeId(alarm.member)));
         say("notice bad", &format!("Alarm {kind} at {member}. The cluster refuses writes."));
     }
-    if let Some(seconds) = figures.disk_hangs {
+    if let Some(seconds) = stats.disk_hangs {
         say(
             "notice bad",
             &format!("The disk has not finished a write for {}.", units::time(seconds)),
@@ -71,7 +71,7 @@ fn notices(local: &LocalMember, figures: &Stats) -> String {
             say("notice warn", &format!("{} is not connected.", name_of(local, member.id)));
         }
     }
-    if let Some(store) = figures.store.filter(|store| store.is_nearly_full()) {
+    if let Some(store) = stats.store.filter(|store| store.is_nearly_full()) {
         say(
             "notice warn",
             &format!("The store has {} of its quota.", units::percent(store.share())),
