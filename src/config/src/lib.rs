@@ -103,6 +103,8 @@ pub struct Exit {
     pub log_format: LogFormat,
     /// Whether the log goes to standard output instead of standard error.
     pub log_to_stdout: bool,
+    /// Whether the program must print its version. Only the program knows its commit.
+    pub version: bool,
 }
 
 impl Exit {
@@ -138,7 +140,7 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
         return Err(reject(args, log, &Logging::default(), complaint));
     }
     if raw.version {
-        return Err(Exit { stdout: version(), ..Exit::default() });
+        return Err(Exit { version: true, ..Exit::default() });
     }
     if let Some(file) = env.get("ETCD_CONFIG_FILE").filter(|file| !file.is_empty())
         && raw.config_file.is_empty()
@@ -233,21 +235,6 @@ fn reject(args: &[String], mut log: Vec<LogLine>, logging: &Logging, why: Valida
         log_to_stdout: logging.outputs.first() == Some(&LogOutput::Stdout),
         ..Exit::default()
     }
-}
-
-/// Returns the text of `--version`. It has etcd's four lines, because tools parse them.
-fn version() -> String {
-    let (os, arch) = match (std::env::consts::OS, std::env::consts::ARCH) {
-        (os, "x86_64") => (os, "amd64"),
-        (os, "aarch64") => (os, "arm64"),
-        (os, "powerpc64") => (os, "ppc64le"),
-        other => other,
-    };
-    let revision = concat!("mainstay-", env!("CARGO_PKG_VERSION"));
-    format!(
-        "etcd Version: {ETCD_VERSION}\nGit SHA: {revision}\nGo Version: none (Rust)\n\
-         Go OS/Arch: {os}/{arch}\n"
-    )
 }
 
 /// The usage text. It follows the message about a bad flag, and it precedes the list of flags in `--help`.

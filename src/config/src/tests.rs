@@ -898,11 +898,7 @@ fn help_and_version_exit_0() {
         assert!(exit.stdout.starts_with("\nMember:\n  --name 'default'\n"), "{line}");
     }
     let exit = run_in(&[("ETCD_FOO", "1")], "--version").expect_err("it is no start");
-    assert_eq!((exit.code, exit.stderr.as_str(), exit.log.len()), (0, "", 0));
-    let keys: Vec<&str> =
-        exit.stdout.lines().filter_map(|line| Some(line.split_once(": ")?.0)).collect();
-    assert_eq!(keys, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]);
-    assert!(exit.stdout.starts_with("etcd Version: 3.7.1\n"));
+    assert_eq!(exit, Exit { version: true, ..Exit::default() });
 }
 
 #[test]

@@ -19,7 +19,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use mainstay_config::{self as config, LogFormat, LogLevel, LogLine, LogOutput};
+use mainstay_config::{self as config, ETCD_VERSION, LogFormat, LogLevel, LogLine, LogOutput};
 use mainstay_gateway as gateway;
 use mainstay_runtime::Runtime;
 use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, cpus, stop_signal};
@@ -61,6 +61,25 @@ fn given() -> Result<(Vec<String>, BTreeMap<String, String>), String> {
     Ok((args.collect::<Result<_, _>>()?, env))
 }
 
+/// Returns the output of `--version`. It has etcd's four lines, because tools parse them.
+fn version() -> String {
+    let (os, arch) = match (std::env::consts::OS, std::env::consts::ARCH) {
+        (os, "x86_64") => (os, "amd64"),
+        (os, "aarch64") => (os, "arm64"),
+        (os, "powerpc64") => (os, "ppc64le"),
+        other => other,
+    };
+    let release = concat!("mainstay-", env!("CARGO_PKG_VERSION"));
+    let revision = match env!("BUILD_COMMIT") {
+        "" => release.to_owned(),
+        commit => format!("{release}+{commit}"),
+    };
+    format!(
+        "etcd Version: {ETCD_VERSION}\nGit SHA: {revision}\nGo Version: none (Rust)\n\
+         Go OS/Arch: {os}/{arch}\n"
+    )
+}
+
 fn main() -> ExitCode {
     let (args, env) = match given() {
         Ok(given) => given,
@@ -74,6 +93,10 @@ fn main() -> ExitCode {
     }
     let parsed = match config::parse(&args, &env) {
         Ok(parsed) => parsed,
+        Err(exit) if exit.version => {
+            print!("{}", version());
+            return ExitCode::SUCCESS;
+        }
         Err(exit) => {
             let (stdout, stderr) = exit.render(&logging::timestamp());
             print!("{stdout}");

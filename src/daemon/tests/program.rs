@@ -49,3 +49,24 @@ fn the_server_starts_serves_and_ends() {
     lines.for_each(drop);
     assert!(!server.wait().expect("it has ended").success());
 }
+
+#[test]
+fn the_version_has_etcds_four_lines_and_names_the_commit() {
+    let output = Command::new(env!("CARGO_BIN_EXE_mainstay")).arg("--version").output();
+    let output = output.expect("the program starts");
+    assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+    let stdout = String::from_utf8(output.stdout).expect("UTF-8");
+    let (keys, values): (Vec<_>, Vec<_>) =
+        stdout.lines().map(|line| line.split_once(": ").expect("a key and a value")).unzip();
+    assert_eq!(keys, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]);
+    assert_eq!(values[0], "3.7.1");
+
+    // Without git or a repository, there is no output and no commit.
+    let head = Command::new("git").args(["rev-parse", "HEAD"]).output();
+    let head = String::from_utf8(head.map(|it| it.stdout).unwrap_or_default()).expect("UTF-8");
+    let expected = option_env!("MAINSTAY_COMMIT").unwrap_or(&head);
+    let (release, commit) = values[1].split_once('+').unwrap_or((values[1], ""));
+    assert_eq!(release, concat!("mainstay-", env!("CARGO_PKG_VERSION")));
+    assert_eq!(commit.is_empty(), expected.is_empty(), "{stdout}");
+    assert!(expected.starts_with(commit), "{commit} must be the beginning of {expected}");
+}
