@@ -89,7 +89,7 @@ impl From<client::Error> for Error {
 
 /// Formats milliseconds since the Unix epoch, in a form that `--at` accepts.
 pub fn date(ms: u64) -> String {
-    format!("{}Z", &mainstay_types::calendar::timestamp(Duration::from_millis(ms))[..23])
+    format!("{}Z", &mainstay_runtime::timestamp(Duration::from_millis(ms))[..23])
 }
 
 /// Converts a time to milliseconds, the unit of all times in an archive.

@@ -55,7 +55,6 @@ pub use flags::described;
 use goflag::{Flags, Stop, quote};
 use logline::Logging;
 pub use logline::{LogFormat, LogLevel, LogLine, LogOutput, LogRotation, spaced};
-pub use mainstay_types::calendar::{civil, timestamp};
 use raw::Raw;
 pub use secrets::without_secrets;
 pub use settings::{

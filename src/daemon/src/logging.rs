@@ -183,7 +183,7 @@ fn since_epoch() -> Duration {
 
 /// Formats the current time like etcd, in UTC: `2006-01-02T15:04:05.000000Z`.
 pub fn timestamp() -> String {
-    mainstay_config::timestamp(since_epoch())
+    mainstay_runtime::timestamp(since_epoch())
 }
 
 struct Lines {

@@ -48,6 +48,7 @@ use ::tokio::sync::oneshot;
 use rustls::crypto::CryptoProvider;
 
 pub mod buggify;
+mod calendar;
 mod dns;
 pub mod files;
 pub mod latest;
@@ -58,6 +59,7 @@ pub mod secp521r1;
 pub mod tokio;
 mod yielding;
 
+pub use calendar::timestamp;
 pub use limits::address_bytes_max;
 pub use log_limit::LogLimit;
 

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mainstay_types::calendar::timestamp;
+use crate::timestamp;
 
 use super::{Instant, Runtime};
 

@@ -5,8 +5,6 @@
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
-pub mod calendar;
-
 use std::fmt;
 
 /// The most threads that serve clients. Each one needs one of the store's 1,024 places for readers, and the workers need some too.

@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgMatches, Command};
-use mainstay_config::{
-    self as config, Config, LogFormat, LogLevel, LogLine, Url, spaced, texts, timestamp,
-};
-use mainstay_runtime::{Disk, Runtime};
+use mainstay_config::{self as config, Config, LogFormat, LogLevel, LogLine, Url, spaced, texts};
+use mainstay_runtime::{Disk, Runtime, timestamp};
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember};
 use mainstay_store::etcdfile::Image;
 use mainstay_store::machine::backup::{RestoreError, RestoreOptions, Restored, restore};

@@ -10,7 +10,8 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mainstay_config::{LogRotation, civil};
+use mainstay_config::LogRotation;
+use mainstay_runtime::timestamp;
 
 /// An open log file.
 pub(super) struct LogFile {
@@ -81,11 +82,7 @@ fn old_name(path: &Path, now: SystemTime) -> PathBuf {
 /// Formats a time for a name. Names in this form have the order of their times.
 fn time_text(time: SystemTime) -> String {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let (days, seconds) = (since.as_secs() / 86_400, since.as_secs() % 86_400);
-    let (year, month, day) = civil(i64::try_from(days).unwrap_or(0));
-    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
-    let millis = since.subsec_millis();
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}-{minute:02}-{second:02}.{millis:03}")
+    timestamp(since)[..23].replace(':', "-")
 }
 
 /// Deletes the old files that are too many or too old.

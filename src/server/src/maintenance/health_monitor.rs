@@ -11,10 +11,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mainstay_metrics::Waits;
-use mainstay_runtime::Instant;
+use mainstay_runtime::{Instant, timestamp};
 use mainstay_store::cluster::alarms::{CORRUPT, NOSPACE};
 use mainstay_types::NodeId;
-use mainstay_types::calendar::timestamp;
 use tracing::{info, warn};
 
 use super::Periodic;

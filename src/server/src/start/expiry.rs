@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_config::{Config, timestamp};
+use mainstay_config::Config;
 use mainstay_metrics::Metrics;
 use mainstay_net::tls::{Platform, Validity};
-use mainstay_runtime::{Executor, LogLimit, Runtime};
+use mainstay_runtime::{Executor, LogLimit, Runtime, timestamp};
 use tracing::warn;
 
 use super::Certificates;

@@ -2,8 +2,9 @@
 //!
 //! NB: Clients choose keys, and members choose names. So every string goes through [`element`], which escapes it.
 
-use mainstay_config::{ETCD_VERSION, timestamp};
+use mainstay_config::ETCD_VERSION;
 use mainstay_metrics::stats::{Busy, Stats, WINDOW, units};
+use mainstay_runtime::timestamp;
 use mainstay_store::cluster::Member;
 use mainstay_types::NodeId;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use mainstay_config::timestamp;
 use mainstay_metrics::stats::units;
 use mainstay_net::tls::Validity;
+use mainstay_runtime::timestamp;
 
 use super::Severity::{Error, Warning};
 use super::{Facts, Finding, Report, Severity};

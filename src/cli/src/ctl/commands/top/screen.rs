@@ -1,7 +1,7 @@
 //! Draws a view. It fits into 80 columns, and a wider terminal gets more columns.
 
-use mainstay_config::timestamp;
 use mainstay_metrics::stats::{Stats, units};
+use mainstay_runtime::timestamp;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::{Layout, Rect};
