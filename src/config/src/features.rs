@@ -82,7 +82,7 @@ impl Feature {
     }
 
     /// Tells whether the feature is on by default.
-    pub const fn default_on(self) -> bool {
+    pub(crate) const fn default_on(self) -> bool {
         matches!(self.stage(), Stage::Beta)
     }
 

@@ -47,7 +47,7 @@ impl Scheme {
     }
 
     /// Tells whether the scheme uses a Unix socket.
-    pub const fn is_unix(self) -> bool {
+    pub(crate) const fn is_unix(self) -> bool {
         matches!(self, Scheme::Unix | Scheme::Unixs)
     }
 }
@@ -118,7 +118,7 @@ impl Url {
     }
 
     /// Tells whether this is a Unix socket.
-    pub fn is_unix(&self) -> bool {
+    pub(crate) fn is_unix(&self) -> bool {
         self.scheme.is_unix()
     }
 

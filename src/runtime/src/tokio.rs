@@ -15,7 +15,7 @@
 //! - If the kernel rejects the thread of a worker, the process reports it and exits with 1. A panic would only end the task that
 //!   needs the worker, and the member would serve without it.
 //! - [`Tokio::start`] returns when both lanes have ended and the queues of the workers are empty. If a job
-//!   hangs, it returns after [`WORKERS_WAIT`].
+//!   hangs, it returns after `WORKERS_WAIT`.
 //! - The process may open as many files as the kernel's hard limit allows. Service managers often set a soft
 //!   limit of only 1,024.
 //! - If [`Settings::lock_memory`] cannot be fulfilled, the process runs without it and logs a warning.
@@ -54,7 +54,7 @@ use super::{
 };
 
 /// How long [`Tokio::start`] waits for the workers at its end.
-pub const WORKERS_WAIT: Duration = Duration::from_secs(10);
+const WORKERS_WAIT: Duration = Duration::from_secs(10);
 
 /// After this time without data, the kernel sends a probe on a connection. This is also the time between two
 /// probes.
@@ -589,7 +589,7 @@ fn tuned(stream: TcpStream) -> io::Result<Socketed> {
 
 /// A listening socket of the kernel.
 #[derive(Debug)]
-pub enum Listening {
+enum Listening {
     /// A TCP port and the requested host.
     Tcp(TcpListener, String),
     /// A Unix-domain socket and its path. The file is removed together with the listener.
@@ -629,7 +629,7 @@ impl Drop for Listening {
 
 /// A connected socket of the kernel.
 #[derive(Debug)]
-pub enum Socketed {
+enum Socketed {
     /// A TCP connection.
     Tcp(TcpStream),
     /// A Unix-domain connection.

@@ -43,7 +43,7 @@ use super::write_buffer::Outgoing;
 use crate::lock;
 
 /// Writes have to wait if there are this many unwritten bytes. Each client that does not read costs this memory.
-pub const BUFFER_MAX: usize = 128 * 1024;
+pub(crate) const BUFFER_MAX: usize = 128 * 1024;
 
 /// The maximum number of bytes per read.
 const READ_MAX: usize = 16 * 1024;
@@ -61,10 +61,10 @@ thread_local! {
 }
 
 /// The side of the task that owns the connection. It ends the turns.
-pub struct Cork<S>(Arc<Mutex<Shared<S>>>);
+pub(crate) struct Cork<S>(Arc<Mutex<Shared<S>>>);
 
 /// The side of HTTP. It is a byte stream.
-pub struct Corked<S>(Arc<Mutex<Shared<S>>>);
+pub(crate) struct Corked<S>(Arc<Mutex<Shared<S>>>);
 
 /// Reads up to a number of bytes from a socket and passes them on. At the end of the stream, it passes none on.
 pub(crate) type ReadFrom<S> =
@@ -121,7 +121,7 @@ struct Incoming {
 }
 
 /// Wraps a socket. `ahead` is returned before the bytes of the socket.
-pub fn cork<S: AsyncRead + Unpin>(socket: S, ahead: Bytes) -> (Cork<S>, Corked<S>) {
+pub(crate) fn cork<S: AsyncRead + Unpin>(socket: S, ahead: Bytes) -> (Cork<S>, Corked<S>) {
     cork_reading(socket, ahead, read_from)
 }
 
@@ -154,7 +154,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
     ///
     /// # Errors
     /// If the socket has failed. The connection cannot be used any more.
-    pub fn end_turn(&self, cx: &mut Context<'_>) -> io::Result<()> {
+    pub(crate) fn end_turn(&self, cx: &mut Context<'_>) -> io::Result<()> {
         let mut shared = lock(&self.0);
         shared.read_before = shared.read_before.saturating_add(shared.read_in_turn);
         (shared.read_in_turn, shared.written_in_turn) = (0, 0);
@@ -173,7 +173,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
     ///
     /// # Errors
     /// If the socket has failed.
-    pub async fn emptied(&self) -> io::Result<()> {
+    pub(crate) async fn emptied(&self) -> io::Result<()> {
         std::future::poll_fn(|cx| lock(&self.0).drain(cx)).await
     }
 
@@ -216,7 +216,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
     }
 
     /// Ends the use of turns. From now on, each flush writes to the socket.
-    pub fn release(&self) {
+    pub(crate) fn release(&self) {
         lock(&self.0).released = true;
     }
 }

@@ -34,12 +34,12 @@ impl PeerIdentity {
     }
 
     /// Returns the host names in the subject alternative names.
-    pub fn dns_names(&self) -> &[String] {
+    pub(crate) fn dns_names(&self) -> &[String] {
         &self.0.dns_names
     }
 
     /// Returns the addresses in the subject alternative names.
-    pub fn ip_addresses(&self) -> &[IpAddr] {
+    pub(crate) fn ip_addresses(&self) -> &[IpAddr] {
         &self.0.ip_addresses
     }
 
