@@ -24,7 +24,7 @@ use tonic::codec::CompressionEncoding;
 use tonic::{Code, Status};
 use tower_service::Service;
 
-use super::grpc::fast_path::Shortcut;
+use super::grpc::fast_path::FastPath;
 use super::grpc::{Grpc, Split};
 use super::http2::frames::{DATA, END_HEADERS, END_STREAM, HEAD_LEN, HEADERS, Head, PREFACE};
 use super::tls::generate::Generated;
@@ -161,7 +161,7 @@ async fn server(rt: &Runtime, at: &Address, options: Options) -> Server {
     let (entered_tell, entered) = mpsc::unbounded_channel();
     let echo = Echo { go: go.clone(), entered: entered_tell.clone() };
     let others = tonic::service::Routes::default().into_axum_router();
-    let routes = Shortcut::new("test.Echo", echo, others);
+    let routes = FastPath::new("test.Echo", echo, others);
     let slow = go.clone();
     let pages = axum::Router::new()
         .route("/hello", any(|body: Bytes| async move { format!("hello {}", body.len()) }))

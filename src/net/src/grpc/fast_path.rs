@@ -17,13 +17,13 @@ use tower_service::Service;
 
 /// Passes the requests for one gRPC service to it, and all others to a router.
 #[derive(Clone)]
-pub struct Shortcut<S> {
+pub struct FastPath<S> {
     name: &'static str,
     service: S,
     others: axum::Router,
 }
 
-impl<S> Shortcut<S> {
+impl<S> FastPath<S> {
     /// Adds the service `name` (such as `etcdserverpb.KV`) to the services of the router.
     pub fn new(name: &'static str, service: S, others: axum::Router) -> Self {
         Self { name, service, others }
@@ -33,7 +33,7 @@ impl<S> Shortcut<S> {
 /// The type that tonic's generated services return.
 type Boxed = Pin<Box<dyn Future<Output = Result<Response<tonic::body::Body>, Infallible>> + Send>>;
 
-impl<S, B> Service<Request<B>> for Shortcut<S>
+impl<S, B> Service<Request<B>> for FastPath<S>
 where
     S: Service<
             Request<B>,

@@ -42,7 +42,7 @@ use tower_service::Service;
 use super::grpc::encoded::finished_pieces;
 use super::grpc::metrics::{Asking, Call, Clock, ResponseBody, Warning};
 use super::grpc::traces::Tracer;
-use super::grpc::zero_copy::uncopied;
+use super::grpc::zero_copy::replace_body;
 use super::listener::connection::ConnectionInfo;
 
 /// The deadline of the client. Each request with a deadline has it as an extension.
@@ -82,7 +82,7 @@ impl<S> Grpc<S> {
 
     /// Passes a request on only when it is complete, if its size is at most this limit. See `whole.rs`.
     #[must_use]
-    pub fn whole_up_to(self, message_bytes_max: usize) -> Self {
+    pub fn buffer_up_to(self, message_bytes_max: usize) -> Self {
         Self { message_bytes_max, ..self }
     }
 
@@ -344,7 +344,7 @@ fn finished(
 ) -> Response<Body> {
     // If the headers contain a status, they are the whole response. tonic sends errors in this way.
     let Some(code) = response.headers().get("grpc-status") else {
-        let response = uncopied(finished_pieces(response));
+        let response = replace_body(finished_pieces(response));
         return match deadline {
             Some(deadline) => {
                 response.map(|body| Body::new(Limited { body, deadline: Some(deadline) }))

@@ -3,8 +3,8 @@
 //! tonic copies each message into a buffer of its stream. If a thousand streams get the same large event, it makes a
 //! thousand copies, and those of clients that do not read stay in memory. Here, all streams send the same bytes.
 //!
-//! A service returns a [`Messages`] as its stream, and adds [`Messages::uncopied`] to the extensions of its response.
-//! [`uncopied`] then replaces tonic's body. A compressed response keeps tonic's body.
+//! A service returns a [`Messages`] as its stream, and adds [`Messages::zero_copy`] to the extensions of its response.
+//! `replace_body` then replaces tonic's body. A compressed response keeps tonic's body.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -71,7 +71,7 @@ impl<T: prost::Message + 'static> Messages<T> {
 
     /// Returns the extension for the response. `write` appends one encoded message.
     #[must_use]
-    pub fn uncopied(&self, write: fn(T, &mut Parts)) -> ZeroCopy {
+    pub fn zero_copy(&self, write: fn(T, &mut Parts)) -> ZeroCopy {
         let parts = Parts::default();
         let body = ZeroCopyBody { messages: Self(self.0.clone()), write, parts, end: End::None };
         ZeroCopy(Arc::new(Mutex::new(Some(Body::new(body)))))
@@ -91,7 +91,7 @@ impl<T> Stream for Messages<T> {
 pub struct ZeroCopy(Arc<Mutex<Option<Body>>>);
 
 /// Replaces the body of a response if the service provides a better one.
-pub(crate) fn uncopied(mut response: Response<Body>) -> Response<Body> {
+pub(crate) fn replace_body(mut response: Response<Body>) -> Response<Body> {
     let Some(better) = response.extensions_mut().remove::<ZeroCopy>() else { return response };
     let is_compressed = response.headers().contains_key("grpc-encoding");
     match lock(&better.0).take().filter(|_| !is_compressed) {
@@ -203,7 +203,7 @@ mod tests {
         texts().into_iter().for_each(|text| send.try_send(Ok(text)).expect("room"));
         end.into_iter().for_each(|end| send.try_send(Err(end)).expect("room"));
         let mut response = Response::new(Body::from("tonic's"));
-        response.extensions_mut().insert(Messages::new(messages).uncopied(Text::write));
+        response.extensions_mut().insert(Messages::new(messages).zero_copy(Text::write));
         response
     }
 
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn messages_arrive_whole_and_only_large_bytes_have_a_piece_of_their_own() {
-        let (pieces, code) = sent(uncopied(response(None)));
+        let (pieces, code) = sent(replace_body(response(None)));
         let expected: Vec<u8> = texts()
             .iter()
             .flat_map(|text| {
@@ -243,14 +243,14 @@ mod tests {
         let lens = [small(3) + small(4) + 8, LARGE_BYTES, small(5) + 9, 100_000, small(6)];
         assert_eq!(pieces.iter().map(Bytes::len).collect::<Vec<_>>(), lens);
         assert_eq!(code, "0");
-        assert_eq!(sent(uncopied(response(Some(Status::aborted("x"))))).1, "10");
+        assert_eq!(sent(replace_body(response(Some(Status::aborted("x"))))).1, "10");
     }
 
     #[test]
     fn a_compressed_response_keeps_its_body() {
         let mut response = response(None);
         response.headers_mut().insert("grpc-encoding", http::HeaderValue::from_static("gzip"));
-        let mut body = uncopied(response).into_body();
+        let mut body = replace_body(response).into_body();
         let cx = &mut Context::from_waker(Waker::noop());
         let Poll::Ready(Some(Ok(frame))) = Pin::new(&mut body).poll_frame(cx) else { panic!() };
         assert_eq!(frame.into_data().expect("data"), "tonic's");

@@ -16,15 +16,15 @@ const PLACES: usize = 64;
 
 /// The places of one connection. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Overlap(Arc<Semaphore>);
+pub struct Pipeline(Arc<Semaphore>);
 
-impl Default for Overlap {
+impl Default for Pipeline {
     fn default() -> Self {
         Self(Arc::new(Semaphore::new(PLACES)))
     }
 }
 
-impl Overlap {
+impl Pipeline {
     /// Runs the futures of a stream, several at a time if there are places. Returns their results in the order of the stream.
     pub fn run<F: Future>(
         self,
@@ -60,9 +60,9 @@ mod tests {
 
     #[test]
     fn streams_share_the_places_of_their_connection_and_keep_their_order() {
-        let (overlap, begun) = (Overlap::default(), RefCell::new(Vec::new()));
+        let (pipeline, begun) = (Pipeline::default(), RefCell::new(Vec::new()));
         let open = || {
-            overlap.clone().run(stream::iter(0..1000).map(|number| {
+            pipeline.clone().run(stream::iter(0..1000).map(|number| {
                 let (end, ended) = oneshot::channel::<()>();
                 begun.borrow_mut().push(end);
                 ended.map(move |_| number)
@@ -85,6 +85,6 @@ mod tests {
             }
             assert_eq!(results, Vec::from_iter(0..1000));
         }
-        assert_eq!(overlap.0.available_permits(), PLACES);
+        assert_eq!(pipeline.0.available_permits(), PLACES);
     }
 }

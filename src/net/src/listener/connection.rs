@@ -25,7 +25,7 @@ use super::sniff::{Rewound, begins_http2, begins_tls};
 use crate::http2::cork::{Cork, cork_reading, read_from};
 use crate::http2::frames::PREFACE;
 use crate::http2::keepalive::Pings;
-use crate::http2::pipelining::Overlap;
+use crate::http2::pipelining::Pipeline;
 use crate::http2::stream_executor::{Starter, Streams};
 use crate::options::{Endpoint, Http2, Options, Protocols, Security, WINDOW_MIN};
 use crate::tls::{PeerIdentity, ServerTls};
@@ -59,7 +59,7 @@ pub struct ConnectionInfo {
     /// Starts futures that end with the connection. Only HTTP/2 has it.
     pub starter: Option<Starter>,
     /// Limits the requests that overlap within the streams of the connection.
-    pub overlap: Overlap,
+    pub pipeline: Pipeline,
     /// Counts the connection as open. After an upgrade, the handler must keep its `ConnectionInfo` until it closes the
     /// connection.
     pub(crate) _open: Option<Arc<Open>>,

@@ -58,7 +58,7 @@ impl Lease for Api {
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let connection = request.extensions().get::<Arc<ConnectionInfo>>();
-        let overlap = connection.map(|it| it.overlap.clone()).unwrap_or_default();
+        let pipeline = connection.map(|it| it.pipeline.clone()).unwrap_or_default();
         let mut member = self.handle.watch_status();
         let ending = Box::pin(async move { member.wait_for(NodeStatus::is_ending).await });
         let requests = request.into_inner().take_until(ending);
@@ -67,7 +67,7 @@ impl Lease for Api {
         self.handle.runtime().spawn(Executor::Serve, "lease keep-alive", async move {
             // Overlapping renewals share their read barriers. One at a time, each would take a round trip between the members,
             // and a client could keep only some thousand leases alive.
-            let mut renewals = overlap.run(requests.map(|request| api.renew(&caller, request)));
+            let mut renewals = pipeline.run(requests.map(|request| api.renew(&caller, request)));
             while let Some(Some(response)) = renewals.next().await {
                 let failed = response.is_err() || mainstay_runtime::buggify!("keep_alive_ends");
                 if responses.send(response).await.is_err() || failed {

@@ -88,9 +88,9 @@ impl Watch for Api {
             None => drop(self.handle.runtime().spawn(Executor::Serve, "watch", session)),
         }
         let messages = Messages::new(stream);
-        let uncopied = messages.uncopied(write_in_parts);
+        let zero_copy = messages.zero_copy(write_in_parts);
         let mut response = Response::new(Box::pin(messages) as Self::WatchStream);
-        response.extensions_mut().insert(uncopied);
+        response.extensions_mut().insert(zero_copy);
         Ok(response)
     }
 }

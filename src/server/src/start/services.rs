@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mainstay_config::{Config, LogLevel};
-use mainstay_net::grpc::fast_path::Shortcut;
+use mainstay_net::grpc::fast_path::FastPath;
 use mainstay_net::grpc::traces::Tracer;
 use mainstay_net::grpc::{Grpc, Split};
 use mainstay_proto::etcdserverpb as pb;
@@ -52,7 +52,7 @@ macro_rules! for_clients {
 }
 
 /// The gRPC services for clients.
-pub(super) type ClientGrpc = Grpc<Shortcut<KvServer<Api>>>;
+pub(super) type ClientGrpc = Grpc<FastPath<KvServer<Api>>>;
 
 /// Returns the gRPC services for clients.
 pub(super) fn client_grpc(
@@ -84,9 +84,9 @@ pub(super) fn client_grpc(
         .add_service(health)
         .prepare()
         .into_axum_router();
-    let routes = Shortcut::new("etcdserverpb.KV", kv, routes);
+    let routes = FastPath::new("etcdserverpb.KV", kv, routes);
     Grpc::new(local.runtime(), &CLIENT_SERVICES, routes)
-        .whole_up_to(most)
+        .buffer_up_to(most)
         .counted_by(local.metrics().calls.clone())
         .warning_after(config.warning_unary_request_duration, rejections)
         .traced_by(tracer)
