@@ -198,19 +198,19 @@ pub(crate) fn compress(bytes: &[u8]) -> Bytes {
     zstd::bulk::compress(bytes, ZSTD_LEVEL).expect("the level is valid").into()
 }
 
-pub(crate) fn seal(message: &impl Message) -> Bytes {
-    let mut sealed = [MAGIC, &[VERSION], &compress(&message.encode_to_vec())].concat();
-    sealed.extend_from_slice(&hash(&sealed));
-    sealed.into()
+pub(crate) fn encode_object(message: &impl Message) -> Bytes {
+    let mut encoded = [MAGIC, &[VERSION], &compress(&message.encode_to_vec())].concat();
+    encoded.extend_from_slice(&hash(&encoded));
+    encoded.into()
 }
 
 /// Returns the hash at the end of a sealed object.
-pub(crate) fn hash_in(sealed: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(&sealed[sealed.len().saturating_sub(HASH_BYTES)..])
+pub(crate) fn hash_in(encoded: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(&encoded[encoded.len().saturating_sub(HASH_BYTES)..])
 }
 
-pub(crate) fn unseal<M: Message + Default>(name: &str, sealed: &[u8]) -> Result<M, Error> {
-    let whole = sealed
+pub(crate) fn decode_object<M: Message + Default>(name: &str, encoded: &[u8]) -> Result<M, Error> {
+    let whole = encoded
         .split_last_chunk::<HASH_BYTES>()
         .filter(|(content, stored)| hash(content) == stored[..]);
     let (content, _) = whole.ok_or_else(|| Error::object(name, DAMAGED))?;
@@ -234,8 +234,8 @@ mod tests {
 
     #[test]
     fn objects_of_the_first_version_stay_readable() {
-        let segment: Segment = unseal("", SEGMENT).expect("a segment");
-        let base: Base = unseal("", include_bytes!("fixtures/base-1")).expect("a base");
+        let segment: Segment = decode_object("", SEGMENT).expect("a segment");
+        let base: Base = decode_object("", include_bytes!("fixtures/base-1")).expect("a base");
         let kv = segment.revisions[0].events[0].kv.as_ref().expect("a put");
         assert_eq!((&kv.key[..], &kv.value[..]), (&b"greeting"[..], &b"hello"[..]));
         assert_eq!((base.revision, base.parts.len(), segment.end.revision), (1, 1, 2));
@@ -250,7 +250,7 @@ mod tests {
             changed[at] ^= 1;
             for bytes in [&changed, &SEGMENT[..at]] {
                 assert!(
-                    matches!(unseal::<Segment>("", bytes), Err(Error::Object { .. })),
+                    matches!(decode_object::<Segment>("", bytes), Err(Error::Object { .. })),
                     "at {at}"
                 );
             }

@@ -68,8 +68,10 @@ impl Client {
     /// the client signs in at the next endpoint, because a second token does no harm.
     ///
     /// # Errors
-    /// [`Error::SignIn`] if the server rejects user or password.
-    pub(super) async fn signed_in(&self) -> Result<(Channel, Option<AsciiMetadataValue>), Error> {
+    /// [`Error::Authenticate`] if the server rejects user or password.
+    pub(super) async fn authenticated(
+        &self,
+    ) -> Result<(Channel, Option<AsciiMetadataValue>), Error> {
         let mut attempts = 0;
         loop {
             let channel = self.connected().await;
@@ -99,12 +101,12 @@ impl Client {
                     AuthenticateRequest { name: user.clone(), password: password.clone() };
                 let mut client = AuthClient::new(channel.clone());
                 match self.unless_silent(channel, client.authenticate(request)).await {
-                    Ok(answer) => Token::Known(ascii(&answer.into_inner().token)?),
+                    Ok(response) => Token::Known(ascii(&response.into_inner().token)?),
                     Err(status) if is_off(&status) => Token::None,
                     Err(status) if status.code() == Code::Unavailable => {
                         return Err(Error::of(status));
                     }
-                    Err(status) => return Err(Error::SignIn(status)),
+                    Err(status) => return Err(Error::Authenticate(status)),
                 }
             }
         };
@@ -133,7 +135,7 @@ impl Client {
     {
         let mut renewed = false;
         loop {
-            let (channel, token) = self.signed_in().await?;
+            let (channel, token) = self.authenticated().await?;
             match self.unless_silent(&channel, open(channel.clone(), token)).await {
                 Err(status) if is_stale(&status) && !renewed && self.renew_token() => {
                     renewed = true;
@@ -152,6 +154,6 @@ fn is_off(status: &Status) -> bool {
 
 fn ascii(token: &str) -> Result<AsciiMetadataValue, Error> {
     token.parse().map_err(|_| {
-        Error::SignIn(Status::invalid_argument("the token has bytes that are no text"))
+        Error::Authenticate(Status::invalid_argument("the token has bytes that are no text"))
     })
 }

@@ -10,7 +10,7 @@ pub enum Error {
     /// The server answered with an error, or the connection broke.
     Status(Status),
     /// The server rejected user or password, and nothing else was asked.
-    SignIn(Status),
+    Authenticate(Status),
     /// The deadline has passed. If the last attempt to connect failed, this contains the reason.
     Deadline(Option<String>),
 }
@@ -30,7 +30,7 @@ impl Error {
     #[must_use]
     pub fn code(&self) -> Code {
         match self {
-            Self::Status(status) | Self::SignIn(status) => status.code(),
+            Self::Status(status) | Self::Authenticate(status) => status.code(),
             Self::Deadline(_) => Code::DeadlineExceeded,
         }
     }
@@ -39,7 +39,7 @@ impl Error {
     #[must_use]
     pub fn detail(&self) -> String {
         match self {
-            Self::Status(status) | Self::SignIn(status) => {
+            Self::Status(status) | Self::Authenticate(status) => {
                 rpc_error(status.code(), status.message())
             }
             Self::Deadline(None) => rpc_error(Code::DeadlineExceeded, "context deadline exceeded"),
@@ -63,13 +63,13 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Deadline(_) => f.write_str("context deadline exceeded"),
-            Self::Status(status) | Self::SignIn(status)
+            Self::Status(status) | Self::Authenticate(status)
                 if status.message().starts_with("etcdserver: ")
                     && (status.code() != Code::Unknown || is_listed(status.message())) =>
             {
                 f.write_str(status.message())
             }
-            Self::Status(status) | Self::SignIn(status) => {
+            Self::Status(status) | Self::Authenticate(status) => {
                 f.write_str(&rpc_error(status.code(), status.message()))
             }
         }

@@ -50,11 +50,11 @@ impl KeepAlive {
         }
         loop {
             match self.renew().await {
-                Ok(answer) => {
-                    let ttl = u64::try_from(answer.ttl).unwrap_or(0);
+                Ok(response) => {
+                    let ttl = u64::try_from(response.ttl).unwrap_or(0);
                     let third = Duration::from_secs(ttl) / u32::try_from(BEATS).unwrap_or(1);
                     self.pause = Some(third.max(PAUSE_MIN));
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 Err(error) if error.code() == Code::Unavailable => {
                     self.stream = None;
@@ -74,8 +74,8 @@ impl KeepAlive {
                 // Send the first request at once, because a server may not respond to the stream before it.
                 let _ = sender.send(LeaseKeepAliveRequest { id }).await;
                 let request = signed(Request::new(ReceiverStream::new(receiver)), token);
-                let answers = LeaseClient::new(channel).lease_keep_alive(request).await?;
-                Ok((sender, answers.into_inner()))
+                let responses = LeaseClient::new(channel).lease_keep_alive(request).await?;
+                Ok((sender, responses.into_inner()))
             };
             self.stream = Some(self.client.open_signed(open).await?);
         } else if let Some(((sender, _), _)) = &self.stream
@@ -83,10 +83,10 @@ impl KeepAlive {
         {
             return Err(Error::Status(tonic::Status::unavailable("the stream has ended")));
         }
-        let ((_, answers), channel) = self.stream.as_mut().expect("made above");
-        let answer = self.client.unless_silent(channel, answers.message()).await;
-        match answer.map_err(Error::of)? {
-            Some(answer) => Ok(answer),
+        let ((_, responses), channel) = self.stream.as_mut().expect("made above");
+        let response = self.client.unless_silent(channel, responses.message()).await;
+        match response.map_err(Error::of)? {
+            Some(response) => Ok(response),
             None => Err(Error::Status(tonic::Status::unavailable("the stream has ended"))),
         }
     }

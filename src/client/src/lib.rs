@@ -284,7 +284,7 @@ impl Client {
         let deadline = limit.map(|limit| runtime.now() + limit);
         let (mut attempts, mut renewed) = (0, false);
         loop {
-            let (channel, token) = self.until(deadline, self.signed_in()).await??;
+            let (channel, token) = self.until(deadline, self.authenticated()).await??;
             let response = call(channel.clone(), token);
             let response = async {
                 match effect {

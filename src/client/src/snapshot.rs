@@ -24,8 +24,8 @@ impl Client {
             let request = signed(Request::new(SnapshotRequest {}), token);
             MaintenanceClient::new(channel).snapshot(request).await
         });
-        let (answer, _) = opened.await?;
-        Ok(Snapshot(answer.into_inner()))
+        let (response, _) = opened.await?;
+        Ok(Snapshot(response.into_inner()))
     }
 }
 

@@ -33,7 +33,7 @@ struct Moody {
 }
 
 impl Moody {
-    fn answer<T: Default>(&self) -> Result<Response<T>, Status> {
+    fn response<T: Default>(&self) -> Result<Response<T>, Status> {
         let calls = self.calls.fetch_add(1, Ordering::Relaxed);
         if self.is_learner {
             return Err(Status::failed_precondition("etcdserver: rpc not supported for learner"));
@@ -54,7 +54,7 @@ impl Kv for Moody {
     type RangeStreamStream = Empty<Result<RangeStreamResponse, Status>>;
 
     async fn range(&self, _: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        self.answer()
+        self.response()
     }
 
     async fn range_stream(
@@ -65,25 +65,25 @@ impl Kv for Moody {
     }
 
     async fn put(&self, _: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        self.answer()
+        self.response()
     }
 
     async fn delete_range(
         &self,
         _: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        self.answer()
+        self.response()
     }
 
     async fn txn(&self, _: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        self.answer()
+        self.response()
     }
 
     async fn compact(
         &self,
         _: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        self.answer()
+        self.response()
     }
 }
 
@@ -166,7 +166,7 @@ fn a_dead_endpoint_is_passed_over_by_reads_and_writes() {
 }
 
 #[test]
-fn an_endpoint_that_accepts_and_never_answers_is_passed_over() {
+fn an_endpoint_that_accepts_and_never_responds_is_skipped() {
     run(|rt| async move {
         let kv = Moody::default();
         let serving = server(&rt, &kv).await;

@@ -55,7 +55,7 @@ pub struct Watcher {
 
 struct Stream {
     requests: mpsc::Sender<WatchRequest>,
-    answers: Streaming<WatchResponse>,
+    responses: Streaming<WatchResponse>,
 }
 
 impl Client {
@@ -83,7 +83,7 @@ impl Watcher {
         loop {
             let result = match &mut self.stream {
                 Some((stream, channel)) => {
-                    self.client.unless_silent(channel, stream.answers.message()).await
+                    self.client.unless_silent(channel, stream.responses.message()).await
                 }
                 None => match self.open().await {
                     Ok(stream) => {
@@ -95,15 +95,15 @@ impl Watcher {
                 },
             };
             match result {
-                Ok(Some(answer)) => {
-                    self.advance(&answer);
-                    if answer.created
-                        && !answer.canceled
+                Ok(Some(response)) => {
+                    self.advance(&response);
+                    if response.created
+                        && !response.canceled
                         && std::mem::replace(&mut self.created, true)
                     {
                         continue;
                     }
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 // The stream ended without an error, because the server is stopping.
                 Ok(None) => {}
@@ -134,17 +134,17 @@ impl Watcher {
         }
     }
 
-    fn advance(&mut self, answer: &WatchResponse) {
+    fn advance(&mut self, response: &WatchResponse) {
         let after = |revision: i64| revision.saturating_add(1);
-        if let Some(last) = answer.events.last() {
+        if let Some(last) = response.events.last() {
             let revision = last.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             // NB: If a revision arrives in several parts, the others are still missing at this point. After a
             // broken connection, the watch then continues after this revision, as in etcd's client. But this
             // client never asks for several parts.
             self.spec.revision = self.spec.revision.max(after(revision));
-        } else if let Some(header) = &answer.header
-            && !answer.canceled
-            && (!answer.created || self.spec.revision == 0)
+        } else if let Some(header) = &response.header
+            && !response.canceled
+            && (!response.created || self.spec.revision == 0)
         {
             // For a creation without a start revision and for a progress report, everything up to the revision
             // in the header is known.
@@ -173,8 +173,8 @@ impl Watcher {
                 // With this, a member without a leader ends the stream. Otherwise, the stream would be silent.
                 request.metadata_mut().insert("hasleader", "true".parse().expect("ASCII"));
                 let mut client = WatchClient::new(channel).max_decoding_message_size(bytes_max);
-                let answers = client.watch(request).await?;
-                Ok(Stream { requests, answers: answers.into_inner() })
+                let responses = client.watch(request).await?;
+                Ok(Stream { requests, responses: responses.into_inner() })
             }
         };
         self.client.open_signed(open).await

@@ -234,7 +234,7 @@ const AUTH: &str = "Auth";
 const MONITORING: &str = "Profiling and monitoring";
 const LOGGING: &str = "Logging";
 const TRACING: &str = "Distributed tracing";
-const UPKEEP: &str = "Checks and compaction";
+const MAINTENANCE: &str = "Checks and compaction";
 const UNSAFE: &str = "Unsafe";
 const OTHER: &str = "Other";
 
@@ -364,15 +364,15 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("distributed-tracing-service-name", TRACING, Text(|r| &mut r.distributed_tracing_service_name), Fills("tracing"), "Name of the service in traces."),
     flag("distributed-tracing-instance-id", TRACING, Text(|r| &mut r.distributed_tracing_instance_id), Fills("tracing"), "Id of this member in traces."),
     flag("distributed-tracing-sampling-rate", TRACING, Int(|r| &mut r.distributed_tracing_sampling_rate), Fills("tracing"), "Number of sampled spans out of a million."),
-    flag("corrupt-check-time", UPKEEP, Duration(|r| &mut r.corrupt_check_time), Fills("corrupt_check_time"), "Interval at which the members compare their data; 0 means never. It grows if hashing would take more than 2% of the time."),
-    flag("compact-hash-check-time", UPKEEP, Duration(|r| &mut r.compact_hash_check_time), Fills("compact_hash_check_time"), "Interval at which the members compare the hashes of their compactions."),
-    flag("compaction-batch-limit", UPKEEP, Int(|r| &mut r.compaction_batch_limit), Fills("compaction_batch_limit"), "Number of revisions that one step of a compaction removes; 0 means the default."),
-    flag("compaction-sleep-interval", UPKEEP, Duration(|r| &mut r.compaction_sleep_interval), Fills("compaction_sleep_interval"), "Pause between two steps of a compaction; 0 means the default."),
-    flag("watch-progress-notify-interval", UPKEEP, Duration(|r| &mut r.watch_progress_notify_interval), Fills("watch_progress_notify_interval"), "Interval between progress reports to watchers without events; 0 means the default."),
-    flag("downgrade-check-time", UPKEEP, Duration(|r| &mut r.downgrade_check_time), NoEffect("a downgrade only changes the version of backups, so there is nothing to check"), "Interval at which the server checks the state of a downgrade."),
-    flag("bootstrap-defrag-threshold-megabytes", UPKEEP, Uint(|r| &mut r.bootstrap_defrag_threshold_megabytes), Fills("bootstrap_defrag_threshold_megabytes"), "Number of free megabytes in the store from which it is defragmented at start; 0 means never."),
-    flag("max-learners", UPKEEP, Int(|r| &mut r.max_learners), Fills("max_learners"), "Highest number of learners in the cluster."),
-    flag("snapshot-catchup-entries", UPKEEP, Uint(|r| &mut r.snapshot_catchup_entries), Fills("snapshot_catchup_entries"), "Number of applied entries that are kept for slow followers."),
+    flag("corrupt-check-time", MAINTENANCE, Duration(|r| &mut r.corrupt_check_time), Fills("corrupt_check_time"), "Interval at which the members compare their data; 0 means never. It grows if hashing would take more than 2% of the time."),
+    flag("compact-hash-check-time", MAINTENANCE, Duration(|r| &mut r.compact_hash_check_time), Fills("compact_hash_check_time"), "Interval at which the members compare the hashes of their compactions."),
+    flag("compaction-batch-limit", MAINTENANCE, Int(|r| &mut r.compaction_batch_limit), Fills("compaction_batch_limit"), "Number of revisions that one step of a compaction removes; 0 means the default."),
+    flag("compaction-sleep-interval", MAINTENANCE, Duration(|r| &mut r.compaction_sleep_interval), Fills("compaction_sleep_interval"), "Pause between two steps of a compaction; 0 means the default."),
+    flag("watch-progress-notify-interval", MAINTENANCE, Duration(|r| &mut r.watch_progress_notify_interval), Fills("watch_progress_notify_interval"), "Interval between progress reports to watchers without events; 0 means the default."),
+    flag("downgrade-check-time", MAINTENANCE, Duration(|r| &mut r.downgrade_check_time), NoEffect("a downgrade only changes the version of backups, so there is nothing to check"), "Interval at which the server checks the state of a downgrade."),
+    flag("bootstrap-defrag-threshold-megabytes", MAINTENANCE, Uint(|r| &mut r.bootstrap_defrag_threshold_megabytes), Fills("bootstrap_defrag_threshold_megabytes"), "Number of free megabytes in the store from which it is defragmented at start; 0 means never."),
+    flag("max-learners", MAINTENANCE, Int(|r| &mut r.max_learners), Fills("max_learners"), "Highest number of learners in the cluster."),
+    flag("snapshot-catchup-entries", MAINTENANCE, Uint(|r| &mut r.snapshot_catchup_entries), Fills("snapshot_catchup_entries"), "Number of applied entries that are kept for slow followers."),
     flag("unsafe-no-fsync", UNSAFE, Bool(|r| &mut r.unsafe_no_fsync), Fills("unsafe_no_fsync"), "Do not sync files. A power loss then loses data."),
     flag("force-new-cluster", UNSAFE, Bool(|r| &mut r.force_new_cluster), Fills("force_new_cluster"), "Remove all other members from the cluster, if its majority is lost for ever."),
     flag("config-file", OTHER, Text(|r| &mut r.config_file), Parser, "YAML file with all settings. All other flags and the environment are then ignored."),

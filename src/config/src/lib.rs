@@ -135,8 +135,8 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
     };
     let mut log = Vec::new();
     if let Some(word) = rest.first() {
-        let complaint = ValidationError::Verify(format!("{} is not a valid flag", quote(word)));
-        return Err(reject(args, log, &Logging::default(), complaint));
+        let error = ValidationError::Verify(format!("{} is not a valid flag", quote(word)));
+        return Err(reject(args, log, &Logging::default(), error));
     }
     if raw.version {
         return Err(Exit { version: true, ..Exit::default() });
@@ -174,17 +174,17 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
     resolve::raise_peer_timeouts(&mut raw, &mut log);
     let logging = match validate::fallback(&raw).and_then(|()| validate::logging(&raw)) {
         Ok(logging) => logging,
-        Err(complaint) => return Err(reject(args, log, &Logging::default(), complaint)),
+        Err(error) => return Err(reject(args, log, &Logging::default(), error)),
     };
     let checked = validate::check(&raw, &mut log);
     resolve::warn_of_deprecated(&raw, &mut log);
-    if let Err(complaint) = checked {
-        return Err(reject(args, log, &logging, complaint));
+    if let Err(error) = checked {
+        return Err(reject(args, log, &logging, error));
     }
     log.push(running(args));
     match resolve::resolve(&raw, &logging, &mut log) {
         Ok(config) => Ok(Parsed { config, log: shown(log, logging.level) }),
-        Err(complaint) => Err(reject(args, log, &logging, complaint)),
+        Err(error) => Err(reject(args, log, &logging, error)),
     }
 }
 

@@ -287,7 +287,7 @@ fn rejected_flags_end_with_usage_and_exit_2() {
 }
 
 #[test]
-fn complaints_are_etcds_with_exit_1() {
+fn validation_errors_are_etcds_with_exit_1() {
     for (line, message) in [
         ("word", "\"word\" is not a valid flag"),
         ("--auto-tls false", "\"false\" is not a valid flag"),
@@ -398,7 +398,7 @@ fn complaints_are_etcds_with_exit_1() {
 }
 
 #[test]
-fn complaints_of_the_listeners_are_fatal() {
+fn validation_errors_of_the_listeners_are_fatal() {
     for (line, message) in [
         ("--cipher-suites X", "unexpected TLS cipher suite \"X\""),
         (
@@ -970,9 +970,9 @@ fn bootstrap_checks_are_etcds() {
     let check = |line: &str, found: &[(&str, Result<&str, &str>)]| {
         let resolved = found
             .iter()
-            .map(|(address, answer)| {
-                let answer = answer.map(str::to_owned).map_err(str::to_owned);
-                ((*address).to_owned(), answer)
+            .map(|(address, response)| {
+                let response = response.map(str::to_owned).map_err(str::to_owned);
+                ((*address).to_owned(), response)
             })
             .collect();
         config(line).check_bootstrap(&resolved)
@@ -1096,7 +1096,7 @@ fn zeros_and_extremes_stand_for_defaults() {
 }
 
 #[test]
-fn certificates_that_no_listener_shows_are_warned_about() {
+fn certificates_that_no_listener_presents_are_warned_about() {
     let warnings = |line: &str| -> Vec<String> {
         let log = run(line).expect("it is only warned about").log;
         log.into_iter().map(|line| line.message).filter(|m| m.contains("gnoring")).collect()

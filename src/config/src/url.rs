@@ -529,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_sorted_by_text() {
+    fn a_list_is_sorted_as_strings() {
         let urls = Url::parse_list(["http://b:1", "http://a:2", "http://a:1"]).expect("all parse");
         assert_eq!(texts(&urls), ["http://a:1", "http://a:2", "http://b:1"]);
         assert!(Url::parse_list(["http://a:1", ""]).is_err());

@@ -18,9 +18,9 @@ fn health(address: &str) -> String {
     stream.set_read_timeout(Some(Duration::from_secs(30))).expect("a time limit");
     let request = b"GET /health HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n";
     stream.write_all(request).expect("sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("an answer");
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("an answer");
+    response
 }
 
 #[test]
@@ -40,8 +40,8 @@ fn the_server_starts_serves_and_ends() {
     let mut lines = log.lines().map(|line| line.expect("text"));
     let serves = lines.any(|line| line.contains("serving client traffic insecurely"));
     assert!(serves, "the log must say that the member serves clients");
-    let answer = health(&address);
-    assert!(answer.contains("\"health\":\"true\""), "{answer}");
+    let response = health(&address);
+    assert!(response.contains("\"health\":\"true\""), "{response}");
 
     let id = server.id().to_string();
     assert!(Command::new("kill").arg(id).status().expect("kill starts").success());

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn members_without_a_weight_take_turns() {
+    fn members_without_a_weight_are_chosen_round_robin() {
         assert_eq!(shares(&[(0, 0); 4], &[]), [250; 4]);
         assert_eq!(shares(&[(0, 0); 3], &[1]), [500, 0, 500]);
         assert_eq!(shares(&[(0, 0); 2], &[0, 1]), [0, 0]);

@@ -62,13 +62,13 @@ async fn serve(runtime: &Runtime, args: &[OsString], ready: fn()) -> u8 {
         Ok(matches) => matches,
         Err(error) => return cli::report(&error, args),
     };
-    let Some((_, given)) = matches.subcommand() else {
+    let Some((_, sub_matches)) = matches.subcommand() else {
         print!("{}", definition.render_help());
         return 0;
     };
     let prepared = async {
-        let remotes = remotes(runtime, given).await?;
-        let listen = given.string("listen-addr");
+        let remotes = remotes(runtime, sub_matches).await?;
+        let listen = sub_matches.string("listen-addr");
         let address: Address =
             listen.parse().map_err(|_| format!("failed to validate listen address: {listen}"))?;
         reject_circle(runtime, &address, &remotes).await?;
@@ -83,20 +83,20 @@ async fn serve(runtime: &Runtime, args: &[OsString], ready: fn()) -> u8 {
             return 1;
         }
     };
-    let retry_delay = given.get_one::<Duration>("retry-delay").copied().unwrap_or_default();
+    let retry_delay = sub_matches.get_one::<Duration>("retry-delay").copied().unwrap_or_default();
     ready();
     balancer::run(runtime, listener, Balancer::new(remotes), retry_delay).await
 }
 
 /// Returns the members that DNS lists, or those of `--endpoints` if there are none.
-async fn remotes(runtime: &Runtime, given: &clap::ArgMatches) -> Result<Vec<Remote>, String> {
-    let domain = given.string("discovery-srv");
+async fn remotes(runtime: &Runtime, matches: &clap::ArgMatches) -> Result<Vec<Remote>, String> {
+    let domain = matches.string("discovery-srv");
     let mut found = Vec::new();
     if !domain.is_empty() {
-        found = servers(runtime.names(), domain, given.string("discovery-srv-name")).await?;
-        if !given.flag("insecure-discovery") {
+        found = servers(runtime.names(), domain, matches.string("discovery-srv-name")).await?;
+        if !matches.flag("insecure-discovery") {
             let options = ClientTlsOptions {
-                trusted_ca_file: Some(given.string("trusted-ca-file"))
+                trusted_ca_file: Some(matches.string("trusted-ca-file"))
                     .filter(|path| !path.is_empty())
                     .map(Into::into),
                 server_name: Some(domain.to_owned()),
@@ -120,7 +120,7 @@ async fn remotes(runtime: &Runtime, given: &clap::ArgMatches) -> Result<Vec<Remo
     if !found.is_empty() {
         return Ok(found.into_iter().map(|(_, server)| Remote::new(server)).collect());
     }
-    let endpoints = given.get_many::<String>("endpoints").unwrap_or_default();
+    let endpoints = matches.get_many::<String>("endpoints").unwrap_or_default();
     let remote = |text: &String| match text.parse::<Endpoint>().map(|endpoint| endpoint.address) {
         Ok(Address::Tcp { host, port }) => {
             Ok(Remote::new(Service { priority: 0, weight: 0, host, port }))

@@ -157,8 +157,9 @@ mod tests {
         }
         histogram.observe_each(Duration::from_millis(11), 2);
         assert!(!histogram.is_empty());
-        let spread = HistogramSnapshot { below: vec![(0.005, 2), (0.01, 4)], count: 6, sum: 0.044 };
-        assert_eq!(histogram.read(), spread);
+        let snapshot =
+            HistogramSnapshot { below: vec![(0.005, 2), (0.01, 4)], count: 6, sum: 0.044 };
+        assert_eq!(histogram.read(), snapshot);
     }
 
     #[test]

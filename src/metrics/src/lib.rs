@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peers_figures_are_the_same_for_all_who_count() {
+    fn all_users_of_a_peer_share_its_metrics() {
         let metrics = Metrics::new(&[], false);
         metrics.peer(NodeId(2)).sent_bytes.add(3);
         metrics.peer(NodeId(2)).sent_bytes.inc();

@@ -185,12 +185,12 @@ impl Channel {
         }
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = Uri::from_static(path);
-        let answer = self.clone().call(request).await.map_err(io::Error::other)?;
-        if answer.status() != http::StatusCode::OK {
-            return Err(io::Error::other(format!("the server answered {}", answer.status())));
+        let response = self.clone().call(request).await.map_err(io::Error::other)?;
+        if response.status() != http::StatusCode::OK {
+            return Err(io::Error::other(format!("the server answered {}", response.status())));
         }
-        let date = answer.headers().get("date").and_then(|date| parse_date(date.to_str().ok()?));
-        let page = Limited::new(answer.into_body(), PAGE_BYTES_MAX).collect().await;
+        let date = response.headers().get("date").and_then(|date| parse_date(date.to_str().ok()?));
+        let page = Limited::new(response.into_body(), PAGE_BYTES_MAX).collect().await;
         Ok(Page { body: page.map_err(io::Error::other)?.to_bytes(), date })
     }
 
@@ -376,7 +376,7 @@ impl Connector {
             end = &mut ended => {
                 // With TLS 1.3, a server sees the certificate only after the handshake. It may close the connection without an
                 // alert, for example because of the name in the certificate.
-                let shown = self.options.tls.as_ref().is_some_and(|tls| tls.shows_certificate());
+                let shown = self.options.tls.as_ref().is_some_and(|tls| tls.presents_certificate());
                 let hint = match end {
                     End::Closed if shown => ", perhaps because it refuses the certificate of this client",
                     _ => "",
@@ -482,12 +482,12 @@ impl Service<Request<Body>> for Channel {
         let shared = self.shared.clone();
         Box::pin(async move {
             let mut sender = shared.sender().await.map_err(not_sent)?;
-            let answer = sender.try_send_request(request).await.map_err(|error| {
+            let response = sender.try_send_request(request).await.map_err(|error| {
                 let status = unavailable(&explain(error.error()));
                 // HTTP/2 gives a request back if the connection was closed before it took the request.
                 if error.message().is_some() { not_sent(status) } else { status }
             });
-            Ok(answer?.map(ResponseBody))
+            Ok(response?.map(ResponseBody))
         })
     }
 }

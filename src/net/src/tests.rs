@@ -268,10 +268,10 @@ async fn who(channel: &Channel) -> Result<String, Status> {
 async fn raw(rt: &Runtime, to: &Address, request: &str) -> String {
     let mut stream = rt.connect(to).await.expect("connect");
     stream.write_all(request.as_bytes()).await.expect("write");
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // A reset also means that the connection was closed.
-    let _ = stream.read_to_end(&mut answer).await;
-    String::from_utf8_lossy(&answer).into_owned()
+    let _ = stream.read_to_end(&mut response).await;
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 const GET_HELLO: &str = "GET /hello HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
@@ -296,8 +296,8 @@ fn calls_are_counted_by_how_they_end() {
         let path = http::uri::PathAndQuery::from_static("/test.Echo/Endless");
         let request = tonic::Request::new(Bytes::from_static(b"one"));
         let codec = Codec::<Bytes, Bytes>::default();
-        let answer = grpc.server_streaming(request, path, codec).await.expect("a stream");
-        let mut stream = answer.into_inner();
+        let response = grpc.server_streaming(request, path, codec).await.expect("a stream");
+        let mut stream = response.into_inner();
         assert_eq!(stream.message().await.expect("a message"), Some(Bytes::from_static(b"one")));
         let calls = server.calls.clone();
         let method = |name: &str| calls.methods().iter().find(|m| m.name == name).expect("listed");
@@ -347,12 +347,15 @@ fn connections_are_spread_over_the_threads() {
 }
 
 #[test]
-fn one_port_answers_http1_and_http2() {
+fn one_port_serves_http1_and_http2() {
     run(|rt| async move {
         let server = plain(&rt).await;
         let to = server.serving.address();
-        let answer = raw(&rt, to, GET_HELLO).await;
-        assert!(answer.starts_with("HTTP/1.1 200 OK") && answer.ends_with("hello 0"), "{answer}");
+        let response = raw(&rt, to, GET_HELLO).await;
+        assert!(
+            response.starts_with("HTTP/1.1 200 OK") && response.ends_with("hello 0"),
+            "{response}"
+        );
         let channel = channel(&rt, to);
         assert_eq!(echo(&channel, "hi").await.expect("echo"), "hi");
         assert_eq!(who(&channel).await.expect("who"), "nobody secure=false");
@@ -474,8 +477,8 @@ fn a_deadline_ends_a_call_and_a_stream() {
         request.set_timeout(Duration::from_millis(50));
         let path = http::uri::PathAndQuery::from_static("/test.Echo/Endless");
         let codec = Codec::<Bytes, Bytes>::default();
-        let answer = grpc.server_streaming(request, path, codec).await.expect("answer");
-        let mut stream = answer.into_inner();
+        let response = grpc.server_streaming(request, path, codec).await.expect("answer");
+        let mut stream = response.into_inner();
         assert_eq!(stream.message().await.expect("first").expect("some"), "once");
         let late = stream.message().await.expect_err("late");
         assert_eq!(
@@ -511,7 +514,7 @@ fn tls_clients_are_known_by_their_certificate() {
             (ca, cert, key)
         };
         let (same_name, other_name) = (foreign("ca"), foreign("other"));
-        let strangers = [
+        let unauthenticated = [
             (None, "the server requires a certificate of the client"),
             (Some(&same_name), "refused the certificate of this client: its signature is wrong"),
             (Some(&other_name), "refused the certificate of this client: it does not trust the CA"),
@@ -519,8 +522,8 @@ fn tls_clients_are_known_by_their_certificate() {
         let mut rejections = 0;
         // With TLS 1.3, the client finishes the handshake before the server has its certificate.
         for version_max in [None, Some(tls::Version::Tls12)] {
-            for (stranger, reason) in &strangers {
-                let own = stranger.map(|(_, cert, key)| (cert.clone(), key.clone()));
+            for (client_files, reason) in &unauthenticated {
+                let own = client_files.map(|(_, cert, key)| (cert.clone(), key.clone()));
                 let mut options = with(own);
                 options.protocol.version_max = version_max;
                 let rejected = who(&secure_channel(&rt, to, options)).await.expect_err("refused");
@@ -609,12 +612,12 @@ fn rejections_after_the_handshake_go_by_revocation_names_and_address() {
                 cert_and_key_files: Some(own.clone()),
                 ..ClientTlsOptions::default()
             };
-            let answer = who(&secure_channel(&rt, server.serving.address(), client)).await;
-            if let Err(rejected) = &answer {
+            let response = who(&secure_channel(&rt, server.serving.address(), client)).await;
+            if let Err(rejected) = &response {
                 let hint = "perhaps because it refuses the certificate of this client";
                 assert!(rejected.message().contains(hint), "{rejected}");
             }
-            answer.is_ok()
+            response.is_ok()
         };
         let listed = with(Allowed { crl_file: Some(revoke(&ca, 2)), ..Allowed::default() });
         assert!(lets_in(&listed, &good).await && !lets_in(&listed, &revoked).await);
@@ -720,12 +723,12 @@ async fn agree(
 ) -> std::io::Result<(Option<Vec<u8>>, String)> {
     let mut stream = handshake(rt, to, ca, protocols).await?;
     let agreed = stream.get_ref().1.alpn_protocol().map(<[u8]>::to_vec);
-    let mut answer = String::new();
+    let mut response = String::new();
     if agreed.is_none() {
         stream.write_all(GET_HELLO.as_bytes()).await?;
-        stream.read_to_string(&mut answer).await?;
+        stream.read_to_string(&mut response).await?;
     }
-    Ok((agreed, answer))
+    Ok((agreed, response))
 }
 
 #[test]
@@ -739,16 +742,16 @@ fn alpn_offers_http2_and_forgives_clients_that_know_only_http1() {
             assert_eq!(agreed.as_deref(), Some(&b"h2"[..]), "{offer:?}");
         }
         for offer in [&[][..], &["http/1.1"], &["x", "http/1.1"]] {
-            let (agreed, answer) = agree(&rt, to, &ca, offer).await.expect("agreed");
+            let (agreed, response) = agree(&rt, to, &ca, offer).await.expect("agreed");
             assert_eq!(agreed, None, "{offer:?}");
-            assert!(answer.ends_with("hello 0"), "{answer}");
+            assert!(response.ends_with("hello 0"), "{response}");
         }
         agree(&rt, to, &ca, &["x"]).await.expect_err("no protocol in common");
     });
 }
 
 #[test]
-fn a_tls_port_closes_on_plain_text_unless_it_takes_either() {
+fn a_tls_port_closes_on_plaintext_unless_it_accepts_both() {
     run(|rt| async move {
         let ca = Authority::new("ca");
         let server = secure(&rt, ca.server()).await;
@@ -800,15 +803,15 @@ fn shutdown_lets_running_requests_end_and_takes_no_new_ones() {
         let (tell, mut told) = mpsc::channel(2);
         let told_http2 = tell.clone();
         rt.spawn(Executor::Serve, "http2", async move {
-            let answer = call(&client, "/test.Echo/Slow", Bytes::from("late")).await;
-            told_http2.send(answer.expect("answered").to_vec()).await.expect("told");
+            let response = call(&client, "/test.Echo/Slow", Bytes::from("late")).await;
+            told_http2.send(response.expect("answered").to_vec()).await.expect("told");
         });
         rt.spawn(Executor::Serve, "http1", async move {
             let mut stream = slow_page;
             stream.write_all(b"GET /slow HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("write");
-            let mut answer = Vec::new();
-            stream.read_to_end(&mut answer).await.expect("read");
-            tell.send(answer).await.expect("told");
+            let mut response = Vec::new();
+            stream.read_to_end(&mut response).await.expect("read");
+            tell.send(response).await.expect("told");
         });
         for _ in 0..2 {
             server.entered.recv().await.expect("a request has begun");
@@ -822,10 +825,10 @@ fn shutdown_lets_running_requests_end_and_takes_no_new_ones() {
             go.notify_waiters();
         });
         assert!(server.serving.shutdown(Duration::from_secs(10)).await, "all ended by themselves");
-        let mut answers = [told.recv().await.expect("first"), told.recv().await.expect("second")];
-        answers.sort();
-        assert!(answers[0].starts_with(b"HTTP/1.1 200") && answers[0].ends_with(b"slow"));
-        assert_eq!(answers[1], b"late");
+        let mut responses = [told.recv().await.expect("first"), told.recv().await.expect("second")];
+        responses.sort();
+        assert!(responses[0].starts_with(b"HTTP/1.1 200") && responses[0].ends_with(b"slow"));
+        assert_eq!(responses[1], b"late");
         drop(idle);
     });
 }
@@ -837,8 +840,8 @@ fn shutdown_drops_what_does_not_end_in_time() {
         let client = channel(&rt, server.serving.address());
         let (tell, mut told) = mpsc::channel(1);
         rt.spawn(Executor::Serve, "hangs", async move {
-            let answer = call(&client, "/test.Echo/Hang", Bytes::new()).await;
-            tell.send(answer.expect_err("dropped").code()).await.expect("told");
+            let response = call(&client, "/test.Echo/Hang", Bytes::new()).await;
+            tell.send(response.expect_err("dropped").code()).await.expect("told");
         });
         server.entered.recv().await.expect("the call has begun");
         assert!(!server.serving.shutdown(Duration::from_millis(50)).await);
@@ -916,8 +919,8 @@ fn many_calls_at_once_share_one_connection() {
             let (channel, tell) = (channel.clone(), tell.clone());
             rt.spawn(Executor::Serve, "call", async move {
                 let body = Bytes::from(i.to_be_bytes().repeat(100));
-                let answer = call(&channel, "/test.Echo/Unary", body.clone()).await;
-                assert_eq!(answer.expect("echo"), body);
+                let response = call(&channel, "/test.Echo/Unary", body.clone()).await;
+                assert_eq!(response.expect("echo"), body);
                 tell.send(()).await.expect("told");
             });
         }
@@ -936,8 +939,8 @@ fn http1_keeps_a_connection_for_several_requests() {
     run(|rt| async move {
         let server = plain(&rt).await;
         let two = format!("GET /hello HTTP/1.1\r\nHost: x\r\n\r\n{GET_HELLO}");
-        let answer = raw(&rt, server.serving.address(), &two).await;
-        assert_eq!(answer.matches("hello 0").count(), 2, "{answer}");
+        let response = raw(&rt, server.serving.address(), &two).await;
+        assert_eq!(response.matches("hello 0").count(), 2, "{response}");
         assert_eq!(server.serving.stats().accepted(), 1);
     });
 }
@@ -967,9 +970,9 @@ fn a_client_that_pings_too_often_is_sent_away() {
             let ping = [0, 0, 8, 6, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
             stream.write_all(&ping).await.expect("ping");
         }
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.expect("closed");
-        assert!(answer.ends_with(b"\0\0\0\x0btoo_many_pings"), "{answer:?}");
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.expect("closed");
+        assert!(response.ends_with(b"\0\0\0\x0btoo_many_pings"), "{response:?}");
     });
 }
 
@@ -981,11 +984,11 @@ fn an_upgraded_connection_is_flushed_by_its_handler() {
         let request =
             "GET /switch HTTP/1.1\r\nHost: x\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n";
         stream.write_all(request.as_bytes()).await.expect("write");
-        let mut answer = Vec::new();
-        while !answer.ends_with(b"\r\n\r\n") {
-            assert!(stream.read_buf(&mut answer).await.expect("read") > 0);
+        let mut response = Vec::new();
+        while !response.ends_with(b"\r\n\r\n") {
+            assert!(stream.read_buf(&mut response).await.expect("read") > 0);
         }
-        assert!(answer.starts_with(b"HTTP/1.1 101"));
+        assert!(response.starts_with(b"HTTP/1.1 101"));
         for word in [b"one", b"two"] {
             stream.write_all(word).await.expect("write");
             let mut echoed = [0; 3];
@@ -1006,7 +1009,7 @@ fn asking(authority: &[u8]) -> Vec<u8> {
 }
 
 /// Sends a request and returns the text in its response.
-async fn answered<S>(stream: &mut S, id: u32, block: &[u8]) -> String
+async fn response_to<S>(stream: &mut S, id: u32, block: &[u8]) -> String
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -1048,11 +1051,11 @@ async fn old_client<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S) {
     // The first value is `http://127.0.0.1:24379` in Huffman code, and it is added to the table. The second
     // request uses its index.
     let coded = b"A\x90\x9d)\xae\xe3\x0c\x04N\xae\x05\xc0\xb8n\t\xa6]\x7f";
-    assert_eq!(answered(stream, 1, &asking(coded)).await, "127.0.0.1:24379");
-    assert_eq!(answered(stream, 3, &asking(b"\xbe\x40\x01x\x01y")).await, "127.0.0.1:24379");
-    assert_eq!(answered(stream, 5, &asking(b"\xbf")).await, "127.0.0.1:24379");
-    assert_eq!(answered(stream, 7, &asking(b"\x01\x0ehttps://host:1")).await, "host:1");
-    assert_eq!(answered(stream, 9, &asking(b"\x01\x04host")).await, "host");
+    assert_eq!(response_to(stream, 1, &asking(coded)).await, "127.0.0.1:24379");
+    assert_eq!(response_to(stream, 3, &asking(b"\xbe\x40\x01x\x01y")).await, "127.0.0.1:24379");
+    assert_eq!(response_to(stream, 5, &asking(b"\xbf")).await, "127.0.0.1:24379");
+    assert_eq!(response_to(stream, 7, &asking(b"\x01\x0ehttps://host:1")).await, "host:1");
+    assert_eq!(response_to(stream, 9, &asking(b"\x01\x04host")).await, "host");
 }
 
 #[test]

@@ -19,10 +19,10 @@ impl Disk for Files {
         Arc::new(*self)
     }
 
-    fn open(&self, path: &Path, how: OpenMode) -> io::Result<Box<dyn DiskFile>> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>> {
         let mut options = std::fs::OpenOptions::new();
         options.read(true).mode(0o600);
-        match how {
+        match mode {
             OpenMode::Read => &mut options,
             OpenMode::Write => options.write(true),
             OpenMode::Create => options.write(true).create(true).truncate(true),

@@ -475,7 +475,7 @@ pub trait Disk: Send + Sync + 'static {
     fn share(&self) -> Arc<dyn Disk>;
 
     /// Opens a file. The name of a new file is durable only after [`Disk::sync_dir`].
-    fn open(&self, path: &Path, how: OpenMode) -> io::Result<Box<dyn DiskFile>>;
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>>;
 
     /// Returns the names in a directory in sorted order.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;

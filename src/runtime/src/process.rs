@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_has_figures() {
+    fn this_process_has_metrics() {
         let now = read(0).expect("this is Linux");
         assert!(now.resident_bytes > 1 << 20 && now.virtual_bytes >= now.resident_bytes, "{now:?}");
         assert!(now.descriptors >= 3 && now.descriptors <= now.descriptors_max, "{now:?}");

@@ -435,7 +435,7 @@ impl System for Tokio {
 }
 
 impl Tokio {
-    async fn open_port(&self, at: &Address) -> io::Result<Listening> {
+    async fn open_port(&self, at: &Address) -> io::Result<AnyListener> {
         match at {
             Address::Tcp { host, port } => {
                 let address = address_to_bind(host, *port).await?;
@@ -443,7 +443,7 @@ impl Tokio {
                 // The events of the socket must arrive on the thread that will accept connections. This may be
                 // a different thread.
                 let _executor = self.serve.enter();
-                Ok(Listening::Tcp(TcpListener::from_std(listener.into())?, host.clone()))
+                Ok(AnyListener::Tcp(TcpListener::from_std(listener.into())?, host.clone()))
             }
             Address::Unix(path) => {
                 // The file of a socket remains after its process has ended, and would make the next bind fail.
@@ -452,19 +452,19 @@ impl Tokio {
                     _ => {}
                 }
                 let _executor = self.serve.enter();
-                Ok(Listening::Unix(UnixListener::bind(path)?, path.clone()))
+                Ok(AnyListener::Unix(UnixListener::bind(path)?, path.clone()))
             }
         }
     }
 
-    async fn reach(&self, to: &Address) -> io::Result<Socketed> {
+    async fn reach(&self, to: &Address) -> io::Result<AnyStream> {
         match to {
             Address::Tcp { host, port } => {
                 let host = if host.is_empty() { "localhost" } else { host.as_str() };
                 let found = lookup_host((host, *port)).await?.map(canonical).collect();
                 tuned(connect_any(self.source, found).await?)
             }
-            Address::Unix(path) => Ok(Socketed::Unix(UnixStream::connect(path).await?)),
+            Address::Unix(path) => Ok(AnyStream::Unix(UnixStream::connect(path).await?)),
         }
     }
 
@@ -577,31 +577,31 @@ fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<Socket> {
 
 /// Applies the settings for every TCP connection: Nagle's algorithm is off, the kernel probes silent connections, and it keeps
 /// few bytes for a receiver that does not read.
-fn tuned(stream: TcpStream) -> io::Result<Socketed> {
+fn tuned(stream: TcpStream) -> io::Result<AnyStream> {
     stream.set_nodelay(true)?;
     // Some emulated kernels do not have this setting.
     #[cfg(target_os = "linux")]
     let _ = SockRef::from(&stream).set_tcp_notsent_lowat(TCP_UNSENT_MAX);
     let probes = TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE);
     SockRef::from(&stream).set_tcp_keepalive(&probes)?;
-    Ok(Socketed::Tcp(stream))
+    Ok(AnyStream::Tcp(stream))
 }
 
 /// A listening socket of the kernel.
 #[derive(Debug)]
-enum Listening {
+enum AnyListener {
     /// A TCP port and the requested host.
     Tcp(TcpListener, String),
     /// A Unix-domain socket and its path. The file is removed together with the listener.
     Unix(UnixListener, PathBuf),
 }
 
-impl Listener for Listening {
+impl Listener for AnyListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
         Box::pin(async {
             let accepted = match self {
                 Self::Tcp(listener, _) => tuned(listener.accept().await?.0)?,
-                Self::Unix(listener, _) => Socketed::Unix(listener.accept().await?.0),
+                Self::Unix(listener, _) => AnyStream::Unix(listener.accept().await?.0),
             };
             Ok(Box::new(accepted) as _)
         })
@@ -618,7 +618,7 @@ impl Listener for Listening {
     }
 }
 
-impl Drop for Listening {
+impl Drop for AnyListener {
     fn drop(&mut self) {
         if let Self::Unix(_, path) = self {
             // The file may already be gone, and nothing depends on it.
@@ -629,14 +629,14 @@ impl Drop for Listening {
 
 /// A connected socket of the kernel.
 #[derive(Debug)]
-enum Socketed {
+enum AnyStream {
     /// A TCP connection.
     Tcp(TcpStream),
     /// A Unix-domain connection.
     Unix(UnixStream),
 }
 
-impl Stream for Socketed {
+impl Stream for AnyStream {
     fn peer_addr(&self) -> String {
         match self {
             Self::Tcp(stream) => {
@@ -654,7 +654,7 @@ impl Stream for Socketed {
     }
 }
 
-impl AsyncRead for Socketed {
+impl AsyncRead for AnyStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -667,7 +667,7 @@ impl AsyncRead for Socketed {
     }
 }
 
-impl AsyncWrite for Socketed {
+impl AsyncWrite for AnyStream {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -764,7 +764,7 @@ mod tests {
             let listener = rt.listen(&Address::tcp("127.0.0.1", 0)).await.expect("listen");
             let Address::Tcp { host, port } = listener.local_addr() else { unreachable!() };
             let stream = TcpStream::connect((host.as_str(), port)).await.expect("connect");
-            let Socketed::Tcp(stream) = tuned(stream).expect("tuned") else { unreachable!() };
+            let AnyStream::Tcp(stream) = tuned(stream).expect("tuned") else { unreachable!() };
             assert!(stream.nodelay().expect("option"));
         });
     }

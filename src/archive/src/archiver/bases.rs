@@ -14,8 +14,8 @@ use mainstay_store::etcdfile::{self, Image};
 use tonic::Code;
 use tracing::info;
 
-use super::{Archiver, CALL_LIMIT, End, RETRY_PAUSE, WriterEpoch, apart};
-use crate::format::{self, BASES, Base, FOREIGN, PARTS, label_of, seal, segment_name};
+use super::{Archiver, CALL_LIMIT, End, RETRY_PAUSE, WriterEpoch, offload};
+use crate::format::{self, BASES, Base, FOREIGN, PARTS, encode_object, label_of, segment_name};
 use crate::{Archive, Error, Spool, millis};
 
 /// The size of a part before compression.
@@ -156,7 +156,7 @@ impl WriterEpoch<'_> {
         archiver.probe().await?.check(self.identity, head.position.revision)?;
         let (file, time_ms) = self.download().await?;
         let checked = file.clone();
-        let revision = apart(&archiver.base_worker, move || revision_of(checked)).await?;
+        let revision = offload(&archiver.base_worker, move || revision_of(checked)).await?;
         if revision < head.position.revision {
             return Err(Error::Cluster("the backup comes from a member that lags".into()).into());
         }
@@ -179,7 +179,7 @@ impl WriterEpoch<'_> {
                     .map(|bytes| format::compress(&bytes))
                     .map(|part| (format::hash(&part), part))
             };
-            let (hash, part) = apart(&archiver.base_worker, pack).await?;
+            let (hash, part) = offload(&archiver.base_worker, pack).await?;
             if !archiver.store(&name, &part).await {
                 return Err(Error::object(&name, FOREIGN).into());
             }
@@ -190,7 +190,7 @@ impl WriterEpoch<'_> {
             archiver.runtime.sleep(RETRY_PAUSE / 5).await;
         }
         self.open_as_writer().await?;
-        if !archiver.store(&base.name(), &seal(&base)).await {
+        if !archiver.store(&base.name(), &encode_object(&base)).await {
             return Err(Error::object(&base.name(), FOREIGN).into());
         }
         info!(name = base.name(), revision, file_bytes, "stored a base");
@@ -209,7 +209,7 @@ impl WriterEpoch<'_> {
         {
             time_ms.get_or_insert(self.archiver.wall_ms());
             let file = file.clone();
-            apart(base_worker, move || file.append(&piece.blob)).await?;
+            offload(base_worker, move || file.append(&piece.blob)).await?;
         }
         Ok((file, time_ms.unwrap_or(0)))
     }

@@ -44,7 +44,7 @@ pub(super) struct Probe {
     pub cluster_id: u64,
     pub revision: i64,
     asked_ms: u64,
-    answered_ms: u64,
+    responded_ms: u64,
 }
 
 impl Probe {
@@ -145,7 +145,7 @@ impl Collected {
     }
 
     fn add(&mut self, number: i64, events: &[Event], now_ms: u64) {
-        let seen_ms = self.probes.front().map_or(now_ms, |probe| probe.answered_ms);
+        let seen_ms = self.probes.front().map_or(now_ms, |probe| probe.responded_ms);
         let revision =
             Revision { number, not_before_ms: self.complete_ms, seen_ms, events: events.to_vec() };
         let leases = events.iter().filter_map(|event| Some(event.kv.as_ref()?.lease));
@@ -177,7 +177,7 @@ impl Archiver {
             cluster_id: header.cluster_id,
             revision: header.revision,
             asked_ms,
-            answered_ms: self.wall_ms(),
+            responded_ms: self.wall_ms(),
         })
     }
 }

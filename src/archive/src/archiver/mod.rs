@@ -27,7 +27,7 @@ use tracing::{info, warn};
 
 pub use self::follow::compact_revision;
 use self::follow::{Collected, Probe};
-use crate::format::{IDENTITY, Identity, seal};
+use crate::format::{IDENTITY, Identity, encode_object};
 use crate::reader::Head;
 use crate::{Archive, Bucket, Error, Scratch, millis};
 
@@ -156,10 +156,10 @@ impl Archiver {
             let begun = tokio::select! {
                 biased;
                 () = &mut stop => return Ok(()),
-                begun = self.begin_term(is_deposed, overtaken_at) => begun,
+                begun = self.begin_epoch(is_deposed, overtaken_at) => begun,
             };
             let (end, reached) = match begun {
-                Ok(term) => (term.run(stop.as_mut()).await, Some(term.collected().revision)),
+                Ok(epoch) => (epoch.run(stop.as_mut()).await, Some(epoch.collected().revision)),
                 Err(error) => (End::Failed(error), None),
             };
             self.metrics.is_writer.set(0);
@@ -177,7 +177,7 @@ impl Archiver {
     }
 
     /// `overtaken_at` is a revision at which the log cannot continue.
-    async fn begin_term(
+    async fn begin_epoch(
         &self,
         is_deposed: bool,
         overtaken_at: Option<i64>,
@@ -219,7 +219,7 @@ impl Archiver {
     async fn claim(&self, archive: &Archive, probe: &Probe) -> Result<Identity, Error> {
         let new = Identity { archive_id: self.runtime.random_u64(), cluster_id: probe.cluster_id };
         let identity = archive.identity.unwrap_or(new);
-        let create = || self.bucket.create(IDENTITY, seal(&identity));
+        let create = || self.bucket.create(IDENTITY, encode_object(&identity));
         let is_created = create().await.map_err(Error::Bucket)?;
         if is_created && create().await.map_err(Error::Bucket)? {
             let text = "the bucket ignores conditional writes (If-None-Match), so two archivers could overwrite each other";
@@ -344,6 +344,9 @@ fn set(gauge: &Gauge, revision: i64) {
 }
 
 /// Runs long work on a worker, so that the archiver goes on reading events.
-async fn apart<T: Send + 'static>(worker: &Worker, work: impl FnOnce() -> T + Send + 'static) -> T {
+async fn offload<T: Send + 'static>(
+    worker: &Worker,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
     worker.ask(work).await.expect("a worker lives as long as its archiver")
 }

@@ -6,9 +6,9 @@ use prost::Message;
 use tracing::{info, warn};
 
 use super::follow::Collected;
-use super::{Archiver, IDLE_INTERVAL, WriterEpoch, apart, set};
+use super::{Archiver, IDLE_INTERVAL, WriterEpoch, offload, set};
 use crate::format::{
-    Identity, Period, Position, Segment, fingerprint, hash_in, seal, segment_name,
+    Identity, Period, Position, Segment, encode_object, fingerprint, hash_in, segment_name,
 };
 use crate::reader::Head;
 use crate::{TOLERANCE_MS, date};
@@ -43,8 +43,9 @@ impl WriterEpoch<'_> {
             };
             last_cut = runtime.now();
             let mut position = segment.end.clone();
-            let sealed = apart(&self.archiver.segment_worker, move || seal(&segment)).await;
-            if !self.archiver.store(&segment_name(position.sequence), &sealed).await {
+            let encoded =
+                offload(&self.archiver.segment_worker, move || encode_object(&segment)).await;
+            if !self.archiver.store(&segment_name(position.sequence), &encoded).await {
                 return;
             }
             let mut collected = self.collected();
@@ -64,7 +65,7 @@ impl WriterEpoch<'_> {
             if position.fingerprint.is_empty() {
                 position.fingerprint = collected.head.position.fingerprint.clone();
             }
-            collected.head = Head { position, hash: hash_in(&sealed) };
+            collected.head = Head { position, hash: hash_in(&encoded) };
         }
     }
 }

@@ -26,7 +26,7 @@ pub struct Inventory {
     /// Their stored size.
     pub segment_bytes: u64,
     /// The objects whose names no archiver makes. Nobody reads or deletes them.
-    pub strangers: Vec<String>,
+    pub foreign_objects: Vec<String>,
 }
 
 /// A period in which every revision can be restored. Times are milliseconds since the Unix epoch.
@@ -52,12 +52,13 @@ impl Archive {
         let bases = self.list(BASES, "").await?;
         let sequences: BTreeSet<u64> = log.iter().filter_map(|it| sequence_of(&it.name)).collect();
         let names: BTreeSet<&String> = parts.iter().chain(&bases).map(|it| &it.name).collect();
-        let strangers = log.iter().map(|it| &it.name).filter(|name| sequence_of(name).is_none());
+        let foreign_objects =
+            log.iter().map(|it| &it.name).filter(|name| sequence_of(name).is_none());
         let mut inventory = Inventory {
             base_bytes: parts.iter().chain(&bases).map(|it| it.bytes).sum(),
             segments: sequences.len(),
             segment_bytes: log.iter().map(|it| it.bytes).sum(),
-            strangers: strangers
+            foreign_objects: foreign_objects
                 .chain(names.iter().copied().filter(|name| label_of(name).is_none()))
                 .cloned()
                 .collect(),

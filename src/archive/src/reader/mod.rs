@@ -21,7 +21,7 @@ pub use self::inventory::{Inventory, Window};
 pub use self::state::{RestorePoint, State};
 use crate::format::{
     self, BASES, Base, DAMAGED, FOREIGN, IDENTITY, Identity, LOG, MISSING, Position, Segment,
-    segment_name, sequence_of, unseal,
+    decode_object, segment_name, sequence_of,
 };
 use crate::{Bucket, Error, Object, Scratch};
 
@@ -63,16 +63,18 @@ impl Archive {
         };
         let this = &archive;
         let stated =
-            this.tolerate(this.fetch(IDENTITY).await.and_then(|it| unseal(IDENTITY, &it)))?;
+            this.tolerate(this.fetch(IDENTITY).await.and_then(|it| decode_object(IDENTITY, &it)))?;
         let listed = this.list(BASES, "").await?.into_iter().map(|object| object.name);
         let names: Vec<String> = listed.filter(|name| format::label_of(name).is_some()).collect();
         let fetched =
             stream::iter(names).map(|name| async move { (this.bucket.get(&name).await, name) });
         let mut found = Vec::new();
-        for (sealed, name) in fetched.buffered(FETCHES).collect::<Vec<_>>().await {
+        for (encoded, name) in fetched.buffered(FETCHES).collect::<Vec<_>>().await {
             // The archiver may have deleted an old base since the listing.
-            let Some(sealed) = sealed.map_err(Error::Bucket)? else { continue };
-            found.extend(this.tolerate(unseal::<Base>(&name, &sealed))?.map(|base| (name, base)));
+            let Some(encoded) = encoded.map_err(Error::Bucket)? else { continue };
+            found.extend(
+                this.tolerate(decode_object::<Base>(&name, &encoded))?.map(|base| (name, base)),
+            );
         }
         // The loss of one small object must not cost the whole archive.
         let votes =
@@ -152,12 +154,12 @@ impl Archive {
     /// Returns a segment and its hash.
     pub(crate) async fn segment(&self, sequence: u64) -> Result<(Segment, Bytes), Error> {
         let name = segment_name(sequence);
-        let sealed = self.fetch(&name).await?;
-        let segment: Segment = unseal(&name, &sealed)?;
+        let encoded = self.fetch(&name).await?;
+        let segment: Segment = decode_object(&name, &encoded)?;
         if Some(segment.identity) != self.identity || segment.end.sequence != sequence {
             return Err(Error::object(&name, FOREIGN));
         }
-        Ok((segment, format::hash_in(&sealed)))
+        Ok((segment, format::hash_in(&encoded)))
     }
 
     /// Finds the end of the log. Its position is that of the last usable segment, with the number of the very last one.

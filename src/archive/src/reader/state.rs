@@ -75,9 +75,9 @@ impl Archive {
     ///
     /// # Errors
     /// If the archive does not have exactly this moment. [`Archive::inventory`] then tells which ones it has.
-    pub async fn state(&self, moment: RestorePoint, scratch: &Scratch) -> Result<State, Error> {
+    pub async fn state(&self, point: RestorePoint, scratch: &Scratch) -> Result<State, Error> {
         let Position { sequence: last, repeated, .. } = self.head().await?.position;
-        if let RestorePoint::Time(time) = moment
+        if let RestorePoint::Time(time) = point
             && let Some(period) =
                 repeated.iter().find(|it| (it.first_ms..=it.last_ms).contains(&time))
         {
@@ -87,7 +87,7 @@ impl Archive {
             )));
         }
         for base in
-            self.bases.iter().rev().filter(|base| moment.includes(base.revision, base.time_ms))
+            self.bases.iter().rev().filter(|base| point.includes(base.revision, base.time_ms))
         {
             let Some(image) = self.tolerate(self.download(base, scratch).await)? else { continue };
             let state = State {
@@ -100,7 +100,7 @@ impl Archive {
                 named_leases: BTreeSet::new(),
                 changes: (scratch()?, Vec::new()),
             };
-            let replayed = self.tolerate(self.replay(base, last, moment, state).await)?;
+            let replayed = self.tolerate(self.replay(base, last, point, state).await)?;
             return replayed.ok_or_else(|| {
                 Error::RestorePoint("a segment that it needs is not usable".to_owned())
             });
@@ -112,13 +112,13 @@ impl Archive {
         &self,
         base: &Base,
         last: u64,
-        moment: RestorePoint,
+        point: RestorePoint,
         mut state: State,
     ) -> Result<State, Error> {
         let mut segments = self.segments(base, last);
         // The cluster had no later revision than the state's before this time.
         let mut complete_ms = base.after.complete_ms;
-        let has_passed = |revision, complete_ms| match moment {
+        let has_passed = |revision, complete_ms| match point {
             RestorePoint::Latest => false,
             RestorePoint::Revision(wanted) => revision == wanted,
             RestorePoint::Time(wanted) => complete_ms >= wanted,
@@ -126,14 +126,14 @@ impl Archive {
         let mut obstacle = None;
         while obstacle.is_none() && !has_passed(state.revision, complete_ms) {
             match segments.next().await {
-                Some(Ok(segment)) => (complete_ms, obstacle) = state.add(segment, moment)?,
+                Some(Ok(segment)) => (complete_ms, obstacle) = state.add(segment, point)?,
                 Some(Err(error @ Error::RestorePoint(_))) => obstacle = Some(error),
                 Some(Err(error)) => return Err(error),
                 None => break,
             }
         }
         state.find_ttls(segments).await?;
-        state.time_ms = match moment {
+        state.time_ms = match point {
             RestorePoint::Latest if obstacle.is_none() => state
                 .leases
                 .iter()
@@ -164,15 +164,12 @@ impl State {
     fn add(
         &mut self,
         mut segment: Segment,
-        moment: RestorePoint,
+        point: RestorePoint,
     ) -> Result<(u64, Option<Error>), Error> {
         self.leases.append(&mut segment.leases);
         segment.revisions.retain(|revision| revision.number > self.revision);
-        let wanted = segment
-            .revisions
-            .iter()
-            .take_while(|it| moment.includes(it.number, it.seen_ms))
-            .count();
+        let wanted =
+            segment.revisions.iter().take_while(|it| point.includes(it.number, it.seen_ms)).count();
         let later = segment.revisions.split_off(wanted);
         if let Some(last) = segment.revisions.last() {
             (self.revision, self.time_ms) = (last.number, last.seen_ms);

@@ -18,31 +18,35 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(12);
 
 /// The forms of a moment, for help texts.
-pub(super) const MOMENT: &str = "a revision, a time such as 2026-01-31T03:00:00Z, or '10m ago'";
+pub(super) const RESTORE_POINT_HELP: &str =
+    "a revision, a time such as 2026-01-31T03:00:00Z, or '10m ago'";
 
 /// Reads a moment. A time needs its zone, because a guess could restore the wrong hour.
-pub(super) fn moment(text: &str, now: Duration) -> Outcome<RestorePoint> {
+pub(super) fn parse_restore_point(text: &str, now: Duration) -> Outcome<RestorePoint> {
     let time =
         || chrono::DateTime::parse_from_rfc3339(text).ok()?.timestamp_millis().try_into().ok();
     let age = || {
         Some(millis(now.checked_sub(humantime::parse_duration(text.strip_suffix("ago")?).ok()?)?))
     };
     let revision = text.parse().ok().filter(|revision| *revision > 0).map(RestorePoint::Revision);
-    let moment = revision.or_else(|| time().or_else(age).map(RestorePoint::Time));
-    moment.ok_or_else(|| {
+    let point = revision.or_else(|| time().or_else(age).map(RestorePoint::Time));
+    point.ok_or_else(|| {
         Failure::bad_args(format!(
-            "{text:?} is not {MOMENT}. A time ends with Z or with an offset such as +01:00"
+            "{text:?} is not {RESTORE_POINT_HELP}. A time ends with Z or with an offset such as +01:00"
         ))
     })
 }
 
 /// Reads the moment of a flag, if it is given. An empty value is an error, because it usually comes from an unset variable.
-pub(super) fn given_moment(
+pub(super) fn restore_point_of(
     shell: &Shell,
-    given: &clap::ArgMatches,
+    matches: &clap::ArgMatches,
     flag: &str,
 ) -> Outcome<Option<RestorePoint>> {
-    given.get_one::<String>(flag).map(|text| moment(text, shell.runtime.wall())).transpose()
+    matches
+        .get_one::<String>(flag)
+        .map(|text| parse_restore_point(text, shell.runtime.wall()))
+        .transpose()
 }
 
 /// Makes files without a name in `TMPDIR`, so that nothing stays after an interruption.
@@ -80,13 +84,13 @@ pub(super) async fn present(shell: &Shell, client: &Client, key: Bytes) -> Outco
 pub(super) async fn wait_for(
     shell: &Shell,
     archive: &Archive,
-    moment: RestorePoint,
+    point: RestorePoint,
 ) -> Outcome<bool> {
     let (runtime, until) = (&shell.runtime, shell.runtime.now() + ARRIVAL_LIMIT);
     loop {
         let ((revision, complete_ms), now_ms) =
             (archive.end().await.map_err(failed)?, millis(runtime.wall()));
-        match moment {
+        match point {
             RestorePoint::Time(time) if time > now_ms => return Ok(false),
             RestorePoint::Time(time) if time > complete_ms => {}
             RestorePoint::Revision(wanted) if wanted > revision => {}
@@ -100,13 +104,9 @@ pub(super) async fn wait_for(
 }
 
 /// Fetches a moment. If that fails, the error names the unusable objects and the moments that are left.
-pub(super) async fn state(
-    shell: &Shell,
-    archive: &Archive,
-    moment: RestorePoint,
-) -> Outcome<State> {
-    wait_for(shell, archive, moment).await?;
-    let reason = match archive.state(moment, &scratch()).await {
+pub(super) async fn state(shell: &Shell, archive: &Archive, point: RestorePoint) -> Outcome<State> {
+    wait_for(shell, archive, point).await?;
+    let reason = match archive.state(point, &scratch()).await {
         Ok(state) => {
             warn_of_problems(archive);
             return Ok(state);
@@ -120,7 +120,7 @@ pub(super) async fn state(
         Err(error) => vec![error.to_string()],
     };
     let lines =
-        [vec![format!("the archive cannot give {moment}: {reason}")], archive.problems(), left];
+        [vec![format!("the archive cannot give {point}: {reason}")], archive.problems(), left];
     Err(failed(lines.concat().join("\n  ")))
 }
 
@@ -143,8 +143,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_is_a_revision_a_time_with_its_zone_or_an_age() {
-        let read = |text| moment(text, Duration::from_secs(7200)).ok();
+    fn a_restore_point_is_a_revision_a_time_with_its_zone_or_an_age() {
+        let read = |text| parse_restore_point(text, Duration::from_secs(7200)).ok();
         assert_eq!(read("17"), Some(RestorePoint::Revision(17)));
         assert_eq!(read("1970-01-01T00:00:01.5Z"), Some(RestorePoint::Time(1500)));
         assert_eq!(read("1970-01-01 01:00:02+01:00"), Some(RestorePoint::Time(2000)));

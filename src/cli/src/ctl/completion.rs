@@ -17,9 +17,10 @@ pub(crate) fn definition() -> Command {
 }
 
 /// Returns the script for a shell. `program` is the definition of the whole command line.
-pub(crate) fn script(given: &ArgMatches, mut program: Command) -> Outcome<Vec<u8>> {
+pub(crate) fn script(matches: &ArgMatches, mut program: Command) -> Outcome<Vec<u8>> {
     let name = program.get_name().to_owned();
-    let shell = shell(&given.arguments(), &name).map_err(|text| Failure::new(exit::ERROR, text))?;
+    let shell =
+        shell(&matches.arguments(), &name).map_err(|text| Failure::new(exit::ERROR, text))?;
     let mut script = Vec::new();
     generate(shell, &mut program, name, &mut script);
     Ok(script)

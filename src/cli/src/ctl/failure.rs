@@ -57,7 +57,7 @@ impl From<client::Error> for Failure {
         });
         // etcdctl signs in while it makes its client.
         let code = match &error {
-            client::Error::SignIn(_) => exit::BAD_CONNECTION,
+            client::Error::Authenticate(_) => exit::BAD_CONNECTION,
             _ => exit::ERROR,
         };
         Self { code, text: error.to_string(), detail: Some(line.to_string()) }

@@ -36,7 +36,7 @@ use mainstay_runtime::{BoxFuture, Runtime};
 
 use self::failure::{Failure, Outcome, exit};
 use self::globals::Globals;
-use self::printer::{Format, Show, Style};
+use self::printer::{Format, Printable, Style};
 
 /// The name of the program in its texts.
 pub const NAME: &str = "mainstayctl";
@@ -223,8 +223,8 @@ impl Shell {
     }
 
     /// Prints a result on stdout.
-    fn show(&self, answer: &(impl Show + ?Sized)) -> Outcome {
-        print(&printer::render(answer, &self.style)?)
+    fn print(&self, response: &(impl Printable + ?Sized)) -> Outcome {
+        print(&printer::render(response, &self.style)?)
     }
 
     /// For commands that have only two formats: tells whether the user wants JSON.

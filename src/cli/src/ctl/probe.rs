@@ -31,7 +31,7 @@ pub(super) struct Probe {
     /// Whether a member has listed the members.
     pub is_listed: bool,
     /// The given endpoints that belong to another cluster than the first one that responds.
-    pub strangers: Vec<String>,
+    pub foreign_endpoints: Vec<String>,
 }
 
 /// The state of one member.
@@ -89,7 +89,7 @@ impl Seen {
     }
 
     /// Returns the member's figures since the oldest of these surveys that has met the same process.
-    pub fn figures<'s>(&self, earlier: impl IntoIterator<Item = &'s Probe>) -> Stats {
+    pub fn stats<'s>(&self, earlier: impl IntoIterator<Item = &'s Probe>) -> Stats {
         let Some(now) = &self.metrics else { return Stats::default() };
         let started = |seen: &Seen| seen.metric("process_start_time_seconds");
         let earlier = earlier
@@ -188,11 +188,11 @@ impl Responses {
 }
 
 impl<'s> Prober<'s> {
-    /// Prepares the connections. `given` has [`metrics_flag`].
-    pub fn new(shell: &'s Shell, given: &ArgMatches, limit: Duration) -> Outcome<Self> {
+    /// Prepares the connections. `matches` has [`metrics_flag`].
+    pub fn new(shell: &'s Shell, matches: &ArgMatches, limit: Duration) -> Outcome<Self> {
         let client = |url: &String| shell.client_of(vec![url.clone()]);
         let clients = shell.globals.endpoints.iter().map(|url| Ok((url.clone(), client(url)?)));
-        let for_metrics = given.get_many::<String>("metrics-endpoints").unwrap_or_default();
+        let for_metrics = matches.get_many::<String>("metrics-endpoints").unwrap_or_default();
         Ok(Self {
             shell,
             limit,
@@ -224,10 +224,10 @@ impl<'s> Prober<'s> {
                 ))
             })
             .collect();
-        let is_stranger =
+        let is_foreign =
             |it: &&Responses| it.ids().is_some_and(|ids| Some(ids.0) != self.cluster_id);
         let mut members: Vec<Seen> = match self.members.as_slice() {
-            [] => all.iter().filter(|it| !is_stranger(it)).map(unlisted).collect(),
+            [] => all.iter().filter(|it| !is_foreign(it)).map(unlisted).collect(),
             listed => listed.iter().map(|member| self.find(member, &all)).collect(),
         };
         for seen in &mut members {
@@ -241,8 +241,8 @@ impl<'s> Prober<'s> {
         }
         members.sort_by_key(Seen::name);
         let given = all.iter().take(self.shell.globals.endpoints.len());
-        let strangers = given.filter(is_stranger).map(|it| it.endpoint.clone()).collect();
-        Probe { members, is_listed: !self.members.is_empty(), strangers }
+        let foreign_endpoints = given.filter(is_foreign).map(|it| it.endpoint.clone()).collect();
+        Probe { members, is_listed: !self.members.is_empty(), foreign_endpoints }
     }
 
     /// Asks the clients from this position on.
@@ -356,7 +356,7 @@ impl From<Error> for Silence {
         let reason = match &error {
             Error::Deadline(Some(reason)) => reason,
             Error::Deadline(None) => "no response in time",
-            Error::Status(status) | Error::SignIn(status) => status.message(),
+            Error::Status(status) | Error::Authenticate(status) => status.message(),
         };
         Self { reason: units::printable(reason), is_denied }
     }

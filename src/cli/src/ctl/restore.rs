@@ -61,15 +61,15 @@ pub(crate) struct Restore {
 
 impl Restore {
     /// Checks the flags of [`with_flags`]. It changes nothing.
-    pub fn plan(runtime: &Runtime, given: &ArgMatches, overrides: &Overrides) -> Outcome<Self> {
-        let bump_revision = u64::try_from(given.number("bump-revision"))
+    pub fn plan(runtime: &Runtime, matches: &ArgMatches, overrides: &Overrides) -> Outcome<Self> {
+        let bump_revision = u64::try_from(matches.number("bump-revision"))
             .map_err(|_| Failure::bad_args("--bump-revision must not be negative"))?;
-        if (bump_revision > 0) != given.flag("mark-compacted") {
+        if (bump_revision > 0) != matches.flag("mark-compacted") {
             return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
         }
-        let (config, member) = new_member(given, overrides)?;
+        let (config, member) = new_member(matches, overrides)?;
         let wal_dir =
-            Some(given.string("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from);
+            Some(matches.string("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from);
         let paths = DataDirPaths::new(&config.data_dir, wal_dir.as_deref());
         check_room(&*runtime.disk(), &paths, &config.data_dir, wal_dir.as_deref())?;
         Ok(Self { config, member, wal_dir, bump_revision })
@@ -138,7 +138,7 @@ impl Restore {
 }
 
 /// Makes the member whose start a backup is to be, as the server makes one of the same flags.
-fn new_member(given: &ArgMatches, overrides: &Overrides) -> Outcome<(Config, NewMember)> {
+fn new_member(matches: &ArgMatches, overrides: &Overrides) -> Outcome<(Config, NewMember)> {
     let mut args = vec!["mainstay".to_owned()];
     for flag in [
         "name",
@@ -147,7 +147,7 @@ fn new_member(given: &ArgMatches, overrides: &Overrides) -> Outcome<(Config, New
         "initial-cluster-token",
         "initial-advertise-peer-urls",
     ] {
-        let value = overrides.get(flag).map_or(given.string(flag), String::as_str);
+        let value = overrides.get(flag).map_or(matches.string(flag), String::as_str);
         if !value.is_empty() {
             args.push(format!("--{flag}={value}"));
         }

@@ -26,8 +26,8 @@ pub(super) fn definition() -> Command {
     Command::new("defrag").about("Defragments the storage of a stopped member").arg(data_dir())
 }
 
-pub(super) fn run(runtime: &Runtime, given: &ArgMatches) -> Outcome<Vec<u8>> {
-    let dir: &PathBuf = given.get_one("data-dir").expect("the parser requires it");
+pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
+    let dir: &PathBuf = matches.get_one("data-dir").expect("the parser requires it");
     defragment(runtime, dir).map_err(|error| {
         error.with_context(&format!("Failed to defragment etcd data[{}] (", dir.display()), ")")
     })?;
@@ -81,9 +81,9 @@ const MINORS: std::ops::RangeInclusive<u32> = 5..=7;
 
 /// Mainstay's files do not depend on the version of the cluster, so there is never anything to migrate. The command checks
 /// its arguments and says what to do instead.
-pub(super) fn run_migration(disk: &dyn Disk, given: &ArgMatches) -> Outcome<Vec<u8>> {
-    let dir: &PathBuf = given.get_one("data-dir").expect("the parser requires it");
-    let target = given.string("target-version");
+pub(super) fn run_migration(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u8>> {
+    let dir: &PathBuf = matches.get_one("data-dir").expect("the parser requires it");
+    let target = matches.string("target-version");
     let minor = minor_of(target)?;
     if !MINORS.contains(&minor) {
         let text = format!(

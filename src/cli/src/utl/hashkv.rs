@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{failed, member_store, open, shown};
 use crate::ctl::cli::{Args, integer};
 use crate::ctl::failure::Outcome;
-use crate::ctl::printer::{Lines, Object, Show, Style};
+use crate::ctl::printer::{Lines, Object, Printable, Style};
 use crate::ctl::text::table;
 
 pub(super) fn definition() -> Command {
@@ -27,13 +27,13 @@ pub(super) fn definition() -> Command {
         )
 }
 
-pub(super) fn run(disk: &dyn Disk, given: &ArgMatches) -> Outcome<Vec<u8>> {
-    let paths: Vec<&PathBuf> = given.get_many("paths").unwrap_or_default().collect();
+pub(super) fn run(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u8>> {
+    let paths: Vec<&PathBuf> = matches.get_many("paths").unwrap_or_default().collect();
     let [path] = paths.as_slice() else {
         return Err(failed(format!("accepts 1 arg(s), received {}", paths.len())));
     };
-    super::format(given)?;
-    let revision = given.number("rev");
+    super::format(matches)?;
+    let revision = matches.number("rev");
     let hash = if disk.list(path).is_ok() {
         hash_of_directory(disk, path, revision)?
     } else {
@@ -41,7 +41,7 @@ pub(super) fn run(disk: &dyn Disk, given: &ArgMatches) -> Outcome<Vec<u8>> {
             hash_kv(&open(disk, path)?, revision).map_err(failed)?;
         HashKv { hash, compact_revision, hash_revision }
     };
-    shown(&Hash(hash), given)
+    shown(&Hash(hash), matches)
 }
 
 /// Hashes the keys of a stopped member.
@@ -67,7 +67,7 @@ impl Hash {
     }
 }
 
-impl Show for Hash {
+impl Printable for Hash {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         format!("{}\n", self.row().join(", ")).into_bytes()
     }

@@ -19,12 +19,12 @@ pub(super) fn definition() -> Command {
         .arg(text("wal-dir", "the --wal-dir of the etcd member, if it has one"))
 }
 
-pub(super) fn run(runtime: &Runtime, given: &ArgMatches) -> Outcome<Vec<u8>> {
-    let data_dir = given.string("data-dir");
+pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
+    let data_dir = matches.string("data-dir");
     if data_dir.is_empty() {
         return Err(Failure::bad_args("import requires --data-dir"));
     }
-    let wal_dir = Some(given.string("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from);
+    let wal_dir = Some(matches.string("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from);
     let paths = DataDirPaths::new(Path::new(data_dir), wal_dir.as_deref());
     let random = || runtime.random_u64();
     let crash_point = |name| runtime.crash_point(name);

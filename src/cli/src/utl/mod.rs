@@ -37,7 +37,7 @@ use mainstay_store::storage::{Storage, StorageOptions, generations};
 use crate::ctl::cli::{self, Args, duration, text};
 use crate::ctl::completion;
 use crate::ctl::failure::{Failure, Outcome, exit, failed};
-use crate::ctl::printer::{Format, Show, Style, render};
+use crate::ctl::printer::{Format, Printable, Style, render};
 use crate::ctl::restore::log;
 
 /// The name of the program in its texts.
@@ -89,18 +89,18 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
     };
     let disk = &*runtime.disk();
     let outcome = match matches.subcommand() {
-        Some(("defrag", given)) => defrag::run(runtime, given),
-        Some(("migrate", given)) => defrag::run_migration(disk, given),
-        Some(("hashkv", given)) => hashkv::run(disk, given),
-        Some(("import", given)) => import::run(runtime, given),
+        Some(("defrag", sub_matches)) => defrag::run(runtime, sub_matches),
+        Some(("migrate", sub_matches)) => defrag::run_migration(disk, sub_matches),
+        Some(("hashkv", sub_matches)) => hashkv::run(disk, sub_matches),
+        Some(("import", sub_matches)) => import::run(runtime, sub_matches),
         Some(("snapshot", group)) => match group.subcommand() {
-            Some(("status", given)) => snapshot::run_status(disk, given),
-            Some(("restore", given)) => snapshot::run_restore(runtime, given),
+            Some(("status", sub_matches)) => snapshot::run_status(disk, sub_matches),
+            Some(("restore", sub_matches)) => snapshot::run_restore(runtime, sub_matches),
             _ => Ok(help_of(&mut definition, "snapshot")),
         },
-        Some(("rebuild", given)) => rebuild::run(disk, given),
+        Some(("rebuild", sub_matches)) => rebuild::run(disk, sub_matches),
         Some(("version", _)) => Ok(version().into_bytes()),
-        Some(("completion", given)) => completion::script(given, self::definition()),
+        Some(("completion", sub_matches)) => completion::script(sub_matches, self::definition()),
         _ => Ok(definition.render_help().to_string().into_bytes()),
     };
     let printed = outcome.and_then(|bytes| {
@@ -128,12 +128,12 @@ fn version() -> String {
 }
 
 /// Prints an answer in the format that was asked for.
-fn shown(answer: &impl Show, given: &ArgMatches) -> Outcome<Vec<u8>> {
-    render(answer, &Style { format: format(given)?, hex: false })
+fn shown(response: &impl Printable, matches: &ArgMatches) -> Outcome<Vec<u8>> {
+    render(response, &Style { format: format(matches)?, hex: false })
 }
 
-fn format(given: &ArgMatches) -> Outcome<Format> {
-    Format::of(given.string("write-out"))
+fn format(matches: &ArgMatches) -> Outcome<Format> {
+    Format::of(matches.string("write-out"))
         .ok_or_else(|| Failure::new(exit::BAD_FEATURE, "unsupported output format"))
 }
 

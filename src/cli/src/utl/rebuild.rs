@@ -24,8 +24,8 @@ pub(super) fn definition() -> Command {
         .arg(paths)
 }
 
-pub(super) fn run(disk: &dyn Disk, given: &ArgMatches) -> Outcome<Vec<u8>> {
-    let paths: Vec<&PathBuf> = given.get_many("paths").unwrap_or_default().collect();
+pub(super) fn run(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u8>> {
+    let paths: Vec<&PathBuf> = matches.get_many("paths").unwrap_or_default().collect();
     let [data_dir] = paths.as_slice() else {
         return Err(Failure::bad_args("rebuild command needs 1 argument: a data directory"));
     };

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::{failed, log, open, shown};
 use crate::ctl::cli::{Args, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
-use crate::ctl::printer::{Lines, Object, Show, Style};
+use crate::ctl::printer::{Lines, Object, Printable, Style};
 use crate::ctl::restore::{Restore, with_flags};
 use crate::ctl::text::{size, table};
 
@@ -46,21 +46,21 @@ pub(super) fn definition() -> Command {
         )
 }
 
-fn path<'a>(given: &'a ArgMatches, command: &str) -> Outcome<&'a PathBuf> {
-    let paths: Vec<&PathBuf> = given.get_many("paths").unwrap_or_default().collect();
+fn path<'a>(matches: &'a ArgMatches, command: &str) -> Outcome<&'a PathBuf> {
+    let paths: Vec<&PathBuf> = matches.get_many("paths").unwrap_or_default().collect();
     match paths.as_slice() {
         [path] => Ok(path),
         _ => Err(Failure::bad_args(format!("snapshot {command} requires exactly one argument"))),
     }
 }
 
-pub(super) fn run_status(disk: &dyn Disk, given: &ArgMatches) -> Outcome<Vec<u8>> {
-    let path = path(given, "status")?;
-    super::format(given)?;
+pub(super) fn run_status(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u8>> {
+    let path = path(matches, "status")?;
+    super::format(matches)?;
     let image = open(disk, path)?;
     // etcd's tool does not compare it. A backup that cannot be restored should not look sound here.
     image.check_hash().map_err(failed)?;
-    shown(&Status(status(&image).map_err(failed)?), given)
+    shown(&Status(status(&image).map_err(failed)?), matches)
 }
 
 struct Status(FileStatus);
@@ -73,7 +73,7 @@ impl Status {
     }
 }
 
-impl Show for Status {
+impl Printable for Status {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         format!("{}\n", self.row().join(", ")).into_bytes()
     }
@@ -105,14 +105,15 @@ impl Show for Status {
     }
 }
 
-pub(super) fn run_restore(runtime: &Runtime, given: &ArgMatches) -> Outcome<Vec<u8>> {
-    let path = path(given, "restore")?;
-    let restore = Restore::plan(runtime, given, &BTreeMap::new())?;
+pub(super) fn run_restore(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
+    let path = path(matches, "restore")?;
+    let restore = Restore::plan(runtime, matches, &BTreeMap::new())?;
     let disk = &*runtime.disk();
-    let wal_dir = Some(given.string("source-wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
+    let wal_dir =
+        Some(matches.string("source-wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
     match Source::find(disk, path, wal_dir).map_err(|error| unsalvaged(path, error))? {
         Some(source) => salvage(runtime, restore, &source, path)?,
-        None => restore.run(runtime, &open(disk, path)?, given.flag("skip-hash-check"))?,
+        None => restore.run(runtime, &open(disk, path)?, matches.flag("skip-hash-check"))?,
     }
     Ok(Vec::new())
 }
@@ -156,11 +157,11 @@ mod tests {
     use crate::ctl::printer::{Format, render};
 
     #[test]
-    fn figures_are_printed_as_etcdutl_prints_them() {
+    fn stats_are_printed_as_etcdutl_prints_them() {
         let version = "3.7.0".to_owned();
-        let figures =
+        let stats =
             FileStatus { hash: 0x2abf_f4a0, revision: 38, keys: 2, used_bytes: 24_576, version };
-        let status = Status(figures);
+        let status = Status(stats);
         let text = |format| {
             let Ok(bytes) = render(&status, &Style { format, hex: false }) else {
                 panic!("a format")

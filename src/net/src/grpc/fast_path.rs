@@ -75,10 +75,10 @@ impl Future for Taken {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match self.get_mut() {
-            Self::Service(answer) => {
-                answer.as_mut().poll(cx).map_ok(|response| response.map(Body::new))
+            Self::Service(future) => {
+                future.as_mut().poll(cx).map_ok(|response| response.map(Body::new))
             }
-            Self::Others(answer) => answer.as_mut().poll(cx),
+            Self::Others(future) => future.as_mut().poll(cx),
         }
     }
 }

@@ -20,7 +20,7 @@ use super::metrics::Heads;
 const PASSED_BYTES: usize = 8 << 10;
 
 /// A body that passes large messages on only when they are complete.
-pub(crate) struct Whole<B> {
+pub(crate) struct MessageBuffer<B> {
     body: B,
     message_bytes_max: usize,
     heads: Heads,
@@ -30,7 +30,7 @@ pub(crate) struct Whole<B> {
     ready: VecDeque<Bytes>,
 }
 
-impl<B> Whole<B> {
+impl<B> MessageBuffer<B> {
     /// Wraps the body of a request. `message_bytes_max` is the size limit for messages.
     pub(crate) fn new(body: B, message_bytes_max: usize) -> Self {
         let (heads, held, ready) = (Heads::default(), Vec::new(), VecDeque::new());
@@ -59,7 +59,7 @@ impl<B> Whole<B> {
     }
 }
 
-impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for Whole<B> {
+impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for MessageBuffer<B> {
     type Data = Bytes;
     type Error = B::Error;
 
@@ -111,12 +111,12 @@ mod tests {
 
     /// Passes a body in pieces. Returns the number of resulting bytes after each piece.
     fn passed(bytes: &[u8], piece: usize) -> Vec<usize> {
-        let mut whole = Whole::new((), MAX);
+        let mut buffer = MessageBuffer::new((), MAX);
         let mut out = Vec::new();
         let mut sum = 0;
         for piece in bytes.chunks(piece) {
-            sum += whole.take(Bytes::copy_from_slice(piece)).map_or(0, |piece| piece.len());
-            sum += whole.ready.drain(..).map(|piece| piece.len()).sum::<usize>();
+            sum += buffer.take(Bytes::copy_from_slice(piece)).map_or(0, |piece| piece.len());
+            sum += buffer.ready.drain(..).map(|piece| piece.len()).sum::<usize>();
             out.push(sum);
         }
         out

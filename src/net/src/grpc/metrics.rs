@@ -23,7 +23,7 @@ use mainstay_metrics::{Calls, Method, Streams};
 use mainstay_runtime::{Instant, LogLimit};
 use tonic::{Code, Status};
 
-use super::message_buffer::Whole;
+use super::message_buffer::MessageBuffer;
 use super::traces::Running;
 use crate::listener::connection::ConnectionInfo;
 
@@ -251,13 +251,13 @@ pub(crate) struct Requests {
 /// The body of a request. It is counted if necessary, and large messages are passed on only when they are
 /// complete.
 pub struct Asking<B> {
-    body: Whole<B>,
+    body: MessageBuffer<B>,
     requests: Option<Requests>,
 }
 
 impl<B> Asking<B> {
     pub(crate) fn new(body: B, message_bytes_max: usize, requests: Option<Requests>) -> Self {
-        Self { body: Whole::new(body, message_bytes_max), requests }
+        Self { body: MessageBuffer::new(body, message_bytes_max), requests }
     }
 }
 

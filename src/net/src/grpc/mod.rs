@@ -7,7 +7,7 @@
 //!   ([`sized`]).
 //! - The service or method does not exist. The response contains its name.
 //! - Calls are counted, if this is enabled ([`calls`](super::grpc::metrics)).
-//! - The request is compressed with gzip. The response is compressed as well ([`answer_alike`]).
+//! - The request is compressed with gzip. The response is compressed as well ([`match_compression`]).
 //! - The request is not a gRPC request. The response has the HTTP status 415.
 //!
 //! [`Split`] passes each request on a port either to gRPC or to the HTTP handlers, like etcd.
@@ -130,7 +130,7 @@ where
         if let Some(rejection) = rejection(&request) {
             return ResponseFuture(State::Rejected(Some(rejection)));
         }
-        if let Err(status) = answer_alike(request.headers_mut()) {
+        if let Err(status) = match_compression(request.headers_mut()) {
             return ResponseFuture(State::Rejected(Some(only(*status))));
         }
         let timeout = match request.headers().get("grpc-timeout").map(parse_timeout) {
@@ -165,7 +165,7 @@ where
         let requests = call.as_ref().map(Call::requests);
         let request = request.map(|body| Asking::new(body, self.message_bytes_max, requests));
         ResponseFuture(State::Running {
-            answer: Box::pin(self.inner.call(request)),
+            future: Box::pin(self.inner.call(request)),
             deadline: timeout,
             unknown: Unknown { path, services },
             call,
@@ -175,7 +175,7 @@ where
 
 /// Makes tonic compress the response if, and only if, the request is compressed. This is what grpc-go does. By itself, tonic
 /// would compress the response for every client that accepts this.
-fn answer_alike(headers: &mut HeaderMap) -> Result<(), Box<Status>> {
+fn match_compression(headers: &mut HeaderMap) -> Result<(), Box<Status>> {
     match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
         None | Some(b"identity") => {
             headers.remove(GRPC_ACCEPT_ENCODING);
@@ -293,7 +293,7 @@ pub struct ResponseFuture<F>(State<F>);
 
 enum State<F> {
     Rejected(Option<Response<Body>>),
-    Running { answer: Pin<Box<F>>, deadline: Option<Sleep>, unknown: Unknown, call: Option<Call> },
+    Running { future: Pin<Box<F>>, deadline: Option<Sleep>, unknown: Unknown, call: Option<Call> },
 }
 
 impl<F> Future for ResponseFuture<F>
@@ -308,8 +308,8 @@ where
                 let response = response.take().expect("a future is not polled after its end");
                 Poll::Ready(Ok(response.map(ResponseBody::plain)))
             }
-            State::Running { answer, deadline, unknown, call } => {
-                let response = if let Poll::Ready(Ok(response)) = answer.as_mut().poll(cx) {
+            State::Running { future, deadline, unknown, call } => {
+                let response = if let Poll::Ready(Ok(response)) = future.as_mut().poll(cx) {
                     finished(response, deadline.take(), unknown)
                 } else {
                     let Some(sleep) = deadline else { return Poll::Pending };

@@ -39,7 +39,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::authority::Authorities;
 use super::keepalive::Pings;
-use super::write_buffer::Outgoing;
+use super::write_buffer::WriteBuffer;
 use crate::lock;
 
 /// Writes have to wait if there are this many unwritten bytes. Each client that does not read costs this memory.
@@ -98,7 +98,7 @@ struct Shared<S> {
     read_before: usize,
     /// The number of bytes that were written in this turn.
     written_in_turn: usize,
-    unwritten: Outgoing,
+    unwritten: WriteBuffer,
     /// Whether the socket has taken bytes but not flushed them yet (TLS has a buffer).
     dirty: bool,
     failed: Option<io::ErrorKind>,
@@ -138,7 +138,7 @@ pub(crate) fn cork_reading<S>(
         read_in_turn: 0,
         read_before: 0,
         written_in_turn: 0,
-        unwritten: Outgoing::default(),
+        unwritten: WriteBuffer::default(),
         dirty: false,
         failed: None,
         read_error: None,
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn a_turn_ends_for_a_client_that_takes_without_a_pause() {
+    fn a_turn_ends_for_a_client_that_reads_without_a_pause() {
         let (cork, mut corked) = corked(usize::MAX);
         let block = vec![0; 16 * 1024];
         for _ in 0..2 {

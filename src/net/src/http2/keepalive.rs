@@ -36,7 +36,7 @@ pub(crate) struct Pings {
     newest: u32,
     last: Option<Instant>,
     strikes: u32,
-    answered: bool,
+    responded: bool,
 }
 
 impl Pings {
@@ -50,7 +50,7 @@ impl Pings {
             newest: 0,
             last: None,
             strikes: 0,
-            answered: false,
+            responded: false,
         }
     }
 
@@ -75,7 +75,7 @@ impl Pings {
     pub(crate) fn on_write(&mut self, mut bytes: &[u8]) {
         while let Some(Head { kind, flags, stream, .. }) = self.written.next(&mut bytes) {
             if kind == HEADERS || kind == DATA {
-                self.answered = true;
+                self.responded = true;
                 if flags & END_STREAM != 0 {
                     self.open.remove(&stream);
                 }
@@ -88,7 +88,7 @@ impl Pings {
     fn on_ping(&mut self) {
         let now = (self.now)();
         let last = self.last.replace(now);
-        if std::mem::take(&mut self.answered) {
+        if std::mem::take(&mut self.responded) {
             self.strikes = 0;
             return;
         }
@@ -152,7 +152,7 @@ mod tests {
     }
 
     const REQUEST: [u8; 10] = [0, 0, 1, HEADERS, 5, 0, 0, 0, 1, 0x82];
-    const ANSWER: [u8; 10] = [0, 0, 1, HEADERS, 4, 0, 0, 0, 1, 0x88];
+    const RESPONSE: [u8; 10] = [0, 0, 1, HEADERS, 4, 0, 0, 0, 1, 0x88];
     const END: [u8; 10] = [0, 0, 1, HEADERS, 5, 0, 0, 0, 1, 0x88];
 
     #[test]
@@ -184,13 +184,13 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_wipes_strikes_out_and_its_end_makes_the_client_idle() {
+    fn a_response_resets_the_strikes_and_its_end_makes_the_client_idle() {
         let mut script = Script::new();
         script.pings.on_read(&REQUEST);
         for _ in 0..20 {
             assert!(!script.ping());
             assert!(!script.ping());
-            script.pings.on_write(&ANSWER);
+            script.pings.on_write(&RESPONSE);
         }
         script.pings.on_write(&END);
         assert!(!script.ping());

@@ -12,7 +12,7 @@ use futures_util::stream::{self, FuturesOrdered, Stream, StreamExt as _};
 use tokio::sync::Semaphore;
 
 /// The number of places of a connection.
-const PLACES: usize = 64;
+const PERMITS: usize = 64;
 
 /// The places of one connection. Clones share them.
 #[derive(Clone, Debug)]
@@ -20,7 +20,7 @@ pub struct Pipeline(Arc<Semaphore>);
 
 impl Default for Pipeline {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(PLACES)))
+        Self(Arc::new(Semaphore::new(PERMITS)))
     }
 }
 
@@ -45,7 +45,7 @@ impl Pipeline {
             if running.is_empty() && !has_ended {
                 return Poll::Pending;
             }
-            running.poll_next_unpin(cx).map(|next| next.map(|(result, _place)| result))
+            running.poll_next_unpin(cx).map(|next| next.map(|(result, _permit)| result))
         })
     }
 }
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_share_the_places_of_their_connection_and_keep_their_order() {
+    fn streams_share_the_permits_of_their_connection_and_keep_their_order() {
         let (pipeline, begun) = (Pipeline::default(), RefCell::new(Vec::new()));
         let open = || {
             pipeline.clone().run(stream::iter(0..1000).map(|number| {
@@ -72,9 +72,9 @@ mod tests {
         for stream in &mut streams {
             assert_eq!(stream.next().now_or_never(), None);
         }
-        assert_eq!(begun.borrow().len(), PLACES + streams.len());
+        assert_eq!(begun.borrow().len(), PERMITS + streams.len());
         // The first stream stalls with all places, and the last one still gets all of its results.
-        for (stream, ends_at_once) in [(2, 1), (0, PLACES + 2)] {
+        for (stream, ends_at_once) in [(2, 1), (0, PERMITS + 2)] {
             let mut results = Vec::new();
             loop {
                 match streams[stream].next().now_or_never() {
@@ -85,6 +85,6 @@ mod tests {
             }
             assert_eq!(results, Vec::from_iter(0..1000));
         }
-        assert_eq!(pipeline.0.available_permits(), PLACES);
+        assert_eq!(pipeline.0.available_permits(), PERMITS);
     }
 }

@@ -10,18 +10,18 @@ const KEPT: usize = 16 * 1024;
 
 thread_local! {
     /// The buffer that no connection of this thread uses now.
-    static SPARE: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    static SHARED: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
 /// The bytes that a socket has not taken yet.
 #[derive(Default)]
-pub(crate) struct Outgoing {
+pub(crate) struct WriteBuffer {
     bytes: Vec<u8>,
     /// The number of bytes at the beginning that the socket has taken.
     taken: usize,
 }
 
-impl Outgoing {
+impl WriteBuffer {
     /// Returns the bytes that the socket has to take.
     pub(crate) fn waiting(&self) -> &[u8] {
         &self.bytes[self.taken..]
@@ -30,7 +30,7 @@ impl Outgoing {
     /// Adds bytes.
     pub(crate) fn push(&mut self, more: &[u8]) {
         if self.bytes.capacity() == 0 {
-            self.bytes = SPARE.take();
+            self.bytes = SHARED.take();
         }
         if self.taken > 0 && self.bytes.len() + more.len() > self.bytes.capacity() {
             self.bytes.drain(..self.taken);
@@ -56,9 +56,9 @@ impl Outgoing {
         self.bytes.clear();
         if self.bytes.capacity() > KEPT {
             let used = std::mem::take(&mut self.bytes);
-            SPARE.with_borrow_mut(|spare| {
-                if spare.capacity() < used.capacity() {
-                    *spare = used;
+            SHARED.with_borrow_mut(|shared| {
+                if shared.capacity() < used.capacity() {
+                    *shared = used;
                 }
             });
         }
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn bytes_leave_in_their_order_and_a_large_buffer_is_left_for_the_next_connection() {
-        let (mut one, mut other) = (Outgoing::default(), Outgoing::default());
+        let (mut one, mut other) = (WriteBuffer::default(), WriteBuffer::default());
         let (mut written, mut taken) = (0_u32, Vec::new());
         for round in 0..1000 {
             for _ in 0..20 {

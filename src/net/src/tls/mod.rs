@@ -412,7 +412,7 @@ impl ClientTls {
     }
 
     /// Tells whether the client has a certificate for servers that ask for one.
-    pub(super) fn shows_certificate(&self) -> bool {
+    pub(super) fn presents_certificate(&self) -> bool {
         self.options.cert_and_key_files.is_some()
     }
 

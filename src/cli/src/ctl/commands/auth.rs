@@ -82,22 +82,22 @@ pub(super) fn role() -> Command {
 }
 
 /// Rejects arguments where there are none.
-fn nothing(given: &ArgMatches, complaint: &str) -> Outcome {
-    if given.arguments().is_empty() { Ok(()) } else { Err(Failure::bad_args(complaint)) }
+fn nothing(matches: &ArgMatches, message: &str) -> Outcome {
+    if matches.arguments().is_empty() { Ok(()) } else { Err(Failure::bad_args(message)) }
 }
 
 /// Reads a fixed number of names.
-fn names<const N: usize>(given: &ArgMatches, complaint: &str) -> Outcome<[String; N]> {
-    let names: Vec<String> = given.arguments().iter().map(|name| lossy(name)).collect();
-    names.try_into().map_err(|_| Failure::bad_args(complaint))
+fn names<const N: usize>(matches: &ArgMatches, message: &str) -> Outcome<[String; N]> {
+    let names: Vec<String> = matches.arguments().iter().map(|name| lossy(name)).collect();
+    names.try_into().map_err(|_| Failure::bad_args(message))
 }
 
 fn done(sentence: String, header: Option<ResponseHeader>) -> Done {
     Done { sentence: sentence.into_bytes(), header }
 }
 
-pub(super) async fn run_enable(shell: &Shell, given: &ArgMatches) -> Outcome {
-    nothing(given, "auth enable command does not accept any arguments")?;
+pub(super) async fn run_enable(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    nothing(matches, "auth enable command does not accept any arguments")?;
     let (client, limit) = (shell.client()?, shell.limit());
     let says = |error: &client::Error, text: &str| error.to_string() == text;
     let mut enabled = client.auth_enable(AuthEnableRequest {}, limit).await;
@@ -118,28 +118,28 @@ pub(super) async fn run_enable(shell: &Shell, given: &ArgMatches) -> Outcome {
     print(b"Authentication Enabled\n")
 }
 
-pub(super) async fn run_disable(shell: &Shell, given: &ArgMatches) -> Outcome {
-    nothing(given, "auth disable command does not accept any arguments")?;
+pub(super) async fn run_disable(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    nothing(matches, "auth disable command does not accept any arguments")?;
     shell.client()?.auth_disable(AuthDisableRequest {}, shell.limit()).await?;
     print(b"Authentication Disabled\n")
 }
 
-pub(super) async fn run_status(shell: &Shell, given: &ArgMatches) -> Outcome {
-    nothing(given, "auth status command does not accept any arguments")?;
-    shell.show(&shell.client()?.auth_status(AuthStatusRequest {}, shell.limit()).await?)
+pub(super) async fn run_status(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    nothing(matches, "auth status command does not accept any arguments")?;
+    shell.print(&shell.client()?.auth_status(AuthStatusRequest {}, shell.limit()).await?)
 }
 
-pub(super) async fn run_user_add(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let [name] = names(given, "user add command requires user name as its argument")?;
-    let no_password = given.flag("no-password");
-    let from_flag = given.string("new-user-password");
+pub(super) async fn run_user_add(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let [name] = names(matches, "user add command requires user name as its argument")?;
+    let no_password = matches.flag("no-password");
+    let from_flag = matches.string("new-user-password");
     let (name, password) = match name.split_once(':') {
         _ if no_password => (name, String::new()),
         _ if !from_flag.is_empty() => (name, from_flag.to_owned()),
         Some(("", _)) => return Err(Failure::bad_args("empty user name is not allowed")),
         Some((name, password)) => (name.to_owned(), password.to_owned()),
         None => {
-            let password = ask(given, &name)?;
+            let password = ask(matches, &name)?;
             (name, password)
         }
     };
@@ -149,95 +149,95 @@ pub(super) async fn run_user_add(shell: &Shell, given: &ArgMatches) -> Outcome {
         options: Some(UserAddOptions { no_password }),
         hashed_password: String::new(),
     };
-    let answer = shell.client()?.user_add(request, None).await?;
-    shell.show(&done(format!("User {name} created"), answer.header))
+    let response = shell.client()?.user_add(request, None).await?;
+    shell.print(&done(format!("User {name} created"), response.header))
 }
 
-fn ask(given: &ArgMatches, user: &str) -> Outcome<String> {
-    if given.flag("interactive") { prompt::new_password(user) } else { prompt::word() }
+fn ask(matches: &ArgMatches, user: &str) -> Outcome<String> {
+    if matches.flag("interactive") { prompt::new_password(user) } else { prompt::word() }
 }
 
-pub(super) async fn run_user_delete(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let [name] = names(given, "user delete command requires user name as its argument")?;
+pub(super) async fn run_user_delete(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let [name] = names(matches, "user delete command requires user name as its argument")?;
     let request = AuthUserDeleteRequest { name: name.clone() };
-    let answer = shell.client()?.user_delete(request, None).await?;
-    shell.show(&done(format!("User {name} deleted"), answer.header))
+    let response = shell.client()?.user_delete(request, None).await?;
+    shell.print(&done(format!("User {name} deleted"), response.header))
 }
 
-pub(super) async fn run_user_get(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let [name] = names(given, "user get command requires user name as its argument")?;
+pub(super) async fn run_user_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let [name] = names(matches, "user get command requires user name as its argument")?;
     let client = shell.client()?;
-    let answer = client.user_get(AuthUserGetRequest { name: name.clone() }, None).await?;
-    if !given.flag("detail") {
-        return shell.show(&UserRoles(name, answer));
+    let response = client.user_get(AuthUserGetRequest { name: name.clone() }, None).await?;
+    if !matches.flag("detail") {
+        return shell.print(&UserRoles(name, response));
     }
     print(format!("User: {name}\n").as_bytes())?;
-    for role in answer.roles {
+    for role in response.roles {
         print(b"\n")?;
-        let answer = client.role_get(AuthRoleGetRequest { role: role.clone() }, None).await?;
-        shell.show(&RolePermissions(role, answer))?;
+        let response = client.role_get(AuthRoleGetRequest { role: role.clone() }, None).await?;
+        shell.print(&RolePermissions(role, response))?;
     }
     Ok(())
 }
 
-pub(super) async fn run_user_list(shell: &Shell, given: &ArgMatches) -> Outcome {
-    nothing(given, "user list command requires no arguments")?;
-    shell.show(&shell.client()?.user_list(AuthUserListRequest {}, None).await?)
+pub(super) async fn run_user_list(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    nothing(matches, "user list command requires no arguments")?;
+    shell.print(&shell.client()?.user_list(AuthUserListRequest {}, None).await?)
 }
 
-pub(super) async fn run_passwd(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let [name] = names(given, "user passwd command requires user name as its argument")?;
-    let password = ask(given, &name)?;
+pub(super) async fn run_passwd(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let [name] = names(matches, "user passwd command requires user name as its argument")?;
+    let password = ask(matches, &name)?;
     let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
-    let answer = shell.client()?.user_change_password(request, None).await?;
-    shell.show(&done("Password updated".to_owned(), answer.header))
+    let response = shell.client()?.user_change_password(request, None).await?;
+    shell.print(&done("Password updated".to_owned(), response.header))
 }
 
-pub(super) async fn run_grant_role(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let complaint = "user grant command requires user name and role name as its argument";
-    let [user, role] = names(given, complaint)?;
+pub(super) async fn run_grant_role(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let message = "user grant command requires user name and role name as its argument";
+    let [user, role] = names(matches, message)?;
     let request = AuthUserGrantRoleRequest { user: user.clone(), role: role.clone() };
-    let answer = shell.client()?.user_grant_role(request, None).await?;
-    shell.show(&done(format!("Role {role} is granted to user {user}"), answer.header))
+    let response = shell.client()?.user_grant_role(request, None).await?;
+    shell.print(&done(format!("Role {role} is granted to user {user}"), response.header))
 }
 
-pub(super) async fn run_revoke_role(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let complaint = "user revoke-role requires user name and role name as its argument";
-    let [user, role] = names(given, complaint)?;
+pub(super) async fn run_revoke_role(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let message = "user revoke-role requires user name and role name as its argument";
+    let [user, role] = names(matches, message)?;
     let request = AuthUserRevokeRoleRequest { name: user.clone(), role: role.clone() };
-    let answer = shell.client()?.user_revoke_role(request, None).await?;
-    shell.show(&done(format!("Role {role} is revoked from user {user}"), answer.header))
+    let response = shell.client()?.user_revoke_role(request, None).await?;
+    shell.print(&done(format!("Role {role} is revoked from user {user}"), response.header))
 }
 
-pub(super) async fn run_role_add(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let [name] = names(given, "role add command requires role name as its argument")?;
+pub(super) async fn run_role_add(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let [name] = names(matches, "role add command requires role name as its argument")?;
     let request = AuthRoleAddRequest { name: name.clone() };
-    let answer = shell.client()?.role_add(request, None).await?;
-    shell.show(&done(format!("Role {name} created"), answer.header))
+    let response = shell.client()?.role_add(request, None).await?;
+    shell.print(&done(format!("Role {name} created"), response.header))
 }
 
-pub(super) async fn run_role_delete(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let [role] = names(given, "role delete command requires role name as its argument")?;
+pub(super) async fn run_role_delete(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let [role] = names(matches, "role delete command requires role name as its argument")?;
     let request = AuthRoleDeleteRequest { role: role.clone() };
-    let answer = shell.client()?.role_delete(request, None).await?;
-    shell.show(&done(format!("Role {role} deleted"), answer.header))
+    let response = shell.client()?.role_delete(request, None).await?;
+    shell.print(&done(format!("Role {role} deleted"), response.header))
 }
 
-pub(super) async fn run_role_get(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let [role] = names(given, "role get command requires role name as its argument")?;
+pub(super) async fn run_role_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let [role] = names(matches, "role get command requires role name as its argument")?;
     let request = AuthRoleGetRequest { role: role.clone() };
-    let answer = shell.client()?.role_get(request, None).await?;
-    shell.show(&RolePermissions(role, answer))
+    let response = shell.client()?.role_get(request, None).await?;
+    shell.print(&RolePermissions(role, response))
 }
 
-pub(super) async fn run_role_list(shell: &Shell, given: &ArgMatches) -> Outcome {
-    nothing(given, "role list command requires no arguments")?;
-    shell.show(&shell.client()?.role_list(AuthRoleListRequest {}, None).await?)
+pub(super) async fn run_role_list(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    nothing(matches, "role list command requires no arguments")?;
+    shell.print(&shell.client()?.role_list(AuthRoleListRequest {}, None).await?)
 }
 
 /// Reads the range of a permission. An empty key begins at the least key that there can be.
-fn range(given: &ArgMatches, words: &[Vec<u8>]) -> Outcome<(Vec<u8>, Vec<u8>)> {
-    let (prefix, from_key) = (given.flag("prefix"), given.flag("from-key"));
+fn range(matches: &ArgMatches, words: &[Vec<u8>]) -> Outcome<(Vec<u8>, Vec<u8>)> {
+    let (prefix, from_key) = (matches.flag("prefix"), matches.flag("from-key"));
     let (key, end) = match words {
         [key] => (key.clone(), None),
         [key, end, ..] => (key.clone(), Some(end.clone())),
@@ -261,8 +261,8 @@ fn range(given: &ArgMatches, words: &[Vec<u8>]) -> Outcome<(Vec<u8>, Vec<u8>)> {
     }
 }
 
-pub(super) async fn run_grant_permission(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let words = given.arguments();
+pub(super) async fn run_grant_permission(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let words = matches.arguments();
     let [role, access, range_words @ ..] = words.as_slice() else {
         return Err(Failure::bad_args(GRANT_WORDS));
     };
@@ -273,19 +273,19 @@ pub(super) async fn run_grant_permission(shell: &Shell, given: &ArgMatches) -> O
     let Some(kind) = Type::from_str_name(&access.to_ascii_uppercase()) else {
         return Err(Failure::bad_args(format!("invalid permission type: {access}")));
     };
-    let (key, range_end) = range(given, range_words)?;
+    let (key, range_end) = range(matches, range_words)?;
     let permission =
         Permission { perm_type: kind.into(), key: key.into(), range_end: range_end.into() };
     let request = AuthRoleGrantPermissionRequest { name: role.clone(), perm: Some(permission) };
-    let answer = shell.client()?.role_grant_permission(request, None).await?;
-    shell.show(&done(format!("Role {role} updated"), answer.header))
+    let response = shell.client()?.role_grant_permission(request, None).await?;
+    shell.print(&done(format!("Role {role} updated"), response.header))
 }
 
 const GRANT_WORDS: &str =
     "role grant command requires role name, permission type, and key [endkey] as its argument";
 
-pub(super) async fn run_revoke_permission(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let words = given.arguments();
+pub(super) async fn run_revoke_permission(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let words = matches.arguments();
     let [role, range_words @ ..] = words.as_slice() else {
         return Err(Failure::bad_args(REVOKE_WORDS));
     };
@@ -293,7 +293,7 @@ pub(super) async fn run_revoke_permission(shell: &Shell, given: &ArgMatches) -> 
         return Err(Failure::bad_args(REVOKE_WORDS));
     }
     let role = lossy(role);
-    let (key, end) = range(given, range_words)?;
+    let (key, end) = range(matches, range_words)?;
     // As in etcdctl, this is the key of the command line. The request has a zero byte for an empty one.
     let shown = &range_words[0][..];
     let sentence = match end.as_slice() {
@@ -303,8 +303,8 @@ pub(super) async fn run_revoke_permission(shell: &Shell, given: &ArgMatches) -> 
     };
     let sentence = [&sentence[..], b" is revoked from role ", role.as_bytes()].concat();
     let request = AuthRoleRevokePermissionRequest { role, key: key.into(), range_end: end.into() };
-    let answer = shell.client()?.role_revoke_permission(request, None).await?;
-    shell.show(&Done { sentence, header: answer.header })
+    let response = shell.client()?.role_revoke_permission(request, None).await?;
+    shell.print(&Done { sentence, header: response.header })
 }
 
 const REVOKE_WORDS: &str =

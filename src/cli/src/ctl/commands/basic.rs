@@ -37,12 +37,12 @@ pub(super) fn print_options() -> Outcome<u8> {
 }
 
 /// Prints the help for one command or for all.
-pub(super) fn print_help(given: &ArgMatches) -> Outcome<u8> {
+pub(super) fn print_help(matches: &ArgMatches) -> Outcome<u8> {
     let mut root = root();
     // After this, the commands know their full names.
     root.build();
     let mut at = &mut root;
-    for word in given.arguments() {
+    for word in matches.arguments() {
         let word = String::from_utf8_lossy(&word).into_owned();
         if at.find_subcommand(&word).is_none() {
             eprintln!("Unknown help topic {word}");

@@ -148,8 +148,8 @@ impl Report {
     }
 }
 
-pub(super) async fn run_perf(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let check = Check::new(shell, given).await?;
+pub(super) async fn run_perf(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let check = Check::new(shell, matches).await?;
     let rate = check.load.rate;
     let pause = Duration::from_secs(1) / rate;
     let most = PERF_SECONDS * u64::from(rate);
@@ -160,8 +160,8 @@ pub(super) async fn run_perf(shell: &Shell, given: &ArgMatches) -> Outcome {
     if passed { Ok(()) } else { Err(Failure::new(exit::ERROR, "")) }
 }
 
-pub(super) async fn run_datascale(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let check = Check::new(shell, given).await?;
+pub(super) async fn run_datascale(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let check = Check::new(shell, matches).await?;
     let Load { keys, clients, .. } = *check.load;
     let before = check.resident_bytes("before").await?;
     let heading = format!(
@@ -181,14 +181,14 @@ pub(super) async fn run_datascale(shell: &Shell, given: &ArgMatches) -> Outcome 
 
 impl<'s> Check<'s> {
     /// Reads the flags and connects. Rejects a prefix that has keys.
-    async fn new(shell: &'s Shell, given: &ArgMatches) -> Outcome<Self> {
-        let wanted = given.string("load");
+    async fn new(shell: &'s Shell, matches: &ArgMatches) -> Outcome<Self> {
+        let wanted = matches.string("load");
         let load = LOADS.iter().find(|load| load.names.contains(&wanted));
         let unknown = || Failure::new(exit::BAD_FEATURE, format!("unknown load option {wanted}"));
         let load = load.ok_or_else(unknown)?;
-        let prefix = given.string("prefix").to_owned();
+        let prefix = matches.string("prefix").to_owned();
         let clients = (0..load.clients).map(|_| shell.client()).collect::<Outcome<Vec<_>>>()?;
-        let (compacts, defragments) = (given.flag("auto-compact"), given.flag("auto-defrag"));
+        let (compacts, defragments) = (matches.flag("auto-compact"), matches.flag("auto-defrag"));
         let check = Self { shell, load, prefix, compacts, defragments, clients };
         let (key, range_end) = prefix_range(&check.prefix);
         let request = RangeRequest { key, range_end, limit: 1, ..RangeRequest::default() };

@@ -71,8 +71,8 @@ pub(super) fn alarm() -> Command {
         .subcommand(command("list", "Lists all alarms").arg(arguments("")))
 }
 
-pub(super) async fn run_list(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let linearizable = match given.string("consistency") {
+pub(super) async fn run_list(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let linearizable = match matches.string("consistency") {
         "l" => true,
         "s" => false,
         other => {
@@ -81,11 +81,11 @@ pub(super) async fn run_list(shell: &Shell, given: &ArgMatches) -> Outcome {
         }
     };
     let request = MemberListRequest { linearizable };
-    shell.show(&shell.client()?.member_list(request, shell.limit()).await?)
+    shell.print(&shell.client()?.member_list(request, shell.limit()).await?)
 }
 
-pub(super) async fn run_add(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let args = given.arguments();
+pub(super) async fn run_add(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let args = matches.arguments();
     let name = match args.as_slice() {
         [] => return Err(Failure::bad_args("member name not provided")),
         [name] => lossy(name),
@@ -99,13 +99,13 @@ pub(super) async fn run_add(shell: &Shell, given: &ArgMatches) -> Outcome {
             return Err(Failure::bad_args(text));
         }
     };
-    let urls = peer_urls(given)?;
-    let request = MemberAddRequest { peer_urls: urls, is_learner: given.flag("learner") };
-    let answer = shell.client()?.member_add(request, shell.limit()).await?;
-    shell.show(&answer)?;
+    let urls = peer_urls(matches)?;
+    let request = MemberAddRequest { peer_urls: urls, is_learner: matches.flag("learner") };
+    let response = shell.client()?.member_add(request, shell.limit()).await?;
+    shell.print(&response)?;
     if shell.is_simple() {
-        let added = answer.member.as_ref().map_or(0, |member| member.id);
-        print(settings(&name, added, &answer.members, given.string("peer-urls")).as_bytes())?;
+        let added = response.member.as_ref().map_or(0, |member| member.id);
+        print(settings(&name, added, &response.members, matches.string("peer-urls")).as_bytes())?;
     }
     Ok(())
 }
@@ -127,16 +127,16 @@ pub(super) fn settings(name: &str, added: u64, members: &[Member], urls: &str) -
     )
 }
 
-fn peer_urls(given: &ArgMatches) -> Outcome<Vec<String>> {
-    let urls = given.string("peer-urls");
+fn peer_urls(matches: &ArgMatches) -> Outcome<Vec<String>> {
+    let urls = matches.string("peer-urls");
     if urls.is_empty() {
         return Err(Failure::bad_args("member peer urls not provided"));
     }
     Ok(urls.split(',').map(str::to_owned).collect())
 }
 
-fn member_id(given: &ArgMatches) -> Outcome<u64> {
-    let args = given.arguments();
+fn member_id(matches: &ArgMatches) -> Outcome<u64> {
+    let args = matches.arguments();
     let [id] = args.as_slice() else {
         return Err(Failure::bad_args("member ID is not provided"));
     };
@@ -145,29 +145,30 @@ fn member_id(given: &ArgMatches) -> Outcome<u64> {
     })
 }
 
-pub(super) async fn run_remove(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let id = member_id(given)?;
-    let answer = shell.client()?.member_remove(MemberRemoveRequest { id }, shell.limit()).await?;
-    shell.show(&Changed(id, answer))
+pub(super) async fn run_remove(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let id = member_id(matches)?;
+    let response = shell.client()?.member_remove(MemberRemoveRequest { id }, shell.limit()).await?;
+    shell.print(&Changed(id, response))
 }
 
-pub(super) async fn run_update(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let id = member_id(given)?;
-    let request = MemberUpdateRequest { id, peer_urls: peer_urls(given)? };
-    let answer = shell.client()?.member_update(request, shell.limit()).await?;
-    shell.show(&Changed(id, answer))
+pub(super) async fn run_update(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let id = member_id(matches)?;
+    let request = MemberUpdateRequest { id, peer_urls: peer_urls(matches)? };
+    let response = shell.client()?.member_update(request, shell.limit()).await?;
+    shell.print(&Changed(id, response))
 }
 
-pub(super) async fn run_promote(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let id = member_id(given)?;
-    let answer = shell.client()?.member_promote(MemberPromoteRequest { id }, shell.limit()).await?;
-    shell.show(&Changed(id, answer))
+pub(super) async fn run_promote(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let id = member_id(matches)?;
+    let response =
+        shell.client()?.member_promote(MemberPromoteRequest { id }, shell.limit()).await?;
+    shell.print(&Changed(id, response))
 }
 
 /// Only the leader can transfer leadership. So this asks all endpoints at the same time whether they lead. It only waits for
 /// the answer of the leader, because another endpoint may be frozen.
-pub(super) async fn run_move_leader(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let args = given.arguments();
+pub(super) async fn run_move_leader(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let args = matches.arguments();
     let [target] = args.as_slice() else {
         return Err(Failure::bad_args("move-leader command needs 1 argument"));
     };
@@ -184,8 +185,8 @@ pub(super) async fn run_move_leader(shell: &Shell, given: &ArgMatches) -> Outcom
                 let from = status.header.as_ref().map_or(0, |header| header.member_id);
                 if from == status.leader {
                     let request = MoveLeaderRequest { target_id: to };
-                    let answer = client.move_leader(request, shell.limit()).await?;
-                    return shell.show(&LeaderMoved { from, to, answer });
+                    let response = client.move_leader(request, shell.limit()).await?;
+                    return shell.print(&LeaderMoved { from, to, response });
                 }
             }
             Err(error) => failure = Some(error),
@@ -197,8 +198,8 @@ pub(super) async fn run_move_leader(shell: &Shell, given: &ArgMatches) -> Outcom
     Err(failure.map_or_else(nobody, Failure::from))
 }
 
-pub(super) async fn run_downgrade(shell: &Shell, given: &ArgMatches, action: &str) -> Outcome {
-    let args = given.arguments();
+pub(super) async fn run_downgrade(shell: &Shell, matches: &ArgMatches, action: &str) -> Outcome {
+    let args = matches.arguments();
     let (name, action) = match action {
         "cancel" => ("cancel", DowngradeAction::Cancel),
         "enable" => ("enable", DowngradeAction::Enable),
@@ -210,8 +211,8 @@ pub(super) async fn run_downgrade(shell: &Shell, given: &ArgMatches, action: &st
         _ => return Err(Failure::bad_args("TARGET_VERSION not provided")),
     };
     let request = DowngradeRequest { action: action.into(), version };
-    let answer = shell.client()?.downgrade(request, shell.limit()).await?;
-    shell.show(&Downgraded { action: name, answer })
+    let response = shell.client()?.downgrade(request, shell.limit()).await?;
+    shell.print(&Downgraded { action: name, response })
 }
 
 /// Lists all alarms of all members.
@@ -224,7 +225,7 @@ pub(super) async fn alarms(
 }
 
 pub(super) async fn run_alarm_list(shell: &Shell) -> Outcome {
-    shell.show(&alarms(&shell.client()?, shell.limit()).await?)
+    shell.print(&alarms(&shell.client()?, shell.limit()).await?)
 }
 
 pub(super) async fn run_alarm_disarm(shell: &Shell) -> Outcome {
@@ -238,5 +239,5 @@ pub(super) async fn run_alarm_disarm(shell: &Shell) -> Outcome {
         };
         cleared.alarms.extend(client.alarm(request, shell.limit()).await?.alarms);
     }
-    shell.show(&cleared)
+    shell.print(&cleared)
 }

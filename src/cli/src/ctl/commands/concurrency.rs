@@ -50,7 +50,8 @@ impl Session {
         let mut beats = client.keep_alive(lease);
         let (mut tell, ended) = oneshot::channel();
         shell.runtime.spawn(Executor::Serve, "keep alive", async move {
-            let renew = async { while beats.next().await.is_ok_and(|answer| answer.ttl > 0) {} };
+            let renew =
+                async { while beats.next().await.is_ok_and(|response| response.ttl > 0) {} };
             tokio::select! {
                 biased;
                 () = tell.closed() => {}
@@ -113,20 +114,20 @@ impl Session {
     }
 }
 
-pub(super) async fn run_lock(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let args = given.arguments();
+pub(super) async fn run_lock(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let args = matches.arguments();
     let [name, exec @ ..] = args.as_slice() else {
         let text = "lock takes a lock name argument and an optional command to execute";
         return Err(Failure::bad_args(text));
     };
     let mut signal = shell.signal()?;
-    let mut session = Session::start(shell, given.number("ttl")).await?;
+    let mut session = Session::start(shell, matches.number("ttl")).await?;
     let own = session.own(shell, name, Bytes::new(), &mut signal).await?;
     let Some(kv) = own.kvs.first() else {
         return Err(Failure::new(exit::ERROR, "mutex: session is expired"));
     };
     if exec.is_empty() {
-        shell.show(&own)?;
+        shell.print(&own)?;
         return session.hold(shell, &mut signal, "session expired").await;
     }
     let revision = own.header.as_ref().map_or(0, |header| header.revision);
@@ -177,10 +178,10 @@ fn judge(status: ExitStatus) -> Outcome {
     }
 }
 
-pub(super) async fn run_elect(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let args = given.arguments();
+pub(super) async fn run_elect(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let args = matches.arguments();
     let reject = |text| Err(Failure::bad_args(text));
-    match (args.as_slice(), given.flag("listen")) {
+    match (args.as_slice(), matches.flag("listen")) {
         ([name], true) => observe(shell, name).await,
         ([_], false) => reject("no proposal argument but -l not set"),
         ([_, _], true) => reject("proposal given but -l is set"),
@@ -197,7 +198,7 @@ async fn campaign(shell: &Shell, name: &[u8], proposal: &[u8]) -> Outcome {
     if own.kvs.is_empty() {
         return Err(Failure::new(exit::ERROR, "elect: session expired"));
     }
-    shell.show(&own)?;
+    shell.print(&own)?;
     session.hold(shell, &mut signal, "elect: session expired").await
 }
 
@@ -220,7 +221,7 @@ async fn follow(shell: &Shell, client: &Client, name: &[u8]) -> Outcome<std::con
             Some(leader) => {
                 let key = leader.key.clone();
                 let leader = RangeResponse { count: 0, more: false, ..found };
-                shell.show(&leader)?;
+                shell.print(&leader)?;
                 WatchSpec { key, revision, ..WatchSpec::default() }
             }
             None => {
@@ -239,7 +240,7 @@ async fn follow(shell: &Shell, client: &Client, name: &[u8]) -> Outcome<std::con
                 }
                 let kvs = event.kv.into_iter().collect();
                 let header = changes.header;
-                shell.show(&RangeResponse { header, kvs, ..RangeResponse::default() })?;
+                shell.print(&RangeResponse { header, kvs, ..RangeResponse::default() })?;
             }
             if changes.canceled {
                 break;

@@ -18,8 +18,8 @@ pub(super) fn definition() -> Command {
 }
 
 /// Defragments one member after the other. Without a limit, it waits as long as each one takes.
-pub(super) async fn run(shell: &Shell, given: &ArgMatches, limit: Option<Duration>) -> Outcome {
-    members(shell, endpoints(shell, given.flag("cluster")).await?, limit).await
+pub(super) async fn run(shell: &Shell, matches: &ArgMatches, limit: Option<Duration>) -> Outcome {
+    members(shell, endpoints(shell, matches.flag("cluster")).await?, limit).await
 }
 
 /// Defragments the members with these endpoints.

@@ -65,7 +65,7 @@ pub(super) async fn run_health(shell: &Shell, all: bool) -> Outcome {
     while let Some(health) = results.recv().await {
         healths.push(health);
     }
-    shell.show(&healths)?;
+    shell.print(&healths)?;
     let mut ill = healths.iter().filter(|health| !health.healthy).peekable();
     if ill.peek().is_none() {
         return Ok(());
@@ -83,18 +83,18 @@ pub(super) async fn run_health(shell: &Shell, all: bool) -> Outcome {
 async fn health(client: &Client, endpoint: String, limit: Option<std::time::Duration>) -> Health {
     let began = client.runtime().now();
     let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
-    let answer = client.range(request, limit).await;
+    let response = client.range(request, limit).await;
     let took = client.runtime().now().saturating_since(began);
     let took = format_duration(i64::try_from(took.as_nanos()).unwrap_or(i64::MAX));
     // If the user may not read the key, the endpoint has still answered.
-    let error = match answer {
+    let error = match response {
         Err(error) if error.code() != Code::PermissionDenied => Some(error.to_string()),
         _ => match alarms(client, limit).await {
             Err(_) => Some("Unable to fetch the alarm list".to_owned()),
-            Ok(answer) if answer.alarms.is_empty() => None,
-            Ok(answer) => {
+            Ok(response) if response.alarms.is_empty() => None,
+            Ok(response) => {
                 let name = |alarm| format!("{} ", alarm_name(alarm));
-                let names: String = answer.alarms.iter().map(name).collect();
+                let names: String = response.alarms.iter().map(name).collect();
                 Some(format!("Active Alarm(s): {names}"))
             }
         },
@@ -103,36 +103,36 @@ async fn health(client: &Client, endpoint: String, limit: Option<std::time::Dura
 }
 
 pub(super) async fn run_status(shell: &Shell, all: bool) -> Outcome {
-    let (mut answers, mut last) = (Vec::new(), None);
+    let (mut responses, mut last) = (Vec::new(), None);
     for endpoint in endpoints(shell, all).await? {
         let client = shell.client_of(vec![endpoint.clone()])?;
         match client.status(StatusRequest {}, shell.limit()).await {
-            Ok(status) => answers.push(EndpointStatus { endpoint, status }),
+            Ok(status) => responses.push(EndpointStatus { endpoint, status }),
             Err(error) => {
                 eprintln!("Failed to get the status of endpoint {endpoint} ({error})");
                 last = Some(error);
             }
         }
     }
-    shell.show(&answers)?;
+    shell.print(&responses)?;
     // Each error was already printed.
     ended(last.map(|_| Failure::new(exit::ERROR, "")))
 }
 
-pub(super) async fn run_hashkv(shell: &Shell, all: bool, given: &ArgMatches) -> Outcome {
-    let (mut answers, mut last) = (Vec::new(), None);
-    let revision = given.number("rev");
+pub(super) async fn run_hashkv(shell: &Shell, all: bool, matches: &ArgMatches) -> Outcome {
+    let (mut responses, mut last) = (Vec::new(), None);
+    let revision = matches.number("rev");
     for endpoint in endpoints(shell, all).await? {
         let client = shell.client_of(vec![endpoint.clone()])?;
         match client.hash_kv(HashKvRequest { revision }, shell.limit()).await {
-            Ok(hash) => answers.push(EndpointHash { endpoint, hash }),
+            Ok(hash) => responses.push(EndpointHash { endpoint, hash }),
             Err(error) => {
                 eprintln!("Failed to get the hash of endpoint {endpoint} ({error})");
                 last = Some(error);
             }
         }
     }
-    shell.show(&answers)?;
+    shell.print(&responses)?;
     ended(last.map(Failure::from))
 }
 

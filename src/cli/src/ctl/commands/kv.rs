@@ -66,23 +66,23 @@ const ONE_ARGUMENT: &str =
     "too many arguments, only accept one argument when `--prefix` or `--from-key` is set";
 
 /// Makes a read request from the flags and arguments.
-pub(super) fn range_request(given: &ArgMatches) -> Outcome<RangeRequest> {
-    let mut args = given.arguments().into_iter();
+pub(super) fn range_request(matches: &ArgMatches) -> Outcome<RangeRequest> {
+    let mut args = matches.arguments().into_iter();
     let Some(key) = args.next() else {
         return Err(Failure::bad_args(
             "get command needs one argument as key and an optional argument as range_end",
         ));
     };
-    let (prefix, from_key) = (given.flag("prefix"), given.flag("from-key"));
+    let (prefix, from_key) = (matches.flag("prefix"), matches.flag("from-key"));
     if prefix && from_key {
         return Err(Failure::bad_args(EITHER));
     }
-    if given.flag("keys-only") && given.flag("count-only") {
+    if matches.flag("keys-only") && matches.flag("count-only") {
         return Err(Failure::bad_args(
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
         ));
     }
-    let serializable = match given.string("consistency") {
+    let serializable = match matches.string("consistency") {
         "l" => false,
         "s" => true,
         other => {
@@ -94,19 +94,19 @@ pub(super) fn range_request(given: &ArgMatches) -> Outcome<RangeRequest> {
     if end.is_some() && (prefix || from_key) {
         return Err(Failure::bad_args(ONE_ARGUMENT));
     }
-    let order = match given.string("order").to_ascii_uppercase().as_str() {
+    let order = match matches.string("order").to_ascii_uppercase().as_str() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
-        _ => return Err(bad_feature(format!("bad sort order {}", given.string("order")))),
+        _ => return Err(bad_feature(format!("bad sort order {}", matches.string("order")))),
     };
-    let target = match given.string("sort-by").to_ascii_uppercase().as_str() {
+    let target = match matches.string("sort-by").to_ascii_uppercase().as_str() {
         "" | "KEY" => SortTarget::Key,
         "CREATE" => SortTarget::Create,
         "MODIFY" => SortTarget::Mod,
         "VALUE" => SortTarget::Value,
         "VERSION" => SortTarget::Version,
-        _ => return Err(bad_feature(format!("bad sort target {}", given.string("sort-by")))),
+        _ => return Err(bad_feature(format!("bad sort target {}", matches.string("sort-by")))),
     };
     // The server returns keys in this order anyway.
     let is_natural = target == SortTarget::Key && order == SortOrder::Ascend;
@@ -115,7 +115,7 @@ pub(super) fn range_request(given: &ArgMatches) -> Outcome<RangeRequest> {
         ("CreateRev", "min-create-rev", "max-create-rev"),
         ("ModRev", "min-mod-rev", "max-mod-rev"),
     ] {
-        let (least, most) = (given.number(least), given.number(most));
+        let (least, most) = (matches.number(least), matches.number(most));
         if least > 0 && most > 0 && least > most {
             return Err(bad_feature(format!("getMin{what}(={least}) > getMax{what}(={most})")));
         }
@@ -124,17 +124,17 @@ pub(super) fn range_request(given: &ArgMatches) -> Outcome<RangeRequest> {
     Ok(RangeRequest {
         key: key.into(),
         range_end: range_end.into(),
-        limit: given.number("limit"),
-        revision: given.number("rev").max(0),
+        limit: matches.number("limit"),
+        revision: matches.number("rev").max(0),
         sort_order: order.into(),
         sort_target: target.into(),
         serializable,
-        keys_only: given.flag("keys-only"),
-        count_only: given.flag("count-only"),
-        min_mod_revision: given.number("min-mod-rev"),
-        max_mod_revision: given.number("max-mod-rev"),
-        min_create_revision: given.number("min-create-rev"),
-        max_create_revision: given.number("max-create-rev"),
+        keys_only: matches.flag("keys-only"),
+        count_only: matches.flag("count-only"),
+        min_mod_revision: matches.number("min-mod-rev"),
+        max_mod_revision: matches.number("max-mod-rev"),
+        min_create_revision: matches.number("min-create-rev"),
+        max_create_revision: matches.number("max-create-rev"),
     })
 }
 
@@ -143,12 +143,12 @@ fn bad_feature(text: String) -> Failure {
 }
 
 /// Makes a write request from the flags and arguments. If there is no value, it reads `stdin` until its end.
-pub(super) fn put_request(given: &ArgMatches, stdin: &mut dyn Read) -> Outcome<PutRequest> {
+pub(super) fn put_request(matches: &ArgMatches, stdin: &mut dyn Read) -> Outcome<PutRequest> {
     const NEEDS: &str = "put command needs 1 argument and input from stdin or 2 arguments";
-    let mut args = given.arguments().into_iter();
+    let mut args = matches.arguments().into_iter();
     let Some(key) = args.next() else { return Err(Failure::bad_args(NEEDS)) };
     let value = args.next();
-    let ignore_value = given.flag("ignore-value");
+    let ignore_value = matches.flag("ignore-value");
     if ignore_value && value.is_some() {
         return Err(Failure::bad_args(
             "put command needs only 1 argument when 'ignore-value' is set",
@@ -166,28 +166,28 @@ pub(super) fn put_request(given: &ArgMatches, stdin: &mut dyn Read) -> Outcome<P
             value
         }
     };
-    let lease = hex_lease(given.string("lease").as_bytes()).map_err(|error| {
+    let lease = hex_lease(matches.string("lease").as_bytes()).map_err(|error| {
         Failure::bad_args(format!("bad lease ID ({error}), expecting ID in Hex"))
     })?;
     Ok(PutRequest {
         key: key.into(),
         value: value.into(),
         lease,
-        prev_kv: given.flag("prev-kv"),
+        prev_kv: matches.flag("prev-kv"),
         ignore_value,
-        ignore_lease: given.flag("ignore-lease"),
+        ignore_lease: matches.flag("ignore-lease"),
     })
 }
 
 /// Makes a delete request from the flags and arguments.
-pub(super) fn delete_request(given: &ArgMatches) -> Outcome<DeleteRangeRequest> {
-    let mut args = given.arguments();
+pub(super) fn delete_request(matches: &ArgMatches) -> Outcome<DeleteRangeRequest> {
+    let mut args = matches.arguments();
     if args.is_empty() || args.len() > 2 {
         return Err(Failure::bad_args(
             "del command needs one argument as key and an optional argument as range_end",
         ));
     }
-    let (prefix, from_key) = (given.flag("prefix"), given.flag("from-key"));
+    let (prefix, from_key) = (matches.flag("prefix"), matches.flag("from-key"));
     if prefix && from_key {
         return Err(Failure::bad_args(EITHER));
     }
@@ -199,46 +199,46 @@ pub(super) fn delete_request(given: &ArgMatches) -> Outcome<DeleteRangeRequest> 
     Ok(DeleteRangeRequest {
         key: key.into(),
         range_end: range_end.into(),
-        prev_kv: given.flag("prev-kv"),
+        prev_kv: matches.flag("prev-kv"),
     })
 }
 
-pub(super) async fn run_get(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let request = range_request(given)?;
+pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let request = range_request(matches)?;
     let client = shell.client()?;
-    let answer = if given.contains_id("at") || given.contains_id("archive") {
-        super::history::get(shell, given, request).await?
-    } else if given.flag("stream") {
+    let response = if matches.contains_id("at") || matches.contains_id("archive") {
+        super::history::get(shell, matches, request).await?
+    } else if matches.flag("stream") {
         client.range_stream(request, shell.limit()).await?
     } else {
         client.range(request, shell.limit()).await?
     };
     // As in etcdctl, these two errors come after the request.
-    if given.flag("count-only") && shell.style.format != Format::Fields {
+    if matches.flag("count-only") && shell.style.format != Format::Fields {
         return Err(Failure::bad_args("--count-only is only for `--write-out=fields`"));
     }
-    if given.flag("print-value-only") {
+    if matches.flag("print-value-only") {
         if !shell.is_simple() {
             return Err(Failure::bad_args("print-value-only is only for `--write-out=simple`"));
         }
-        return shell.show(&ValuesOnly(answer));
+        return shell.print(&ValuesOnly(response));
     }
-    shell.show(&answer)
+    shell.print(&response)
 }
 
-pub(super) async fn run_put(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let request = put_request(given, &mut std::io::stdin().lock())?;
-    let answer = shell.client()?.put(request, shell.limit()).await?;
-    shell.show(&answer)
+pub(super) async fn run_put(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let request = put_request(matches, &mut std::io::stdin().lock())?;
+    let response = shell.client()?.put(request, shell.limit()).await?;
+    shell.print(&response)
 }
 
 /// The time in which a user can interrupt the deletion of a range.
 const RANGE_PAUSE: Duration = Duration::from_secs(2);
 
-pub(super) async fn run_del(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let request = delete_request(given)?;
-    if let [from, to] = given.arguments().as_slice()
-        && !given.flag("range")
+pub(super) async fn run_del(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let request = delete_request(matches)?;
+    if let [from, to] = matches.arguments().as_slice()
+        && !matches.flag("range")
     {
         eprintln!(
             "Warning: Keys between {} and {} will be deleted. Please interrupt the command within \
@@ -248,17 +248,17 @@ pub(super) async fn run_del(shell: &Shell, given: &ArgMatches) -> Outcome {
         );
         shell.runtime.sleep(RANGE_PAUSE).await;
     }
-    let answer = shell.client()?.delete_range(request, shell.limit()).await?;
-    shell.show(&answer)
+    let response = shell.client()?.delete_range(request, shell.limit()).await?;
+    shell.print(&response)
 }
 
-pub(super) async fn run_compaction(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let args = given.arguments();
+pub(super) async fn run_compaction(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let args = matches.arguments();
     let [revision] = args.as_slice() else {
         return Err(Failure::bad_args("compaction command needs 1 argument"));
     };
     let revision = decimal(revision).map_err(|error| Failure::new(exit::ERROR, error))?;
-    let request = CompactionRequest { revision, physical: given.flag("physical") };
+    let request = CompactionRequest { revision, physical: matches.flag("physical") };
     shell.client()?.compact(request, shell.limit()).await?;
     print(format!("compacted revision {revision}\n").as_bytes())
 }

@@ -30,8 +30,8 @@ pub(super) fn group() -> Command {
 }
 
 /// Parses the only argument as an id.
-fn id(given: &ArgMatches, missing: &str) -> Outcome<i64> {
-    let args = given.arguments();
+fn id(matches: &ArgMatches, missing: &str) -> Outcome<i64> {
+    let args = matches.arguments();
     let [id] = args.as_slice() else { return Err(Failure::bad_args(missing)) };
     hex_lease(id).map_err(|error| {
         Failure::bad_args(format!("bad lease ID arg ({error}), expecting ID in Hex"))
@@ -43,56 +43,58 @@ fn not_connected(error: client::Error) -> Failure {
     Failure { code: exit::BAD_CONNECTION, ..error.into() }
 }
 
-pub(super) async fn run_grant(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let args = given.arguments();
+pub(super) async fn run_grant(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let args = matches.arguments();
     let [ttl] = args.as_slice() else {
         return Err(Failure::bad_args("lease grant command needs TTL argument"));
     };
     let ttl = decimal(ttl).map_err(|error| Failure::bad_args(format!("bad TTL ({error})")))?;
-    let answer = shell.client()?.lease_grant(LeaseGrantRequest { ttl, id: 0 }, shell.limit()).await;
-    let answer = answer
+    let response =
+        shell.client()?.lease_grant(LeaseGrantRequest { ttl, id: 0 }, shell.limit()).await;
+    let response = response
         .map_err(|error| Failure::from(error).with_context("failed to grant lease (", ")"))?;
-    shell.show(&answer)
+    shell.print(&response)
 }
 
-pub(super) async fn run_revoke(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let id = id(given, "lease revoke command needs 1 argument")?;
-    let answer = shell.client()?.lease_revoke(LeaseRevokeRequest { id }, shell.limit()).await;
-    let answer = answer
+pub(super) async fn run_revoke(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let id = id(matches, "lease revoke command needs 1 argument")?;
+    let response = shell.client()?.lease_revoke(LeaseRevokeRequest { id }, shell.limit()).await;
+    let response = response
         .map_err(|error| Failure::from(error).with_context("failed to revoke lease (", ")"))?;
-    shell.show(&Revoked(id, answer))
+    shell.print(&Revoked(id, response))
 }
 
-pub(super) async fn run_timetolive(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let id = id(given, "lease timetolive command needs lease ID as argument")?;
-    let keys = given.flag("keys");
+pub(super) async fn run_timetolive(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let id = id(matches, "lease timetolive command needs lease ID as argument")?;
+    let keys = matches.flag("keys");
     let request = LeaseTimeToLiveRequest { id, keys };
-    let answer = shell.client()?.lease_time_to_live(request, None).await.map_err(not_connected)?;
-    shell.show(&TimeToLive(answer, keys))
+    let response =
+        shell.client()?.lease_time_to_live(request, None).await.map_err(not_connected)?;
+    shell.print(&TimeToLive(response, keys))
 }
 
 pub(super) async fn run_list(shell: &Shell) -> Outcome {
-    let answer = shell.client()?.lease_leases(LeaseLeasesRequest {}, None).await;
-    shell.show(&answer.map_err(not_connected)?)
+    let response = shell.client()?.lease_leases(LeaseLeasesRequest {}, None).await;
+    shell.print(&response.map_err(not_connected)?)
 }
 
-pub(super) async fn run_keep_alive(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let id = id(given, "lease keep-alive command needs lease ID as argument")?;
+pub(super) async fn run_keep_alive(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let id = id(matches, "lease keep-alive command needs lease ID as argument")?;
     let mut beats = shell.client()?.keep_alive(id);
-    if given.flag("once") {
-        let answer = beats.next().await.map_err(not_connected)?;
-        if answer.ttl <= 0 {
+    if matches.flag("once") {
+        let response = beats.next().await.map_err(not_connected)?;
+        if response.ttl <= 0 {
             let text = "etcdserver: requested lease not found";
             return Err(Failure::new(exit::BAD_CONNECTION, text));
         }
-        return shell.show(&answer);
+        return shell.print(&response);
     }
     loop {
-        let answer = beats.next().await.map_err(not_connected)?;
-        if answer.ttl <= 0 {
+        let response = beats.next().await.map_err(not_connected)?;
+        if response.ttl <= 0 {
             break;
         }
-        shell.show(&answer)?;
+        shell.print(&response)?;
     }
     if shell.is_simple() {
         print(format!("lease {id:016x} expired or revoked.\n").as_bytes())?;

@@ -66,24 +66,24 @@ pub(super) fn definition() -> Command {
         .arg(text("dest-password", "the password at the destination"))
 }
 
-pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let [destination] = &given.arguments()[..] else {
+pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let [destination] = &matches.arguments()[..] else {
         return Err(Failure::bad_args("make-mirror takes one destination argument"));
     };
-    let other = given.string("dest-prefix");
-    if given.flag("no-dest-prefix") && !other.is_empty() {
+    let other = matches.string("dest-prefix");
+    if matches.flag("no-dest-prefix") && !other.is_empty() {
         return Err(Failure::bad_args(
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
         ));
     }
-    let prefix = given.string("prefix");
-    let keeps_prefix = other.is_empty() && !given.flag("no-dest-prefix");
+    let prefix = matches.string("prefix");
+    let keeps_prefix = other.is_empty() && !matches.flag("no-dest-prefix");
     let mirror = Mirror {
-        to: connect(shell, given, &super::lossy(destination))?,
+        to: connect(shell, matches, &super::lossy(destination))?,
         from: shell.client()?,
         prefix: prefix.to_owned(),
         prefix_there: if keeps_prefix { prefix } else { other }.to_owned(),
-        ops_max: usize::try_from(given.number("max-txn-ops")).unwrap_or(1).max(1),
+        ops_max: usize::try_from(matches.number("max-txn-ops")).unwrap_or(1).max(1),
         written: Arc::default(),
     };
     let (runtime, written) = (shell.runtime.clone(), mirror.written.clone());
@@ -96,7 +96,7 @@ pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
     }));
     let mut keys = Keys::new();
     // As in etcdctl, revision 1 means the same as no revision.
-    let first = given.number("rev");
+    let first = matches.number("rev");
     if first > 1 {
         return mirror.follow(first, &mut keys).await;
     }
@@ -115,8 +115,8 @@ pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
 }
 
 /// Makes the client for the destination.
-fn connect(shell: &Shell, given: &ArgMatches, endpoint: &str) -> Outcome<Client> {
-    let (user, password) = (given.string("dest-user"), given.string("dest-password"));
+fn connect(shell: &Shell, matches: &ArgMatches, endpoint: &str) -> Outcome<Client> {
+    let (user, password) = (matches.string("dest-user"), matches.string("dest-password"));
     let (user, password) = match user.split_once(':') {
         _ if user.is_empty() => (user, String::new()),
         _ if !password.is_empty() => (user, password.to_owned()),
@@ -128,12 +128,12 @@ fn connect(shell: &Shell, given: &ArgMatches, endpoint: &str) -> Outcome<Client>
     } else {
         Credentials::Password { user: user.to_owned(), password }
     };
-    let file = |name| Some(given.string(name)).filter(|path| !path.is_empty()).map(Into::into);
+    let file = |name| Some(matches.string(name)).filter(|path| !path.is_empty()).map(Into::into);
     let security = Security {
         cert: file("dest-cert"),
         key: file("dest-key"),
         cacert: file("dest-cacert"),
-        insecure_transport: given.flag("dest-insecure-transport"),
+        insecure_transport: matches.flag("dest-insecure-transport"),
         insecure_skip_tls_verify: false,
         domain: None,
     };
@@ -203,21 +203,21 @@ impl Mirror {
         let spec = WatchSpec { key, range_end, revision, progress_notify, ..WatchSpec::default() };
         let mut watcher = self.from.watch(spec);
         loop {
-            let answer = match watcher.next().await {
-                Ok(answer) => answer,
+            let response = match watcher.next().await {
+                Ok(response) => response,
                 Err(error) if is_temporary(&error) => {
                     self.from.runtime().sleep(RETRY_PAUSE).await;
                     continue;
                 }
                 Err(error) => return Err(error.into()),
             };
-            if answer.compact_revision != 0 {
+            if response.compact_revision != 0 {
                 return Err(Failure::new(exit::ERROR, COMPACTED));
             }
-            if answer.canceled {
-                return Err(Failure::new(exit::ERROR, answer.cancel_reason));
+            if response.canceled {
+                return Err(Failure::new(exit::ERROR, response.cancel_reason));
             }
-            for batch in batches(&answer.events, self.ops_max) {
+            for batch in batches(&response.events, self.ops_max) {
                 self.write(batch.iter().map(|event| self.op(event)).collect()).await?;
                 for event in batch {
                     let key = event.kv.as_ref().map(|kv| kv.key.to_vec()).unwrap_or_default();

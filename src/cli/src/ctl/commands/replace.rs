@@ -147,17 +147,17 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
     Ok(Step::Replace { id: Some(old.id), name: name.clone(), urls: urls.clone() })
 }
 
-pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let args = given.arguments();
+pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let args = matches.arguments();
     let [old] = args.as_slice() else {
         return Err(Failure::bad_args(
             "member replace needs 1 argument: the dead member's ID or name",
         ));
     };
-    let urls = given.string("peer-urls").split(',').filter(|url| !url.is_empty());
+    let urls = matches.string("peer-urls").split(',').filter(|url| !url.is_empty());
     let mut wanted = Wanted {
         old: lossy(old),
-        name: given.string("name").to_owned(),
+        name: matches.string("name").to_owned(),
         urls: urls.map(str::to_owned).collect(),
     };
     let request = MemberListRequest { linearizable: true };
@@ -172,7 +172,7 @@ pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
     if let Step::Replace { name, urls, .. } = &step {
         (wanted.name, wanted.urls) = (name.clone(), urls.clone());
     }
-    if given.flag("dry-run") {
+    if matches.flag("dry-run") {
         return print(format!("{}\n", planned(&step)).as_bytes());
     }
     let text = match step {

@@ -84,7 +84,7 @@ impl Seen {
     }
 
     /// Returns why this member does not serve as it should. `newest` is the last index of the cluster's log.
-    fn complaint(&self, newest: u64) -> Option<String> {
+    fn problem(&self, newest: u64) -> Option<String> {
         let Some(status) = &self.status else { return Some("it does not answer".to_owned()) };
         let lag = newest.saturating_sub(status.raft_applied_index);
         if !status.errors.is_empty() {
@@ -181,7 +181,7 @@ fn check(seen: &[Seen], members: &[usize]) -> Result<(), String> {
     let statuses = || members.iter().filter_map(|place| seen[*place].status.as_ref());
     let newest = statuses().map(|status| status.raft_index).max().unwrap_or(0);
     for one in members.iter().map(|place| &seen[*place]) {
-        if let Some(why) = one.complaint(newest) {
+        if let Some(why) = one.problem(newest) {
             return Err(format!("{} is not healthy: {why}. Repair this first", one.name()));
         }
     }
@@ -220,15 +220,15 @@ fn check_versions(seen: &[Seen], etcds: &[usize]) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let args = given.arguments();
+pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let args = matches.arguments();
     let wanted = match args.as_slice() {
         [] => String::new(),
         [wanted] => lossy(wanted),
         _ => return Err(Failure::bad_args("replace-etcd takes at most one member")),
     };
     let confirmed: Vec<&String> =
-        given.get_many::<String>("replaced").unwrap_or_default().collect();
+        matches.get_many::<String>("replaced").unwrap_or_default().collect();
     let rejected = |why: String| Failure::new(exit::ERROR, why);
     let mut seen = Vec::new();
     for member in members(shell).await? {
@@ -245,8 +245,8 @@ pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
     }
     let plan = Plan {
         again: again(shell),
-        data_dir: given.string("data-dir").to_owned(),
-        wal_dir: given.string("wal-dir").to_owned(),
+        data_dir: matches.string("data-dir").to_owned(),
+        wal_dir: matches.string("wal-dir").to_owned(),
     };
     print(plan.text(&seen, &step).as_bytes())
 }
@@ -263,10 +263,10 @@ async fn members(shell: &Shell) -> Outcome<Vec<Member>> {
             Ok::<_, client::Error>((status, client.member_list(request, Some(PROBE)).await?))
         };
         match listed.await {
-            Ok((status, answer)) => {
+            Ok((status, response)) => {
                 let rank = (status.leader != 0, status.raft_term, status.raft_applied_index);
                 if best.as_ref().is_none_or(|(other, _)| rank > *other) {
-                    best = Some((rank, answer.members));
+                    best = Some((rank, response.members));
                 }
             }
             Err(error) => last = Some(Failure::from(error)),
@@ -324,14 +324,15 @@ async fn compare_data(shell: &Shell, seen: &[Seen]) -> Outcome {
     let mut hashes: Vec<(i64, u32, &str)> = Vec::new();
     for one in seen {
         let client = shell.client_of(one.member.client_urls.clone())?;
-        let answer = client.hash_kv(HashKvRequest { revision }, limit).await.map_err(|error| {
-            let before = format!("{} does not hash its keys: ", one.name());
-            Failure::from(error).with_context(&before, ". Try again")
-        })?;
+        let response =
+            client.hash_kv(HashKvRequest { revision }, limit).await.map_err(|error| {
+                let before = format!("{} does not hash its keys: ", one.name());
+                Failure::from(error).with_context(&before, ". Try again")
+            })?;
         // Members that have not compacted to the same revision have other hashes.
-        let other = hashes
-            .iter()
-            .find(|(compact, hash, _)| *compact == answer.compact_revision && *hash != answer.hash);
+        let other = hashes.iter().find(|(compact, hash, _)| {
+            *compact == response.compact_revision && *hash != response.hash
+        });
         if let Some((_, _, other)) = other {
             let text = format!(
                 "{other} and {} have different data at revision {revision}: repair this first",
@@ -339,7 +340,7 @@ async fn compare_data(shell: &Shell, seen: &[Seen]) -> Outcome {
             );
             return Err(Failure::new(exit::ERROR, text));
         }
-        hashes.push((answer.compact_revision, answer.hash, one.name()));
+        hashes.push((response.compact_revision, response.hash, one.name()));
     }
     Ok(())
 }
@@ -537,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_has_the_commands_of_the_step() {
+    fn the_instructions_have_the_commands_of_the_step() {
         let plan = Plan {
             again: "mainstayctl --endpoints=a".to_owned(),
             data_dir: "/d".to_owned(),

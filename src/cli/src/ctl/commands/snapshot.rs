@@ -36,11 +36,11 @@ fn interrupted(text: impl std::fmt::Display) -> Failure {
 
 pub(super) async fn run_save(
     shell: &Shell,
-    given: &ArgMatches,
+    matches: &ArgMatches,
     limit: Option<Duration>,
 ) -> Outcome {
     use std::os::unix::ffi::OsStringExt;
-    let args = given.arguments();
+    let args = matches.arguments();
     let [path] = args.as_slice() else {
         return Err(Failure::bad_args("snapshot save expects one argument <filename>"));
     };

@@ -31,14 +31,14 @@ pub(super) fn definition() -> Command {
         .arg(cli::switch("interactive", "Prompt for each part").short('i'))
 }
 
-pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
-    if !given.arguments().is_empty() {
+pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    if !matches.arguments().is_empty() {
         return Err(Failure::bad_args("txn command does not accept argument"));
     }
     let client = shell.client()?;
-    let request = read(&mut std::io::stdin().lock(), given.flag("interactive"))?;
-    let answer = client.txn(request, None).await?;
-    shell.show(&answer)
+    let request = read(&mut std::io::stdin().lock(), matches.flag("interactive"))?;
+    let response = client.txn(request, None).await?;
+    shell.print(&response)
 }
 
 /// Reads the three parts.
@@ -145,14 +145,14 @@ fn op(line: &[u8], stdin: &mut dyn BufRead) -> Outcome<RequestOp> {
         _ => return Err(invalid(format!("invalid txn request: {shown}"))),
     };
     let arguments: Vec<OsString> = words.iter().cloned().map(OsString::from_vec).collect();
-    let given = definition
+    let matches = definition
         .args_override_self(true)
         .try_get_matches_from(arguments)
         .map_err(|_| invalid(format!("invalid txn request: {shown}")))?;
     let request = match words[0].as_slice() {
-        b"get" => Request::RequestRange(kv::range_request(&given)?),
-        b"put" => Request::RequestPut(kv::put_request(&given, stdin)?),
-        _ => Request::RequestDeleteRange(kv::delete_request(&given)?),
+        b"get" => Request::RequestRange(kv::range_request(&matches)?),
+        b"put" => Request::RequestPut(kv::put_request(&matches, stdin)?),
+        _ => Request::RequestDeleteRange(kv::delete_request(&matches)?),
     };
     Ok(RequestOp { request: Some(request) })
 }

@@ -62,11 +62,11 @@ fn keys_of(environment: &BTreeMap<String, String>) -> Result<Vec<Vec<u8>>, Strin
 
 /// Returns the keys from the command line, or those from the environment.
 fn keys(
-    given: &ArgMatches,
+    matches: &ArgMatches,
     words: &[OsString],
     environment: &[Vec<u8>],
 ) -> Result<Vec<Vec<u8>>, String> {
-    let args = given.arguments();
+    let args = matches.arguments();
     if words.last().is_some_and(|word| word == "--") {
         return Err("bad number of arguments (found separator --, but no commands)".to_owned());
     }
@@ -81,37 +81,37 @@ fn keys(
 }
 
 /// Makes a watch from the keys and flags of a command line.
-fn wanted(given: &ArgMatches, mut args: Vec<Vec<u8>>) -> Result<Wanted, String> {
-    let exec = given.get_many::<OsString>("exec").unwrap_or_default().cloned().collect();
+fn wanted(matches: &ArgMatches, mut args: Vec<Vec<u8>>) -> Result<Wanted, String> {
+    let exec = matches.get_many::<OsString>("exec").unwrap_or_default().cloned().collect();
     // NB: If there is a third argument, the second one is ignored, as in etcdctl.
     let end = (args.len() == 2).then(|| args.remove(1));
-    if end.is_some() && given.flag("prefix") {
+    if end.is_some() && matches.flag("prefix") {
         return Err("`range_end` and `--prefix` are mutually exclusive".to_owned());
     }
     let key = args.remove(0);
-    let (key, range_end) = range(key, end, given.flag("prefix"), false);
+    let (key, range_end) = range(key, end, matches.flag("prefix"), false);
     let spec = WatchSpec {
         key: key.into(),
         range_end: range_end.into(),
-        revision: given.number("rev"),
-        prev_kv: given.flag("prev-kv"),
-        progress_notify: given.flag("progress-notify"),
+        revision: matches.number("rev"),
+        prev_kv: matches.flag("prev-kv"),
+        progress_notify: matches.flag("progress-notify"),
     };
     Ok(Wanted { spec, exec })
 }
 
 pub(super) async fn run(
     shell: &Shell,
-    given: &ArgMatches,
+    matches: &ArgMatches,
     args: &[OsString],
     environment: &BTreeMap<String, String>,
 ) -> Outcome<u8> {
     let environment_keys = keys_of(environment).map_err(Failure::bad_args)?;
-    if given.flag("interactive") {
+    if matches.flag("interactive") {
         return interactive(shell, &environment_keys).await;
     }
-    let keys = keys(given, args, &environment_keys).map_err(Failure::bad_args)?;
-    let wanted = wanted(given, keys).map_err(Failure::bad_args)?;
+    let keys = keys(matches, args, &environment_keys).map_err(Failure::bad_args)?;
+    let wanted = wanted(matches, keys).map_err(Failure::bad_args)?;
     // Only interactive watches can request progress.
     let (_keep, progress) = broadcast::channel(1);
     let worker = shell.runtime.worker("exec");
@@ -154,10 +154,10 @@ fn wanted_by_line(
     if words.len() < 2 && environment_keys.is_empty() {
         return Ok(Err("command type or key is not provided".to_owned()));
     }
-    let given = definition().args_override_self(true).try_get_matches_from(words);
-    let given = given.map_err(|error| Failure::bad_args(sentence(&error, words)))?;
-    let keys = keys(&given, words, environment_keys).map_err(Failure::bad_args)?;
-    Ok(wanted(&given, keys))
+    let matches = definition().args_override_self(true).try_get_matches_from(words);
+    let matches = matches.map_err(|error| Failure::bad_args(sentence(&error, words)))?;
+    let keys = keys(&matches, words, environment_keys).map_err(Failure::bad_args)?;
+    Ok(wanted(&matches, keys))
 }
 
 fn start(shell: &Shell, client: &Client, wanted: Wanted, progress: broadcast::Receiver<()>) {
@@ -200,45 +200,45 @@ async fn watch(
 ) -> Outcome {
     let mut watcher = client.watch(wanted.spec);
     loop {
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
             Ok(()) = progress.recv() => {
                 watcher.request_progress().await;
                 continue;
             }
-            answer = watcher.next() => answer,
+            response = watcher.next() => response,
         };
-        let answer = match answer {
-            Ok(answer) => answer,
+        let response = match response {
+            Ok(response) => response,
             Err(error) => {
                 eprintln!("watch was canceled ({error})");
                 return Ok(());
             }
         };
-        if answer.created && !answer.canceled {
+        if response.created && !response.canceled {
             continue;
         }
-        if answer.canceled {
-            eprintln!("watch was canceled ({})", why_canceled(&answer));
-        } else if let Some(header) = &answer.header
-            && answer.events.is_empty()
-            && answer.compact_revision == 0
+        if response.canceled {
+            eprintln!("watch was canceled ({})", why_canceled(&response));
+        } else if let Some(header) = &response.header
+            && response.events.is_empty()
+            && response.compact_revision == 0
         {
             print(format!("progress notify: {}\n", header.revision).as_bytes())?;
         }
-        print(&render(&answer, style)?)?;
-        execute(&wanted.exec, &answer, worker).await?;
-        if answer.canceled {
+        print(&render(&response, style)?)?;
+        execute(&wanted.exec, &response, worker).await?;
+        if response.canceled {
             return Ok(());
         }
     }
 }
 
-fn why_canceled(answer: &WatchResponse) -> String {
-    if answer.compact_revision != 0 {
+fn why_canceled(response: &WatchResponse) -> String {
+    if response.compact_revision != 0 {
         return "etcdserver: mvcc: required revision has been compacted".to_owned();
     }
-    match answer.cancel_reason.as_str() {
+    match response.cancel_reason.as_str() {
         "" => "etcdserver: mvcc: required revision is a future revision".to_owned(),
         reason if reason.starts_with("etcdserver: ") => reason.to_owned(),
         reason => format!("rpc error: code = FailedPrecondition desc = {reason}"),
@@ -246,10 +246,10 @@ fn why_canceled(answer: &WatchResponse) -> String {
 }
 
 /// Runs the command for each event, one after the other.
-async fn execute(exec: &[OsString], answer: &WatchResponse, worker: &Worker) -> Outcome {
+async fn execute(exec: &[OsString], response: &WatchResponse, worker: &Worker) -> Outcome {
     let [program, args @ ..] = exec else { return Ok(()) };
-    let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-    for event in &answer.events {
+    let revision = response.header.as_ref().map_or(0, |header| header.revision);
+    for event in &response.events {
         let kv = event.kv.clone().unwrap_or_default();
         let mut child = std::process::Command::new(program);
         child
@@ -286,10 +286,10 @@ mod tests {
 
     fn read(line: &str, variables: &[(&str, &str)]) -> Result<(Vec<u8>, Vec<u8>, usize), String> {
         let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        let given = definition().try_get_matches_from(&words).expect("it parses");
+        let matches = definition().try_get_matches_from(&words).expect("it parses");
         let pair = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
         let environment = keys_of(&variables.iter().map(pair).collect())?;
-        let it = wanted(&given, keys(&given, &words, &environment)?)?;
+        let it = wanted(&matches, keys(&matches, &words, &environment)?)?;
         Ok((it.spec.key.to_vec(), it.spec.range_end.to_vec(), it.exec.len()))
     }
 

@@ -8,7 +8,7 @@ use mainstay_proto::etcdserverpb::{
 };
 use serde_json::Value;
 
-use super::{Lines, Object, Show, Style, encoded, quote};
+use super::{Lines, Object, Printable, Style, encoded, quote};
 use crate::ctl::commands::prefix_end;
 
 /// A change, with the sentence that tells of it. The answers to all changes have a header and nothing else.
@@ -17,7 +17,7 @@ pub(crate) struct Done {
     pub header: Option<ResponseHeader>,
 }
 
-impl Show for Done {
+impl Printable for Done {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         [&self.sentence[..], b"\n"].concat()
     }
@@ -45,7 +45,7 @@ fn lines_of(names: &[String]) -> Vec<u8> {
     names.iter().map(|name| format!("{name}\n")).collect::<String>().into_bytes()
 }
 
-impl Show for AuthStatusResponse {
+impl Printable for AuthStatusResponse {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         let (enabled, revision) = (self.enabled, self.auth_revision);
         format!("Authentication Status: {enabled}\nAuthRevision: {revision}\n").into_bytes()
@@ -64,7 +64,7 @@ impl Show for AuthStatusResponse {
     }
 }
 
-impl Show for AuthUserListResponse {
+impl Printable for AuthUserListResponse {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         lines_of(&self.users)
     }
@@ -81,16 +81,19 @@ impl Show for AuthUserListResponse {
 /// A user's roles, with the user's name.
 pub(crate) struct UserRoles(pub String, pub AuthUserGetResponse);
 
-impl Show for UserRoles {
+impl Printable for UserRoles {
     fn simple(&self, _style: &Style) -> Vec<u8> {
-        let Self(name, answer) = self;
-        let roles: String = answer.roles.iter().map(|role| format!(" {role}")).collect();
+        let Self(name, response) = self;
+        let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
         format!("User: {name}\nRoles:{roles}\n").into_bytes()
     }
 
     fn json(&self, _style: &Style) -> Value {
-        let Self(_, answer) = self;
-        Object::default().header(answer.header.as_ref()).list("roles", names(&answer.roles)).done()
+        let Self(_, response) = self;
+        Object::default()
+            .header(response.header.as_ref())
+            .list("roles", names(&response.roles))
+            .done()
     }
 
     fn protobuf(&self) -> Result<Vec<u8>, String> {
@@ -98,7 +101,7 @@ impl Show for UserRoles {
     }
 }
 
-impl Show for AuthRoleListResponse {
+impl Printable for AuthRoleListResponse {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         lines_of(&self.roles)
     }
@@ -140,16 +143,16 @@ fn range(permission: &Permission) -> Vec<u8> {
     line
 }
 
-impl Show for RolePermissions {
+impl Printable for RolePermissions {
     fn simple(&self, _style: &Style) -> Vec<u8> {
-        let Self(name, answer) = self;
+        let Self(name, response) = self;
         let everything = Permission {
             perm_type: Type::Readwrite.into(),
             key: Default::default(),
             range_end: vec![0].into(),
         };
-        let implied = name == "root" && answer.perm.is_empty();
-        let permissions = if implied { std::slice::from_ref(&everything) } else { &answer.perm };
+        let implied = name == "root" && response.perm.is_empty();
+        let permissions = if implied { std::slice::from_ref(&everything) } else { &response.perm };
         let mut text = format!("Role {name}\n").into_bytes();
         for (title, without) in [("KV Read:\n", Type::Write), ("KV Write:\n", Type::Read)] {
             text.extend_from_slice(title.as_bytes());
@@ -163,10 +166,10 @@ impl Show for RolePermissions {
     }
 
     fn fields(&self, style: &Style) -> Option<String> {
-        let Self(_, answer) = self;
+        let Self(_, response) = self;
         let mut lines = Lines::default();
-        lines.header(answer.header.as_ref(), style);
-        for permission in &answer.perm {
+        lines.header(response.header.as_ref(), style);
+        for permission in &response.perm {
             let access = Type::try_from(permission.perm_type);
             let access = access
                 .map_or(permission.perm_type.to_string(), |access| access.as_str_name().to_owned());
@@ -180,7 +183,7 @@ impl Show for RolePermissions {
     }
 
     fn json(&self, _style: &Style) -> Value {
-        let Self(_, answer) = self;
+        let Self(_, response) = self;
         let one = |permission: &Permission| {
             Object::default()
                 .number("permType", permission.perm_type)
@@ -188,8 +191,8 @@ impl Show for RolePermissions {
                 .bytes("range_end", &permission.range_end)
                 .done()
         };
-        let permissions = answer.perm.iter().map(one).collect();
-        Object::default().header(answer.header.as_ref()).list("perm", permissions).done()
+        let permissions = response.perm.iter().map(one).collect();
+        Object::default().header(response.header.as_ref()).list("perm", permissions).done()
     }
 
     fn protobuf(&self) -> Result<Vec<u8>, String> {

@@ -7,7 +7,7 @@ use mainstay_proto::etcdserverpb::{
 };
 use serde_json::Value;
 
-use super::{Lines, Object, Show, Style, encoded, quote};
+use super::{Lines, Object, Printable, Style, encoded, quote};
 use crate::ctl::text::table;
 
 /// A member in JSON. With `hex`, its id is a text and is always included.
@@ -72,7 +72,7 @@ fn row(member: &Member) -> Vec<String> {
     ]
 }
 
-impl Show for MemberListResponse {
+impl Printable for MemberListResponse {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         let line = |member| format!("{}\n", row(member).join(", "));
         self.members.iter().map(line).collect::<String>().into_bytes()
@@ -112,7 +112,7 @@ impl Show for MemberListResponse {
     }
 }
 
-impl Show for MemberAddResponse {
+impl Printable for MemberAddResponse {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         let member = self.member.as_ref();
         let kind = if member.is_some_and(|it| it.is_learner) { " as learner" } else { "" };
@@ -138,8 +138,8 @@ impl Show for MemberAddResponse {
 pub(crate) struct Changed<T>(pub u64, pub T);
 
 macro_rules! changed {
-    ($($answer:ty: $words:literal;)*) => {$(
-        impl Show for Changed<$answer> {
+    ($($response:ty: $words:literal;)*) => {$(
+        impl Printable for Changed<$response> {
             fn simple(&self, _style: &Style) -> Vec<u8> {
                 let cluster = cluster_id(self.1.header.as_ref());
                 format!("Member {:16x} {} cluster {cluster:16x}\n", self.0, $words).into_bytes()
@@ -166,44 +166,44 @@ changed! {
 pub(crate) struct LeaderMoved {
     pub from: u64,
     pub to: u64,
-    pub answer: MoveLeaderResponse,
+    pub response: MoveLeaderResponse,
 }
 
-impl Show for LeaderMoved {
+impl Printable for LeaderMoved {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         format!("Leadership transferred from {:x} to {:x}\n", self.from, self.to).into_bytes()
     }
 
     fn json(&self, _style: &Style) -> Value {
-        Object::default().header(self.answer.header.as_ref()).done()
+        Object::default().header(self.response.header.as_ref()).done()
     }
 
     fn protobuf(&self) -> Result<Vec<u8>, String> {
-        encoded(&self.answer)
+        encoded(&self.response)
     }
 }
 
 /// The result of a step of a downgrade.
 pub(crate) struct Downgraded {
     pub action: &'static str,
-    pub answer: DowngradeResponse,
+    pub response: DowngradeResponse,
 }
 
-impl Show for Downgraded {
+impl Printable for Downgraded {
     fn simple(&self, _style: &Style) -> Vec<u8> {
-        let Self { action, answer } = self;
-        format!("Downgrade {action} success, cluster version {}\n", answer.version).into_bytes()
+        let Self { action, response } = self;
+        format!("Downgrade {action} success, cluster version {}\n", response.version).into_bytes()
     }
 
     fn json(&self, _style: &Style) -> Value {
         Object::default()
-            .header(self.answer.header.as_ref())
-            .text("version", &self.answer.version)
+            .header(self.response.header.as_ref())
+            .text("version", &self.response.version)
             .done()
     }
 
     fn protobuf(&self) -> Result<Vec<u8>, String> {
-        encoded(&self.answer)
+        encoded(&self.response)
     }
 }
 
@@ -212,7 +212,7 @@ pub(crate) fn alarm_name(alarm: &AlarmMember) -> &'static str {
     alarm.alarm().as_str_name()
 }
 
-impl Show for AlarmResponse {
+impl Printable for AlarmResponse {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         let line = |alarm: &AlarmMember| {
             let mut parts = Vec::new();

@@ -3,7 +3,7 @@
 use mainstay_proto::etcdserverpb::{HashKvResponse, StatusResponse};
 use serde_json::Value;
 
-use super::{Lines, Object, Show, Style, quote};
+use super::{Lines, Object, Printable, Style, quote};
 use crate::ctl::text::{size, table};
 
 /// The health of an endpoint.
@@ -14,7 +14,7 @@ pub(crate) struct Health {
     pub error: String,
 }
 
-impl Show for Vec<Health> {
+impl Printable for Vec<Health> {
     /// Only contains healthy endpoints. The others are errors and are printed on stderr.
     fn simple(&self, _style: &Style) -> Vec<u8> {
         let line = |it: &Health| {
@@ -121,7 +121,7 @@ impl EndpointStatus {
     }
 }
 
-impl Show for Vec<EndpointStatus> {
+impl Printable for Vec<EndpointStatus> {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         let line = |it: &EndpointStatus| format!("{}\n", it.row().join(", "));
         self.iter().map(line).collect::<String>().into_bytes()
@@ -198,7 +198,7 @@ impl EndpointHash {
     }
 }
 
-impl Show for Vec<EndpointHash> {
+impl Printable for Vec<EndpointHash> {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         let line = |it: &EndpointHash| format!("{}\n", it.row().join(", "));
         self.iter().map(line).collect::<String>().into_bytes()

@@ -6,9 +6,9 @@ use mainstay_proto::etcdserverpb::{
 };
 use serde_json::Value;
 
-use super::{Lines, Object, Show, Style, encoded, json_of_kv, plain, plain_kv};
+use super::{Lines, Object, Printable, Style, encoded, json_of_kv, plain, plain_kv};
 
-impl Show for RangeResponse {
+impl Printable for RangeResponse {
     fn simple(&self, style: &Style) -> Vec<u8> {
         self.kvs.iter().flat_map(|kv| plain_kv(kv, style)).collect()
     }
@@ -40,7 +40,7 @@ impl Show for RangeResponse {
 /// The result of a read that only prints the values.
 pub(crate) struct ValuesOnly(pub RangeResponse);
 
-impl Show for ValuesOnly {
+impl Printable for ValuesOnly {
     fn simple(&self, style: &Style) -> Vec<u8> {
         self.0.kvs.iter().flat_map(|kv| plain(&kv.value, style)).collect()
     }
@@ -51,7 +51,7 @@ impl Show for ValuesOnly {
     }
 }
 
-impl Show for PutResponse {
+impl Printable for PutResponse {
     fn simple(&self, style: &Style) -> Vec<u8> {
         let mut lines = b"OK\n".to_vec();
         if let Some(kv) = &self.prev_kv {
@@ -81,7 +81,7 @@ impl Show for PutResponse {
     }
 }
 
-impl Show for DeleteRangeResponse {
+impl Printable for DeleteRangeResponse {
     fn simple(&self, style: &Style) -> Vec<u8> {
         let mut lines = format!("{}\n", self.deleted).into_bytes();
         lines.extend(self.prev_kvs.iter().flat_map(|kv| plain_kv(kv, style)));
@@ -110,13 +110,13 @@ impl Show for DeleteRangeResponse {
     }
 }
 
-impl Show for TxnResponse {
+impl Printable for TxnResponse {
     fn simple(&self, style: &Style) -> Vec<u8> {
         let mut lines = if self.succeeded { b"SUCCESS\n".to_vec() } else { b"FAILURE\n".to_vec() };
         for op in &self.responses {
             lines.push(b'\n');
-            if let Some(answer) = inner(op) {
-                lines.extend(answer.simple(style));
+            if let Some(response) = inner(op) {
+                lines.extend(response.simple(style));
             }
         }
         lines
@@ -126,9 +126,9 @@ impl Show for TxnResponse {
         let mut lines = Lines::default();
         lines.header(self.header.as_ref(), style).put("Succeeded", self.succeeded);
         for op in &self.responses {
-            lines
-                .0
-                .push_str(&inner(op).and_then(|answer| answer.fields(style)).unwrap_or_default());
+            lines.0.push_str(
+                &inner(op).and_then(|response| response.fields(style)).unwrap_or_default(),
+            );
         }
         Some(lines.0)
     }
@@ -143,8 +143,8 @@ impl Show for TxnResponse {
                 None => "",
             };
             // Go's encoder also shows the type that its generated code uses for the oneof.
-            let inside = inner(op).map_or(Value::Null, |answer| {
-                Object::default().always(name, answer.json(style)).done()
+            let inside = inner(op).map_or(Value::Null, |response| {
+                Object::default().always(name, response.json(style)).done()
             });
             Object::default().always("Response", inside).done()
         };
@@ -160,11 +160,11 @@ impl Show for TxnResponse {
     }
 }
 
-fn inner(op: &ResponseOp) -> Option<&dyn Show> {
+fn inner(op: &ResponseOp) -> Option<&dyn Printable> {
     Some(match op.response.as_ref()? {
-        Response::ResponseRange(answer) => answer,
-        Response::ResponsePut(answer) => answer,
-        Response::ResponseDeleteRange(answer) => answer,
-        Response::ResponseTxn(answer) => answer,
+        Response::ResponseRange(response) => response,
+        Response::ResponsePut(response) => response,
+        Response::ResponseDeleteRange(response) => response,
+        Response::ResponseTxn(response) => response,
     })
 }

@@ -8,7 +8,7 @@ use mainstay_proto::etcdserverpb::{
 };
 use serde_json::Value;
 
-use super::{Lines, Object, Show, Style, encoded};
+use super::{Lines, Object, Printable, Style, encoded};
 
 fn flat(header: Option<&ResponseHeader>) -> Object {
     Object::default().flat_header(header.unwrap_or(&ResponseHeader::default()))
@@ -26,7 +26,7 @@ fn put_id(lines: &mut Lines, id: i64, style: &Style) {
     }
 }
 
-impl Show for LeaseGrantResponse {
+impl Printable for LeaseGrantResponse {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         format!("lease {:016x} granted with TTL({}s)\n", self.id, self.ttl).into_bytes()
     }
@@ -55,7 +55,7 @@ impl Show for LeaseGrantResponse {
 /// The result of a revoke, with the requested id.
 pub(crate) struct Revoked(pub i64, pub LeaseRevokeResponse);
 
-impl Show for Revoked {
+impl Printable for Revoked {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         format!("lease {:016x} revoked\n", self.0).into_bytes()
     }
@@ -78,20 +78,20 @@ impl Show for Revoked {
 /// The remaining time of a lease, and whether its keys were requested.
 pub(crate) struct TimeToLive(pub LeaseTimeToLiveResponse, pub bool);
 
-impl Show for TimeToLive {
+impl Printable for TimeToLive {
     fn simple(&self, _style: &Style) -> Vec<u8> {
-        let Self(answer, with_keys) = self;
-        if answer.granted_ttl == 0 && answer.ttl == -1 {
-            return format!("lease {:016x} already expired\n", answer.id).into_bytes();
+        let Self(response, with_keys) = self;
+        if response.granted_ttl == 0 && response.ttl == -1 {
+            return format!("lease {:016x} already expired\n", response.id).into_bytes();
         }
         let mut line = format!(
             "lease {:016x} granted with TTL({}s), remaining({}s)",
-            answer.id, answer.granted_ttl, answer.ttl
+            response.id, response.granted_ttl, response.ttl
         )
         .into_bytes();
         if *with_keys {
             line.extend_from_slice(b", attached keys([");
-            line.extend(answer.keys.join(&b' '));
+            line.extend(response.keys.join(&b' '));
             line.extend_from_slice(b"])");
         }
         line.push(b'\n');
@@ -99,24 +99,24 @@ impl Show for TimeToLive {
     }
 
     fn fields(&self, style: &Style) -> Option<String> {
-        let Self(answer, _) = self;
+        let Self(response, _) = self;
         let mut lines = Lines::default();
-        lines.header(answer.header.as_ref(), style);
-        put_id(&mut lines, answer.id, style);
-        lines.put("TTL", answer.ttl).put("GrantedTTL", answer.granted_ttl);
-        for key in &answer.keys {
+        lines.header(response.header.as_ref(), style);
+        put_id(&mut lines, response.id, style);
+        lines.put("TTL", response.ttl).put("GrantedTTL", response.granted_ttl);
+        for key in &response.keys {
             lines.put("Key", super::quote(key));
         }
         Some(lines.0)
     }
 
     fn json(&self, _style: &Style) -> Value {
-        let Self(answer, _) = self;
-        let keys: Vec<Value> = answer.keys.iter().map(|key| super::base64(key).into()).collect();
-        flat(answer.header.as_ref())
-            .always("id", answer.id)
-            .always("ttl", answer.ttl)
-            .always("granted-ttl", answer.granted_ttl)
+        let Self(response, _) = self;
+        let keys: Vec<Value> = response.keys.iter().map(|key| super::base64(key).into()).collect();
+        flat(response.header.as_ref())
+            .always("id", response.id)
+            .always("ttl", response.ttl)
+            .always("granted-ttl", response.granted_ttl)
             .always("keys", if keys.is_empty() { Value::Null } else { keys.into() })
             .done()
     }
@@ -126,7 +126,7 @@ impl Show for TimeToLive {
     }
 }
 
-impl Show for LeaseLeasesResponse {
+impl Printable for LeaseLeasesResponse {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         let mut lines = format!("found {} leases\n", self.leases.len());
         for lease in &self.leases {
@@ -155,7 +155,7 @@ impl Show for LeaseLeasesResponse {
     }
 }
 
-impl Show for LeaseKeepAliveResponse {
+impl Printable for LeaseKeepAliveResponse {
     fn simple(&self, _style: &Style) -> Vec<u8> {
         format!("lease {:016x} keepalived with TTL({})\n", self.id, self.ttl).into_bytes()
     }

@@ -1,6 +1,6 @@
 //! Formats results in the five formats of `--write-out`.
 //!
-//! Each result implements [`Show`] with these formats:
+//! Each result implements [`Printable`] with these formats:
 //! - `simple` for humans;
 //! - `fields` with one `"Name" : value` per line;
 //! - `json` in one line, with bytes in base64 and without zeros;
@@ -57,7 +57,7 @@ pub(crate) struct Style {
 }
 
 /// A result that can be printed. `None` means that it does not support the format.
-pub(crate) trait Show {
+pub(crate) trait Printable {
     fn simple(&self, style: &Style) -> Vec<u8>;
 
     fn fields(&self, _style: &Style) -> Option<String> {
@@ -76,18 +76,20 @@ pub(crate) trait Show {
 }
 
 /// Prints an answer.
-pub(crate) fn render(answer: &(impl Show + ?Sized), style: &Style) -> Outcome<Vec<u8>> {
+pub(crate) fn render(response: &(impl Printable + ?Sized), style: &Style) -> Outcome<Vec<u8>> {
     let missing = |name: &str| {
         Failure::new(exit::BAD_FEATURE, format!("{name} not supported as output format"))
     };
     match style.format {
-        Format::Simple => Ok(answer.simple(style)),
+        Format::Simple => Ok(response.simple(style)),
         Format::Fields => {
-            answer.fields(style).map(String::into_bytes).ok_or_else(|| missing("fields"))
+            response.fields(style).map(String::into_bytes).ok_or_else(|| missing("fields"))
         }
-        Format::Table => answer.table().map(String::into_bytes).ok_or_else(|| missing("table")),
-        Format::Protobuf => answer.protobuf().map_err(|text| Failure::new(exit::BAD_FEATURE, text)),
-        Format::Json => Ok(json_line(&answer.json(style)).into_bytes()),
+        Format::Table => response.table().map(String::into_bytes).ok_or_else(|| missing("table")),
+        Format::Protobuf => {
+            response.protobuf().map_err(|text| Failure::new(exit::BAD_FEATURE, text))
+        }
+        Format::Json => Ok(json_line(&response.json(style)).into_bytes()),
     }
 }
 

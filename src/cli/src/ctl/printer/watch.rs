@@ -5,7 +5,7 @@ use mainstay_proto::mvccpb::event::EventType;
 use mainstay_proto::mvccpb::{Event, KeyValue};
 use serde_json::Value;
 
-use super::{Lines, Object, Show, Style, encoded, json_of_kv, plain_kv};
+use super::{Lines, Object, Printable, Style, encoded, json_of_kv, plain_kv};
 
 /// Returns `PUT` or `DELETE`.
 pub(crate) fn kind(event: &Event) -> &'static str {
@@ -15,7 +15,7 @@ pub(crate) fn kind(event: &Event) -> &'static str {
     }
 }
 
-impl Show for WatchResponse {
+impl Printable for WatchResponse {
     fn simple(&self, style: &Style) -> Vec<u8> {
         let mut lines = Vec::new();
         for event in &self.events {

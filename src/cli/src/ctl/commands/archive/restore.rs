@@ -12,7 +12,7 @@ use mainstay_archive::{RestorePoint, Spool, State, Written, date};
 use mainstay_store::etcdfile::Image;
 
 use super::url;
-use crate::ctl::archives::{self, MOMENT};
+use crate::ctl::archives::{self, RESTORE_POINT_HELP};
 use crate::ctl::cli::{Args, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::restore::{Overrides, Restore, with_flags};
@@ -26,7 +26,7 @@ pub(super) fn definition() -> Command {
             "Makes data directories or a backup file from one moment, by default the latest",
         )
         .arg(url("from"))
-        .arg(text("at", MOMENT))
+        .arg(text("at", RESTORE_POINT_HELP))
         .arg(integer("revision", "the revision to restore"))
         .arg(
             text("format", "mainstay for data directories, etcd for a backup file")
@@ -41,28 +41,30 @@ pub(super) fn definition() -> Command {
     )
 }
 
-pub(in crate::ctl) async fn restore(shell: &Shell, given: &ArgMatches) -> Outcome {
+pub(in crate::ctl) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let (runtime, wants_json) = (&shell.runtime, shell.wants_json()?);
-    let moment =
-        match (archives::given_moment(shell, given, "at")?, given.get_one::<i64>("revision")) {
-            (Some(_), Some(_)) => return Err(Failure::bad_args("use either --at or --revision")),
-            (_, Some(revision)) => RestorePoint::Revision(*revision),
-            (moment, None) => moment.unwrap_or(RestorePoint::Latest),
-        };
+    let point = match (
+        archives::restore_point_of(shell, matches, "at")?,
+        matches.get_one::<i64>("revision"),
+    ) {
+        (Some(_), Some(_)) => return Err(Failure::bad_args("use either --at or --revision")),
+        (_, Some(revision)) => RestorePoint::Revision(*revision),
+        (point, None) => point.unwrap_or(RestorePoint::Latest),
+    };
     // The download can take minutes, so the checks come first.
-    let output = output(given)?;
-    let members = if output.is_some() { Vec::new() } else { members(given)? };
+    let output = output(matches)?;
+    let members = if output.is_some() { Vec::new() } else { members(matches)? };
     for member in &members {
-        Restore::plan(runtime, given, member)?;
+        Restore::plan(runtime, matches, member)?;
     }
     let state =
-        archives::state(shell, &archives::open(shell, given.string("from"), true).await?, moment)
+        archives::state(shell, &archives::open(shell, matches.string("from"), true).await?, point)
             .await?;
     let Written { hash, guessed_ttls } = match output {
         Some(path) => {
             save(&state, path).map_err(|error| failed(format!("{}: {error}", path.display())))?
         }
-        None => make_directories(shell, given, &state, members)?,
+        None => make_directories(shell, matches, &state, members)?,
     };
     if guessed_ttls > 0 {
         eprintln!(
@@ -89,14 +91,14 @@ fn digits(hash: &[u8; 32]) -> String {
 }
 
 /// Returns the backup file, if the user wants one.
-fn output(given: &ArgMatches) -> Outcome<Option<&Path>> {
-    let changes_data = given.number("bump-revision") != 0 || given.flag("mark-compacted");
-    match (given.string("format"), given.string("output")) {
+fn output(matches: &ArgMatches) -> Outcome<Option<&Path>> {
+    let changes_data = matches.number("bump-revision") != 0 || matches.flag("mark-compacted");
+    match (matches.string("format"), matches.string("output")) {
         ("mainstay", "") => Ok(None),
         ("mainstay", _) | (_, "") => {
             Err(Failure::bad_args("--format=etcd and --output need each other"))
         }
-        _ if changes_data || given.flag("all-members") || given.contains_id("data-dir") => {
+        _ if changes_data || matches.flag("all-members") || matches.contains_id("data-dir") => {
             Err(Failure::bad_args(
                 "with --format=etcd, give the flags for the new members to `etcdutl snapshot restore`",
             ))
@@ -107,24 +109,26 @@ fn output(given: &ArgMatches) -> Outcome<Option<&Path>> {
 }
 
 /// Returns the flags that differ between the members.
-fn members(given: &ArgMatches) -> Outcome<Vec<Overrides>> {
-    if !given.flag("all-members") {
+fn members(matches: &ArgMatches) -> Outcome<Vec<Overrides>> {
+    if !matches.flag("all-members") {
         return Ok(vec![Overrides::new()]);
-    } else if given.contains_id("wal-dir") {
+    } else if matches.contains_id("wal-dir") {
         return Err(Failure::bad_args(
             "members cannot share a --wal-dir: restore each one by itself",
         ));
     }
     let mut urls = BTreeMap::<&str, Vec<&str>>::new();
-    for member in given.string("initial-cluster").split(',') {
+    for member in matches.string("initial-cluster").split(',') {
         let (name, url) = member
             .split_once('=')
             .ok_or_else(|| Failure::bad_args(format!("{member:?} is not NAME=URL")))?;
         urls.entry(name).or_default().push(url);
     }
     let flags = |(name, urls): (&str, Vec<&str>)| {
-        let dir =
-            Path::new(given.string("data-dir")).join(format!("{name}.etcd")).display().to_string();
+        let dir = Path::new(matches.string("data-dir"))
+            .join(format!("{name}.etcd"))
+            .display()
+            .to_string();
         Overrides::from([
             ("name", name.to_owned()),
             ("data-dir", dir),
@@ -136,22 +140,22 @@ fn members(given: &ArgMatches) -> Outcome<Vec<Overrides>> {
 
 fn make_directories(
     shell: &Shell,
-    given: &ArgMatches,
+    matches: &ArgMatches,
     state: &State,
     members: Vec<Overrides>,
 ) -> Outcome<Written> {
     let file = archives::scratch()().map_err(failed)?;
     let written = state.write_backup(&file).map_err(failed)?;
-    let image = Image::open(Box::new(file), given.string("from")).map_err(failed)?;
+    let image = Image::open(Box::new(file), matches.string("from")).map_err(failed)?;
     let token = format!(
         "{}-{}-{}",
-        given.string("initial-cluster-token"),
+        matches.string("initial-cluster-token"),
         digits(&written.hash),
-        given.number("bump-revision")
+        matches.number("bump-revision")
     );
     for mut member in members {
         member.insert("initial-cluster-token", token.clone());
-        Restore::plan(&shell.runtime, given, &member)?.run(&shell.runtime, &image, false)?;
+        Restore::plan(&shell.runtime, matches, &member)?.run(&shell.runtime, &image, false)?;
     }
     Ok(written)
 }

@@ -30,21 +30,21 @@ pub(super) fn definition() -> Command {
         .arg(text("listen-metrics", "the address for /metrics, such as 127.0.0.1:2382"))
 }
 
-pub(in crate::ctl) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let period = |name| given.get_one::<Duration>(name).copied();
+pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let period = |name| matches.get_one::<Duration>(name).copied();
     let options = Options {
         interval: period("interval").expect("it has a default"),
         base_interval: period("base-interval").expect("it has a default"),
-        base_bytes: given
+        base_bytes: matches
             .number("base-bytes")
             .try_into()
             .map_err(|_| Failure::bad_args("--base-bytes must not be negative"))?,
-        new_base: given.flag("new-base"),
+        new_base: matches.flag("new-base"),
         keep: period("keep"),
     };
     // Wrong settings end the command at once. Later failures are tried again for ever.
     let (bucket, scratch) =
-        (buckets::open(&shell.runtime, given.string("to"), true)?, archives::scratch());
+        (buckets::open(&shell.runtime, matches.string("to"), true)?, archives::scratch());
     Archive::open(bucket.clone()).await.map_err(failed)?;
     scratch().map_err(|error| failed(mainstay_archive::Error::Local(error)))?;
     let client = shell.client()?;
@@ -56,7 +56,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
         )));
     }
     let archiver = Archiver::new(client, bucket, scratch, options);
-    let _serving = match given.string("listen-metrics") {
+    let _serving = match matches.string("listen-metrics") {
         "" => None,
         address => Some(serve_metrics(shell, address, archiver.metrics()).await?),
     };

@@ -41,17 +41,17 @@ struct Status {
     problems: Vec<(u8, String)>,
 }
 
-pub(in crate::ctl) async fn status(shell: &Shell, given: &ArgMatches) -> Outcome<u8> {
+pub(in crate::ctl) async fn status(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
     let wants_json = shell.wants_json()?;
-    let status = match examine(shell, given).await {
+    let status = match examine(shell, matches).await {
         Ok(status) => status,
         // A program that reads the output must learn of the failure there.
-        Err(failure) if wants_json || given.flag("prometheus") => {
+        Err(failure) if wants_json || matches.flag("prometheus") => {
             Status { problems: vec![(ERROR, failure.text)], ..Status::default() }
         }
         Err(failure) => return Err(Failure { code: ERROR, ..failure }),
     };
-    let text = match given.flag("prometheus") {
+    let text = match matches.flag("prometheus") {
         true => status.metrics(),
         false if wants_json => status.json(),
         false => status.text(),
@@ -60,7 +60,7 @@ pub(in crate::ctl) async fn status(shell: &Shell, given: &ArgMatches) -> Outcome
     Ok(status.code())
 }
 
-async fn examine(shell: &Shell, given: &ArgMatches) -> Outcome<Status> {
+async fn examine(shell: &Shell, matches: &ArgMatches) -> Outcome<Status> {
     let client = shell.client()?;
     let cluster = client
         .status(StatusRequest {}, Some(shell.globals.dial_timeout))
@@ -68,14 +68,14 @@ async fn examine(shell: &Shell, given: &ArgMatches) -> Outcome<Status> {
         .ok()
         .and_then(|it| it.header);
     let archive =
-        archives::open(shell, given.string("from"), std::io::stderr().is_terminal()).await?;
+        archives::open(shell, matches.string("from"), std::io::stderr().is_terminal()).await?;
     // The inventory can take long, and it ends where the log ended at its beginning.
     let now_ms = millis(shell.runtime.wall());
-    let inventory = archive.inventory(given.flag("verify")).await.map_err(failed)?;
+    let inventory = archive.inventory(matches.flag("verify")).await.map_err(failed)?;
     let (cluster_id, latest) =
         (archive.cluster_id().unwrap_or(0), inventory.windows.last().copied());
     let lag = latest.map(|window| (now_ms as f64 - window.times_ms.1 as f64) / 1000.0);
-    let most = given.get_one::<Duration>("max-lag").expect("it has a default").as_secs_f64();
+    let most = matches.get_one::<Duration>("max-lag").expect("it has a default").as_secs_f64();
     let mut problems = Vec::new();
     if !inventory.has_latest {
         let remedy = "If no archiver is making a base now, start `archive run` with --new-base";
@@ -106,7 +106,7 @@ async fn examine(shell: &Shell, given: &ArgMatches) -> Outcome<Status> {
     problems.extend(archive.problems().into_iter().map(|text| (WARNING, text)));
     problems.extend(
         inventory
-            .strangers
+            .foreign_objects
             .iter()
             .map(|name| (WARNING, format!("the object {name} does not belong to this archive"))),
     );

@@ -38,7 +38,7 @@ pub(super) fn alarms(facts: &Facts, report: &mut Report) {
 pub(super) fn quota(facts: &Facts, report: &mut Report) {
     let has_alarm = report.findings.iter().any(|it| it.check == "alarms");
     for seen in &facts.now.members {
-        let Some(store) = facts.figures(seen).store.filter(|it| it.is_nearly_full()) else {
+        let Some(store) = facts.stats(seen).store.filter(|it| it.is_nearly_full()) else {
             continue;
         };
         let (size, quota) = (units::bytes(store.counted_bytes), units::bytes(store.quota_bytes));

@@ -57,13 +57,13 @@ pub(super) struct Facts {
 }
 
 impl Facts {
-    pub async fn gather(
+    pub async fn collect(
         shell: &Shell,
-        given: &ArgMatches,
+        matches: &ArgMatches,
         environment: &BTreeMap<String, String>,
     ) -> Outcome<Self> {
         let globals = &shell.globals;
-        let mut prober = Prober::new(shell, given, globals.dial_timeout)?;
+        let mut prober = Prober::new(shell, matches, globals.dial_timeout)?;
         let before = prober.probe().await;
         let (failed_reads, failed_write, shown) = tokio::join!(
             biased;
@@ -75,7 +75,7 @@ impl Facts {
             ("cert", globals.cert.as_deref().and_then(Validity::of_chain_file)),
             ("cacert", globals.cacert.as_deref().and_then(Validity::of_ca_file)),
         ];
-        let duration = |name| given.get_one::<Duration>(name).copied().unwrap_or_default();
+        let duration = |name| matches.get_one::<Duration>(name).copied().unwrap_or_default();
         Ok(Self {
             now: prober.probe().await,
             time: shell.runtime.wall(),
@@ -84,7 +84,7 @@ impl Facts {
             failed_write,
             shown,
             own: own.into_iter().filter_map(|(flag, validity)| Some((flag, validity?))).collect(),
-            backups: match given.get_one::<String>("backups") {
+            backups: match matches.get_one::<String>("backups") {
                 Some(url) if url.contains("://") => {
                     Some((url.clone(), end_of_archive(shell, url).await))
                 }
@@ -92,7 +92,7 @@ impl Facts {
             },
             backup_age_max: duration("max-backup-age"),
             election_timeout: duration("election-timeout"),
-            access_flags: access_flags(given),
+            access_flags: access_flags(matches),
             endpoints_in_environment: environment
                 .get("ETCDCTL_ENDPOINTS")
                 .is_some_and(|it| !it.is_empty()),
@@ -100,8 +100,8 @@ impl Facts {
     }
 
     /// Returns what a member has done between the two surveys.
-    pub fn figures(&self, seen: &Seen) -> Stats {
-        seen.figures([&self.before])
+    pub fn stats(&self, seen: &Seen) -> Stats {
+        seen.stats([&self.before])
     }
 
     /// Returns a member's election timeout in seconds.
@@ -133,18 +133,21 @@ impl Facts {
 }
 
 /// Repeats the flags for TLS and the user. NB: Reports end in mails and tickets, so passwords and tokens stay out.
-fn access_flags(given: &ArgMatches) -> String {
+fn access_flags(matches: &ArgMatches) -> String {
     let names = ["cacert", "cert", "key", "user", "insecure-transport", "insecure-skip-tls-verify"];
     let flag = |name| match name {
         "user" => {
-            format!(" --user={}", quoted(given.string(name).split(':').next().unwrap_or_default()))
+            format!(
+                " --user={}",
+                quoted(matches.string(name).split(':').next().unwrap_or_default())
+            )
         }
-        "cacert" | "cert" | "key" => format!(" --{name}={}", quoted(given.string(name))),
-        _ => format!(" --{name}={}", given.flag(name)),
+        "cacert" | "cert" | "key" => format!(" --{name}={}", quoted(matches.string(name))),
+        _ => format!(" --{name}={}", matches.flag(name)),
     };
     names
         .into_iter()
-        .filter(|name| given.value_source(name) == Some(ValueSource::CommandLine))
+        .filter(|name| matches.value_source(name) == Some(ValueSource::CommandLine))
         .map(flag)
         .collect()
 }

@@ -135,11 +135,11 @@ pub(super) fn disk(facts: &Facts, report: &mut Report) {
 }
 
 fn latency(facts: &Facts, report: &mut Report, seen: &Seen) {
-    let (name, figures, timeout) = (seen.name(), facts.figures(seen), facts.election_seconds(seen));
+    let (name, stats, timeout) = (seen.name(), facts.stats(seen), facts.election_seconds(seen));
     let ever =
         seen.scrape().and_then(|it| it.latency("etcd_disk_wal_fsync_duration_seconds", None));
     // By default, a tenth of the election timeout is one heartbeat interval.
-    let (severity, state) = match (figures.disk_hangs, figures.sync, ever) {
+    let (severity, state) = match (stats.disk_hangs, stats.sync, ever) {
         (Some(seconds), ..) => {
             (Error, format!("has not finished a write for {}", units::time(seconds)))
         }
@@ -170,7 +170,7 @@ fn latency(facts: &Facts, report: &mut Report, seen: &Seen) {
 /// If the slow member leads, adds the step that hands its office to a voter with a faster disk.
 fn move_leader(facts: &Facts, finding: &mut Finding, slow: &Seen) {
     let is_fast = |seen: &Seen| {
-        facts.figures(seen).sync.is_some_and(|it| it.mean < facts.election_seconds(seen) / 10.0)
+        facts.stats(seen).sync.is_some_and(|it| it.mean < facts.election_seconds(seen) / 10.0)
     };
     let mut followers = facts.now.responding().filter(|(seen, it)| {
         it.leader == slow.member.id && it.leader != seen.member.id && !it.is_learner

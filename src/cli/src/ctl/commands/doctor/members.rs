@@ -179,7 +179,7 @@ pub(super) fn network(facts: &Facts, report: &mut Report) {
 
 pub(super) fn membership(facts: &Facts, report: &mut Report) {
     let probe = &facts.now;
-    for url in &probe.strangers {
+    for url in &probe.foreign_endpoints {
         report
             .add(Error, format!("{url} belongs to another cluster than the first endpoint."))
             .why("A client with both endpoints sees two different sets of keys.")

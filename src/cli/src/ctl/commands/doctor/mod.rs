@@ -56,19 +56,19 @@ pub(super) fn definition() -> Command {
 
 pub(super) async fn run(
     shell: &Shell,
-    given: &ArgMatches,
+    matches: &ArgMatches,
     environment: &BTreeMap<String, String>,
 ) -> Outcome<u8> {
     let is_watched = !shell.wants_json()? && std::io::stdout().is_terminal();
     if is_watched {
         eprintln!("Examining the cluster…");
     }
-    let facts = Facts::gather(shell, given, environment).await?;
+    let facts = Facts::collect(shell, matches, environment).await?;
     let skipped: Vec<&str> =
-        given.get_many::<String>("skip").unwrap_or_default().map(String::as_str).collect();
+        matches.get_many::<String>("skip").unwrap_or_default().map(String::as_str).collect();
     let report = examine(&facts, &skipped);
     let text = if shell.is_simple() {
-        report.text(is_watched || given.flag("verbose"))
+        report.text(is_watched || matches.flag("verbose"))
     } else {
         report.json()
     };

@@ -21,7 +21,8 @@ fn problems(change: impl Fn(usize, &mut StatusResponse, &mut Reading)) -> Vec<St
             Member { id: at as u64 + 1, name: format!("m{}", at + 1), ..Member::default() };
         Seen { endpoint: member.name.clone(), member, status: Ok(status), metrics: Some(reading) }
     };
-    let now = Probe { members: (0..3).map(member).collect(), is_listed: true, strangers: vec![] };
+    let now =
+        Probe { members: (0..3).map(member).collect(), is_listed: true, foreign_endpoints: vec![] };
     let [time, backup_age_max, election_timeout] = [100, 50, 1].map(Duration::from_secs);
     let facts = Facts {
         before: now.clone(),

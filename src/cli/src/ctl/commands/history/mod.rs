@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use self::source::Source;
 pub(super) use self::undelete::{definition as undelete, run as run_undelete};
 use super::{lossy, range};
-use crate::ctl::archives::{MOMENT, given_moment};
+use crate::ctl::archives::{RESTORE_POINT_HELP, restore_point_of};
 use crate::ctl::cli::{Args, arguments, command, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{base64, size};
@@ -28,8 +28,8 @@ fn archive() -> Arg {
 }
 
 /// Adds the flags that choose a moment and its source.
-pub(super) fn with_moment(command: Command) -> Command {
-    command.arg(text("at", MOMENT)).arg(archive())
+pub(super) fn with_restore_point(command: Command) -> Command {
+    command.arg(text("at", RESTORE_POINT_HELP)).arg(archive())
 }
 
 pub(super) fn history() -> Command {
@@ -46,7 +46,7 @@ pub(super) fn history() -> Command {
 pub(super) fn diff() -> Command {
     command("diff", "Lists the keys that were created, changed and deleted between two moments")
         .arg(arguments("prefix"))
-        .arg(text("from", MOMENT))
+        .arg(text("from", RESTORE_POINT_HELP))
         .arg(text("to", "the second moment (default: the latest)"))
         .arg(archive())
 }
@@ -57,10 +57,10 @@ fn key_range(key: Vec<u8>, is_prefix: bool) -> KeyRange {
 }
 
 /// Reads the one argument and `--prefix`.
-fn given_range(given: &ArgMatches) -> Outcome<KeyRange> {
-    match given.arguments().as_slice() {
-        [key] if !key.is_empty() || given.flag("prefix") => {
-            Ok(key_range(key.clone(), given.flag("prefix")))
+fn key_range_of(matches: &ArgMatches) -> Outcome<KeyRange> {
+    match matches.arguments().as_slice() {
+        [key] if !key.is_empty() || matches.flag("prefix") => {
+            Ok(key_range(key.clone(), matches.flag("prefix")))
         }
         _ => Err(Failure::bad_args("the command needs one key")),
     }
@@ -70,10 +70,10 @@ fn shown(key: &[u8]) -> String {
     printable(&lossy(key))
 }
 
-pub(super) async fn run_history(shell: &Shell, given: &ArgMatches) -> Outcome {
+pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let (range, from, wants_json) =
-        (given_range(given)?, given_moment(shell, given, "from")?, shell.wants_json()?);
-    let changes = Source::open(shell, given).await?.changes(shell, &range, from).await?;
+        (key_range_of(matches)?, restore_point_of(shell, matches, "from")?, shell.wants_json()?);
+    let changes = Source::open(shell, matches).await?.changes(shell, &range, from).await?;
     let kind = |change: &Change| match change.version {
         0 => "deleted",
         1 => "created",
@@ -109,18 +109,18 @@ pub(super) async fn run_history(shell: &Shell, given: &ArgMatches) -> Outcome {
     print([heads].into_iter().chain(rows).map(line).collect::<String>().as_bytes())
 }
 
-pub(super) async fn run_diff(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let (mut prefixes, wants_json) = (given.arguments(), shell.wants_json()?);
-    let (Some(from), 0 | 1) = (given_moment(shell, given, "from")?, prefixes.len()) else {
+pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let (mut prefixes, wants_json) = (matches.arguments(), shell.wants_json()?);
+    let (Some(from), 0 | 1) = (restore_point_of(shell, matches, "from")?, prefixes.len()) else {
         return Err(Failure::bad_args("diff needs --from, and takes at most one prefix"));
     };
-    let moments = [from, given_moment(shell, given, "to")?.unwrap_or(RestorePoint::Latest)];
+    let points = [from, restore_point_of(shell, matches, "to")?.unwrap_or(RestorePoint::Latest)];
     let (source, range) =
-        (Source::open(shell, given).await?, key_range(prefixes.pop().unwrap_or_default(), true));
+        (Source::open(shell, matches).await?, key_range(prefixes.pop().unwrap_or_default(), true));
     // The revision and the size of each key at both moments.
     let mut keys = BTreeMap::<Vec<u8>, [Option<(i64, u64)>; 2]>::new();
-    for (side, moment) in moments.into_iter().enumerate() {
-        for kv in source.keys(shell, &range, moment).await?.kvs {
+    for (side, point) in points.into_iter().enumerate() {
+        for kv in source.keys(shell, &range, point).await?.kvs {
             keys.entry(kv.key.to_vec()).or_default()[side] =
                 Some((kv.mod_revision, kv.value.len() as u64));
         }
@@ -150,21 +150,21 @@ pub(super) async fn run_diff(shell: &Shell, given: &ArgMatches) -> Outcome {
 /// Answers a `get` with `--at` or `--archive`.
 pub(super) async fn get(
     shell: &Shell,
-    given: &ArgMatches,
+    matches: &ArgMatches,
     request: RangeRequest,
 ) -> Outcome<RangeResponse> {
-    let moment = match (given_moment(shell, given, "at")?, request.revision) {
-        (moment, 0) => moment.unwrap_or(RestorePoint::Latest),
+    let point = match (restore_point_of(shell, matches, "at")?, request.revision) {
+        (point, 0) => point.unwrap_or(RestorePoint::Latest),
         (None, revision) => RestorePoint::Revision(revision),
         _ => return Err(Failure::bad_args("use either --at or --rev")),
     };
-    let source = Source::open(shell, given).await?;
+    let source = Source::open(shell, matches).await?;
     if let Source::Server(client) = &source {
-        let request = RangeRequest { revision: source::revision_of(moment)?, ..request };
+        let request = RangeRequest { revision: source::revision_of(point)?, ..request };
         return client.range(request, shell.limit()).await.map_err(source::explained);
     }
     let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
-    Ok(narrowed(source.keys(shell, &range, moment).await?, &request))
+    Ok(narrowed(source.keys(shell, &range, point).await?, &request))
 }
 
 /// Applies the filters, the order and the limit of a request, as a server does.

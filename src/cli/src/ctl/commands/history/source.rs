@@ -30,8 +30,8 @@ pub(super) enum Source {
 
 impl Source {
     /// Opens the archive of `--archive`, or else the server.
-    pub async fn open(shell: &Shell, given: &ArgMatches) -> Outcome<Self> {
-        Ok(match given.get_one::<String>("archive") {
+    pub async fn open(shell: &Shell, matches: &ArgMatches) -> Outcome<Self> {
+        Ok(match matches.get_one::<String>("archive") {
             Some(url) => Self::Archive(archives::open(shell, url, true).await?),
             None => Self::Server(shell.client()?),
         })
@@ -42,13 +42,13 @@ impl Source {
         &self,
         shell: &Shell,
         range: &KeyRange,
-        moment: RestorePoint,
+        point: RestorePoint,
     ) -> Outcome<RangeResponse> {
         let (header, kvs) = match self {
-            Self::Server(client) => server_keys(shell, client, range, revision_of(moment)?).await?,
+            Self::Server(client) => server_keys(shell, client, range, revision_of(point)?).await?,
             Self::Archive(archive) => {
                 let (state, cluster_id) = (
-                    archives::state(shell, archive, moment).await?,
+                    archives::state(shell, archive, point).await?,
                     archive.cluster_id().unwrap_or(0),
                 );
                 let header = ResponseHeader {
@@ -98,8 +98,8 @@ impl Source {
 }
 
 /// Returns the revision for a request to the server.
-pub(super) fn revision_of(moment: RestorePoint) -> Outcome<i64> {
-    match moment {
+pub(super) fn revision_of(point: RestorePoint) -> Outcome<i64> {
+    match point {
         RestorePoint::Latest => Ok(0),
         RestorePoint::Revision(revision) => Ok(revision),
         RestorePoint::Time(_) => Err(Failure::bad_args(

@@ -15,14 +15,14 @@ use mainstay_store::command::KeyRange;
 use tonic::Code;
 
 use super::source::Source;
-use super::{given_range, shown, with_moment};
-use crate::ctl::archives::{self, given_moment};
+use super::{key_range_of, shown, with_restore_point};
+use crate::ctl::archives::{self, restore_point_of};
 use crate::ctl::cli::{Args, arguments, command, switch};
 use crate::ctl::failure::{Outcome, failed};
 use crate::ctl::{Shell, print};
 
 pub(in crate::ctl) fn definition() -> Command {
-    with_moment(command(
+    with_restore_point(command(
         "undelete",
         "Puts back the keys of the last deletion, or with --at, all missing keys of a moment",
     ))
@@ -36,14 +36,14 @@ pub(in crate::ctl) fn definition() -> Command {
     .arg(switch("dry-run", "only list the keys"))
 }
 
-pub(in crate::ctl) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let (range, moment, client) =
-        (given_range(given)?, given_moment(shell, given, "at")?, shell.client()?);
-    let source = Source::open(shell, given).await?;
+pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let (range, point, client) =
+        (key_range_of(matches)?, restore_point_of(shell, matches, "at")?, shell.client()?);
+    let source = Source::open(shell, matches).await?;
     if let Source::Archive(archive) = &source {
         let cluster = archives::present(shell, &client, range.to_wire().0).await?;
         let is_own = archive.cluster_id() == Some(cluster.cluster_id);
-        if moment.is_none()
+        if point.is_none()
             && !(is_own
                 && archives::wait_for(shell, archive, RestorePoint::Revision(cluster.revision))
                     .await?)
@@ -55,8 +55,8 @@ pub(in crate::ctl) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
             eprintln!("Note: the archive is that of another cluster");
         }
     }
-    let old = match moment {
-        Some(moment) => source.keys(shell, &range, moment).await?.kvs,
+    let old = match point {
+        Some(point) => source.keys(shell, &range, point).await?.kvs,
         None => last_deleted(shell, &source, &range).await?,
     };
     if old.is_empty() {
@@ -67,16 +67,16 @@ pub(in crate::ctl) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
     let (mut existing, mut left_out) = (0, 0);
     for kv in old {
         let now = present.binary_search_by_key(&&kv.key, |it| &it.key).ok().map(|at| &present[at]);
-        if now.is_some_and(|now| !given.flag("overwrite") || now.value == kv.value) {
+        if now.is_some_and(|now| !matches.flag("overwrite") || now.value == kv.value) {
             existing += 1;
             continue;
         }
         let name = format!("{} from revision {}", shown(&kv.key), kv.mod_revision);
-        if given.flag("dry-run") {
+        if matches.flag("dry-run") {
             print(format!("would put back {name}\n").as_bytes())?;
             continue;
         }
-        let kv = if given.flag("without-lease") { KeyValue { lease: 0, ..kv } } else { kv };
+        let kv = if matches.flag("without-lease") { KeyValue { lease: 0, ..kv } } else { kv };
         let obstacle = match client
             .txn(put_if(kv, now.map_or(0, |now| now.mod_revision)), shell.limit())
             .await

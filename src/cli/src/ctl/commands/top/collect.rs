@@ -28,7 +28,7 @@ pub(super) struct View {
     pub window: Duration,
     pub probe: Probe,
     /// The figures of each member of the survey, in the same order.
-    pub figures: Vec<Stats>,
+    pub stats: Vec<Stats>,
     pub leases: Option<f64>,
     pub busiest: Vec<Busy>,
     /// Why the writes cannot be watched.
@@ -54,11 +54,11 @@ struct Round {
 }
 
 impl<'s> Collector<'s> {
-    pub fn new(shell: &'s Shell, given: &ArgMatches, interval: Duration) -> Outcome<Self> {
-        let (key, range_end) = prefix_range(given.string("prefix"));
+    pub fn new(shell: &'s Shell, matches: &ArgMatches, interval: Duration) -> Outcome<Self> {
+        let (key, range_end) = prefix_range(matches.string("prefix"));
         Ok(Self {
             shell,
-            prober: Prober::new(shell, given, shell.globals.dial_timeout)?,
+            prober: Prober::new(shell, matches, shell.globals.dial_timeout)?,
             interval,
             watched: WatchSpec { key, range_end, ..WatchSpec::default() },
             rounds: VecDeque::new(),
@@ -77,11 +77,11 @@ impl<'s> Collector<'s> {
         self.rounds.push_back(Round { at, probe: probe.clone(), writes });
         let window = at - self.rounds[0].at;
         let earlier = || self.rounds.iter().map(|round| &round.probe);
-        let figures = probe.members.iter().map(|seen| seen.figures(earlier())).collect();
+        let stats = probe.members.iter().map(|seen| seen.stats(earlier())).collect();
         let samples = self.rounds.iter().skip(1).map(|round| &round.writes);
         let busiest = Prefixes::busiest(samples, window.as_secs_f64());
         let leases = self.leases(&probe).await;
-        View { time: runtime.wall(), window, probe, figures, leases, busiest, unwatched }
+        View { time: runtime.wall(), window, probe, stats, leases, busiest, unwatched }
     }
 
     /// Watches the writes until the next survey is complete.

@@ -35,16 +35,16 @@ pub(super) fn definition() -> Command {
         .arg(metrics_flag())
 }
 
-pub(super) async fn run(shell: &Shell, given: &ArgMatches) -> Outcome {
-    let interval = given.get_one::<Duration>("interval").copied().unwrap_or_default();
+pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let interval = matches.get_one::<Duration>("interval").copied().unwrap_or_default();
     if interval < INTERVAL_MIN {
         return Err(Failure::bad_args(format!("--interval must be at least {INTERVAL_MIN:?}")));
     }
     if !shell.is_simple() {
         return Err(Failure::new(exit::BAD_FEATURE, "top has only the output format simple"));
     }
-    let mut collector = Collector::new(shell, given, interval)?;
-    if given.flag("once") || !io::stdout().is_terminal() {
+    let mut collector = Collector::new(shell, matches, interval)?;
+    if matches.flag("once") || !io::stdout().is_terminal() {
         collector.next().await;
         let view = collector.next().await;
         print(screen::plain(&view).as_bytes())?;

@@ -56,7 +56,7 @@ impl Screen<'_> {
             return "Asking the cluster…".render(area, buffer);
         }
         let head = [summary(view), notices(view)].concat();
-        let heights = [Length(cells(head.len())), Length(cells(view.figures.len() + 2)), Fill(1)];
+        let heights = [Length(cells(head.len())), Length(cells(view.stats.len() + 2)), Fill(1)];
         let [top, middle, bottom] = Layout::vertical(heights).spacing(1).areas(area);
         Paragraph::new(head).render(top, buffer);
         members(view, area.width).render(middle, buffer);
@@ -76,9 +76,9 @@ fn summary(view: &View) -> Vec<Line<'static>> {
     let (probe, time) = (&view.probe, format!("{} UTC", &timestamp(view.time)[11..19]));
     let Some((newest, status)) = probe.newest() else { return vec![time.into()] };
     let at = probe.members.iter().position(|seen| std::ptr::eq(seen, newest));
-    let figures = &view.figures[at.expect("it is one of the members")];
+    let stats = &view.stats[at.expect("it is one of the members")];
     let sum = |of: fn(&Stats) -> Option<f64>| {
-        units::number(view.figures.iter().filter_map(of).reduce(|a, b| a + b))
+        units::number(view.stats.iter().filter_map(of).reduce(|a, b| a + b))
     };
     let line = |pairs: [(&str, String); 4]| {
         let spans = pairs.into_iter().zip([(7, 19), (10, 8), (9, 11), (9, 0)]).flat_map(
@@ -104,14 +104,14 @@ fn summary(view: &View) -> Vec<Line<'static>> {
             ("members", format!("{}/{}", probe.responding().count(), probe.members.len())),
         ]),
         line([
-            ("puts/s", units::number(figures.puts)),
-            ("deletes/s", units::number(figures.deletes)),
+            ("puts/s", units::number(stats.puts)),
+            ("deletes/s", units::number(stats.deletes)),
             ("reads/s", sum(|it| it.reads)),
             ("events/s", sum(|it| it.events)),
         ]),
         line([
-            ("quota", units::bytes(figures.store.and_then(|store| store.quota_bytes))),
-            ("keys", units::number(figures.keys)),
+            ("quota", units::bytes(stats.store.and_then(|store| store.quota_bytes))),
+            ("keys", units::number(stats.keys)),
             ("leases", units::number(view.leases)),
             ("watchers", sum(|it| it.watchers)),
         ]),
@@ -128,8 +128,8 @@ fn notices(view: &View) -> Vec<Line<'static>> {
     for (kind, name) in probe.alarms() {
         bad.push(format!("ALARM  {kind} at {name}: the cluster refuses writes"));
     }
-    bad.extend(probe.strangers.iter().map(|url| format!("OTHER CLUSTER  at {url}")));
-    for (seen, figures) in probe.members.iter().zip(&view.figures) {
+    bad.extend(probe.foreign_endpoints.iter().map(|url| format!("OTHER CLUSTER  at {url}")));
+    for (seen, stats) in probe.members.iter().zip(&view.stats) {
         let name = seen.name();
         match &seen.status {
             Err(it) => bad.push(format!("{}  {name}: {}", role(seen), it.reason)),
@@ -144,15 +144,14 @@ fn notices(view: &View) -> Vec<Line<'static>> {
             }
             Ok(_) => {}
         }
-        if let Some(seconds) = figures.disk_hangs {
+        if let Some(seconds) = stats.disk_hangs {
             bad.push(format!("DISK  {name} has waited {} for one write", units::time(seconds)));
         }
         if seen.metric("mainstay_disk_short") == Some(1.0) {
             bad.push(format!("DISK  {name} has little space left"));
         }
     }
-    let nearly_full =
-        view.figures.iter().filter_map(|it| it.store).filter(|it| it.is_nearly_full());
+    let nearly_full = view.stats.iter().filter_map(|it| it.store).filter(|it| it.is_nearly_full());
     if let Some(share) = nearly_full.filter_map(|store| store.share()).reduce(f64::max) {
         doubtful.push(format!("QUOTA  the store has {} of its quota", units::percent(share)));
     }
@@ -218,8 +217,8 @@ fn members(view: &View, width: u16) -> Table<'static> {
     let heads = ["", "MEMBER"].into_iter().enumerate().map(|(line, first)| {
         row(first.to_owned(), upto(rank).map(|column| column.0[line].to_owned())).reversed()
     });
-    let rows = view.probe.members.iter().zip(&view.figures).map(|(seen, figures)| {
-        let row = row(name(seen), upto(rank).map(|column| column.3(seen, figures)));
+    let rows = view.probe.members.iter().zip(&view.stats).map(|(seen, stats)| {
+        let row = row(name(seen), upto(rank).map(|column| column.3(seen, stats)));
         if seen.status.is_err() { row.light_red() } else { row }
     });
     Table::new(heads.chain(rows), [Fill(1)].into_iter().chain(upto(rank).map(|it| Length(it.1))))
@@ -239,9 +238,9 @@ fn prefixes(view: &View, by_bytes: bool, width: u16) -> Table<'static> {
     Table::new(rows, [Fill(1), Length(9), Length(9)]).header(head.reversed())
 }
 
-fn row(name: String, figures: impl IntoIterator<Item = String>) -> Row<'static> {
-    let figures = figures.into_iter().map(|text| Line::from(text).right_aligned());
-    Row::new([Line::from(name)].into_iter().chain(figures))
+fn row(name: String, values: impl IntoIterator<Item = String>) -> Row<'static> {
+    let values = values.into_iter().map(|text| Line::from(text).right_aligned());
+    Row::new([Line::from(name)].into_iter().chain(values))
 }
 
 /// Cuts out the middle of a long text, because the names of members and prefixes often differ only at one end.
