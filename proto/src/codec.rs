@@ -78,7 +78,7 @@ impl<T: Message + Default> Decoder for Reading<T> {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<T>, Status> {
         self.0.decode(buffer).map_err(|status| {
-            // Only transactions can be nested so deep. etcd refuses them because it counts the operations of all levels.
+            // Only transactions can be nested so deep. etcd rejects them because it counts the operations of all levels.
             if status.message().ends_with("recursion limit reached") {
                 Status::invalid_argument("etcdserver: too many operations in txn request")
             } else {

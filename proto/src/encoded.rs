@@ -8,7 +8,7 @@ use prost::encoding::{DecodeContext, WireType};
 
 use super::etcdserverpb::ResponseHeader;
 
-// `proto/generate` makes this server for etcd's service. Its response is the type below.
+// `tests/generated.rs` makes this server for etcd's service. Its response is the type below.
 #[allow(missing_docs, clippy::all, clippy::pedantic, rustdoc::all)]
 mod generated {
     include!("../generated/encoded/etcdserverpb.rs");
@@ -23,7 +23,7 @@ pub struct EncodedWatchResponse {
     pub head: WatchHead,
     /// The events. Each is an encoded `mvccpb.Event`.
     pub events: Vec<Bytes>,
-    /// More events. They are encoded as fields of this message, one behind the other.
+    /// More events. They are encoded as fields of this message, one after the other.
     pub fields: Bytes,
 }
 

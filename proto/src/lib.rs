@@ -22,7 +22,7 @@
 //! - The number of a field that was ever sent or stored is never used again.
 //!
 //! Left out: the reflection service, which etcd does not serve either. The JSON gateway uses the [`descriptors`].
-//! Only `api`, `http`, `client`, `transport/grpc.rs` and the codec of `command` use these types.
+//! The consensus core does not use these types.
 
 // Generated code names this crate `crate::proto`.
 extern crate self as proto;

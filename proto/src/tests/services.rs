@@ -78,12 +78,12 @@ const EXPECTED: [(&str, &[&str], &[&str], &[&str]); 10] = [
 ];
 
 #[test]
-fn servers_answer_exactly_the_known_methods() {
+fn servers_serve_exactly_the_known_methods() {
     let mut expected = BTreeMap::new();
-    for (service, unary, answers_stream, both_stream) in EXPECTED {
+    for (service, unary, streams_responses, both_stream) in EXPECTED {
         let kinds = [
             (unary, "UnaryService"),
-            (answers_stream, "ServerStreamingService"),
+            (streams_responses, "ServerStreamingService"),
             (both_stream, "StreamingService"),
         ];
         for (methods, kind) in kinds {

@@ -7,7 +7,7 @@
 //! | `bases/SEQUENCE-TIME` | a [`Base`]; it is written after all its parts |
 //! | `parts/SEQUENCE-TIME/NUMBER.zst` | a piece of a backup; `cat *.zst \| zstd -d` gives the file for `etcdutl` |
 //!
-//! The first three are *sealed*. They consist of [`MAGIC`], one byte for the version, a protobuf message compressed with zstd,
+//! The first three consist of [`MAGIC`], one byte for the version, a protobuf message compressed with zstd,
 //! and the SHA-256 of all that. Times are milliseconds since the Unix epoch. Never reuse a field number.
 
 use bytes::Bytes;
@@ -33,7 +33,7 @@ pub(crate) const MISSING: &str = "is missing";
 pub(crate) const DAMAGED: &str = "is damaged: its checksum is wrong";
 pub(crate) const FOREIGN: &str = "does not belong to this archive, or not to this place in it";
 
-/// Sets an archive apart from all others. Every segment and base repeats it.
+/// Distinguishes an archive from all others. Every segment and base repeats it.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Identity {
     /// A random number.
@@ -204,7 +204,7 @@ pub(crate) fn encode_object(message: &impl Message) -> Bytes {
     encoded.into()
 }
 
-/// Returns the hash at the end of a sealed object.
+/// Returns the hash at the end of an encoded object.
 pub(crate) fn hash_in(encoded: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&encoded[encoded.len().saturating_sub(HASH_BYTES)..])
 }

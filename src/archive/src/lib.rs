@@ -9,13 +9,13 @@
 //! The segments between two gaps are a *run*, and each run needs a base of its own.
 //!
 //! - [`archiver`] writes an archive.
-//! - [`Archive`] reads one: a moment as a backup, the history of keys, and what can be restored.
+//! - [`Archive`] reads one: a restore point as a backup, the history of keys, and what can be restored.
 //! - [`Bucket`] is the object store. `mainstayctl` has the real ones, and the simulator has one that fails.
 //!
 //! # Invariants
 //! - An object never changes. An archiver creates a segment only if its number is free, so the bucket decides who writes.
 //! - A segment has whole revisions. Within a run, each revision is in exactly one segment, in order.
-//! - A reader returns exactly the moment that the caller asks for, or an error. It never returns an older one instead.
+//! - A reader returns exactly the restore point that the caller asks for, or an error. It never returns an older one instead.
 //!
 //! # What is not exact
 //! - Times come from the archiver's clock. If it has shown a time twice, readers reject that time.
@@ -41,7 +41,7 @@ use mainstay_store::etcdfile::FileError;
 pub use reader::{Archive, Change, Inventory, RestorePoint, State, Window, Written};
 pub use spool::{Scratch, Spool};
 
-/// The accuracy of times. A state stands for a time if it was still the newest one at most this long before.
+/// The accuracy of times. A state is valid for a time if it was still the newest one at most this long before.
 const TOLERANCE_MS: u64 = 1000;
 
 /// Why an archive cannot be written or read.
@@ -67,7 +67,7 @@ pub enum Error {
         /// What is wrong with it.
         problem: &'static str,
     },
-    /// The archive does not have the moment.
+    /// The archive does not have the restore point.
     #[error("{0}")]
     RestorePoint(String),
     /// This program must not use the archive. Another attempt does not help.

@@ -7,7 +7,7 @@
 //! - `missing`: Mainstay does not have it.
 //!
 //! All states except `missing` need a proof. A proof is a test under `src/`, such as `config::tests::defaults_are_etcds`,
-//! or a text in another file, such as `jepsen/e2e/tools/compat.cases: etcdctl get a`. ` | ` separates several proofs. All states
+//! or a string in another file, such as `jepsen/e2e/tools/compat.cases: etcdctl get a`. ` | ` separates several proofs. All states
 //! except `works` need a reason.
 //!
 //! If you add a flag, a metric or a command, the tests print the row that is missing.
@@ -63,7 +63,7 @@ enum Code {
 
 type Items = BTreeMap<(&'static str, String), Code>;
 
-/// Returns the texts between quotation marks that begin with `prefix` and have only letters, digits and underscores.
+/// Returns the strings between quotation marks that begin with `prefix` and have only letters, digits and underscores.
 fn names<'t>(text: &'t str, prefix: &'t str) -> impl Iterator<Item = &'t str> {
     let is_name = |part: &&str| part.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     text.split('"').filter(move |part| part.starts_with(prefix)).filter(is_name)
@@ -216,7 +216,7 @@ fn tests() -> BTreeSet<String> {
     tests
 }
 
-/// Tells whether a file contains a text outside of its comments.
+/// Tells whether a file contains a string outside of its comments.
 fn contains(file: &str, text: &str) -> bool {
     let is_code = |line: &&str| {
         let line = line.trim_start();

@@ -153,7 +153,7 @@ fn every_select_is_biased_and_every_file_says_what_it_is() {
     let mut violations = Vec::new();
     for (name, text) in files() {
         if !text.starts_with("//!") {
-            violations.push(format!("{name}: no module text"));
+            violations.push(format!("{name}: no module docs"));
         }
         let lines: Vec<&str> = text.lines().collect();
         for (number, line) in lines.iter().enumerate() {

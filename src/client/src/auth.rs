@@ -1,4 +1,4 @@
-//! Signing in: the client's token, fetched at its first call and again when a server no longer takes it.
+//! Authentication: the client's token, fetched at its first call and again when a server no longer accepts it.
 
 use std::future::Future;
 use std::sync::PoisonError;
@@ -11,7 +11,7 @@ use tonic::{Code, Request, Status};
 
 use super::{Client, Error, RETRIES_MAX, RETRY_PAUSE};
 
-/// How a client says who it is.
+/// How a client authenticates.
 #[derive(Clone, Default)]
 pub enum Credentials {
     /// It does not.
@@ -30,18 +30,18 @@ pub enum Credentials {
 
 impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Credentials") // Nothing of them is for a log.
+        f.write_str("Credentials") // Credentials must never appear in a log.
     }
 }
 
-/// What a client knows of its token.
+/// The state of a client's token.
 #[derive(Clone)]
 pub(super) enum Token {
     /// It has not asked yet.
     Unknown,
     /// It needs none.
     None,
-    /// This one.
+    /// It has this token.
     Known(AsciiMetadataValue),
 }
 
@@ -64,8 +64,8 @@ pub(super) fn signed<T>(mut request: Request<T>, token: Option<AsciiMetadataValu
 }
 
 impl Client {
-    /// Waits for a connection, and returns it with the token for a call. If the connection breaks during the sign-in,
-    /// the client signs in at the next endpoint, because a second token does no harm.
+    /// Waits for a connection, and returns it with the token for a call. If the connection breaks during authentication,
+    /// the client authenticates at the next endpoint, because a second token does no harm.
     ///
     /// # Errors
     /// [`Error::Authenticate`] if the server rejects user or password.
@@ -85,7 +85,7 @@ impl Client {
         }
     }
 
-    /// Returns the token for a call over this channel, after signing in if that was not done yet.
+    /// Returns the token for a call over this channel, after authenticating if that was not done yet.
     async fn token(&self, channel: &Channel) -> Result<Option<AsciiMetadataValue>, Error> {
         let known = self.shared.token.lock().unwrap_or_else(PoisonError::into_inner).clone();
         match known {
@@ -117,7 +117,7 @@ impl Client {
         }
     }
 
-    /// Forgets the token, so that the next call signs in anew. Returns whether that can help.
+    /// Forgets the token, so that the next call authenticates anew. Returns whether that can help.
     pub(super) fn renew_token(&self) -> bool {
         let can_help = matches!(self.shared.credentials, Credentials::Password { .. });
         if can_help {

@@ -84,11 +84,11 @@ calls! {
     member_update = ClusterClient(MemberUpdateRequest) -> MemberUpdateResponse, Writes;
     /// Promotes a learner to a voter.
     member_promote = ClusterClient(MemberPromoteRequest) -> MemberPromoteResponse, Writes;
-    /// Returns the status of the member that answers.
+    /// Returns the status of the member that responds.
     status = MaintenanceClient(StatusRequest) -> StatusResponse, Reads;
-    /// Returns the hash of the keys from the member that answers.
+    /// Returns the hash of the keys from the member that responds.
     hash_kv = MaintenanceClient(HashKvRequest) -> HashKvResponse, Reads;
-    /// Defragments the store of the member that answers.
+    /// Defragments the store of the member that responds.
     defragment = MaintenanceClient(DefragmentRequest) -> DefragmentResponse, Writes;
     /// Checks, starts or cancels a downgrade.
     downgrade = MaintenanceClient(DowngradeRequest) -> DowngradeResponse, Writes;
@@ -135,7 +135,7 @@ calls! {
 }
 
 impl Client {
-    /// Rejects a message that is too large, with grpc-go's text. NB: tonic would only notice this while it
+    /// Rejects a message that is too large, with grpc-go's error. NB: tonic would only notice this while it
     /// sends the message, and would break the stream without a reason.
     fn check_size(&self, message: &impl Message) -> Result<(), Error> {
         let (size, limit) = (message.encoded_len(), self.shared.send_bytes_max);

@@ -59,7 +59,7 @@ impl Client {
     /// more.
     ///
     /// # Errors
-    /// When the server permanently refuses to read or watch the keys.
+    /// When the server permanently rejects the read or the watch.
     pub async fn first_in_queue(&self, candidate: &Candidate) -> Result<RangeResponse, Error> {
         loop {
             let before = one_below(&candidate.prefix, Some(candidate.created - 1));
@@ -88,7 +88,7 @@ impl Client {
     /// Reads the key of an election's leader.
     ///
     /// # Errors
-    /// When the server refuses to read it.
+    /// When the server rejects the read.
     pub async fn leader(&self, name: &[u8]) -> Result<RangeResponse, Error> {
         self.range(one_below(&[name, b"/"].concat().into(), None), None).await
     }

@@ -13,7 +13,7 @@ pub struct Endpoint {
     pub tls: Option<bool>,
 }
 
-/// Why a text is not an [`Endpoint`].
+/// Why a string is not an [`Endpoint`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("endpoint {0:?} is not host:port, http(s)://host:port or unix(s):path")]
 pub struct BadEndpoint(String);

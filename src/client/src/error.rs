@@ -1,4 +1,4 @@
-//! The errors of a call, with the texts of etcd's Go client.
+//! The errors of a call, with the messages of etcd's Go client.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 /// Why a call has no response.
 #[derive(Clone, Debug)]
 pub enum Error {
-    /// The server answered with an error, or the connection broke.
+    /// The server responded with an error, or the connection broke.
     Status(Status),
     /// The server rejected user or password, and nothing else was asked.
     Authenticate(Status),
@@ -35,7 +35,7 @@ impl Error {
         }
     }
 
-    /// Returns all details, including the reason why there was no connection. The printed text is shorter.
+    /// Returns all details, including the reason why there was no connection. The printed message is shorter.
     #[must_use]
     pub fn detail(&self) -> String {
         match self {
@@ -55,10 +55,10 @@ impl Error {
 }
 
 impl fmt::Display for Error {
-    /// If the error comes from the server itself, only its text is printed. For other errors, the code is
+    /// If the error comes from the server itself, only its message is printed. For other errors, the code is
     /// printed too.
     ///
-    /// NB: etcd's client has a list of the server's errors. Here, the prefix of the text is enough, except for
+    /// NB: etcd's client has a list of the server's errors. Here, the prefix of the message is enough, except for
     /// the code `Unknown`, which means that the error is not on the list.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -10,15 +10,15 @@
 //!
 //! A learner rejects most requests. They go to another endpoint, too.
 //!
-//! A server may freeze while its connections stay open. The client notices this because the server does not answer a
+//! A server may freeze while its connections stay open. The client notices this because the server does not respond to a
 //! ping. Then reads, watches and renewals of leases go to another endpoint, and so do new writes.
 //!
 //! - [`Client`] has a method for each unary call. [`watch`](Client::watch) returns a watch that survives a
-//!   broken connection ([`Watcher`]), and [`keep_alive`](Client::keep_alive) renews a lease.
+//!   broken connection ([`Watcher`](watch::Watcher)), and [`keep_alive`](Client::keep_alive) renews a lease.
 //! - [`queue_up`](Client::queue_up) and [`first_in_queue`](Client::first_in_queue) get locks and win elections.
-//! - [`Credentials`] say who the user is. The client signs in at its first call.
+//! - [`Credentials`] say who the user is. The client authenticates at its first call.
 //! - [`servers`] finds the endpoints of a cluster in DNS.
-//! - [`Error`] has the same texts as in etcd's Go client, because scripts depend on them.
+//! - [`Error`] has the same messages as in etcd's Go client, because scripts depend on them.
 //!
 //! Left out: load balancing (a call uses the first connected channel).
 
@@ -70,7 +70,7 @@ pub struct Options {
     pub dial_timeout: Duration,
     /// After this time without data on a connection, the client sends a ping.
     pub keepalive_time: Duration,
-    /// How long to wait for the answer to that ping.
+    /// How long to wait for the response to that ping.
     pub keepalive_timeout: Duration,
     /// The maximum size of a request.
     pub send_bytes_max: usize,

@@ -1,4 +1,4 @@
-//! A backup, as it arrives.
+//! Streams a backup from a server.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use super::{Client, Error};
 pub struct Snapshot(Streaming<SnapshotResponse>);
 
 impl Client {
-    /// Asks for a backup. `limit` is for the connection; the backup takes its time.
+    /// Asks for a backup. `limit` applies only to the connection, not to the transfer.
     ///
     /// # Errors
-    /// When no connection comes about, or the server rejects.
+    /// When there is no connection, or the server rejects the request.
     pub async fn snapshot(&self, limit: Duration) -> Result<Snapshot, Error> {
         let deadline = Some(self.runtime().now() + limit);
         self.until(deadline, self.connected()).await?;
@@ -33,8 +33,8 @@ impl Snapshot {
     /// Returns the next piece, `None` after the last one.
     ///
     /// # Errors
-    /// When the server ends it early, or the connection breaks. Nothing is asked for again: the rest would be another
-    /// file's.
+    /// When the server ends it early, or the connection breaks. There is no retry, because the rest would belong to
+    /// another file.
     pub async fn next(&mut self) -> Result<Option<SnapshotResponse>, Error> {
         self.0.message().await.map_err(Error::of)
     }

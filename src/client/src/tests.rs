@@ -24,7 +24,7 @@ fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {
     limited.expect("a runtime")
 }
 
-/// Answers the first `rejections` calls with `Unavailable`, and counts all calls.
+/// Fails the first `rejections` calls with `Unavailable`, and counts all calls.
 #[derive(Clone, Default)]
 struct Moody {
     rejections: u32,
@@ -143,7 +143,7 @@ fn a_write_that_a_learner_rejects_goes_to_the_next_endpoint() {
         let (first, second) = (server(&rt, &learner).await, server(&rt, &voter).await);
         let address = first.address().to_string();
         let both = client(&rt, &[address.clone(), second.address().to_string()]);
-        both.put(PutRequest::default(), LIMIT).await.expect("the voter answers");
+        both.put(PutRequest::default(), LIMIT).await.expect("the voter responds");
         assert_eq!(voter.calls(), 1);
         let alone = client(&rt, &[address]);
         let error = alone.put(PutRequest::default(), LIMIT).await.expect_err("there is no voter");

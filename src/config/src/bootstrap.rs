@@ -1,7 +1,7 @@
 //! The first members of a cluster. This module parses `--initial-cluster` and checks this member's entry in it.
 //!
 //! The entry may contain a host name where the member advertises an address. The check then needs DNS. This module does no
-//! I/O, so [`Config::addresses_to_resolve`] lists the lookups, and the caller passes the answers to
+//! I/O, so [`Config::addresses_to_resolve`] lists the lookups, and the caller passes the results to
 //! [`Config::check_bootstrap`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -139,7 +139,7 @@ fn same_places(a: &[Url], b: &[Url]) -> bool {
     a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.names_same_place(b))
 }
 
-/// Compares two sorted lists and uses the answers of DNS if their texts differ.
+/// Compares two sorted lists and uses the DNS results if they differ as strings.
 fn same_after_lookup(
     a: &[Url],
     b: &[Url],

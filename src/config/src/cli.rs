@@ -89,7 +89,7 @@ pub fn report(error: &clap::Error, args: &[OsString]) -> u8 {
     stop.code
 }
 
-/// Converts clap's error to the texts of etcdctl's parser.
+/// Converts clap's error to the messages of etcdctl's parser.
 pub fn stop(error: &clap::Error, args: &[OsString]) -> Stop {
     if matches!(error.kind(), ErrorKind::DisplayHelp) {
         return Stop { code: 0, text: error.render().to_string() };
@@ -100,7 +100,7 @@ pub fn stop(error: &clap::Error, args: &[OsString]) -> Stop {
     Stop { code: 1, text: format!("Error: {}\n{usage}\n", sentence(error, args)) }
 }
 
-/// Returns the text for an error in a command line.
+/// Returns the message for an error in a command line.
 pub fn sentence(error: &clap::Error, args: &[OsString]) -> String {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => Some(text.clone()),
@@ -172,7 +172,7 @@ pub fn switch(name: &'static str, help: &'static str) -> Arg {
         .value_name("bool")
 }
 
-/// Makes a flag with a text.
+/// Makes a flag with a string.
 pub fn text(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).help(help).allow_hyphen_values(true).value_name("string")
 }

@@ -4,11 +4,11 @@
 //! also ignores unknown keys, because old files contain keys of removed features.
 //!
 //! Most keys have the name of their flag. The settings for TLS, sockets and discovery are in sections of their own
-//! ([`place`]). Durations are numbers of nanoseconds. A list of URLs is one text with commas, but a list of names is a YAML
+//! ([`place`]). Durations are numbers of nanoseconds. A list of URLs is one string with commas, but a list of names is a YAML
 //! list.
 //!
 //! The crate saphyr parses YAML 1.2. etcd's parser also accepts the booleans of YAML 1.1, such as `yes` and `on`, and it
-//! accepts a number or a boolean where a text is needed. This module does the same.
+//! accepts a number or a boolean where a string is needed. This module does the same.
 
 use std::io;
 
@@ -44,7 +44,7 @@ pub(super) fn load(path: &str) -> Result<Raw, Rejection> {
     parse(&text)
 }
 
-/// Parses the text of a configuration file. Settings that it does not contain keep their defaults.
+/// Parses the content of a configuration file. Settings that it does not contain keep their defaults.
 pub(super) fn parse(text: &str) -> Result<Raw, Rejection> {
     let documents = Yaml::load_from_str(text)
         .map_err(|error| format!("error converting YAML to JSON: yaml: {error}"))?;
@@ -137,7 +137,7 @@ fn apply(raw: &mut Raw, flag: &Flag, key: &str, value: &Yaml<'_>) -> Result<(), 
         Slot::Text(at) => *at(raw) = text(value).ok_or_else(|| wrong("string"))?,
         Slot::Set(_) | Slot::Urls(_) | Slot::Choice(..) | Slot::Choices(..) | Slot::Gates(_) => {
             let text = text(value).ok_or_else(|| wrong("string"))?;
-            // etcd ignores the value of `v2-deprecation`, and an empty text keeps the default of the others.
+            // etcd ignores the value of `v2-deprecation`, and an empty string keeps the default of the others.
             if text.is_empty() || flag.name == "v2-deprecation" {
                 return Ok(());
             }

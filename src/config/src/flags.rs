@@ -44,7 +44,7 @@ pub(super) enum Handling {
 /// The type of a flag's value, and its place in [`Raw`].
 #[derive(Clone, Copy)]
 pub(super) enum Slot {
-    /// Any text.
+    /// Any string.
     Text(fn(&mut Raw) -> &mut String),
     /// A boolean. On the command line, its value must follow an equals sign.
     Bool(fn(&mut Raw) -> &mut bool),
@@ -58,13 +58,13 @@ pub(super) enum Slot {
     Duration(fn(&mut Raw) -> &mut Nanoseconds),
     /// A list of URLs.
     Urls(fn(&mut Raw) -> &mut UniqueUrls),
-    /// A list of texts that keeps its order.
+    /// A list of strings that keeps its order.
     List(fn(&mut Raw) -> &mut Vec<String>),
-    /// A set of texts.
+    /// A set of strings.
     Set(fn(&mut Raw) -> &mut BTreeSet<String>),
-    /// One of these texts.
+    /// One of these strings.
     Choice(fn(&mut Raw) -> &mut String, &'static [&'static str]),
-    /// Some of these texts. A second value is added to the first one.
+    /// Some of these strings. A second value is added to the first one.
     Choices(fn(&mut Raw) -> &mut Vec<String>, &'static [&'static str]),
     /// The feature gates.
     Gates(fn(&mut Raw) -> &mut FeatureGates),
@@ -208,7 +208,7 @@ pub fn described() -> impl Iterator<Item = Described> {
     })
 }
 
-/// Returns the text of `--help`: every flag with its default, in groups.
+/// Returns the output of `--help`: every flag with its default, in groups.
 pub(super) fn help() -> String {
     let (mut text, mut headline) = (String::new(), "");
     for Described { name, group, default, help, .. } in described() {

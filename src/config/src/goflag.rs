@@ -5,7 +5,7 @@
 //! the messages. So the syntax and the messages must be exactly those of Go. This module knows none of the server's flags. The
 //! caller provides them as [`Flags`].
 //!
-//! Invariant: [`parse_duration`] parses every text from [`format_duration`] back to the same duration.
+//! Invariant: [`parse_duration`] parses every string from [`format_duration`] back to the same duration.
 
 use std::fmt;
 
@@ -79,10 +79,10 @@ pub(super) fn cut<'a>(args: &'a [String], flags: &mut impl Flags) -> Result<&'a 
     Ok(rest)
 }
 
-/// The reason why a text is not a number.
+/// The reason why a string is not a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NotANumber {
-    /// The text does not have the syntax of a number.
+    /// The string does not have the syntax of a number.
     Syntax,
     /// The number is too large for its type.
     Range,
@@ -251,7 +251,7 @@ pub fn format_duration(nanoseconds: Nanoseconds) -> String {
     }
 }
 
-/// Formats a text in double quotes with Go's escapes (`%q`).
+/// Formats a string in double quotes with Go's escapes (`%q`).
 pub fn quote(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push('"');
@@ -275,7 +275,7 @@ pub fn quote(text: &str) -> String {
     quoted
 }
 
-/// Formats a text in double quotes and escapes every byte outside ASCII, like Go's `time` package.
+/// Formats a string in double quotes and escapes every byte outside ASCII, like Go's `time` package.
 fn quote_ascii(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     for byte in text.bytes() {
@@ -296,7 +296,7 @@ fn is_printable(c: char) -> bool {
     !c.is_control() && !c.is_whitespace() && !invisible
 }
 
-/// Formats a list of texts like a slice of strings with `%q` in Go: `["a" "b"]`.
+/// Formats a list of strings like a slice of strings with `%q` in Go: `["a" "b"]`.
 pub(super) fn quote_list<T: ToString>(list: &[T]) -> String {
     let quoted: Vec<String> = list.iter().map(|text| quote(&text.to_string())).collect();
     format!("[{}]", quoted.join(" "))

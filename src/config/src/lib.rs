@@ -1,7 +1,7 @@
 //! The configuration of a server. [`parse`] turns a command line and an environment into a [`Config`] or into an error.
 //!
 //! [`parse`] reads no clock and prints nothing. It returns everything that must be printed, as text or as [`LogLine`]s. The
-//! only file that it opens is the configuration file. Other modules open the files that the settings name.
+//! only file that it opens is the configuration file. Other crates open the files that the settings name.
 //!
 //! The rules apply in this order:
 //! - Flags have Go's syntax (`-x v`, `--x=v`). A boolean takes a value only after an equals sign. An unknown flag or a bad
@@ -20,10 +20,10 @@
 //!   [`Config::check_bootstrap`], because a member with a log does not need them.
 //! - The server uses or rejects every flag, or behaves correctly without it (`flags`).
 //!
-//! The other command lines use clap. It cannot parse Go's syntax, where `--auto-tls=false` is valid and `--auto-tls false`
-//! is not. It also cannot print Go's messages, and it does not report a flag that is also set in the environment.
+//! The other command lines use clap ([`cli`]). It cannot parse Go's syntax, where `--auto-tls=false` is valid and
+//! `--auto-tls false` is not. It also cannot print Go's messages, and it does not report a flag that is also set in the environment.
 //!
-//! The subcommand `gateway` has its own module. The subcommand `grpc-proxy` is missing.
+//! The subcommand `gateway` has its own crate. The subcommand `grpc-proxy` is missing.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -63,10 +63,10 @@ pub use settings::{
 pub use url::{Url, texts};
 use validate::ValidationError;
 
-/// Reads a length of time as Go writes it; a negative one counts as none.
+/// Parses a duration in Go's syntax. A negative one becomes zero.
 ///
 /// # Errors
-/// In Go's words, if it is none.
+/// If the string is not a duration. The message is Go's.
 pub fn read_duration(text: &str) -> Result<std::time::Duration, String> {
     let nanoseconds = goflag::parse_duration(text)?;
     Ok(std::time::Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0)))
@@ -107,7 +107,7 @@ pub struct Exit {
 }
 
 impl Exit {
-    /// Returns the complete texts for standard output and standard error. `timestamp` is printed unchanged in each log line.
+    /// Returns the complete standard output and standard error. `timestamp` is printed unchanged in each log line.
     pub fn render(&self, timestamp: &str) -> (String, String) {
         let (mut stdout, mut stderr) = (self.stdout.clone(), self.stderr.clone());
         let log = if self.log_to_stdout { &mut stdout } else { &mut stderr };

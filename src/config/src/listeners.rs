@@ -13,8 +13,8 @@ use super::settings::{TlsSettings, path};
 use super::url::{Scheme, Url};
 use super::validate::{ValidationError, tls_version};
 
-/// The IANA names of the cipher suites that etcd accepts, including the insecure ones. The TLS library knows fewer, and `net`
-/// logs a warning for each one that it lacks.
+/// The IANA names of the cipher suites that etcd accepts, including the insecure ones. The TLS library knows fewer, and
+/// `mainstay_net` logs a warning for each one that it lacks.
 const CIPHER_SUITES: [&str; 25] = [
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",

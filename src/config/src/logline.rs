@@ -116,7 +116,7 @@ impl Default for Logging {
 pub struct LogLine {
     /// The level.
     pub level: LogLevel,
-    /// The message. It is the same text for every event of one kind.
+    /// The message. It is the same for every event of one kind.
     pub message: String,
     /// The details of this event, in the order in which they are printed.
     pub fields: Vec<(&'static str, Value)>,

@@ -11,15 +11,15 @@ const SECOND: Nanoseconds = 1_000_000_000;
 /// A millisecond in nanoseconds.
 const MILLISECOND: Nanoseconds = 1_000_000;
 
-/// The value of a flag that takes URLs. One special word (`*` or the empty text) is accepted, too.
+/// The value of a flag that takes URLs. One special word (`*` or the empty string) is accepted, too.
 ///
-/// As in etcd, the special word or a URL that the flag already has is added to the value. Every other text replaces the
+/// As in etcd, the special word or a URL that the flag already has is added to the value. Every other string replaces the
 /// value. Therefore, `--listen-client-urls=` keeps the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct UniqueUrls {
     /// The sorted URLs without the special word.
     pub urls: Vec<Url>,
-    /// The URLs as texts, and the special word.
+    /// The URLs as strings, and the special word.
     pub texts: BTreeSet<String>,
     word: &'static str,
 }

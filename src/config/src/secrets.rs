@@ -8,7 +8,7 @@ const SECRET: [&str; 4] = ["pass", "secret", "token", "discovery-user"];
 /// Settings that contain such a word but no secret. `--auth-token` names the kind of the tokens and the files with their keys.
 const OPEN: [&str; 3] = ["auth-token", "auth-token-ttl", "initial-cluster-token"];
 
-/// The text in the place of a secret.
+/// The string in the place of a secret.
 const HIDDEN: &str = "…";
 
 /// Tells whether nobody may see the value of a flag or variable.

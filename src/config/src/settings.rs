@@ -6,7 +6,7 @@
 //!
 //! Invariant: some code outside this module uses every field. The fields are private to the crate, so the compiler finds
 //! an unused field, and the line below turns its warning into an error. The compiler cannot watch the few fields that are
-//! `pub`, because another crate might use them. A test in `config/tests.rs` watches those.
+//! `pub`, because another crate might use them. A test in `tests.rs` watches those.
 #![deny(dead_code)]
 
 use std::collections::BTreeSet;
@@ -27,9 +27,9 @@ pub struct Config {
     pub name: String,
     /// The directory that holds all data of this member.
     pub data_dir: PathBuf,
-    /// The directory of the log. `None` puts the log into the data directory.
+    /// The directory of the WAL. `None` puts the WAL into the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// The length of a log segment in bytes. `None` derives the length from the size of the disk. No flag sets this field.
+    /// The length of a WAL segment in bytes. `None` derives the length from the size of the disk. No flag sets this field.
     /// The simulator does, because its runs are too short to fill a segment of the normal length.
     pub log_segment_bytes: Option<u64>,
 
@@ -46,21 +46,21 @@ pub struct Config {
     /// The URLs where clients reach this member.
     pub advertise_client_urls: Vec<Url>,
 
-    /// The names and sorted peer URLs of the first members. Only a member without a log uses this field.
+    /// The names and sorted peer URLs of the first members. Only a member without a WAL uses this field.
     pub initial_cluster: Vec<(String, Vec<Url>)>,
     /// The reason why `--initial-cluster` cannot be parsed. A restarted member ignores that flag, so a bad value is an
     /// error only at bootstrap.
     pub initial_cluster_error: Option<String>,
     /// Whether `initial_cluster` was derived from the name and the advertised peer URLs of this member.
     pub initial_cluster_follows: bool,
-    /// Whether a member without a log creates a cluster or joins one.
+    /// Whether a member without a WAL creates a cluster or joins one.
     pub initial_cluster_state: ClusterState,
-    /// A text that goes into the ids of the first members and of the cluster.
+    /// A string that goes into the ids of the first members and of the cluster.
     pub initial_cluster_token: String,
 
     /// The service that finds the first members. Then `initial_cluster` contains only this member.
     pub discovery: Option<Discovery>,
-    /// The DNS domain whose SRV records list the first members, or an empty text. Then `initial_cluster` is empty at first.
+    /// The DNS domain whose SRV records list the first members, or an empty string. Then `initial_cluster` is empty at first.
     pub discovery_srv: String,
     /// The end of the name of the SRV service.
     pub discovery_srv_name: String,
@@ -115,9 +115,9 @@ pub struct Config {
     pub auto_disarm_nospace: bool,
     /// Whether the member defragments its store when most of the file stays free.
     pub auto_defrag: bool,
-    /// The URL of the archive from which a new member gets its data, or an empty text.
+    /// The URL of the archive from which a new member gets its data, or an empty string.
     pub from_archive: String,
-    /// The moment in that archive, as the operator has written it.
+    /// The restore point in that archive, as the operator has written it.
     pub at: String,
     /// The longest time before an applied write reaches the store's file. `None` leaves the choice to the server.
     pub backend_batch_interval: Option<Duration>,
@@ -136,7 +136,7 @@ pub struct Config {
     pub grpc_keepalive_min_time: Duration,
     /// The interval between the pings that the server sends on a silent connection.
     pub grpc_keepalive_interval: Duration,
-    /// The time in which a client must answer a ping.
+    /// The time in which a client must respond to a ping.
     pub grpc_keepalive_timeout: Duration,
     /// Whether the kernel must keep the memory of this process out of the swap space.
     pub memory_mlock: bool,
@@ -183,7 +183,7 @@ pub struct Config {
     pub log_rotation: Option<LogRotation>,
 }
 
-/// Whether a member without a log creates a cluster or joins one.
+/// Whether a member without a WAL creates a cluster or joins one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterState {
     /// The member creates the cluster, together with the others in `--initial-cluster`.
@@ -205,7 +205,7 @@ pub struct Discovery {
     pub request_timeout: Duration,
     /// The time without data after which the server gets a ping.
     pub keepalive_time: Duration,
-    /// The time limit for the answer to that ping.
+    /// The time limit for the response to that ping.
     pub keepalive_timeout: Duration,
     /// Whether an endpoint without a scheme is used without TLS.
     pub insecure_transport: bool,
@@ -230,7 +230,7 @@ pub struct Tracing {
     pub address: String,
     /// The name of the service in the traces.
     pub service_name: String,
-    /// The id of this member in the traces, or an empty text.
+    /// The id of this member in the traces, or an empty string.
     pub instance_id: String,
     /// The number of traced requests out of a million, if the client does not decide.
     pub sampled_per_million: u32,
@@ -271,7 +271,7 @@ pub struct TlsSettings {
     pub trusted_ca_file: Option<PathBuf>,
     /// The file that lists the revoked certificates of the other side.
     pub crl_file: Option<PathBuf>,
-    /// Whether the other side must show a certificate. A trusted CA alone has the same effect.
+    /// Whether the other side must present a certificate. A trusted CA alone has the same effect.
     pub client_cert_auth: bool,
     /// The common names that are accepted in a certificate of the other side. An empty list accepts all names.
     pub allowed_cns: Vec<String>,
@@ -337,7 +337,7 @@ impl Config {
         i64::try_from(floor.as_millis().div_ceil(1000)).unwrap_or(i64::MAX)
     }
 
-    /// Returns how long another member may leave a ping without an answer. A member that does not answer neither reads nor
+    /// Returns how long another member may leave a ping without a response. A member that does not respond neither reads nor
     /// writes, so the shorter limit decides.
     pub fn peer_timeout(&self) -> Duration {
         self.raft_read_timeout.min(self.raft_write_timeout)

@@ -557,7 +557,7 @@ fn other_value(flag: &flags::Flag) -> String {
     }
 }
 
-/// Returns the text of each field of a configuration. The fields of the TLS settings are separate.
+/// Formats each field of a configuration. The fields of the TLS settings are separate.
 fn fields(config: &Config) -> BTreeMap<String, String> {
     let (mut fields, mut outer, mut name) = (BTreeMap::new(), String::new(), String::new());
     let start = |line: &str, indent: &str| {
@@ -664,7 +664,7 @@ fn the_files_of_this_module_import_one_another_without_a_circle() {
         }
     }
     assert!(left.len() > 10, "{:?}", left.keys());
-    // Take away the files that import none of the others, again and again. A circle is what remains.
+    // Take away the files that import none of the others, again and again. A cycle is what remains.
     loop {
         let imports = |code: &str| left.keys().any(|name| code.contains(&format!("super::{name}")));
         let free = left.iter().filter(|(_, code)| !imports(code));
@@ -761,7 +761,7 @@ fn a_bad_variable_ends_with_exit_1_and_the_last_one_is_told() {
     assert_eq!(reason(&exit), format!("warn failed to verify flags: {told}"));
 }
 
-/// Parses the flag `--config-file` for a file with this text. More variables and flags may follow.
+/// Parses the flag `--config-file` for a file with this content. More variables and flags may follow.
 fn run_file(text: &str, env: &[(&str, &str)], line: &str) -> Result<Parsed, Exit> {
     let file = tempfile::NamedTempFile::new().expect("a file can be made");
     std::fs::write(file.path(), text).expect("it can be written");

@@ -1,14 +1,14 @@
 //! The URLs in flags and in the membership: `scheme://host:port`, or the path of a Unix socket.
 //!
-//! Code compares, sorts and hashes URLs by their text, and member ids depend on these hashes. So a parsed URL has exactly
-//! the text that Go would print for it.
+//! Code compares, sorts and hashes URLs as strings, and member ids depend on these hashes. So a parsed URL has exactly
+//! the string that Go would print for it.
 //!
 //! Invariants:
 //! - An `http` or `https` URL has an address of the form `host:port` and no path. The port may be empty.
-//! - The text of a URL parses to an equal URL.
-//! - Two URLs are equal if their texts are equal, and URLs have the order of their texts.
+//! - The string of a URL parses to an equal URL.
+//! - Two URLs are equal if their strings are equal, and URLs have the order of their strings.
 //!
-//! User, query and fragment stay in the text and have no other effect, as in etcd. Go accepts host names with characters
+//! User, query and fragment stay in the string and have no other effect, as in etcd. Go accepts host names with characters
 //! outside ASCII, and this module does not.
 
 use std::cmp::Ordering;
@@ -91,7 +91,7 @@ impl Url {
         Ok(Url { scheme, address: parts.host, path: parts.path, text: parts.text })
     }
 
-    /// Parses a list of URLs and sorts it by text. etcd sorts all its lists of URLs.
+    /// Parses a list of URLs and sorts them as strings. etcd sorts all its lists of URLs.
     pub fn parse_list<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<Vec<Url>, String> {
         let mut urls = texts.into_iter().map(Url::parse).collect::<Result<Vec<_>, _>>()?;
         urls.sort();
@@ -122,8 +122,8 @@ impl Url {
         self.scheme.is_unix()
     }
 
-    /// Returns the text of `host:port`, including brackets. The zone of an IPv6 address follows a plain `%`, as in
-    /// `[fe80::1%eth0]:2380`. A Unix socket has the text at that place in its URL.
+    /// Returns `host:port`, including brackets. The zone of an IPv6 address follows a plain `%`, as in
+    /// `[fe80::1%eth0]:2380`. A Unix socket has the string at that place in its URL.
     pub fn address(&self) -> &str {
         &self.address
     }
@@ -138,17 +138,17 @@ impl Url {
         split_host_port(&self.address).map_or(self.address.as_str(), |(host, _)| host)
     }
 
-    /// Returns the port, or `None` if the text has none.
+    /// Returns the port, or `None` if the string has none.
     pub fn port(&self) -> Option<u16> {
         split_host_port(&self.address).and_then(|(_, port)| port.parse().ok())
     }
 
-    /// Returns the text of the port.
+    /// Returns the port as a string.
     pub(super) fn port_text(&self) -> &str {
         split_host_port(&self.address).map_or("", |(_, port)| port)
     }
 
-    /// Returns the text.
+    /// Returns the URL as a string.
     pub fn as_str(&self) -> &str {
         &self.text
     }
@@ -162,7 +162,7 @@ impl Url {
 
     /// Returns this URL with another address.
     pub(super) fn with_address(&self, address: &str) -> Url {
-        // The same text may also stand in the scheme or in the user, as in `http://p:`.
+        // The same string may also stand in the scheme or in the user, as in `http://p:`.
         let authority = self.text.find("://").map_or(0, |at| at + 3);
         let rest = &self.text[authority..];
         let user = &rest[..rest.find(['/', '?', '#']).unwrap_or(rest.len())];
@@ -206,7 +206,7 @@ impl Ord for Url {
     }
 }
 
-/// Returns the texts of a list of URLs. The membership stores them in this form.
+/// Returns the strings of a list of URLs. The membership stores them in this form.
 pub fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
@@ -220,7 +220,7 @@ struct Parts {
 }
 
 impl Parts {
-    /// Splits the text as Go does. The error is the reason in Go's words.
+    /// Splits the string as Go does. The error is the reason in Go's words.
     fn cut(text: &str) -> Result<Parts, String> {
         let (body, fragment) = match text.split_once('#') {
             Some((body, fragment)) => (body, Some(fragment).filter(|f| !f.is_empty())),
@@ -374,7 +374,7 @@ fn escaped_path(path: &str) -> String {
 }
 
 /// Decodes the escapes of a path. [`check_escapes`] has checked the path before. Bytes that are not UTF-8 are replaced,
-/// because the path of a flag is text.
+/// because the path of a flag is a string.
 fn unescaped(path: &str) -> String {
     let mut parts = path.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();

@@ -10,7 +10,7 @@ use mainstay_config::{Config, texts};
 use mainstay_runtime::files::Files;
 use mainstay_store::datadir::{self, DataDirPaths};
 
-/// Restores the moment, unless an earlier start has done that.
+/// Restores from the archive, unless an earlier start has done that.
 ///
 /// # Errors
 /// If the directory has another member, or the restore fails.

@@ -1,7 +1,7 @@
 //! Writes log lines like etcd: one JSON object per line, by default on standard error.
 //!
-//! A tracing layer turns each event into a [`LogLine`]. The message is a constant text, and the fields follow
-//! in the order of the statement. Errors that are printed with `%error` are texts.
+//! A tracing layer turns each event into a [`LogLine`]. The message is a constant string, and the fields follow
+//! in the order of the statement. Errors that are printed with `%error` are strings.
 //!
 //! No thread of the server waits for an output, because any output can hang (`output.rs`). The messages of panics take the same
 //! way to standard error. At its end, the process waits a short time for the last lines.
@@ -264,7 +264,7 @@ impl Fields {
 impl Visit for Fields {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         let text = format!("{value:?}");
-        // The text of a list of strings is usually valid JSON. etcd's lines contain such lists, not their texts.
+        // The printed form of a list of strings is usually valid JSON. etcd's lines contain such lists, not strings.
         let list = text.starts_with('[').then(|| serde_json::from_str::<Vec<String>>(&text).ok());
         self.put(field, list.flatten().map_or(Value::String(text), Value::from));
     }

@@ -1,4 +1,4 @@
-//! The server binary. It reads the flags and runs a member. Errors have etcd's texts and exit codes: 2 for an
+//! The server binary. It reads the flags and runs a member. Errors have etcd's messages and exit codes: 2 for an
 //! invalid flag, and 1 if the configuration is wrong or the start fails.
 //!
 //! If a service manager asks for it, it is notified when the server accepts clients and when the server begins
@@ -239,7 +239,7 @@ fn die_of(name: &str) -> ExitCode {
     } else {
         signal_hook::consts::SIGTERM
     };
-    // This only returns if the kernel rejects, and there is no other way to use the signal.
+    // This only returns if the system call fails, and there is no other way to use the signal.
     let _ = signal_hook::low_level::emulate_default_handler(number);
     ExitCode::SUCCESS
 }

@@ -19,7 +19,7 @@ fn health(address: &str) -> String {
     let request = b"GET /health HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n";
     stream.write_all(request).expect("sent");
     let mut response = String::new();
-    stream.read_to_string(&mut response).expect("an answer");
+    stream.read_to_string(&mut response).expect("a response");
     response
 }
 

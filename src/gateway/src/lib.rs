@@ -1,5 +1,5 @@
 //! `mainstay gateway start` passes TCP connections on to the members of a cluster. Programs on a machine can then use one local
-//! address, and do not have to know the members. Flags, texts and exit codes are those of `etcd gateway start`.
+//! address, and do not have to know the members. Flags, messages and exit codes are those of `etcd gateway start`.
 //!
 //! The gateway does not look into the connections, so TLS is between the client and the member ([`balancer`]).
 

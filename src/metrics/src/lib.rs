@@ -1,8 +1,8 @@
-//! The counters of a member. Any thread can read them at any time.
+//! The counters of a member, which any thread can read at any time, and the [`stats`] that tools compute from them.
 //!
 //! A counter costs one atomic addition, and a histogram costs two. They need no lock and no allocation. A
 //! [`Family`] has a lock, so it counts rare events, or its users keep their part of it. [`Waits`] takes its lock once per batch.
-//! `http/metrics.rs` adds names, labels and the text format. Only the buckets are here, because counting needs
+//! The server's `http` module adds names, labels and the text format. Only the buckets are here, because counting needs
 //! them. Each member has its own [`Metrics`], so that several members in one process (in a simulation) are
 //! counted separately.
 //!
@@ -167,15 +167,15 @@ pub struct Compactions {
 pub struct Metrics {
     /// gRPC calls of clients.
     pub calls: Arc<Calls>,
-    /// Writes to the log, without their syncs.
+    /// Writes to the WAL, without their syncs.
     pub log_write: Histogram,
-    /// Syncs of the log.
+    /// Syncs of the WAL.
     pub log_sync: Histogram,
-    /// Bytes written to the log.
+    /// Bytes written to the WAL.
     pub log_bytes: Counter,
     /// Commits of the store to its file.
     pub store_commit: Histogram,
-    /// The waits of the log for its disk.
+    /// The waits of the WAL for its disk.
     pub log_waits: Waits,
     /// The waits of the store for its disk.
     pub store_waits: Waits,
@@ -212,13 +212,13 @@ pub struct Metrics {
     pub heartbeats_late: Counter,
     /// Waiting proposals of clients.
     pub proposals_pending: Gauge,
-    /// Proposals that were rejected or got no answer.
+    /// Proposals that were rejected or got no response.
     pub proposals_failed: Counter,
     /// Pages of entries whose application took long.
     pub slow_applies: Counter,
     /// Failed requests for a read index.
     pub reads_failed: Counter,
-    /// Requests for a read index that got no answer in time.
+    /// Requests for a read index that got no response in time.
     pub reads_late: Counter,
     /// Read ranges.
     pub ranges: Counter,

@@ -50,7 +50,7 @@ use super::tls::{self, ClientTls};
 /// The longest page that is fetched.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// A server that does not answer a ping within this time is silent.
+/// A server that does not respond to a ping within this time is silent.
 const PONG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The server and the settings of a channel.
@@ -175,7 +175,7 @@ impl Channel {
     /// Fetches a page that the server has beside its gRPC services.
     ///
     /// # Errors
-    /// If there is no connection, or if the server does not answer with the code 200.
+    /// If there is no connection, or if the server does not respond with the code 200.
     pub async fn page(&self, path: &'static str) -> io::Result<Page> {
         let options = &self.shared.options;
         if options.tls.is_none() {
@@ -201,7 +201,7 @@ impl Channel {
             && !self.shared.silent_in().is_zero()
     }
 
-    /// Completes when the server has not answered a ping for a second. The connection stays open, and a write may
+    /// Completes when the server has not responded to a ping for a second. The connection stays open, and a write may
     /// still get its response. But the caller can send a read to another server.
     pub async fn silent(&self) {
         loop {
@@ -561,7 +561,7 @@ fn unavailable(reason: &str) -> Status {
     Status::unavailable(format!("connection error: desc = \"transport: {reason}\""))
 }
 
-/// Returns the text of an error with all of its causes. hyper's own text alone does not explain the problem.
+/// Returns the message of an error with all of its causes. hyper's own message alone does not explain the problem.
 fn explain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

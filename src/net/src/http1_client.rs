@@ -19,7 +19,7 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// It has no time limit.
 ///
 /// # Errors
-/// If there is no connection, or if the server does not answer with the code 200.
+/// If there is no connection, or if the server does not respond with the code 200.
 pub async fn fetch(
     runtime: &Runtime,
     address: &Address,
@@ -47,7 +47,7 @@ async fn exchange(
 ) -> io::Result<Vec<u8>> {
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
-    // NB: etcd answers and leaves the connection open.
+    // NB: etcd responds and leaves the connection open.
     let mut response = Vec::new();
     while !is_complete(&response) && response.len() < RESPONSE_BYTES_MAX {
         match stream.read_buf(&mut response).await {

@@ -5,14 +5,14 @@
 //! - [`serve()`] serves the connections of a listener with a service until it is stopped ([`Serving`]). [`serve_on()`] does the
 //!   same on several [`Threads`].
 //! - [`Channel`] sends the requests of generated clients, and [`fetch()`] fetches a page from a member of etcd.
-//! - [`tls`] configures TLS for both sides from files. [`ConnectionInfo`] and [`PeerIdentity`] describe the sender of a
+//! - [`tls`] configures TLS for both sides from files. [`ConnectionInfo`] and [`tls::PeerIdentity`] describe the sender of a
 //!   request.
-//! - [`traces`] makes spans of gRPC calls for a collector.
+//! - [`grpc::traces`] makes spans of gRPC calls for a collector.
 //! - [`grpc`] adds deadlines, size limits, and errors for unknown methods and other content types to gRPC
-//!   services. [`encoded`] has responses that a service has encoded itself, and [`zero_copy`] has streams that share
+//!   services. [`grpc::encoded`] has responses that a service has encoded itself, and [`grpc::zero_copy`] has streams that share
 //!   large parts.
 //!
-//! This module does not know what requests mean or where messages have to go.
+//! This crate does not know what requests mean or where messages have to go.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]

@@ -12,7 +12,7 @@ use super::tls::ServerTls;
 /// The settings of a listener.
 #[derive(Clone)]
 pub struct Options {
-    /// The kind of client that connects here. It determines the texts in the log.
+    /// The kind of client that connects here. It determines the messages in the log.
     pub endpoint: Endpoint,
     /// Whether the port uses TLS.
     pub security: Security,
@@ -20,7 +20,7 @@ pub struct Options {
     pub protocols: Protocols,
     /// HTTP/2's settings.
     pub http2: Http2,
-    /// The minimum interval between the pings of a client. See `pings.rs`.
+    /// The minimum interval between the pings of a client. See `http2/keepalive.rs`.
     pub ping_interval_min: Duration,
     /// The limit on connections. Several listeners share it.
     pub connections: Arc<Connections>,
@@ -52,7 +52,7 @@ impl Options {
 /// The maximum number of connections that several listeners may serve together.
 ///
 /// Each connection needs a descriptor of the process. Without a limit, idle clients could use all of them, and
-/// the next file of the log could not be opened.
+/// the next file of the WAL could not be opened.
 #[derive(Debug)]
 pub struct Connections {
     pub(super) free: Arc<Semaphore>,
@@ -150,7 +150,7 @@ pub struct Http2 {
     pub send_buffer_max: usize,
     /// After this time without data, the other side gets a ping.
     pub keepalive_interval: Duration,
-    /// How long to wait for the answer to that ping.
+    /// How long to wait for the response to that ping.
     pub keepalive_timeout: Duration,
 }
 

@@ -336,7 +336,7 @@ fn connections_are_spread_over_the_threads() {
             let channel = channel(&rt, server.serving.address());
             for expected in 1..=2 {
                 let thread = call(&channel, "/test.Echo/Thread", Bytes::new()).await;
-                let requests = threads.entry(thread.expect("an answer")).or_default();
+                let requests = threads.entry(thread.expect("a response")).or_default();
                 *requests += 1;
                 assert_eq!(*requests % 2, expected % 2, "a connection stays on its thread");
             }
@@ -447,9 +447,9 @@ fn a_compressed_request_gets_a_compressed_response_and_must_not_unpack_to_more_t
             let encoding = encoding.map(|it| it.to_str().expect("ASCII").to_owned());
             Ok::<_, Status>((response.into_inner().len(), encoding))
         };
-        assert_eq!(send(900, false).await.expect("an answer"), (900, None));
+        assert_eq!(send(900, false).await.expect("a response"), (900, None));
         let gzip = Some("gzip".to_owned());
-        assert_eq!(send(900, true).await.expect("an answer"), (900, gzip));
+        assert_eq!(send(900, true).await.expect("a response"), (900, gzip));
         // This request has about 500 bytes.
         let status = send(400_000, true).await.expect_err("too large");
         assert_eq!(status.code(), Code::ResourceExhausted);
@@ -804,7 +804,7 @@ fn shutdown_lets_running_requests_end_and_takes_no_new_ones() {
         let told_http2 = tell.clone();
         rt.spawn(Executor::Serve, "http2", async move {
             let response = call(&client, "/test.Echo/Slow", Bytes::from("late")).await;
-            told_http2.send(response.expect("answered").to_vec()).await.expect("told");
+            told_http2.send(response.expect("a response").to_vec()).await.expect("told");
         });
         rt.spawn(Executor::Serve, "http1", async move {
             let mut stream = slow_page;
@@ -1008,7 +1008,7 @@ fn asking(authority: &[u8]) -> Vec<u8> {
     block
 }
 
-/// Sends a request and returns the text in its response.
+/// Sends a request and returns the string in its response.
 async fn response_to<S>(stream: &mut S, id: u32, block: &[u8]) -> String
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -1033,7 +1033,7 @@ where
         let mut payload = vec![0; head.len];
         stream.read_exact(&mut payload).await.expect("a payload");
         if head.stream == id && head.kind == DATA {
-            // The message has a text in field 1. It follows the five bytes of gRPC, the number of the field and
+            // The message has a string in field 1. It follows the five bytes of gRPC, the number of the field and
             // the length.
             let text = payload.split_off(message.len() + 2);
             assert_eq!(payload[message.len()..], [0x0a, u8::try_from(text.len()).expect("short")]);

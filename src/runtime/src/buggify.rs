@@ -23,7 +23,7 @@ pub type Decider = fn(&'static str) -> bool;
 
 static DECIDER: OnceLock<Decider> = OnceLock::new();
 
-/// Tells whether to take the unusual path at this place. See [`runtime::buggify`](crate::buggify).
+/// Tells whether to take the unusual path at this place. See [the module docs](mod@crate::buggify).
 #[macro_export]
 macro_rules! buggify {
     ($site:literal) => {

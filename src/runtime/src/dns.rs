@@ -1,7 +1,7 @@
 //! Lookups that `getaddrinfo` cannot do: the names of an address, and SRV records.
 //!
 //! Each lookup reads `/etc/resolv.conf` and `/etc/hosts` again, and it has a resolver of its own. So no lookup gets an old
-//! answer, and a change of the files needs no restart.
+//! result, and a change of the files needs no restart.
 
 use std::io;
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ pub(super) async fn names_of(address: IpAddr) -> io::Result<Vec<String>> {
 
 /// Returns the SRV records of a name.
 pub(super) async fn services(name: &str) -> io::Result<Vec<Service>> {
-    // NB: A conversion from text would reject some names that DNS accepts.
+    // NB: A conversion from a string would reject some names that DNS accepts.
     let asked = Name::from_ascii(name)
         .map_err(|error| io::Error::other(format!("lookup {name}: {error}")))?;
     let answer = resolver().await?.srv_lookup(asked).await;
@@ -57,7 +57,7 @@ fn text(name: &Name) -> String {
     text
 }
 
-/// Makes an error with Go's text for a name that does not exist.
+/// Makes an error with Go's message for a name that does not exist.
 fn failed(what: &str, error: &NetError) -> io::Error {
     if error.is_no_records_found() {
         let text = format!("lookup {what}: no such host");

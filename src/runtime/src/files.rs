@@ -1,7 +1,7 @@
 //! The file system of the kernel. This is the production implementation of the runtime's disk.
 //!
 //! Each call makes one or two system calls on the calling thread. Only the owner can read the files. Left out:
-//! preallocation (the log writes zeros itself), memory maps, and direct I/O.
+//! preallocation (the WAL writes zeros itself), memory maps, and direct I/O.
 
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};

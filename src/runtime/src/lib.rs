@@ -9,7 +9,7 @@
 //! The price is a call through a pointer for each use, and an allocation for each task, timer and connection.
 //!
 //! Vocabulary:
-//! - A *lane* is the thread on which a task runs ([`Executor`]).
+//! - An *executor* is the thread on which a task runs ([`Executor`]).
 //! - A *worker* runs synchronous jobs in order ([`Worker`]). These jobs access the disk.
 //! - A *crash point* is a named moment between two effects. A simulation can stop the member there.
 //!
@@ -24,7 +24,7 @@
 //! - The disk is synchronous. Only worker jobs and the start of a member use it, never a task that serves
 //!   requests.
 //! - Nagle's algorithm is off for all streams.
-//! - Every lookup in [`Resolver`] asks anew. Nothing is cached, because the answers decide which peers may connect.
+//! - Every lookup in [`Resolver`] asks anew. Nothing is cached, because the results decide which peers may connect.
 //!
 //! Left out: UDP, asynchronous files, process control, and signals, which only a `main` function needs.
 //! Channels, `Notify` and `select!` (always with `biased;`) come from tokio directly, because they need no
@@ -267,7 +267,7 @@ pub struct Program {
 
 /// The thread of a task. Client I/O runs on [`Executor::Serve`], and Raft and the machine run on [`Executor::Engine`]. I/O with
 /// other members has a thread of its own, see [`System::for_peers`]. Further threads can serve clients, see
-/// [`System::for_clients`]. So many requests on one lane do not delay another one, except by the kernel's scheduling.
+/// [`System::for_clients`]. So many requests on one executor do not delay another one, except by the kernel's scheduling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Executor {
     /// Sockets, TLS, HTTP, request handling.
@@ -409,7 +409,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// The text is not an [`Address`].
+/// The string is not an [`Address`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not an address: want host:port, [ipv6]:port or unix:path")]
 pub struct BadAddress;

@@ -1,6 +1,6 @@
 //! Limits the log lines about problems that last.
 //!
-//! A member notices many problems again and again: a peer that does not answer, a peer that it rejects, or a client without
+//! A member notices many problems again and again: a peer that does not respond, a peer that it rejects, or a client without
 //! TLS. [`LogLimit`] lets the first line about each problem through, and then one line per interval. A client may cause many
 //! different problems. So the number of lines per interval has a limit too, and each line tells how many were left out before
 //! it.
@@ -20,7 +20,7 @@ use super::{Instant, Runtime};
 /// The maximum number of lines per interval, for all problems together.
 const LINES_MAX: usize = 20;
 
-/// Decides which lines are written. See the documentation of the module. Clones share the limit.
+/// Decides which lines are written. See the module docs. Clones share the limit.
 #[derive(Clone)]
 pub struct LogLimit {
     /// Returns the monotonic time and the wall time.

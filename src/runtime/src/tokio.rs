@@ -1,20 +1,20 @@
 //! The production runtime, based on tokio's clock, tasks and sockets.
 //!
 //! Each thread that runs tasks has a current-thread tokio runtime. [`Executor::Serve`] is the thread that called
-//! [`Tokio::start`]. [`Executor::Engine`] has its own thread. The serving lane of [`Tokio::for_peers`] has another one,
+//! [`Tokio::start`]. [`Executor::Engine`] has its own thread. The serving executor of [`Tokio::for_peers`] has another one,
 //! so that no client delays Raft's messages. [`Settings::serving_threads`] adds further threads for clients.
 //!
 //! A worker is an operating system thread that reads a queue. There is no work-stealing thread pool. So data
 //! moves to another thread only where the code says so.
 //!
 //! Guarantees:
-//! - A socket or sleep belongs to the lane of the task that created it. [`Stream::move_here`] moves a socket.
+//! - A socket or sleep belongs to the executor of the task that created it. [`Stream::move_here`] moves a socket.
 //! - A panic in the engine or in a worker job ends the process. It may have left the replicated state or the
 //!   log half changed, and only a restart can find out what is on disk. A panic in a task that serves requests
 //!   only ends this task.
 //! - If the kernel rejects the thread of a worker, the process reports it and exits with 1. A panic would only end the task that
 //!   needs the worker, and the member would serve without it.
-//! - [`Tokio::start`] returns when both lanes have ended and the queues of the workers are empty. If a job
+//! - [`Tokio::start`] returns when both executors have ended and the queues of the workers are empty. If a job
 //!   hangs, it returns after `WORKERS_WAIT`.
 //! - The process may open as many files as the kernel's hard limit allows. Service managers often set a soft
 //!   limit of only 1,024.
@@ -76,7 +76,7 @@ const SERVE_POLLS: u32 = 16;
 /// `net.core.somaxconn`.
 const BACKLOG: i32 = 4096;
 
-/// If a host has several addresses, the next one is tried after this time without an answer. The value is Go's.
+/// If a host has several addresses, the next one is tried after this time without a response. The value is Go's.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(300);
 
 /// The settings of the production runtime.
@@ -143,7 +143,7 @@ struct Shared {
 }
 
 impl Tokio {
-    /// Runs `main` on the serving lane, which is the calling thread. Returns its result.
+    /// Runs `main` on the serving executor, which is the calling thread. Returns its result.
     ///
     /// # Errors
     /// If the kernel rejects an event queue, a thread or random numbers, or if the serving threads need too many descriptors.
@@ -197,7 +197,7 @@ impl Tokio {
             }),
         };
         serve.block_on(main(Runtime::new(runtime.clone())));
-        // End the lanes first. Their tasks hold the workers, and a worker thread ends when its last holder is
+        // End the executors first. Their tasks hold the workers, and a worker thread ends when its last holder is
         // gone.
         drop(others);
         drop(engine);
@@ -228,7 +228,7 @@ pub fn cpus() -> usize {
     Limits::raised().cpus(available)
 }
 
-/// Completes with the name of the first SIGTERM or SIGINT. Call it from a task on the serving lane. After
+/// Completes with the name of the first SIGTERM or SIGINT. Call it from a task on the serving executor. After
 /// the call, these signals do not end the process any more.
 ///
 /// # Errors
@@ -256,7 +256,7 @@ fn serving() -> io::Result<::tokio::runtime::Runtime> {
         .build()
 }
 
-/// The thread of a lane. Dropping it ends the thread and all of its tasks.
+/// The thread of an executor. Dropping it ends the thread and all of its tasks.
 struct ExecutorThread {
     handle: Handle,
     stop: Option<oneshot::Sender<()>>,
@@ -298,7 +298,7 @@ impl Drop for AbortOnPanic {
     }
 }
 
-/// NB: These lookups block no lane. The system's resolver runs on a thread of its own, and `dns` uses asynchronous sockets.
+/// NB: These lookups block no executor. The system's resolver runs on a thread of its own, and `dns` uses asynchronous sockets.
 impl Resolver for Tokio {
     fn resolve<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
         Box::pin(async move {
@@ -492,7 +492,7 @@ impl Tokio {
     }
 }
 
-/// Connects to the first of several addresses that answers. An address may never answer, for example if the network drops
+/// Connects to the first of several addresses that responds. An address may never respond, for example if the network drops
 /// all packets of IPv6. So the next address gets its turn soon, while the earlier attempts continue.
 ///
 /// With `source`, the connections start from this address. Then only addresses of the same IP version matter.
@@ -794,7 +794,7 @@ mod tests {
     #[test]
     fn an_address_that_never_answers_delays_the_next_one_only_a_little() {
         run(|rt| async move {
-            // The kernel answers no further connection when the queue of a listener is full.
+            // The kernel completes no further connection when the queue of a listener is full.
             let any = SocketAddr::from(([127, 0, 0, 1], 0));
             let full = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
             full.bind(&any.into()).and_then(|()| full.listen(0)).expect("listen");

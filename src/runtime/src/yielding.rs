@@ -1,8 +1,7 @@
 //! Makes a busy serving thread offer its CPU to other threads.
 //!
 //! By default, there are as many serving threads as CPUs. If all of them are busy, the kernel may let `engine` or `log` wait
-//! for its next timer tick, which often comes only every 4 ms. One put wakes these threads three times. jepsen/BENCH.md has the
-//! measurements.
+//! for its next timer tick, which often comes only every 4 ms. One put wakes these threads three times.
 //!
 //! NB: The CPU may also go to another program, which keeps it for a whole time slice. So a thread works as long as it
 //! has waited before its next offer. Without this rule, puts beside a busy program lost a quarter of their rate.

@@ -1,6 +1,6 @@
-//! The numbers that several modules use. Each has its own type, so that an index cannot be mistaken for a
+//! The ids and numbers that several crates use. Each has its own type, so that an index cannot be mistaken for a
 //! revision. Their printed forms are short: `n1` for a node, `t3` for a term, `i42` for an index, and `r17` for
-//! a revision. This module does not depend on any other one.
+//! a revision. This crate has no dependencies.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]

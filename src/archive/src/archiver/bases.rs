@@ -33,7 +33,7 @@ const AUTH_PAUSE: Duration = Duration::from_secs(60);
 /// The longest wait for the next piece of a backup.
 const PIECE_LIMIT: Duration = Duration::from_secs(120);
 
-/// Parts without a base are deleted at this age. Before, a deposed archiver might still complete them.
+/// Parts without a base are deleted at this age. Until then, a deposed archiver might still complete them.
 const ORPHAN_AGE: Duration = Duration::from_secs(3600);
 
 impl WriterEpoch<'_> {
@@ -142,7 +142,7 @@ impl WriterEpoch<'_> {
     async fn auth_version(&self) -> Result<u64, Error> {
         match self.archiver.client.auth_status(AuthStatusRequest {}, Some(CALL_LIMIT)).await {
             Ok(status) => Ok(status.auth_revision << 1 | u64::from(status.enabled)),
-            // etcd 3.4 does not tell it.
+            // etcd 3.4 does not report it.
             Err(error) if error.code() == Code::Unimplemented => Ok(0),
             Err(error) => Err(error.into()),
         }

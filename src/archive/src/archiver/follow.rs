@@ -1,6 +1,6 @@
 //! Collects the cluster's revisions, with their times.
 //!
-//! **A restored cluster can have the same id and the same revisions with other content.** So each term watches from the last
+//! **A restored cluster can have the same id and the same revisions with other content.** So each epoch watches from the last
 //! revision of the log, and compares its events. For the same reason, the watch never resumes by itself. If that revision is
 //! compacted, the only evidence is the length of the Raft log.
 //!
@@ -29,7 +29,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// While the bucket fails, the archiver collects this much. Then it leaves further events to the cluster's history.
 const COLLECTED_BYTES_MAX: usize = 128 << 20;
 
-/// The most probes that wait for their revisions, which is a day's number.
+/// The maximum number of probes that wait for their revisions. It is enough for a day.
 const PROBES_MAX: usize = 345_600;
 
 /// A watch that is behind and delivers nothing for this long is made again.
@@ -77,14 +77,14 @@ fn other_history(evidence: &str) -> Error {
     ))
 }
 
-/// What a term has learnt and not stored yet.
+/// What an epoch has learnt and not stored yet.
 ///
 /// Invariant: the revisions are consecutive and end with `revision`. All waiting probes have later revisions.
 #[derive(Default)]
 pub(super) struct Collected {
     /// The end of the stored log.
     pub head: Head,
-    /// Whether this term has written that segment.
+    /// Whether this epoch has written that segment.
     pub has_written: bool,
     /// Whether a base belongs to its run.
     pub has_base: bool,
@@ -158,7 +158,8 @@ impl Collected {
 }
 
 impl Archiver {
-    /// Checks that a cluster has not been restored since it had this index. Call it after a probe, so that the member is level.
+    /// Checks that a cluster has not been restored since it had this index. Call it after a probe, so that the member has
+    /// caught up.
     pub(super) async fn check_raft_index(&self, known: u64) -> Result<(), Error> {
         match self.client.status(StatusRequest {}, Some(CALL_LIMIT)).await?.raft_index {
             index if index < known => Err(other_history(&format!(

@@ -14,7 +14,7 @@ use crate::format::LeaseNote;
 /// The time between two lists of all leases. Only a list shows leases without keys, and the end of a lease.
 const LIST_INTERVAL: Duration = Duration::from_secs(8);
 
-/// The pause between two rounds of questions, and the most questions in a round. They limit the load on the cluster.
+/// The pause between two rounds of requests, and the maximum number of requests in a round. They limit the load on the cluster.
 const ROUND: (Duration, usize) = (Duration::from_millis(50), 100);
 
 #[derive(Default)]

@@ -3,7 +3,7 @@
 //! **The bucket holds the election.** The archiver that creates the next segment is the writer. One that finds the number taken
 //! stands by, until the log stops growing. So a wrong guess about a dead writer costs one request, and never mixes two histories.
 //!
-//! The time as the writer is a *term*. It starts from the last segment, and it ends when the watch breaks. During a term, these
+//! The time as the writer is an *epoch*. It starts from the last segment, and it ends when the watch breaks. During an epoch, these
 //! loops run side by side, so a slow one does not delay the segments:
 //! - `follow` reads the events, and asks for the cluster's revision to give them their times.
 //! - `leases` asks for leases.
@@ -54,7 +54,7 @@ pub struct Options {
     pub base_bytes: u64,
     /// Whether the archiver makes a base at its start in any case.
     pub new_base: bool,
-    /// How long each moment stays restorable. `None` means for ever.
+    /// How long each restore point stays restorable. `None` means for ever.
     pub keep: Option<Duration>,
 }
 
@@ -77,7 +77,7 @@ pub struct Metrics {
     pub failures: Counter,
 }
 
-/// An archiver. See the text of the module.
+/// An archiver. See the module docs.
 pub struct Archiver {
     runtime: Runtime,
     client: Client,
@@ -92,14 +92,14 @@ pub struct Archiver {
     base_worker: Worker,
 }
 
-/// What the loops of one term share.
+/// What the loops of one epoch share.
 struct WriterEpoch<'a> {
     archiver: &'a Archiver,
     identity: Identity,
     collected: Mutex<Collected>,
 }
 
-/// Why a term has ended.
+/// Why an epoch has ended.
 enum End {
     /// The cluster no longer has the revisions after the one in the log.
     Overtaken,
@@ -138,7 +138,7 @@ impl Archiver {
         }
     }
 
-    /// Returns the figures that this archiver keeps current.
+    /// Returns the metrics of this archiver.
     pub fn metrics(&self) -> Arc<Metrics> {
         self.metrics.clone()
     }

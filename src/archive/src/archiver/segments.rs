@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 const PERIODS_MAX: usize = 16;
 
 impl WriterEpoch<'_> {
-    /// Ends when another archiver has written the next segment, or when a closed term has nothing left.
+    /// Ends when another archiver has written the next segment, or when a closed epoch has nothing left.
     pub(super) async fn write_segments(&self) {
         let Archiver { runtime, options, metrics, .. } = self.archiver;
         let mut last_cut = runtime.now();

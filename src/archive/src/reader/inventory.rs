@@ -1,4 +1,4 @@
-//! Finds out which moments can be restored, from the listings or by reading every object.
+//! Finds the available restore points, from the listings or by reading every object.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +39,7 @@ pub struct Window {
 }
 
 impl Archive {
-    /// Takes stock. Without `verify`, it finds all missing objects, but only the damage that this reader has met.
+    /// Makes an inventory. Without `verify`, it finds all missing objects, but only the damage that this reader has met.
     ///
     /// # Errors
     /// If the bucket fails.

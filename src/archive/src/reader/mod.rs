@@ -1,7 +1,7 @@
 //! Reads an archive. No reader writes to the bucket.
 //!
-//! This file reads single objects and checks them. `state` rebuilds a moment, `backup` writes it in etcd's format, `history`
-//! lists changes, and `inventory` finds out which moments can be restored.
+//! This file reads single objects and checks them. `state` rebuilds a restore point, `backup` writes it in etcd's format, `history`
+//! lists changes, and `inventory` finds the available restore points.
 
 mod backup;
 mod history;
@@ -91,7 +91,7 @@ impl Archive {
         Ok(archive)
     }
 
-    /// Lets long work call `report` often, with a text about its progress.
+    /// Lets long work call `report` often, with a message about its progress.
     #[must_use]
     pub fn with_progress(self, report: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self { progress: Box::new(report), ..self }

@@ -1,4 +1,4 @@
-//! Rebuilds one moment from a base and the segments after it.
+//! Rebuilds one restore point from a base and the segments after it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,7 +16,7 @@ use super::Archive;
 use crate::format::{Base, LeaseNote, Position, Revision, Segment};
 use crate::{Error, Scratch, Spool, TOLERANCE_MS, date};
 
-/// The most segments after a moment that are searched for the TTLs of its leases.
+/// The most segments after a restore point that are searched for the TTLs of its leases.
 const LOOK_AHEAD: usize = 100;
 
 /// A point in the history of a cluster.
@@ -31,7 +31,7 @@ pub enum RestorePoint {
 }
 
 impl RestorePoint {
-    /// Tells whether a revision that was seen at this time is part of the moment.
+    /// Tells whether a revision that was seen at this time is part of the restore point.
     pub(super) fn includes(self, revision: i64, seen_ms: u64) -> bool {
         match self {
             Self::Latest => true,
@@ -51,7 +51,7 @@ impl fmt::Display for RestorePoint {
     }
 }
 
-/// The data of a cluster at one moment, in temporary files.
+/// The data of a cluster at one restore point, in temporary files.
 pub struct State {
     /// The revision.
     pub revision: i64,
@@ -62,7 +62,7 @@ pub struct State {
     pub(super) base: Image,
     /// The last known compact revision.
     pub(super) compacted: i64,
-    /// The notes about leases since the base. The last ones are later than the moment.
+    /// The notes about leases since the base. The last ones are later than the restore point.
     pub(super) leases: Vec<LeaseNote>,
     /// The leases that the revisions after the base name.
     named_leases: BTreeSet<i64>,
@@ -71,10 +71,10 @@ pub struct State {
 }
 
 impl Archive {
-    /// Fetches the state at a moment. If a base is not usable, an older one takes its place.
+    /// Fetches the state at a restore point. If a base is not usable, an older one takes its place.
     ///
     /// # Errors
-    /// If the archive does not have exactly this moment. [`Archive::inventory`] then tells which ones it has.
+    /// If the archive does not have exactly this restore point. [`Archive::inventory`] then tells which ones it has.
     pub async fn state(&self, point: RestorePoint, scratch: &Scratch) -> Result<State, Error> {
         let Position { sequence: last, repeated, .. } = self.head().await?.position;
         if let RestorePoint::Time(time) = point
@@ -159,7 +159,7 @@ impl Archive {
 }
 
 impl State {
-    /// Adds the revisions of a segment that are part of the moment. Returns until when the state was the newest one. If the segment
+    /// Adds the revisions of a segment up to the restore point. Returns until when the state was the newest one. If the segment
     /// has later revisions, it also returns the error for the case that this time is too early.
     fn add(
         &mut self,

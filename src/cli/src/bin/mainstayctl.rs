@@ -1,4 +1,4 @@
-//! The command line client. See `ctl` in the library.
+//! The command line client. See `ctl` in `mainstay_cli`.
 
 use std::collections::BTreeMap;
 use std::io::Write;

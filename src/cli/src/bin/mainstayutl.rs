@@ -1,4 +1,4 @@
-//! The tool for data directories and backups. See `utl` in the library.
+//! The tool for data directories and backups. See `utl` in `mainstay_cli`.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! The common parts of commands that read an archive: moments, temporary files, progress, and errors that name a way out.
+//! The common parts of commands that read an archive: restore points, temporary files, progress, and errors that suggest a remedy.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,11 +17,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// An archiver writes at least this often, with its default settings.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(12);
 
-/// The forms of a moment, for help texts.
+/// The forms of a restore point, for help texts.
 pub(super) const RESTORE_POINT_HELP: &str =
     "a revision, a time such as 2026-01-31T03:00:00Z, or '10m ago'";
 
-/// Reads a moment. A time needs its zone, because a guess could restore the wrong hour.
+/// Reads a restore point. A time needs its zone, because a guess could restore the wrong hour.
 pub(super) fn parse_restore_point(text: &str, now: Duration) -> Outcome<RestorePoint> {
     let time =
         || chrono::DateTime::parse_from_rfc3339(text).ok()?.timestamp_millis().try_into().ok();
@@ -37,7 +37,7 @@ pub(super) fn parse_restore_point(text: &str, now: Duration) -> Outcome<RestoreP
     })
 }
 
-/// Reads the moment of a flag, if it is given. An empty value is an error, because it usually comes from an unset variable.
+/// Reads the restore point of a flag, if it is given. An empty value is an error, because it usually comes from an unset variable.
 pub(super) fn restore_point_of(
     shell: &Shell,
     matches: &clap::ArgMatches,
@@ -80,7 +80,7 @@ pub(super) async fn present(shell: &Shell, client: &Client, key: Bytes) -> Outco
     Ok(client.range(request, shell.limit()).await?.header.unwrap_or_default())
 }
 
-/// Waits a little for a moment that is still on its way into the archive. Returns whether it has arrived.
+/// Waits a little for a restore point that is still on its way into the archive. Returns whether it has arrived.
 pub(super) async fn wait_for(
     shell: &Shell,
     archive: &Archive,
@@ -103,7 +103,7 @@ pub(super) async fn wait_for(
     }
 }
 
-/// Fetches a moment. If that fails, the error names the unusable objects and the moments that are left.
+/// Fetches a restore point. If that fails, the error names the unusable objects and the restore points that are left.
 pub(super) async fn state(shell: &Shell, archive: &Archive, point: RestorePoint) -> Outcome<State> {
     wait_for(shell, archive, point).await?;
     let reason = match archive.state(point, &scratch()).await {

@@ -167,7 +167,7 @@ impl Bucket for Store {
     }
 }
 
-/// Adds the first cause to an error. Without it, a refused connection and a wrong certificate have the same text.
+/// Adds the first cause to an error. Without it, a refused connection and a wrong certificate have the same message.
 fn explained(error: Error) -> io::Error {
     let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |it| it.source());
     let (text, cause) =

@@ -1,4 +1,4 @@
-//! The error of a command. Its text and its exit code are the same as in etcdctl.
+//! The error of a command. Its message and its exit code are the same as in etcdctl.
 
 use mainstay_client::{self as client, ConnectError};
 
@@ -7,9 +7,9 @@ use mainstay_client::{self as client, ConnectError};
 pub(crate) struct Failure {
     /// The exit code of the process.
     pub code: u8,
-    /// The text after `Error: `. Empty if everything was already printed.
+    /// The message after `Error: `. Empty if everything was already printed.
     pub text: String,
-    /// More information for a separate line before the text. It is a log line in JSON.
+    /// More information for a separate line before the message. It is a log line in JSON.
     pub detail: Option<String>,
 }
 
@@ -40,7 +40,7 @@ impl Failure {
         Self::new(exit::BAD_ARGS, text)
     }
 
-    /// Adds text before and after the text of the error.
+    /// Adds a prefix and a suffix to the message.
     pub fn with_context(mut self, before: &str, after: &str) -> Self {
         self.text = format!("{before}{}{after}", self.text);
         self
@@ -55,7 +55,7 @@ impl From<client::Error> for Failure {
             "msg": "retrying of unary invoker failed",
             "error": error.detail(),
         });
-        // etcdctl signs in while it makes its client.
+        // etcdctl authenticates while it makes its client.
         let code = match &error {
             client::Error::Authenticate(_) => exit::BAD_CONNECTION,
             _ => exit::ERROR,
@@ -70,7 +70,7 @@ impl From<ConnectError> for Failure {
             ConnectError::Tls(_) => exit::BAD_ARGS,
             ConnectError::Endpoint(_) | ConnectError::NoEndpoints => exit::BAD_CONNECTION,
         };
-        // Convert the kernel's text to the form that Go uses.
+        // Convert the kernel's message to the form that Go uses.
         let text = error.to_string();
         let text = text
             .replace("No such file or directory (os error 2)", "no such file or directory")

@@ -40,7 +40,7 @@ pub(crate) struct Globals {
     pub user: String,
     pub password: String,
     pub auth_jwt_token: String,
-    /// The DNS domain whose SRV records list the endpoints, or an empty text.
+    /// The DNS domain whose SRV records list the endpoints, or an empty string.
     pub discovery_srv: String,
     pub discovery_srv_name: String,
     pub insecure_discovery: bool,

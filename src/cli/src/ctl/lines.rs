@@ -53,7 +53,7 @@ pub(super) fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     }
 }
 
-/// Parses the characters after a backslash. Returns the remaining text.
+/// Parses the characters after a backslash. Returns the rest of the string.
 fn escape<'a>(text: &'a [u8], value: &mut Vec<u8>) -> Option<&'a [u8]> {
     let (byte, rest) = text.split_first()?;
     let digits = |count: usize, radix: u32| {

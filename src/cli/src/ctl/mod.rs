@@ -1,7 +1,7 @@
 //! `mainstayctl`: the command line client. Its commands, output and exit codes are those of etcdctl.
 //!
 //! ```text
-//!   arguments ──cli──→ a clap definition per command ──commands──→ client ──→ answer ──show──→ stdout
+//!   arguments ──cli──→ a clap definition per command ──commands──→ client ──→ response ──printer──→ stdout
 //!   ETCDCTL_… ──globals──↗                                            └──failure──→ stderr, exit code
 //! ```
 //!
@@ -38,7 +38,7 @@ use self::failure::{Failure, Outcome, exit};
 use self::globals::Globals;
 use self::printer::{Format, Printable, Style};
 
-/// The name of the program in its texts.
+/// The name of the program in its messages.
 pub const NAME: &str = "mainstayctl";
 
 /// Makes a future that waits for a signal to stop. From that moment on, such a signal does not end the process.
@@ -93,7 +93,7 @@ pub(crate) struct Shell {
     runtime: Runtime,
     globals: Globals,
     style: Style,
-    /// What was asked for at the terminal once.
+    /// The credentials, kept so that the terminal prompts only once.
     credentials: OnceLock<Credentials>,
     signals: Signals,
 }
@@ -113,7 +113,7 @@ impl Shell {
         })
     }
 
-    /// Finds out who asks. Asks at the terminal for a password that is not given.
+    /// Returns the credentials. Prompts at the terminal for a missing password.
     fn credentials(&self) -> Outcome<Credentials> {
         if let Some(known) = self.credentials.get() {
             return Ok(known.clone());
@@ -128,7 +128,7 @@ impl Shell {
         let credentials = if !it.auth_jwt_token.is_empty() {
             Credentials::Token(it.auth_jwt_token.clone())
         } else if user.is_empty() || password.is_empty() {
-            // As in etcd's client, half of the two is none.
+            // As in etcd's client, a user without a password, or a password without a user, means no credentials.
             Credentials::None
         } else {
             Credentials::Password { user, password }
@@ -147,7 +147,7 @@ impl Shell {
         self.client_with(endpoints, credentials)
     }
 
-    /// Makes a client for the peer URLs of a member. Nobody can sign in there.
+    /// Makes a client for the peer URLs of a member. Nobody can authenticate there.
     fn peer_client(&self, urls: Vec<String>) -> Outcome<Client> {
         self.client_with(urls, Credentials::None)
     }

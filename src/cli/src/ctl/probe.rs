@@ -1,6 +1,6 @@
 //! Asks all members of a cluster for their state, for `top` and `doctor`. One endpoint is enough to find the others.
 //!
-//! No question needs a quorum, and all members are asked at once. A response counts for the member whose id it carries. So a
+//! No request needs a quorum, and all members are asked at once. A response counts for the member whose id it carries. So a
 //! load balancer or an advertised `localhost` cannot make one member pass for another.
 
 use std::collections::BTreeMap;
@@ -44,7 +44,7 @@ pub(super) struct Seen {
     pub metrics: Option<Reading>,
 }
 
-/// The reason why a member has not told its status.
+/// The reason why a member has not reported its status.
 #[derive(Clone)]
 pub(super) struct Silence {
     pub reason: String,
@@ -83,12 +83,12 @@ impl Seen {
         self.scrape()?.value(name)
     }
 
-    /// Tells whether the metrics show a member without a leader. Nobody can sign in there, so it may not tell its status.
+    /// Tells whether the metrics show a member without a leader. Nobody can authenticate there, so it may not report its status.
     pub fn runs_without_leader(&self) -> bool {
         self.metric("etcd_server_has_leader") == Some(0.0)
     }
 
-    /// Returns the member's figures since the oldest of these surveys that has met the same process.
+    /// Returns the member's stats since the oldest of these probes that has reached the same process.
     pub fn stats<'s>(&self, earlier: impl IntoIterator<Item = &'s Probe>) -> Stats {
         let Some(now) = &self.metrics else { return Stats::default() };
         let started = |seen: &Seen| seen.metric("process_start_time_seconds");
@@ -102,7 +102,7 @@ impl Seen {
         Stats::between(&before.scrape, &now.scrape, now.at - before.at)
     }
 
-    /// Returns the server and its version, as far as the member tells them.
+    /// Returns the server and its version, as far as the member reports them.
     pub fn version(&self) -> Option<String> {
         let (api, scrape) = (&self.status.as_ref().ok()?.version, self.scrape()?);
         Some(units::printable(&match scrape.by_label("mainstay_version", "version").pop_first() {
@@ -118,7 +118,7 @@ impl Probe {
         self.members.iter().find(|seen| seen.member.id == id)
     }
 
-    /// Returns the members that have told their status.
+    /// Returns the members that have reported their status.
     pub fn responding(&self) -> impl Iterator<Item = (&Seen, &StatusResponse)> {
         self.members.iter().filter_map(|seen| Some((seen, seen.status.as_ref().ok()?)))
     }
@@ -160,10 +160,10 @@ impl Probe {
     }
 }
 
-/// Makes surveys of one cluster. It keeps its connections, and remembers the members while nobody responds.
+/// Makes probes of one cluster. It keeps its connections, and remembers the members while nobody responds.
 pub(super) struct Prober<'s> {
     shell: &'s Shell,
-    /// The time limit of each question.
+    /// The time limit of each request.
     limit: Duration,
     /// The given endpoints in their order, and then the members' own URLs.
     clients: Vec<(String, Client)>,
@@ -203,7 +203,7 @@ impl<'s> Prober<'s> {
         })
     }
 
-    /// Returns the client for a URL of the last survey.
+    /// Returns the client for a URL of the last probe.
     pub fn client(&self, endpoint: &str) -> Option<&Client> {
         self.clients.iter().find(|(url, _)| url == endpoint).map(|(_, client)| client)
     }

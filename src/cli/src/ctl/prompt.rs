@@ -1,4 +1,4 @@
-//! Passwords from the terminal, or from whatever stands in for it.
+//! Reads passwords from standard input, which is usually a terminal.
 
 use std::io::{BufRead, Write};
 
@@ -6,7 +6,7 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr
 
 use super::failure::{Failure, Outcome};
 
-/// Asks for a password. What is typed at a terminal is not shown.
+/// Asks for a password. A terminal does not echo it.
 pub(super) fn password(question: &str) -> Outcome<String> {
     let failed = |error| Failure::bad_args(format!("failed to ask password: {error}"));
     let mut stdout = std::io::stdout().lock();
@@ -16,7 +16,7 @@ pub(super) fn password(question: &str) -> Outcome<String> {
         let _quiet = Quiet::new();
         std::io::stdin().lock().read_line(&mut line)
     };
-    // The end of the line was not shown either.
+    // The end of the line was not echoed either.
     stdout.write_all(b"\n").and_then(|()| stdout.flush()).map_err(failed)?;
     read.map_err(failed)?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
@@ -35,7 +35,7 @@ pub(super) fn new_password(user: &str) -> Outcome<String> {
     Ok(first)
 }
 
-/// Reads the first word of a line, without a question.
+/// Reads the first word of a line, without a prompt.
 pub(super) fn word() -> Outcome<String> {
     let mut line = String::new();
     std::io::stdin()
@@ -45,7 +45,7 @@ pub(super) fn word() -> Outcome<String> {
     Ok(line.split_whitespace().next().unwrap_or_default().to_owned())
 }
 
-/// A terminal that shows nothing of what is typed. It goes back to its old ways when this is dropped. A shell does the
+/// A terminal without echo. Dropping this restores its settings. A shell does the
 /// same for a program that a signal has ended.
 struct Quiet(Option<Termios>);
 

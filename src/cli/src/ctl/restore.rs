@@ -137,7 +137,7 @@ impl Restore {
     }
 }
 
-/// Makes the member whose start a backup is to be, as the server makes one of the same flags.
+/// Describes the new member, as the server would with the same flags.
 fn new_member(matches: &ArgMatches, overrides: &Overrides) -> Outcome<(Config, NewMember)> {
     let mut args = vec!["mainstay".to_owned()];
     for flag in [
@@ -184,7 +184,7 @@ fn check_hash(image: &Image, skip: bool) -> Outcome {
     image.check_hash().map_err(failed)
 }
 
-/// Checks that nothing is written over. Both directories may exist, because they can be the roots of volumes.
+/// Checks that nothing is overwritten. Both directories may exist, because they can be the roots of volumes.
 fn check_room(
     disk: &dyn Disk,
     paths: &DataDirPaths,

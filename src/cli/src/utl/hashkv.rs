@@ -57,7 +57,7 @@ fn hash_of_directory(disk: &dyn Disk, dir: &Path, revision: i64) -> Outcome<Hash
     })
 }
 
-/// The answer.
+/// The response.
 struct Hash(HashKv);
 
 impl Hash {

@@ -1,6 +1,6 @@
-//! `mainstayutl` works with backups and with the data directory of a stopped member. Its texts are those of etcdutl.
+//! `mainstayutl` works with backups and with the data directory of a stopped member. Its messages are those of etcdutl.
 //!
-//! - `snapshot status FILE` checks a backup and prints its numbers.
+//! - `snapshot status FILE` checks a backup and prints its stats.
 //! - `snapshot restore FILE` creates the data directory of a new cluster's member. Backups of etcd work as well,
 //!   because both servers use the same format. FILE can also be a data directory that does not start, whose data is then
 //!   salvaged.
@@ -40,7 +40,7 @@ use crate::ctl::failure::{Failure, Outcome, exit, failed};
 use crate::ctl::printer::{Format, Printable, Style, render};
 use crate::ctl::restore::log;
 
-/// The name of the program in its texts.
+/// The name of the program in its messages.
 pub const NAME: &str = "mainstayutl";
 
 /// Returns the definition of the whole command line.
@@ -127,7 +127,7 @@ fn version() -> String {
     format!("etcdutl version: {ETCD_VERSION}\nAPI version: {api}\n")
 }
 
-/// Prints an answer in the format that was asked for.
+/// Prints a response in the format that was asked for.
 fn shown(response: &impl Printable, matches: &ArgMatches) -> Outcome<Vec<u8>> {
     render(response, &Style { format: format(matches)?, hex: false })
 }

@@ -120,7 +120,7 @@ pub(super) fn run_restore(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Ve
 
 /// Restores the data of a member that does not start, by way of a temporary backup.
 fn salvage(runtime: &Runtime, restore: Restore, source: &Source, path: &Path) -> Outcome {
-    // Founders that are salvaged from different directories would form one cluster with different data.
+    // Initial members that are salvaged from different directories would form one cluster with different data.
     if !restore.is_alone() {
         return Err(Failure::bad_args(
             "a salvaged cluster starts with one member: name only this one in --initial-cluster, and add the others \

@@ -13,7 +13,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The number of lines that are printed in a period, and the distance between the further ones.
 const LINES: u64 = 100;
 
-/// The maximum number of messages that are counted. Messages are constant texts, so there are far fewer.
+/// The maximum number of messages that are counted. Messages are constant strings, so there are far fewer.
 const MESSAGES_MAX: usize = 4096;
 
 /// Counts the lines of each message.

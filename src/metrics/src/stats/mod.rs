@@ -1,7 +1,7 @@
-//! Computes the figures that people look at: rates, latencies, sizes, and the busiest key prefixes.
+//! Computes the stats that people look at: rates, latencies, sizes, and the busiest key prefixes.
 //!
 //! The status page, `mainstayctl top` and `mainstayctl doctor` share this module, so they agree with each other. Its input is
-//! the text of `/metrics`, so it works for etcd too. A figure that a server does not report is `None`, never zero.
+//! the page `/metrics`, so it works for etcd too. A value that a server does not report is `None`, never zero.
 //!
 //! This module does no I/O and reads no clock.
 
@@ -30,7 +30,7 @@ pub struct Stats {
     pub events: Option<f64>,
     /// The puts and transactions that clients have sent to this member.
     pub put: Option<Latency>,
-    /// The syncs of the log.
+    /// The syncs of the WAL.
     pub sync: Option<Latency>,
     /// The application of commands.
     pub apply: Option<Latency>,

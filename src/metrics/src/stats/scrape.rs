@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 /// A label and its accepted values. `None` accepts all samples.
 type Filter<'f> = Option<(&'f str, &'f [&'f str])>;
 
-/// The samples by the name of their metric, and then by the text of their labels.
+/// The samples by the name of their metric, and then by the string of their labels.
 #[derive(Clone, Debug, Default)]
 pub struct Scrape(BTreeMap<String, BTreeMap<String, f64>>);
 
@@ -103,7 +103,7 @@ impl Scrape {
     }
 }
 
-/// Splits a line into the name, the text of the labels, and the value.
+/// Splits a line into the name, the string of the labels, and the value.
 fn sample(line: &str) -> Option<(&str, &str, f64)> {
     let (name, rest) = line.split_once(['{', ' ']).filter(|_| !line.starts_with('#'))?;
     let (labels, rest) = rest.rsplit_once('}').unwrap_or(("", rest));

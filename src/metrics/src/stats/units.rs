@@ -1,8 +1,8 @@
-//! Formats figures for people.
+//! Formats stats for people.
 
 use super::Latency;
 
-/// Stands for a figure that is not known.
+/// Stands for a value that is not known.
 pub const UNKNOWN: &str = "-";
 
 /// Formats a size in SI units. Numbers below ten have one decimal, and others have none (`20 kB`, `2.1 GB`, `7
@@ -75,7 +75,7 @@ pub fn mean(latency: Option<Latency>) -> String {
     latency.map_or(UNKNOWN.to_owned(), |latency| time(latency.mean))
 }
 
-/// Escapes the control characters in a text from outside, because a terminal would carry them out.
+/// Escapes the control characters in a string from outside, because a terminal would interpret them.
 pub fn printable(text: &str) -> String {
     let shown =
         |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };

@@ -51,7 +51,7 @@ impl Encoded {
         Self(Arc::new(Mutex::new(Some(pieces))))
     }
 
-    /// Keeps a value until the client has taken the response, or has gone.
+    /// Keeps a value until the client has read the response, or has gone.
     #[must_use]
     pub fn keeping(self, value: impl Any + Send) -> Self {
         if let Some(pieces) = lock(&self.0).as_mut() {
@@ -93,7 +93,7 @@ pub(crate) fn trailers(status: &Status) -> HeaderMap {
     if status.code() == tonic::Code::Ok {
         trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));
     } else {
-        // Our own texts need no escaping, so this adds a few entries.
+        // Our own status messages need no escaping, so this adds a few entries.
         let _ = status.add_header(&mut trailers);
     }
     trailers

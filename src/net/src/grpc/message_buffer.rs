@@ -1,4 +1,4 @@
-//! Holds the pieces of a large message back until the message is whole.
+//! Holds the pieces of a large message back until the message is complete.
 //!
 //! tonic allocates memory for a message as soon as it has read the length of the message. So a client could
 //! announce two megabytes, send two hundred bytes, and cost the server two megabytes for each request. With

@@ -1,4 +1,4 @@
-//! Wraps gRPC services, so that they behave like grpc-go, with the same codes and texts.
+//! Wraps gRPC services, so that they behave like grpc-go, with the same codes and messages.
 //!
 //! [`Grpc`] wraps the routes of tonic and handles these cases:
 //! - The client sent a deadline (`grpc-timeout`). When it has passed, the handler is dropped, and the response
@@ -6,14 +6,15 @@
 //! - A message exceeds the size limit. The code is `ResourceExhausted`, but tonic would send `OutOfRange`
 //!   ([`sized`]).
 //! - The service or method does not exist. The response contains its name.
-//! - Calls are counted, if this is enabled ([`calls`](super::grpc::metrics)).
-//! - The request is compressed with gzip. The response is compressed as well ([`match_compression`]).
+//! - Calls are counted, if this is enabled ([`metrics`]).
+//! - The request is compressed with gzip. The response is compressed as well (`match_compression`).
 //! - The request is not a gRPC request. The response has the HTTP status 415.
 //!
 //! [`Split`] passes each request on a port either to gRPC or to the HTTP handlers, like etcd.
 //!
 //! Left out: `grpc-timeout` for clients (tonic's `Request::set_timeout` writes the header, and callers use their own clock).
-//! Responses that consist of encoded pieces ([`Encoded`](super::grpc::encoded::Encoded)) are never compressed, because that would take too long here.
+//! Responses that consist of encoded pieces ([`Encoded`](encoded::Encoded)) are never compressed, because that would take too
+//! long here.
 
 pub mod encoded;
 pub mod fast_path;
@@ -80,7 +81,7 @@ impl<S> Grpc<S> {
         }
     }
 
-    /// Passes a request on only when it is complete, if its size is at most this limit. See `whole.rs`.
+    /// Passes a request on only when it is complete, if its size is at most this limit. See `message_buffer.rs`.
     #[must_use]
     pub fn buffer_up_to(self, message_bytes_max: usize) -> Self {
         Self { message_bytes_max, ..self }
@@ -245,7 +246,7 @@ pub fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
     }
 }
 
-/// Converts tonic's status for a message over the size limit to grpc-go's code and text. Returns any other
+/// Converts tonic's status for a message over the size limit to grpc-go's code and message. Returns any other
 /// status unchanged. Handlers of request streams must call it, because they get such a status themselves. For
 /// calls with a single request, [`Grpc`] does it.
 #[must_use]
@@ -257,7 +258,7 @@ pub fn sized(status: Status) -> Status {
     }
 }
 
-/// Converts tonic's text for a message that is too large, before or after its decompression.
+/// Converts tonic's error for a message that is too large, before or after its decompression.
 fn oversize(message: &str) -> Option<String> {
     if let Some(rest) = message.strip_prefix("Error decompressing: size limit, of ") {
         let (limit, _) = rest.split_once(" bytes, exceeded")?;
@@ -386,7 +387,7 @@ impl http_body::Body for Limited {
         this.deadline = None;
         this.body = Body::empty(); // This drops the handler's stream.
         let mut trailers = HeaderMap::new();
-        // The text is ASCII and needs no escaping, so this adds two entries.
+        // The message is ASCII and needs no escaping, so this adds two entries.
         let _ = too_late().add_header(&mut trailers);
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }

@@ -41,7 +41,7 @@ pub struct Span {
 pub enum Item {
     /// A finished call.
     Span(Span),
-    /// Everything before this entry must be sent at once. The sender waits for the answer.
+    /// Everything before this entry must be sent at once. The sender waits for the response.
     Flush(oneshot::Sender<()>),
 }
 

@@ -99,7 +99,7 @@ struct Shared<S> {
     /// The number of bytes that were written in this turn.
     written_in_turn: usize,
     unwritten: WriteBuffer,
-    /// Whether the socket has taken bytes but not flushed them yet (TLS has a buffer).
+    /// Whether the socket has accepted bytes but not flushed them yet (TLS has a buffer).
     dirty: bool,
     failed: Option<io::ErrorKind>,
     read_error: Option<Arc<io::Error>>,

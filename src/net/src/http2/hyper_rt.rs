@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use hyper::rt::{Sleep, Timer};
 use mainstay_runtime::{Executor, Runtime};
 
-/// Runs hyper's futures as tasks on the serving lane.
+/// Runs hyper's futures as tasks on the serving executor.
 #[derive(Clone)]
 pub(crate) struct Tasks(pub(crate) Runtime);
 

@@ -1,11 +1,11 @@
 //! Closes connections whose clients send pings too often, like grpc-go.
 //!
-//! The HTTP/2 library answers pings but does not report them. So this module reads the frame headers in both
+//! The HTTP/2 library responds to pings but does not report them. So this module reads the frame headers in both
 //! directions. These are the rules:
 //! - A ping is a strike if it comes too soon after the previous one.
 //! - Without open requests, the minimum interval is two hours.
 //! - A response to any request removes all strikes, so that a client may measure its bandwidth with pings.
-//! - After the third strike, the client gets the error `ENHANCE_YOUR_CALM` with the text `too_many_pings`, and
+//! - After the third strike, the client gets the error `ENHANCE_YOUR_CALM` with the debug data `too_many_pings`, and
 //!   the connection is closed.
 //!
 //! As in etcd, this only applies to connections without TLS. The library that serves etcd's TLS ports does not

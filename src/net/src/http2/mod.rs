@@ -1,4 +1,4 @@
-//! What hyper lacks for HTTP/2 that behaves like grpc-go's and is fair between connections.
+//! Additions to hyper's HTTP/2, so that it behaves like grpc-go and is fair between connections.
 
 pub(crate) mod authority;
 pub(crate) mod cork;

@@ -1,7 +1,7 @@
-//! Lets the requests of one stream overlap, while its responses keep their order.
+//! Pipelining: runs several requests of one stream at a time, while its responses keep their order.
 //!
-//! Each stream may always have one request in progress. Further ones need a place of their connection, and no stream waits for
-//! one. So thousands of streams cause little more work at a time than without overlap, and a stalled stream stops no other one.
+//! Each stream may always have one request in progress. Further ones need a permit from their connection, and no stream waits for
+//! one. So thousands of streams cause little more work at a time than without pipelining, and a stalled stream stops no other one.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use futures_util::FutureExt as _;
 use futures_util::stream::{self, FuturesOrdered, Stream, StreamExt as _};
 use tokio::sync::Semaphore;
 
-/// The number of places of a connection.
+/// The number of permits of a connection.
 const PERMITS: usize = 64;
 
-/// The places of one connection. Clones share them.
+/// The permits of one connection. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Pipeline(Arc<Semaphore>);
 
@@ -25,7 +25,7 @@ impl Default for Pipeline {
 }
 
 impl Pipeline {
-    /// Runs the futures of a stream, several at a time if there are places. Returns their results in the order of the stream.
+    /// Runs the futures of a stream, several at a time if there are permits. Returns their results in the order of the stream.
     pub fn run<F: Future>(
         self,
         mut requests: impl Stream<Item = F> + Unpin,
@@ -36,7 +36,7 @@ impl Pipeline {
                 let place = (!running.is_empty()).then(|| self.0.clone().try_acquire_owned());
                 let Ok(place) = place.transpose() else { break };
                 match requests.poll_next_unpin(cx) {
-                    // A result keeps its place while it waits for earlier ones.
+                    // A result keeps its permit while it waits for earlier ones.
                     Poll::Ready(Some(request)) => running.push_back(request.map(|it| (it, place))),
                     Poll::Ready(None) => has_ended = true,
                     Poll::Pending => break,
@@ -73,7 +73,7 @@ mod tests {
             assert_eq!(stream.next().now_or_never(), None);
         }
         assert_eq!(begun.borrow().len(), PERMITS + streams.len());
-        // The first stream stalls with all places, and the last one still gets all of its results.
+        // The first stream stalls with all permits, and the last one still gets all of its results.
         for (stream, ends_at_once) in [(2, 1), (0, PERMITS + 2)] {
             let mut results = Vec::new();
             loop {

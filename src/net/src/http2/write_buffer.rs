@@ -13,16 +13,16 @@ thread_local! {
     static SHARED: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The bytes that a socket has not taken yet.
+/// The bytes that a socket has not accepted yet.
 #[derive(Default)]
 pub(crate) struct WriteBuffer {
     bytes: Vec<u8>,
-    /// The number of bytes at the beginning that the socket has taken.
+    /// The number of bytes at the beginning that the socket has accepted.
     taken: usize,
 }
 
 impl WriteBuffer {
-    /// Returns the bytes that the socket has to take.
+    /// Returns the bytes that the socket has yet to accept.
     pub(crate) fn waiting(&self) -> &[u8] {
         &self.bytes[self.taken..]
     }
@@ -45,7 +45,7 @@ impl WriteBuffer {
         self.bytes.capacity()
     }
 
-    /// Notes that the socket has taken the next `n` bytes.
+    /// Notes that the socket has accepted the next `n` bytes.
     pub(crate) fn advance(&mut self, n: usize) {
         self.taken += n;
         assert!(self.taken <= self.bytes.len(), "the socket took more bytes than there were");

@@ -37,11 +37,11 @@ const RESET_STREAMS_MAX: usize = 1024;
 /// The size of the buffer for the first bytes of a connection.
 const SNIFF_BUFFER: usize = 1024;
 
-/// How long to read from a refused connection before it is closed, and the maximum number of reads.
+/// How long to read from a rejected connection before it is closed, and the maximum number of reads.
 const LINGER_TIME: Duration = Duration::from_secs(1);
 const LINGER_READS: usize = 64;
 
-/// The reason why a client without TLS is rejected. The text is Go's.
+/// The reason why a client without TLS is rejected. The message is Go's.
 const NO_TLS: &str = "tls: first record does not look like a TLS handshake";
 
 /// The sender of a request. Every request has an `Arc` of it as an extension. If the client has a certificate,
@@ -58,7 +58,7 @@ pub struct ConnectionInfo {
     pub identity: Option<PeerIdentity>,
     /// Starts futures that end with the connection. Only HTTP/2 has it.
     pub starter: Option<Starter>,
-    /// Limits the requests that overlap within the streams of the connection.
+    /// Limits the pipelined requests within the streams of the connection.
     pub pipeline: Pipeline,
     /// Counts the connection as open. After an upgrade, the handler must keep its `ConnectionInfo` until it closes the
     /// connection.
@@ -232,7 +232,7 @@ async fn handshake(
     Ok(Socket::Tls(Box::new(accepted)))
 }
 
-/// Logs a connection that was rejected before its first request. The texts are etcd's.
+/// Logs a connection that was rejected before its first request. The messages are etcd's.
 fn log_rejected(shared: &Shared, remote_addr: &str, error: &io::Error) {
     // A connection that only tests the port is not worth a warning.
     if error.kind() == io::ErrorKind::UnexpectedEof {
@@ -331,7 +331,7 @@ where
             streams.begin_turn();
             streams.poll(cx);
             let mut done = connection.as_mut().poll(cx).map_err(Into::into);
-            // The connection may have read new requests. Many of them can be answered at once.
+            // The connection may have read new requests. Many of them can be handled at once.
             if done.is_pending() && streams.poll(cx) {
                 done = connection.as_mut().poll(cx).map_err(Into::into);
             }

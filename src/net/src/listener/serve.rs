@@ -131,7 +131,7 @@ impl Serving {
     }
 }
 
-/// Serves a listener's connections with clones of `service`, on the runtime's serving lane.
+/// Serves a listener's connections with clones of `service`, on the runtime's serving executor.
 pub fn serve<S, B>(
     runtime: &Runtime,
     listener: Box<dyn Listener>,

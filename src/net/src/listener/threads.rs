@@ -81,7 +81,7 @@ fn faded(work: Duration, passed: Duration) -> Duration {
 }
 
 impl Threads {
-    /// Makes the group of these threads. Each runtime stands for the thread of its serving lane.
+    /// Makes the group of these threads. Each runtime stands for the thread of its serving executor.
     ///
     /// # Panics
     /// If there is none.

@@ -160,7 +160,7 @@ impl Search<'_> {
             && self.is_signature_of(child.der, &signer.certificate)
     }
 
-    /// Tells whether the signer's key made the signature on `der`. After too many signatures, the answer is always no.
+    /// Tells whether the signer's key made the signature on `der`. After too many signatures, it always returns `false`.
     fn is_signature_of(&self, der: &[u8], signer: &X509Certificate<'_>) -> bool {
         let Some(left) = self.signatures_left.get().checked_sub(1) else { return false };
         self.signatures_left.set(left);

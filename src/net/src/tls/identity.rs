@@ -28,7 +28,7 @@ struct Listed {
 }
 
 impl PeerIdentity {
-    /// Returns the common name of the subject, or an empty text if there is none.
+    /// Returns the common name of the subject, or an empty string if there is none.
     pub fn common_name(&self) -> &str {
         &self.0.common_name
     }
@@ -146,7 +146,7 @@ fn check_revocation(path: &Path, shown: &[CertificateDer<'_>]) -> io::Result<()>
 ///
 /// As in etcd, a name belongs to the address if DNS knows the address by that name, or if the name has that address. A
 /// wildcard matches any name that ends like it, so `*.example.com` also covers `a.b.example.com`. Both lookups run at the
-/// same time. So a DNS server that does not answer one of them does not delay a peer that the other one confirms.
+/// same time. So a DNS server that does not respond to one of them does not delay a peer that the other one confirms.
 pub(super) async fn check_address(
     dns: &dyn Resolver,
     identity: &PeerIdentity,
@@ -225,7 +225,7 @@ mod tests {
 
     use super::*;
 
-    /// The answers of a DNS server. A lookup that is not listed fails, and the lookup of `silent` never ends.
+    /// The responses of a DNS server. A lookup that is not listed fails, and the lookup of `silent` never ends.
     #[derive(Default)]
     struct Dns {
         addresses: BTreeMap<&'static str, &'static str>,

@@ -11,7 +11,7 @@
 //! - Revocation and names are checked after the handshake, with the same code for both sides ([`Allowed`]). A server also
 //!   checks addresses ([`ServerTls::check_peer`]). So for a rejected peer, the handshake succeeds, and then the connection is
 //!   closed.
-//! - A client that resumes a session is checked as if it had shown its certificate again. Clients here resume no sessions.
+//! - A client that resumes a session is checked as if it had presented its certificate again. Clients here resume no sessions.
 //!
 //! Left out:
 //! - Cipher suites with CBC or without forward secrecy, because rustls has none. The server logs a warning if a flag
@@ -52,7 +52,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 pub use validity::Validity;
 
-/// Why a TLS configuration cannot be used, with texts for operators.
+/// Why a TLS configuration cannot be used, with messages for operators.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read.
@@ -267,7 +267,7 @@ impl ServerTls {
     /// Checks revocation, names and address of a client after the handshake. Returns `None` for a client
     /// without a certificate, if none is required.
     ///
-    /// If the peer may not connect. The error has etcd's text.
+    /// If the peer may not connect. The error has etcd's message.
     pub(super) async fn check_peer(
         &self,
         runtime: &Runtime,

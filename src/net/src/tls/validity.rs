@@ -67,7 +67,7 @@ impl Validity {
     /// certificate of the client. It has no time limit, and it proves nothing about the server's identity.
     ///
     /// # Errors
-    /// If there is no connection, or the server shows no certificate.
+    /// If there is no connection, or the server presents no certificate.
     pub async fn of_server(runtime: &Runtime, address: &Address) -> io::Result<Self> {
         let options = ClientTlsOptions { insecure_skip_verify: true, ..Default::default() };
         let mut config = (*ClientTls::load(options, Platform::of(runtime))?.config()?).clone();

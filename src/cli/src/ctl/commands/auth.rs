@@ -235,7 +235,7 @@ pub(super) async fn run_role_list(shell: &Shell, matches: &ArgMatches) -> Outcom
     shell.print(&shell.client()?.role_list(AuthRoleListRequest {}, None).await?)
 }
 
-/// Reads the range of a permission. An empty key begins at the least key that there can be.
+/// Reads the range of a permission. An empty key begins at the smallest possible key.
 fn range(matches: &ArgMatches, words: &[Vec<u8>]) -> Outcome<(Vec<u8>, Vec<u8>)> {
     let (prefix, from_key) = (matches.flag("prefix"), matches.flag("from-key"));
     let (key, end) = match words {

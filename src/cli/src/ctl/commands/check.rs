@@ -1,4 +1,4 @@
-//! `check perf` and `check datascale`: write many keys, judge how the cluster takes them, and delete them again.
+//! `check perf` and `check datascale`: write many keys, judge the performance of the cluster, and delete them again.
 //!
 //! At the end, and after a signal, both delete all keys with their prefix. So they reject a prefix that already has keys.
 //!

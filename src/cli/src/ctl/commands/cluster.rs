@@ -166,7 +166,7 @@ pub(super) async fn run_promote(shell: &Shell, matches: &ArgMatches) -> Outcome 
 }
 
 /// Only the leader can transfer leadership. So this asks all endpoints at the same time whether they lead. It only waits for
-/// the answer of the leader, because another endpoint may be frozen.
+/// the response of the leader, because another endpoint may be frozen.
 pub(super) async fn run_move_leader(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let args = matches.arguments();
     let [target] = args.as_slice() else {
@@ -194,7 +194,7 @@ pub(super) async fn run_move_leader(shell: &Shell, matches: &ArgMatches) -> Outc
     }
     let endpoints = shell.globals.endpoints.join(" ");
     let nobody = || Failure::bad_args(format!("no leader endpoint given at [{endpoints}]"));
-    // An endpoint that did not answer may be the leader.
+    // An endpoint that did not respond may be the leader.
     Err(failure.map_or_else(nobody, Failure::from))
 }
 

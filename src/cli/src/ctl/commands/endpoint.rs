@@ -86,7 +86,7 @@ async fn health(client: &Client, endpoint: String, limit: Option<std::time::Dura
     let response = client.range(request, limit).await;
     let took = client.runtime().now().saturating_since(began);
     let took = format_duration(i64::try_from(took.as_nanos()).unwrap_or(i64::MAX));
-    // If the user may not read the key, the endpoint has still answered.
+    // If the user may not read the key, the endpoint has still responded.
     let error = match response {
         Err(error) if error.code() != Code::PermissionDenied => Some(error.to_string()),
         _ => match alarms(client, limit).await {

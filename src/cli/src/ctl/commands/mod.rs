@@ -174,7 +174,7 @@ pub(crate) async fn dispatch(
     Ok(0)
 }
 
-/// Converts an argument to text for a message.
+/// Converts an argument to a string for a message.
 fn lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

@@ -4,16 +4,16 @@
 //!
 //! | the cluster | the step |
 //! |---|---|
-//! | the old member is listed and does not answer | remove it, add its successor as a learner, say how to start it |
+//! | the old member is listed and does not respond | remove it, add its successor as a learner, say how to start it |
 //! | neither of the two is listed, because an earlier run was interrupted | add the successor, say how to start it |
 //! | the successor is listed and was never started | say again how to start it |
 //! | the successor has started | promote it to a voter |
 //!
 //! The successor joins as a learner, because a voter that never starts would count against the quorum. Before the
-//! command removes anything, it checks that the remaining voters answer and are a quorum without the old member, and
+//! command removes anything, it checks that the remaining voters respond and are a quorum without the old member, and
 //! that nothing prevents the successor from being added.
 //!
-//! The successor may have the name of the old member. So a learner that does not answer is replaced only by its id. By
+//! The successor may have the name of the old member. So a learner that does not respond is replaced only by its id. By
 //! its name, it could be a successor that starts at this moment.
 
 use std::collections::BTreeSet;
@@ -58,7 +58,7 @@ enum Step {
 struct Wanted {
     /// An id in hex, or a name.
     old: String,
-    /// The name of the successor, or an empty text.
+    /// The name of the successor, or an empty string.
     name: String,
     urls: Vec<String>,
 }
@@ -72,7 +72,7 @@ impl Wanted {
     }
 }
 
-/// Decides about the next step. `alive` has the members that answer.
+/// Decides about the next step. `alive` has the members that respond.
 fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Result<Step, String> {
     let id = hex_id(wanted.old.as_bytes()).ok();
     let is_old = |member: &&Member| Some(member.id) == id || member.name == wanted.old;
@@ -214,7 +214,7 @@ fn planned(step: &Step) -> String {
     }
 }
 
-/// Returns the members that answer at one of their client URLs and know a leader.
+/// Returns the members that respond at one of their client URLs and know a leader.
 async fn alive(shell: &Shell, members: &[Member]) -> Outcome<BTreeSet<u64>> {
     let mut alive = BTreeSet::new();
     for member in members.iter().filter(|member| !member.client_urls.is_empty()) {

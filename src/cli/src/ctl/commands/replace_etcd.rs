@@ -64,7 +64,7 @@ pub(super) fn definition() -> Command {
 enum Program {
     Etcd,
     Mainstay,
-    /// The member does not answer anywhere.
+    /// The member does not respond anywhere.
     Unknown,
 }
 
@@ -72,7 +72,7 @@ enum Program {
 struct Seen {
     member: Member,
     program: Program,
-    /// Its status, if it answers clients.
+    /// Its status, if it responds to clients.
     status: Option<StatusResponse>,
     /// Why it does not serve a linearizable read.
     error: Option<String>,
@@ -99,7 +99,7 @@ impl Seen {
     }
 }
 
-/// The next step. The numbers are places in the list of members.
+/// The next step. The numbers are indexes in the list of members.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     /// Replace these members, one right after the other. `pauses` tells whether writes wait meanwhile.
@@ -252,7 +252,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
 }
 
 /// Returns the members according to the endpoint that knows most. After the majority has moved, the remaining members of
-/// etcd answer with old lists.
+/// etcd respond with old lists.
 async fn members(shell: &Shell) -> Outcome<Vec<Member>> {
     let (mut best, mut last) = (None, None);
     for endpoint in &shell.globals.endpoints {
@@ -279,7 +279,7 @@ async fn members(shell: &Shell) -> Outcome<Vec<Member>> {
     }
 }
 
-/// Asks a member what it is and how it is.
+/// Asks a member for its program and its status.
 async fn look_at(shell: &Shell, member: Member) -> Outcome<Seen> {
     let mut seen = Seen { member, program: Program::Unknown, status: None, error: None };
     if seen.member.client_urls.is_empty() {
@@ -440,7 +440,7 @@ mod tests {
     use super::*;
 
     /// Makes one member for each letter. `l` is the leader of etcd, `e` another etcd, and `x` an etcd without a
-    /// leader. `w` is a Mainstay that waits, and `m` one that serves. `?` does not answer.
+    /// leader. `w` is a Mainstay that waits, and `m` one that serves. `?` does not respond.
     fn cluster(letters: &str) -> Vec<Seen> {
         let leader = letters.find('l').or(letters.find('m')).map_or(0, |place| place as u64 + 1);
         let one = |(id, letter): (u64, char)| {

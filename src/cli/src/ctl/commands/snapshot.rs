@@ -16,7 +16,7 @@ use crate::ctl::{Shell, print};
 /// How many bytes the hash at the end has.
 const HASH_BYTES: usize = 32;
 
-/// Backups are as much longer than a multiple of this.
+/// A backup is a multiple of this size, followed by the hash.
 const SECTOR_BYTES: u64 = 512;
 
 /// The pause between two lines about the progress.
@@ -92,7 +92,7 @@ fn directory(path: &Path) -> &Path {
     }
 }
 
-/// Prints a line about what is going on where etcdctl does.
+/// Prints a progress line on the same stream as etcdctl.
 fn log(message: &str, facts: serde_json::Value) {
     let mut line = serde_json::json!({ "level": "info", "msg": message });
     if let (Some(line), serde_json::Value::Object(facts)) = (line.as_object_mut(), facts) {
@@ -132,7 +132,7 @@ async fn save(shell: &Shell, disk: &dyn Disk, part: &Path) -> Outcome<String> {
     Ok(version)
 }
 
-/// Tells how far it has come, now and then.
+/// Reports the progress from time to time.
 fn tell(told: &mut Instant, now: Instant, done: u64, left: u64) {
     if now - *told >= PROGRESS_INTERVAL {
         *told = now;
@@ -163,7 +163,7 @@ impl Arriving {
         Ok(())
     }
 
-    /// Makes the file durable if it is whole.
+    /// Makes the file durable if it is complete.
     fn finish(self) -> Result<u64, String> {
         if self.bytes % SECTOR_BYTES != HASH_BYTES as u64 {
             return Err(format!("sha256 checksum not found [bytes: {}]", self.bytes));

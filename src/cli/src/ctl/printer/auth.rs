@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{Lines, Object, Printable, Style, encoded, quote};
 use crate::ctl::commands::prefix_end;
 
-/// A change, with the sentence that tells of it. The answers to all changes have a header and nothing else.
+/// A change, with the message that reports it. The responses to all changes have a header and nothing else.
 pub(crate) struct Done {
     pub sentence: Vec<u8>,
     pub header: Option<ResponseHeader>,
@@ -173,7 +173,7 @@ impl Printable for RolePermissions {
             let access = Type::try_from(permission.perm_type);
             let access = access
                 .map_or(permission.perm_type.to_string(), |access| access.as_str_name().to_owned());
-            // Two blanks, as etcdctl prints them.
+            // Two spaces, as etcdctl prints them.
             lines
                 .put("PermType", format!(" {access}"))
                 .put("Key", quote(&permission.key))

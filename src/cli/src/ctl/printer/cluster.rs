@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{Lines, Object, Printable, Style, encoded, quote};
 use crate::ctl::text::table;
 
-/// A member in JSON. With `hex`, its id is a text and is always included.
+/// A member in JSON. With `hex`, its id is a string and is always included.
 fn member(member: &Member, style: &Style) -> Value {
     let object = if style.hex {
         Object::default().always("ID", format!("{:x}", member.id))

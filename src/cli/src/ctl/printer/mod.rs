@@ -75,7 +75,7 @@ pub(crate) trait Printable {
     }
 }
 
-/// Prints an answer.
+/// Prints a response.
 pub(crate) fn render(response: &(impl Printable + ?Sized), style: &Style) -> Outcome<Vec<u8>> {
     let missing = |name: &str| {
         Failure::new(exit::BAD_FEATURE, format!("{name} not supported as output format"))

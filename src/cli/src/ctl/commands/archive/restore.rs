@@ -1,4 +1,4 @@
-//! `archive restore`: makes data directories or a backup file from one moment of an archive.
+//! `archive restore`: makes data directories or a backup file from a restore point of an archive.
 //!
 //! Operators often restore each member on its own machine, and "the latest state" may change in between. Members with different
 //! data must never form a cluster. So the hash of the data is part of the new cluster's token, and thus of its id.

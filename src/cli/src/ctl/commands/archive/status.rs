@@ -1,4 +1,4 @@
-//! `archive status`: how far an archive is behind, how large it is, and which moments it has.
+//! `archive status`: how far an archive is behind, how large it is, and which restore points it has.
 
 use std::io::IsTerminal;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! Gathers everything that the checks need.
+//! Collects everything that the checks need.
 //!
-//! The doctor surveys the cluster twice, so that it sees the present and not the average since each start. In between, it lists
+//! The doctor probes the cluster twice, so that it sees the present and not the average since each start. In between, it lists
 //! the alarms several times. These requests pass through the log, so every member syncs its disk even in an idle cluster.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use crate::ctl::failure::Outcome;
 use crate::ctl::probe::{Probe, Prober, Seen, Silence};
 use crate::ctl::{NAME, Shell, archives};
 
-/// The time between the two surveys.
+/// The time between the two probes.
 const OBSERVATION: Duration = Duration::from_secs(2);
 
 /// The pause between two requests that make the members sync.
@@ -99,7 +99,7 @@ impl Facts {
         })
     }
 
-    /// Returns what a member has done between the two surveys.
+    /// Returns what a member has done between the two probes.
     pub fn stats(&self, seen: &Seen) -> Stats {
         seen.stats([&self.before])
     }
@@ -220,7 +220,7 @@ async fn certificates(
     join_all(each).await.into_iter().flatten().collect()
 }
 
-/// Returns the latest moment that an archive can restore.
+/// Returns the latest restore point that an archive can restore.
 async fn end_of_archive(shell: &Shell, url: &str) -> io::Result<Option<Duration>> {
     let archive =
         archives::open(shell, url, false).await.map_err(|it| io::Error::other(it.text))?;

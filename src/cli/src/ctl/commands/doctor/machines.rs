@@ -167,7 +167,7 @@ fn latency(facts: &Facts, report: &mut Report, seen: &Seen) {
     );
 }
 
-/// If the slow member leads, adds the step that hands its office to a voter with a faster disk.
+/// If the slow member leads, adds the step that transfers leadership to a voter with a faster disk.
 fn move_leader(facts: &Facts, finding: &mut Finding, slow: &Seen) {
     let is_fast = |seen: &Seen| {
         facts.stats(seen).sync.is_some_and(|it| it.mean < facts.election_seconds(seen) / 10.0)

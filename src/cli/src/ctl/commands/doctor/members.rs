@@ -8,7 +8,7 @@ use super::Severity::{Error, Warning};
 use super::{Facts, Report, quoted};
 use crate::ctl::probe::{Probe, Seen, Silence};
 
-/// A member lags if it has applied this many entries fewer than another one had at the first survey.
+/// A member lags if it has applied this many entries fewer than another one had at the first probe.
 const LAG_ENTRIES: u64 = 1000;
 
 pub(super) fn health(facts: &Facts, report: &mut Report) {

@@ -1,4 +1,4 @@
-//! `doctor`: says what is wrong with a cluster, why it matters, and which command mends it. It works with etcd too.
+//! `doctor`: says what is wrong with a cluster, why it matters, and which command fixes it. It works with etcd too.
 //!
 //! [`facts`] asks the cluster. The checks are functions of these facts: [`members`] for the cluster as a whole, [`machines`] for
 //! what each member runs on, and [`data`] for the store and its backups. The command changes no key and no setting.

@@ -27,7 +27,7 @@ fn archive() -> Arg {
     text("archive", "read the past from this archive, which also knows times").value_name("URL")
 }
 
-/// Adds the flags that choose a moment and its source.
+/// Adds the flags that choose a restore point and its source.
 pub(super) fn with_restore_point(command: Command) -> Command {
     command.arg(text("at", RESTORE_POINT_HELP)).arg(archive())
 }
@@ -117,7 +117,7 @@ pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let points = [from, restore_point_of(shell, matches, "to")?.unwrap_or(RestorePoint::Latest)];
     let (source, range) =
         (Source::open(shell, matches).await?, key_range(prefixes.pop().unwrap_or_default(), true));
-    // The revision and the size of each key at both moments.
+    // The revision and the size of each key at both restore points.
     let mut keys = BTreeMap::<Vec<u8>, [Option<(i64, u64)>; 2]>::new();
     for (side, point) in points.into_iter().enumerate() {
         for kv in source.keys(shell, &range, point).await?.kvs {
@@ -147,7 +147,7 @@ pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
     print(lines.collect::<String>().as_bytes())
 }
 
-/// Answers a `get` with `--at` or `--archive`.
+/// Handles a `get` with `--at` or `--archive`.
 pub(super) async fn get(
     shell: &Shell,
     matches: &ArgMatches,

@@ -1,4 +1,4 @@
-//! Reads the past, from an archive or from the history that the server has not compacted. Only an archive knows times.
+//! Reads the history of keys, from an archive or from the revisions that the server has not compacted. Only an archive knows times.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ impl Source {
         })
     }
 
-    /// Returns all keys of a range at a moment. The header has the revision of that moment.
+    /// Returns all keys of a range at a restore point. The header has the revision of that restore point.
     pub async fn keys(
         &self,
         shell: &Shell,
@@ -67,7 +67,7 @@ impl Source {
         })
     }
 
-    /// Returns the changes in a range, oldest first. It tells the user which parts of the past it has not seen.
+    /// Returns the changes in a range, oldest first. It tells the user which parts of the history it has not seen.
     pub async fn changes(
         &self,
         shell: &Shell,

@@ -22,12 +22,12 @@ use crate::ctl::probe::{Probe, Prober, Silence};
 /// Everything on the screen.
 #[derive(Default)]
 pub(super) struct View {
-    /// The wall time of the survey.
+    /// The wall time of the probe.
     pub time: Duration,
     /// The time that the rates cover.
     pub window: Duration,
     pub probe: Probe,
-    /// The figures of each member of the survey, in the same order.
+    /// The stats of each member of the probe, in the same order.
     pub stats: Vec<Stats>,
     pub leases: Option<f64>,
     pub busiest: Vec<Busy>,
@@ -84,7 +84,7 @@ impl<'s> Collector<'s> {
         View { time: runtime.wall(), window, probe, stats, leases, busiest, unwatched }
     }
 
-    /// Watches the writes until the next survey is complete.
+    /// Watches the writes until the next probe is complete.
     async fn round(&mut self) -> (Probe, Prefixes, Option<String>) {
         let (mut writes, mut unwatched) = (Prefixes::default(), None);
         let Some(last) = self.rounds.back() else {
@@ -104,7 +104,7 @@ impl<'s> Collector<'s> {
         let probe = probe.await;
         match (sampled, client) {
             (Ok((first, last)), Some(client)) => {
-                // NB: The survey's revision may be seconds old, because the survey waits for dead members.
+                // NB: The probe's revision may be seconds old, because the probe waits for dead members.
                 let status =
                     client.status(Default::default(), Some(self.shell.globals.dial_timeout)).await;
                 let end = status.ok().and_then(|it| it.header).map_or(last, |it| it.revision);

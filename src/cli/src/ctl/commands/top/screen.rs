@@ -119,7 +119,7 @@ fn summary(view: &View) -> Vec<Line<'static>> {
     ]
 }
 
-/// Says at a glance whether the cluster is well. Words carry the meaning, and colours only repeat it.
+/// Says at a glance whether the cluster is healthy. Words carry the meaning, and colours only repeat it.
 fn notices(view: &View) -> Vec<Line<'static>> {
     let (probe, mut bad, mut doubtful) = (&view.probe, Vec::new(), Vec::new());
     if probe.newest().is_some() && !probe.has_leader() {
@@ -243,7 +243,7 @@ fn row(name: String, values: impl IntoIterator<Item = String>) -> Row<'static> {
     Row::new([Line::from(name)].into_iter().chain(values))
 }
 
-/// Cuts out the middle of a long text, because the names of members and prefixes often differ only at one end.
+/// Cuts out the middle of a long string, because the names of members and prefixes often differ only at one end.
 fn shortened(text: &str, width: u16) -> String {
     let (chars, half): (Vec<char>, _) =
         (text.chars().collect(), usize::from(width.saturating_sub(1) / 2));
