@@ -22,7 +22,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 mod channel;
 pub mod grpc;
 mod http1_client;
-pub mod http2;
+mod http2;
 mod listener;
 mod options;
 pub mod tls;

@@ -7,5 +7,5 @@ mod hpack;
 pub(crate) mod hyper_rt;
 pub(crate) mod keepalive;
 pub(crate) mod pipelining;
-pub mod stream_executor;
+pub(crate) mod stream_executor;
 mod write_buffer;
