@@ -8,9 +8,9 @@
 //! NB: The client runs on the same cores. With two cores, the rate shows what server *and* client achieve
 //! together. The server's CPU time per operation also holds for other machines.
 
+mod cas_txn;
 mod cases;
 mod disks;
-mod guarded;
 mod load;
 mod neighbours;
 mod nodes;
@@ -22,9 +22,11 @@ mod watchers;
 mod wire;
 
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use clap::Parser;
 use disks::DISK_CASE;
 use load::{Done, has_light_client};
 use neighbours::{NEIGHBOUR_CASE, Noise};
@@ -34,9 +36,11 @@ use subject::Subject;
 use threads::{Cost, THREAD_CASE};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The flags of `jepsen bench`.
-#[derive(clap::Args)]
-pub struct Options {
+/// Measures Mainstay and etcd on one machine, alternately.
+#[derive(Parser)]
+struct Options {
+    #[command(flatten)]
+    ports: harness::Ports,
     /// The server under test.
     #[arg(long, default_value = "target/dist/mainstay")]
     server: PathBuf,
@@ -67,9 +71,6 @@ pub struct Options {
     /// The most megabytes of objects for the Kubernetes nodes.
     #[arg(long, default_value_t = 1_000)]
     node_megabytes: u64,
-    /// The script that makes certificates in a directory.
-    #[arg(long, default_value = "scripts/certs")]
-    certs: PathBuf,
     /// Bytes of each value.
     #[arg(long, default_value_t = 24)]
     value_bytes: usize,
@@ -110,8 +111,14 @@ impl Cell {
     }
 }
 
+fn main() -> ExitCode {
+    let options = Options::parse();
+    options.ports.install();
+    harness::exit_code(harness::block_on(run(options)))
+}
+
 /// Runs the benchmark. Returns true unless something failed.
-pub async fn run(mut options: Options) -> Result<bool> {
+async fn run(mut options: Options) -> Result<bool> {
     if options.quick {
         (options.seconds, options.rounds) = (1, 1);
         options.list_keys = options.list_keys.min(20_000);

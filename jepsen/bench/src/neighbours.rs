@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use harness::{Channel, Endpoint, Process};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
@@ -21,8 +22,6 @@ use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 use super::load::each;
 use super::subject::{Subject, get, list_key, put};
 use super::{Bench, NAMES};
-use crate::channel::{Channel, Endpoint};
-use crate::process::Process;
 
 /// The common part of these cases' names, for `--only`.
 pub(super) const NEIGHBOUR_CASE: &str = "neighbour";
@@ -378,9 +377,9 @@ async fn make_noise(subject: &Subject, neighbour: Neighbour, time: Duration) -> 
 
 /// Adds a learner, and waits until it has the data. Then removes it again.
 async fn new_member(subject: &Subject) -> Result<()> {
-    let (plan, peer) = subject.newcomer()?;
+    let plan = subject.newcomer()?;
     let mut cluster = pb::cluster_client::ClusterClient::new(connect(subject).await?);
-    let add = pb::MemberAddRequest { peer_urls: vec![peer], is_learner: true };
+    let add = pb::MemberAddRequest { peer_urls: vec![plan.peer_url.clone()], is_learner: true };
     let added = cluster.member_add(add).await?.into_inner().member.context("no member")?;
     let revision = subject.revision().await?;
     let _process = plan.start()?;

@@ -189,7 +189,7 @@ async fn beside(subject: &Subject, work: Work, time: Duration) -> Result<Seen> {
 
 /// Puts until told to stop. Returns the numbers of answers and errors, and the longest pause.
 async fn write(
-    mut kv: pb::kv_client::KvClient<crate::channel::Channel>,
+    mut kv: pb::kv_client::KvClient<harness::Channel>,
     writer: u64,
     stopped: watch::Receiver<bool>,
 ) -> (usize, usize, Duration) {

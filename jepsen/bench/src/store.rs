@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use harness::Process;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 
 use super::subject::{Subject, put};
 use super::{Bench, Fact};
-use crate::process::Process;
 
 const START_LIMIT: Duration = Duration::from_secs(120);
 const STOP_LIMIT: Duration = Duration::from_secs(30);

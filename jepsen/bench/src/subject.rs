@@ -4,14 +4,13 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use bytes::Bytes;
+use harness::{Authority, Channel, Plan, Process, flags};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 
 use super::load::each;
-use crate::channel::{Channel, mutual_tls};
-use crate::process::{Plan, Process, flags, free_ports};
 
 /// One server, or a cluster of them, that is being measured.
 pub struct Subject {
@@ -35,28 +34,18 @@ impl Subject {
         Self::start(Plan::single(binary, directory, &[quota(), extra.to_vec()].concat())?).await
     }
 
-    /// Starts one server that demands mTLS from its clients, with the certificates of `scripts/certs`.
-    pub async fn encrypted(
-        binary: &Path,
-        directory: &Path,
-        certificates: &Path,
-        extra: &[String],
-    ) -> Result<Self> {
-        let file = |name: &str| certificates.join(name);
+    /// Starts one server that requires mTLS from its clients.
+    pub async fn encrypted(binary: &Path, directory: &Path, extra: &[String]) -> Result<Self> {
         let mut plan = Plan::single(binary, directory, &[quota(), extra.to_vec()].concat())?;
         for argument in &mut plan.arguments {
             if argument.contains("client-urls") {
                 *argument = argument.replace("http:", "https:");
             }
         }
-        plan.arguments.extend(flags(&[
-            ("cert-file", &file("server.crt").display().to_string()),
-            ("key-file", &file("server.key").display().to_string()),
-            ("trusted-ca-file", &file("ca.crt").display().to_string()),
-            ("client-cert-auth", "true"),
-        ]));
-        plan.endpoint.tls =
-            Some(mutual_tls(&file("ca.crt"), &file("client.crt"), &file("client.key"))?);
+        let authority = Authority::create(&directory.join("certs"))?;
+        authority.issue("server", Some("mainstay-server"), &[plan.endpoint.host()])?;
+        plan.arguments.extend(authority.server_flags("", "server"));
+        plan.endpoint.tls = Some(authority.client("client", Some("alice"))?);
         Self::start(plan).await
     }
 
@@ -78,40 +67,17 @@ impl Subject {
 
     /// Starts three members with further flags. The first plan and the first process are the leader's.
     pub async fn cluster_with(binary: &Path, directory: &Path, extra: &[String]) -> Result<Self> {
-        let ports = free_ports(6)?;
-        let peers: Vec<_> =
-            (0..3).map(|i| format!("m{i}=http://127.0.0.1:{}", ports[3 + i])).collect();
-        let (mut plans, mut processes) = (Vec::new(), Vec::new());
-        for i in 0..3 {
-            let own = directory.join(format!("m{i}"));
-            std::fs::create_dir_all(&own)?;
-            let client = format!("http://127.0.0.1:{}", ports[i]);
-            let peer = format!("http://127.0.0.1:{}", ports[3 + i]);
-            let mut plan = Plan::single(binary, &own, &[])?;
-            plan.endpoint = crate::channel::Endpoint::clear(&client);
-            plan.arguments = flags(&[
-                ("name", &format!("m{i}")),
-                ("data-dir", &own.join("data").display().to_string()),
-                ("listen-client-urls", &client),
-                ("advertise-client-urls", &client),
-                ("listen-peer-urls", &peer),
-                ("initial-advertise-peer-urls", &peer),
-                ("initial-cluster", &peers.join(",")),
-                ("log-level", "warn"),
-            ]);
-            plan.arguments.extend([quota(), extra.to_vec()].concat());
+        let extra = [quota(), extra.to_vec()].concat();
+        let plan = |name| Plan::local(name, binary, &directory.join(name), &extra);
+        let mut plans = ["m0", "m1", "m2"].into_iter().map(plan).collect::<Result<Vec<_>>>()?;
+        let entries: Vec<_> = plans.iter().map(Plan::cluster_entry).collect();
+        let mut processes = Vec::new();
+        for plan in &mut plans {
+            plan.set_initial_cluster(&entries, "new");
             processes.push(plan.start()?);
-            plans.push(plan);
         }
-        let until = Instant::now() + Duration::from_secs(30);
-        while !plans[0].answers().await {
-            ensure!(
-                Instant::now() < until,
-                "no cluster after 30 s:\n{}",
-                processes[0].last_words()
-            );
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let deadline = Instant::now() + Duration::from_secs(30);
+        plans[0].wait_until_ready(&mut processes[0], deadline, Duration::from_millis(50)).await?;
         let mut leader = 0;
         for (place, plan) in plans.iter().enumerate() {
             let channel = plan.endpoint.connect(Duration::from_secs(5)).await?;
@@ -128,23 +94,13 @@ impl Subject {
         Ok(Self { processes, plans, channel, directory: directory.to_owned() })
     }
 
-    /// Returns the plan of a further member, and the URL with which it must be added first.
-    pub fn newcomer(&self) -> Result<(Plan, String)> {
+    /// Returns the plan of a further member, which must be added to the cluster before it starts.
+    pub fn newcomer(&self) -> Result<Plan> {
         let own = self.directory.join("newcomer");
-        let mut plan = Plan::single(&self.plans[0].binary, &own, &quota())?;
-        let flag = |plan: &Plan, name: &str| {
-            let prefix = format!("--{name}=");
-            plan.arguments.iter().find_map(|it| it.strip_prefix(&prefix).map(str::to_owned))
-        };
-        let peer = flag(&plan, "listen-peer-urls").context("a plan without a peer URL")?;
-        let cluster = flag(&self.plans[0], "initial-cluster").context("a plan without members")?;
-        plan.arguments.retain(|it| !it.starts_with("--initial-cluster="));
-        plan.arguments.extend(flags(&[
-            ("name", "newcomer"),
-            ("initial-cluster", &format!("{cluster},newcomer={peer}")),
-            ("initial-cluster-state", "existing"),
-        ]));
-        Ok((plan, peer))
+        let mut plan = Plan::local("newcomer", &self.plans[0].binary, &own, &quota())?;
+        let entries: Vec<_> = self.plans.iter().chain([&plan]).map(Plan::cluster_entry).collect();
+        plan.set_initial_cluster(&entries, "existing");
+        Ok(plan)
     }
 
     /// Returns the CPU time of all its processes so far.

@@ -11,16 +11,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use harness::{Endpoint, flags};
 use mainstay_proto::etcdserverpb as pb;
 use tokio::task::JoinSet;
 
 use super::Bench;
-use super::guarded::{Answer, guarded, header_revision};
+use super::cas_txn::{Answer, guarded, header_revision};
 use super::nodes::{Contents, Kind};
 use super::subject::{Subject, get};
 use super::wire::{Value, Wire, field};
-use crate::channel::Endpoint;
-use crate::process::flags;
 
 /// The start of these cases' names. `--only` takes it, or a longer start such as "threads, 4 serving, mTLS".
 pub(super) const THREAD_CASE: &str = "threads";
@@ -99,10 +98,6 @@ impl Bench {
         if !self.wants(THREAD_CASE) && !self.is_only_of(&[THREAD_CASE]) {
             return Ok(());
         }
-        let certificates = directory.join("certificates");
-        let made = std::process::Command::new(&self.options.certs).arg(&certificates).output();
-        let made = made.with_context(|| self.options.certs.display().to_string())?;
-        ensure!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         let help = std::process::Command::new(&self.options.server).arg("--help").output()?;
         let has_flag =
             [help.stdout, help.stderr].concat().windows(15).any(|it| it == b"serving-threads");
@@ -135,9 +130,7 @@ impl Bench {
                 let server = &self.options.server;
                 let subject = match setup {
                     Setup::Plain => Subject::with_flags(server, &own, &extra).await?,
-                    Setup::Encrypted => {
-                        Subject::encrypted(server, &own, &certificates, &extra).await?
-                    }
+                    Setup::Encrypted => Subject::encrypted(server, &own, &extra).await?,
                     Setup::Leader => Subject::cluster_with(server, &own, &extra).await?,
                 };
                 for (operation, bytes, case) in cases {

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use harness::Channel;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::watch_client::WatchClient;
 use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
@@ -13,7 +14,6 @@ use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 use super::Bench;
 use super::load::{Done, closed_loop};
 use super::subject::Subject;
-use crate::channel::Channel;
 
 impl Bench {
     /// Every watcher sees every put. This counts received events. The latency is the time from the start of the

@@ -12,12 +12,11 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use harness::Endpoint;
 use prost::Message;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-
-use crate::channel::Endpoint;
 
 /// The types of HTTP/2 frames that matter here.
 mod frame {

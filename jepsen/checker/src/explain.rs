@@ -8,16 +8,16 @@
 //! A watch also counts by what it did not show: a change that it must have shown and did not show never happened.
 //!
 //! If a guess is wrong, a later reply contradicts it, and the replay goes back (linear.rs). Replies about a key's
-//! future help to guess right at once (outlook.rs).
+//! future help to guess right at once (lookahead.rs).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::blob::Blob;
 use crate::history::{Record, WatchRecord, What};
+use crate::lookahead::{Fitness, Outlook};
 use crate::model::Etcd;
 use crate::op::*;
 use crate::ops::{Op, Ops, Outcome};
-use crate::outlook::{Fitness, Outlook};
 use crate::verdict::FinalState;
 use crate::witness::{View, Witness, views};
 

@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 
 use crate::explain::puts;
-use crate::late::Reigns;
+use crate::lease_expiry::Reigns;
 use crate::linear::LeaseEnd;
 use crate::op::{Operation, Reply};
 use crate::ops::{Op, Ops, Outcome};

@@ -134,7 +134,7 @@ impl Reign {
 mod tests {
     use super::SECOND;
     use crate::op::{LeaseTimeToLive, Operation, Reply};
-    use crate::story::{Story, grant, keep_alive};
+    use crate::tests::history_builder::{Story, grant, keep_alive};
 
     /// Writes ten times a second in a term, for a while.
     fn lead(s: &mut Story, term: u64, seconds: u64) {

@@ -11,7 +11,7 @@
 //! | registers | a search for a valid order that does not look at revisions | [`registers`], [`wgl`] |
 //! | cycles | the versions that transactions saw put them in an order | [`serial`] |
 //! | watches | the promises of a watch, compared with what happened | `watch` |
-//! | leases | never ended early or late, never renewed after the end, all keys removed together | `lease`, `late` |
+//! | leases | never ended early or late, never renewed after the end, all keys removed together | `lease`, `lease_expiry` |
 //!
 //! The texts at the top of `linear`, `realtime`, `compare`, `watch` and `lease` list the names of the checks.
 //! There are three more: `history` (the recorder broke its rules), `register` and `serial`.
@@ -55,18 +55,17 @@ mod compare;
 mod explain;
 pub mod generate;
 pub mod history;
-mod late;
 mod lease;
+mod lease_expiry;
 mod linear;
+mod lookahead;
 pub mod model;
 pub mod op;
 mod ops;
-mod outlook;
 mod realtime;
 pub mod registers;
 pub mod serial;
 pub mod timeline;
-mod validate;
 pub mod verdict;
 mod watch;
 pub mod wgl;
@@ -80,12 +79,10 @@ pub use verdict::{
 };
 
 #[cfg(test)]
-mod generate_tests;
-#[cfg(test)]
-mod spoil_tests;
-#[cfg(test)]
-mod story;
-#[cfg(test)]
-mod wrong_tests;
-#[cfg(test)]
-mod wrong_watch_tests;
+mod tests {
+    mod generated;
+    pub(crate) mod history_builder;
+    mod mutate;
+    mod violations;
+    mod watch_violations;
+}

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use checker::blob::Blob;
 use checker::history::{Record, What};
 use checker::op::{Operation, Reply};
+use harness::{Channel, Endpoint};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::auth_client::AuthClient;
 use rand::rngs::StdRng;
@@ -20,7 +21,6 @@ use tonic::{Code, Status};
 use super::fill::ROOT;
 use super::outcome::Finding;
 use super::{gateway, grpc};
-use crate::channel::{Channel, Endpoint};
 
 /// The history of everything that clients saw, in order.
 #[derive(Clone)]

@@ -114,7 +114,7 @@ async fn once(members: &mut Members, gaps: &mut Gaps, round: usize) -> Result<()
 }
 
 /// Puts one key after the other until it is aborted.
-async fn write(kv: KvClient<crate::channel::Channel>, name: String, answered: Answered) {
+async fn write(kv: KvClient<harness::Channel>, name: String, answered: Answered) {
     for number in 0_u64.. {
         let key = Bytes::from(format!("{name}/{number}"));
         let put = pb::PutRequest { key: key.clone(), value: "x".into(), ..Default::default() };

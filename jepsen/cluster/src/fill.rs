@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use checker::Etcd;
 use checker::op::{self, Operation, Reply};
+use harness::Channel;
 use mainstay_proto::etcdserverpb::auth_client::AuthClient;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -12,14 +13,10 @@ use mainstay_proto::{authpb, etcdserverpb as pb};
 use tonic::{Code, Request};
 
 use super::grpc::ask;
-use super::members::Members;
-use crate::channel::Channel;
+use super::members::{CLIENT, Members};
 
 /// The number of keys that one transaction writes.
 const KEYS_PER_TXN: u64 = 100;
-
-/// The user in the clients' certificate.
-pub const CLIENT: &str = "alice";
 
 /// The name and the password of the administrator.
 pub const ROOT: (&str, &str) = ("root", "another secret");

@@ -6,12 +6,11 @@ use anyhow::{Context, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use checker::blob::Blob;
 use checker::op::{self, Operation, Reply};
+use harness::Channel;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 use tower_service::Service;
-
-use crate::channel::Channel;
 
 /// Sends an operation on keys and returns the reply.
 pub async fn ask(channel: Channel, operation: &Operation) -> Result<Reply, Status> {

@@ -2,14 +2,13 @@
 
 use checker::blob::Blob;
 use checker::op::{self, Operation, Reply};
+use harness::Channel;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 use mainstay_proto::etcdserverpb::lease_client::LeaseClient;
 use mainstay_proto::etcdserverpb::{self as pb, request_op, response_op};
 use mainstay_proto::mvccpb;
 use tonic::Status;
 use tonic::codegen::tokio_stream::{self, StreamExt};
-
-use crate::channel::Channel;
 
 /// Sends an operation and returns the reply.
 pub async fn ask(channel: Channel, operation: &Operation) -> Result<Reply, Status> {

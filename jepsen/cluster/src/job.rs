@@ -8,20 +8,22 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
+use harness::{ENDS_WITH_PARENT, command};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
 use super::client::{Client, Recorder};
+use super::fault::{Abilities, Fault};
+use super::fill;
 use super::hosts::{Clock, SANDBOX};
 use super::load::{Load, PATIENCE, judge};
 use super::members::{Members, Setup};
-use super::nemesis::{Abilities, Fault, Nemesis};
+use super::nemesis::Nemesis;
 use super::outcome::{Broken, Episode, Finding, Outcome};
+use super::run::Options;
 use super::store::Store;
 use super::workload::Workload;
-use super::{Options, fill};
-use crate::process::{ENDS_WITH_PARENT, command};
 
 /// A member that was away for a few seconds needs a snapshot, and passwords are cheap. These are variables instead of flags,
 /// because a server ignores the variables that it does not know.

@@ -1,21 +1,40 @@
-//! Tests Mainstay from outside, with real processes, sockets and clients.
+//! Tests real clusters under faults. The simulator tests the code, and these tests add the processes, the kernel and TCP.
 //!
-//! - `differential` sends one random stream of requests to Mainstay and to an etcd, and compares the answers.
-//! - `bench` measures both servers on one machine, in turns.
-//! - `falsify` changes a value in a stopped member's store. `e2e/server/corruption.sh` uses it.
-//! - `fuzz` sends random input to every decoder that reads bytes from outside.
-//! - `cluster` runs real clusters under load and faults, and checks the histories. `results` makes tables of such runs.
+//! Several clusters run side by side, each one as a [`job`]:
+//! 1. The [`members`] start on [`hosts`] with their own addresses, disks and clocks. Without root, they share loopback, and
+//!    only some faults are possible.
+//! 2. Clients run each [`workload`], and watchers watch all keys. Meanwhile, the [`nemesis`] injects one fault after the other.
+//! 3. At the end, the members must agree on every key and on the hash of the store. The `checker` crate judges the history.
 //!
-//! The tests share only the generated messages with the server. Connections come from [`channel`], because a
-//! mistake in the server's own HTTP/2 or TLS code would otherwise stay hidden.
+//! The server can be any [`store`] with etcd's API, and [`results`] compares them.
+//!
+//! With `--replace-etcd`, the cluster begins as one of etcd, with many keys. Instead of the faults, its members are replaced by
+//! the server under test, one after the other. At the end, etcd continues from a backup of that server.
+//!
+//! The program has two more subcommands:
+//! - [`differential`] sends one random stream of requests to Mainstay and to etcd, and compares the responses.
+//! - `falsify` corrupts a value in a stopped member's store, for the end-to-end test of corruption checks.
 
-mod bench;
-mod channel;
-mod cluster;
+mod client;
 mod differential;
-mod fuzz;
-mod memory;
-mod process;
+mod failover_time;
+mod fault;
+mod fill;
+mod gateway;
+mod grpc;
+mod hosts;
+mod job;
+mod load;
+mod members;
+mod nemesis;
+mod outcome;
+mod replace;
+mod results;
+mod rollback;
+mod run;
+mod store;
+mod watcher;
+mod workload;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -27,9 +46,8 @@ use mainstay_store::storage::{Storage, StorageOptions, generations};
 #[derive(Parser)]
 #[command(name = "jepsen", about = "Tests Mainstay from outside")]
 struct Arguments {
-    /// The range of loopback ports for the servers.
-    #[arg(long, global = true, value_name = "FIRST-LAST", default_value = "11000-30999")]
-    ports: String,
+    #[command(flatten)]
+    ports: harness::Ports,
     #[command(subcommand)]
     command: Command,
 }
@@ -38,14 +56,10 @@ struct Arguments {
 enum Command {
     /// Send one random stream of requests to Mainstay and to an etcd. The answers must be equal.
     Differential(differential::Options),
-    /// Measure Mainstay and an etcd on one machine, in turns.
-    Bench(bench::Options),
     /// Run real clusters under load and faults, and check the histories.
-    Cluster(cluster::Options),
+    Cluster(run::Options),
     /// Write the tables of jepsen/RESULTS.md from the output of `cluster`.
-    Results(cluster::results::Options),
-    /// Send random input to every decoder that reads bytes from outside.
-    Fuzz(fuzz::Options),
+    Results(results::Options),
     /// Change a value in the store of a stopped member, so that only a comparison with other members finds it.
     Falsify {
         /// The member's data directory.
@@ -69,31 +83,11 @@ fn falsify(data_dir: &Path) -> anyhow::Result<bool> {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    if let Err(error) = process::use_ports(&arguments.ports) {
-        eprintln!("jepsen: {error:#}");
-        return ExitCode::from(2);
-    }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .expect("threads and sockets can be had");
-    let outcome = match arguments.command {
-        Command::Differential(options) => runtime.block_on(differential::run(options)),
-        Command::Bench(options) => runtime.block_on(bench::run(options)),
-        Command::Cluster(options) => runtime.block_on(cluster::run(options)),
-        Command::Results(options) => cluster::results::run(&options),
-        Command::Fuzz(options) => fuzz::run(&options),
+    arguments.ports.install();
+    harness::exit_code(match arguments.command {
+        Command::Differential(options) => harness::block_on(differential::run(options)),
+        Command::Cluster(options) => harness::block_on(run::run(options)),
+        Command::Results(options) => results::run(&options),
         Command::Falsify { data_dir } => falsify(&data_dir),
-    };
-    // Watch streams and servers may still be open; nobody waits for them.
-    runtime.shutdown_background();
-    match outcome {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("jepsen: {error:#}");
-            ExitCode::from(2)
-        }
-    }
+    })
 }

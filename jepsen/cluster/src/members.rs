@@ -3,19 +3,19 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result};
+use harness::{Authority, ENDS_WITH_PARENT, Endpoint, Plan, Process, free_ports, peer_flags};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
-use super::certificates::Authority;
-use super::fill::CLIENT;
 use super::hosts::{self, Hosts};
 use super::store::Store;
-use crate::channel::Endpoint;
-use crate::process::{ENDS_WITH_PARENT, Plan, Process, flags, free_ports};
 
 /// The usual number of members.
 pub const MEMBERS: usize = 3;
+
+/// The user in the clients' certificate.
+pub const CLIENT: &str = "alice";
 
 /// How to start a cluster.
 pub struct Setup<'a> {
@@ -48,7 +48,6 @@ pub struct Members {
     pub hosts: Option<Hosts>,
     pub plans: Vec<Plan>,
     pub processes: Vec<Option<Process>>,
-    pub peer_urls: Vec<String>,
     pub authority: Authority,
     /// The place that has no member.
     pub spare: Option<usize>,
@@ -63,7 +62,6 @@ impl Members {
             hosts: setup.hosts.then(|| Hosts::create(places)).transpose()?,
             plans: Vec::new(),
             processes: Vec::new(),
-            peer_urls: Vec::new(),
             authority: Authority::create(&directory.join("certs"))?,
             spare: setup.spare.then_some(setup.size),
             data: Vec::new(),
@@ -89,12 +87,14 @@ impl Members {
             }
             None => (std::net::Ipv4Addr::LOCALHOST, free_ports(2)?, directory.join(name(place))),
         };
-        let mut endpoint = Endpoint::clear(&format!("{ip}:{}", ports[0]));
+        let mut endpoint = Endpoint::plaintext(&format!("{ip}:{}", ports[0]));
         let peer_url = format!("https://{ip}:{}", ports[1]);
         let mut arguments = store.arguments(&data.display().to_string(), &endpoint.address);
         if store.is_complete() {
             endpoint.tls = Some(self.authority.client("client", Some(CLIENT))?);
-            arguments.extend(self.member_flags(place, &peer_url));
+            arguments.extend(peer_flags(&name(place), &peer_url));
+            arguments.extend(self.authority.server_flags("", &name(place)));
+            arguments.extend(self.authority.server_flags("peer-", &name(place)));
         }
         let launcher = ENDS_WITH_PARENT.into_iter().chain(["env"]).map(String::from);
         self.plans.push(Plan {
@@ -102,38 +102,19 @@ impl Members {
             binary: setup.binary.to_owned(),
             arguments,
             log: directory.join(format!("{}.log", name(place))),
+            name: name(place),
             endpoint,
+            peer_url,
         });
         self.processes.push(None);
-        self.peer_urls.push(peer_url);
         self.data.push(data);
         self.issue_certificate(place).map(drop)
     }
 
-    fn member_flags(&self, place: usize, peer_url: &str) -> Vec<String> {
-        let [own, ca] =
-            [&name(place), "ca"].map(|name| self.authority.file(name).display().to_string());
-        flags(&[
-            ("name", &name(place)),
-            ("listen-peer-urls", peer_url),
-            ("initial-advertise-peer-urls", peer_url),
-            ("cert-file", &own),
-            ("key-file", &own),
-            ("trusted-ca-file", &ca),
-            ("client-cert-auth", "true"),
-            ("peer-cert-file", &own),
-            ("peer-key-file", &own),
-            ("peer-trusted-ca-file", &ca),
-            ("peer-client-cert-auth", "true"),
-        ])
-    }
-
     fn set_initial_cluster(&mut self, place: usize, state: &str) {
-        let entry = |place| format!("{}={}", name(place), self.peer_urls[place]);
-        let all = self.places().into_iter().map(entry).collect::<Vec<_>>().join(",");
-        let arguments = &mut self.plans[place].arguments;
-        arguments.retain(|flag| !flag.starts_with("--initial-cluster"));
-        arguments.extend(flags(&[("initial-cluster", &all), ("initial-cluster-state", state)]));
+        let entry = |place: usize| self.plans[place].cluster_entry();
+        let entries: Vec<_> = self.places().into_iter().map(entry).collect();
+        self.plans[place].set_initial_cluster(&entries, state);
     }
 
     /// Returns the places that have a member.
@@ -161,22 +142,24 @@ impl Members {
         self.restart(place)
     }
 
-    /// Waits until every member answers a linearizable read.
-    pub async fn wait(&self, limit: Duration) -> Result<()> {
-        let until = Instant::now() + limit;
+    /// Waits until every member is ready.
+    pub async fn wait(&mut self, limit: Duration) -> Result<()> {
+        let deadline = Instant::now() + limit;
         for place in self.places() {
-            let (plan, process) = (&self.plans[place], &self.processes[place]);
-            while !plan.answers().await {
-                let words = process.as_ref().map(Process::last_words).unwrap_or_default();
-                ensure!(
-                    Instant::now() < until,
-                    "{} does not serve after {limit:?}:\n{words}",
-                    plan.endpoint.address
-                );
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
+            self.wait_for(place, deadline, Duration::from_millis(50)).await?;
         }
         Ok(())
+    }
+
+    /// Polls one member until it is ready.
+    pub async fn wait_for(
+        &mut self,
+        place: usize,
+        deadline: Instant,
+        interval: Duration,
+    ) -> Result<()> {
+        let process = self.processes[place].as_mut().context("the member was not started")?;
+        self.plans[place].wait_until_ready(process, deadline, interval).await
     }
 
     /// Returns the leader, as far as one of the running members knows it.

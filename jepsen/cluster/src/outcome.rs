@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use checker::history::{Record, What};
 use serde::{Deserialize, Serialize};
 
-use super::nemesis::Fault;
+use super::fault::Fault;
 use super::store::Store;
 
 /// What the test of one cluster has seen.

@@ -54,13 +54,8 @@ pub async fn replace(
         // The first member waits for the second one.
         let serve = if step == 0 { &[][..] } else { &order[..=step] };
         for place in serve {
-            let until = Instant::now() + READY_LIMIT;
-            while !members.plans[*place].answers().await {
-                let process = members.processes[*place].as_mut().context("it runs")?;
-                let (runs, words) = (process.runs(), process.last_words());
-                ensure!(runs && Instant::now() < until, "{} does not serve:\n{words}", place + 1);
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
+            let deadline = Instant::now() + READY_LIMIT;
+            members.wait_for(*place, deadline, Duration::from_millis(20)).await?;
         }
         println!(
             "{name} ({}): stopped after {:.2} s, imported after {:.2} s, {} after {:.2} s",

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use clap::ValueEnum;
 
-use super::nemesis::Fault;
+use super::fault::Fault;
 use super::outcome::{Episode, Outcome};
 use super::store::Store;
 
@@ -135,7 +135,7 @@ fn promise_row(clusters: &[&Outcome]) -> Vec<String> {
 
 fn defect_row(outcome: &Outcome) -> Option<Vec<String>> {
     let id = outcome.planted.as_ref()?;
-    let edit = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../sim/mutants/{id}.edit"));
+    let edit = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../sim/mutants/{id}.edit"));
     let edit = std::fs::read_to_string(edit).unwrap_or_default();
     let first = outcome.findings.first().map(|finding| finding.time.as_secs_f64() / 60.0);
     Some(vec![

@@ -13,7 +13,7 @@ use super::members::Members;
 
 /// Saves a backup, restores it with `etcdutl` for each member, and compares the data. `etcd` is the server's binary, and
 /// `etcdutl` must be beside it.
-pub async fn way_back(members: &mut Members, etcd: &Path, directory: &Path) -> Result<()> {
+pub async fn roll_back(members: &mut Members, etcd: &Path, directory: &Path) -> Result<()> {
     let tool = etcd.with_file_name("etcdutl");
     ensure!(tool.exists(), "{} is missing, and etcd restores backups with it", tool.display());
     let begun = Instant::now();
@@ -62,7 +62,7 @@ pub async fn way_back(members: &mut Members, etcd: &Path, directory: &Path) -> R
 }
 
 /// Saves a backup. Returns the revision of the store. Nobody writes meanwhile.
-async fn save(channel: crate::channel::Channel, path: &Path) -> Result<i64> {
+async fn save(channel: harness::Channel, path: &Path) -> Result<i64> {
     use std::io::Write;
     let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
     let revision = client.hash_kv(pb::HashKvRequest { revision: 0 }).await?.into_inner();

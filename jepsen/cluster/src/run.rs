@@ -1,47 +1,19 @@
-//! Tests real clusters under faults. The simulator tests the code, and these tests add the processes, the kernel and TCP.
-//!
-//! Several clusters run side by side, each one as a [`job`]:
-//! 1. The [`members`] start on [`hosts`] with their own addresses, disks and clocks. Without root, they share loopback, and
-//!    only some faults are possible.
-//! 2. Clients run each [`workload`], and watchers watch all keys. Meanwhile, the [`nemesis`] injects one fault after the other.
-//! 3. At the end, the members must agree on every key and on the hash of the store. The `checker` crate judges the history.
-//!
-//! The server can be any [`store`] with etcd's API, and [`results`] compares them.
-//!
-//! With `--replace-etcd`, the cluster begins as one of etcd, with many keys. Instead of the faults, its members are replaced by
-//! the server under test, one after the other. At the end, etcd continues from a backup of that server.
-
-mod back;
-mod certificates;
-mod client;
-mod fill;
-mod gap;
-mod gateway;
-mod grpc;
-mod hosts;
-mod job;
-mod load;
-mod members;
-mod nemesis;
-mod outcome;
-mod replace;
-pub mod results;
-mod store;
-mod watcher;
-mod workload;
+//! The subcommand `cluster`: its flags, and the three kinds of run.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hosts::{Clock, Hosts, SANDBOX};
-use job::Job;
-use load::Load;
-use members::{MEMBERS, Members, Setup};
-use nemesis::Fault;
-use outcome::{Episode, Outcome};
-use store::Store;
-use workload::Workload;
+
+use super::fault::Fault;
+use super::hosts::{Clock, Hosts, SANDBOX};
+use super::job::Job;
+use super::load::{self, Load};
+use super::members::{MEMBERS, Members, Setup};
+use super::outcome::{Episode, Outcome};
+use super::store::Store;
+use super::workload::Workload;
+use super::{failover_time, fill, replace, results, rollback};
 
 /// The flags of `jepsen cluster`.
 #[derive(clap::Args)]
@@ -158,7 +130,7 @@ async fn faults(options: &Options) -> Result<bool> {
 
 /// Finds out whether this machine can create hosts.
 fn try_hosts() -> Result<()> {
-    let mut trial = crate::process::command(&SANDBOX, &std::env::current_exe()?);
+    let mut trial = harness::command(&SANDBOX, &std::env::current_exe()?);
     let output = trial.args(["cluster", "--in-sandbox"]).output().context("unshare")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
@@ -192,7 +164,7 @@ async fn replacement(options: &Options, etcd: &Path, directory: &Path) -> Result
     let verdict = load::judge(&records, &assumed, &options.output)?;
     println!("{verdict}\n{}", if verdict.is_ok() { "nothing wrong" } else { "WRONG" });
     if verdict.is_ok() {
-        back::way_back(&mut members, etcd, directory).await.context("the way back")?;
+        rollback::roll_back(&mut members, etcd, directory).await.context("the way back")?;
     }
     Ok(verdict.is_ok())
 }
@@ -209,7 +181,7 @@ async fn gaps(options: &Options, directory: &Path) -> Result<bool> {
         options.gaps,
         if binaries.len() > 1 { " in turns" } else { "" }
     );
-    let measured = gap::measure(&binaries, directory, options.gaps).await?;
+    let measured = failover_time::measure(&binaries, directory, options.gaps).await?;
     for one in &measured {
         let gaps: Vec<_> =
             one.gaps.iter().map(|gap| format!("{:.0}", gap.as_secs_f64() * 1e3)).collect();

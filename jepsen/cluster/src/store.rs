@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
+use harness::{client_flags, flags};
 use serde::{Deserialize, Serialize};
-
-use crate::process::flags;
 
 /// A kind of server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -34,14 +33,7 @@ impl Store {
     /// Returns the arguments that name the data directory and the address for clients.
     pub fn arguments(self, data: &str, address: &str) -> Vec<String> {
         match self {
-            Self::Mainstay | Self::Etcd => {
-                let url = format!("https://{address}");
-                flags(&[
-                    ("data-dir", data),
-                    ("listen-client-urls", &url),
-                    ("advertise-client-urls", &url),
-                ])
-            }
+            Self::Mainstay | Self::Etcd => client_flags(data, &format!("https://{address}")),
             Self::Kine => {
                 // These are kine's defaults, which it applies only to its default path.
                 let settings = "_journal_mode=WAL&_busy_timeout=30000&_synchronous=NORMAL&_txlock=immediate&_stmt_cache_size=20&cache=shared";

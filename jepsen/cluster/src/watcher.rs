@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use checker::Violation;
 use checker::history::{Record, WatchRecord, WatchRequest, What};
 use checker::op::{Event, EventKind};
+use harness::Endpoint;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::watch_client::WatchClient;
 use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
@@ -13,7 +14,6 @@ use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::client::Recorder;
 use super::grpc::{header, key_value};
-use crate::channel::Endpoint;
 
 /// Watches until `until`. If it is connected then, it also waits for the revision of the final put. `last` holds
 /// that revision, or 0 while nobody knows it.

@@ -36,9 +36,11 @@ const SHRINK_TIME: Duration = Duration::from_secs(5);
 /// A longer input is written to a file instead of the command line.
 const PRINTED_MAX: usize = 2_000;
 
-/// Options of `jepsen fuzz`.
-#[derive(clap::Args)]
+/// Sends random input to every decoder that reads bytes from outside.
+#[derive(clap::Parser)]
 pub struct Options {
+    #[command(flatten)]
+    pub ports: harness::Ports,
     /// The decoder to test. Without this option, all of them are tested, one after the other.
     #[arg(long)]
     target: Option<String>,
@@ -96,15 +98,8 @@ fn supervise(target: &Target, options: &Options) -> Result<bool> {
     let path = directory.path().join("input");
     std::fs::write(&path, [0; 16])?;
     let mut child = Command::new(std::env::current_exe()?)
-        .args([
-            "--ports",
-            &crate::process::ports(),
-            "fuzz",
-            "--target",
-            target.name,
-            "--seed",
-            &options.seed.to_string(),
-        ])
+        .args(options.ports.flag())
+        .args(["--target", target.name, "--seed", &options.seed.to_string()])
         .args(["--seconds", &options.seconds.to_string(), "--note"])
         .arg(&path)
         .env("TMPDIR", directory.path())
@@ -174,7 +169,7 @@ fn report(target: &Target, why: &str, input: &[u8]) -> Result<()> {
     };
     println!("{}: FAILED: {why}", target.name);
     println!("  input: {:?}", String::from_utf8_lossy(&input[..input.len().min(PRINTED_MAX)]));
-    println!("  replay: jepsen fuzz --target {} --input {replay}", target.name);
+    println!("  replay: jepsen-fuzz --target {} --input {replay}", target.name);
     Ok(())
 }
 
@@ -315,7 +310,7 @@ mod tests {
                 });
             }
         });
-        super::super::ports::stop();
+        crate::ports::stop();
     }
 
     /// Inputs that once failed. They are run with every test.

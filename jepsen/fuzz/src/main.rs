@@ -6,7 +6,7 @@
 //! - The input costs more than a second of CPU time, or much more memory than its length explains.
 //! - The target finds that the meaning has changed, for example after another round through the encoder.
 //!
-//! `jepsen fuzz --seconds 60` runs all targets. A failing input is made smaller and printed with the command that replays
+//! `cargo run --release -p jepsen-fuzz -- --seconds 60` runs all targets. A failing input is made smaller and printed with the command that replays
 //! it. The tests of this module run the same targets for a moment, with a fixed seed.
 //!
 //! A new decoder needs one function for its valid inputs, one that reads an input, and a row in [`TARGETS`].
@@ -16,16 +16,19 @@ mod config;
 mod engine;
 mod etcdfile;
 mod gateway;
+mod memory;
 mod mutate;
 mod peers;
 mod ports;
 mod requests;
 mod tokens;
 
-pub use engine::{Options, run};
+use std::process::ExitCode;
+
+use clap::Parser;
 
 /// A decoder.
-pub struct Target {
+struct Target {
     /// The name for `--target`.
     name: &'static str,
     /// Returns valid inputs.
@@ -54,3 +57,9 @@ const TARGETS: &[Target] = &[
     Target { name: "client-port", corpus: ports::for_clients, read: ports::read_as_client },
     Target { name: "peer-port", corpus: ports::for_peers, read: ports::read_as_peer },
 ];
+
+fn main() -> ExitCode {
+    let options = engine::Options::parse();
+    options.ports.install();
+    harness::exit_code(engine::run(&options))
+}

@@ -10,13 +10,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use harness::{client_flags, flags, free_ports, peer_flags};
 use mainstay_config as config;
 use mainstay_proto::{etcdserverpb as pb, internal as wire};
 use mainstay_runtime::tokio::{Settings, Tokio};
 use prost::Message;
 use tokio::sync::oneshot;
-
-use crate::process::{flags, free_ports};
 
 /// How long the input's connection may be silent before it is closed.
 const SILENCE: Duration = Duration::from_millis(3);
@@ -69,12 +68,9 @@ fn start() -> Member {
     let [client, peer] = free_ports(2).expect("free ports")[..] else { unreachable!("two ports") };
     let urls = [client, peer].map(|port| format!("http://127.0.0.1:{port}"));
     let mut args = vec!["mainstay".to_owned()];
+    args.extend(client_flags(&directory.path().join("data").display().to_string(), &urls[0]));
+    args.extend(peer_flags("default", &urls[1]));
     args.extend(flags(&[
-        ("data-dir", &directory.path().join("data").display().to_string()),
-        ("listen-client-urls", &urls[0]),
-        ("advertise-client-urls", &urls[0]),
-        ("listen-peer-urls", &urls[1]),
-        ("initial-advertise-peer-urls", &urls[1]),
         ("initial-cluster", &format!("default={}", urls[1])),
         ("enable-pprof", "true"),
     ]));

@@ -9,6 +9,7 @@ use rcgen::{
 };
 
 use crate::channel::mutual_tls;
+use crate::flags::flags;
 
 /// A certificate authority and the directory with its files. `ca.pem` is its own certificate.
 pub struct Authority {
@@ -38,6 +39,18 @@ impl Authority {
         std::fs::write(self.file("next"), certificate.pem() + &key.serialize_pem())?;
         std::fs::rename(self.file("next"), self.file(name))?;
         Ok(certificate.der().to_vec())
+    }
+
+    /// Returns the flags with which a server presents the certificate `name` and requires one of this authority. The prefix
+    /// is empty for the client port, and `peer-` for the peer port.
+    pub fn server_flags(&self, prefix: &str, name: &str) -> Vec<String> {
+        let [own, ca] = [name, "ca"].map(|name| self.file(name).display().to_string());
+        flags(&[
+            (&format!("{prefix}cert-file"), &own),
+            (&format!("{prefix}key-file"), &own),
+            (&format!("{prefix}trusted-ca-file"), &ca),
+            (&format!("{prefix}client-cert-auth"), "true"),
+        ])
     }
 
     /// Issues a certificate for a client, and returns the client's TLS settings.

@@ -36,14 +36,14 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Creates the endpoint of a server without TLS, from `http://host:port` or `host:port`.
-    pub fn clear(url: &str) -> Self {
+    pub fn plaintext(url: &str) -> Self {
         let address = url.trim_start_matches("http://").trim_end_matches('/').to_owned();
         Self { address, tls: None }
     }
 
     /// Connects, within `limit`.
     pub async fn connect(&self, limit: Duration) -> Result<Channel> {
-        tokio::time::timeout(limit, self.connect_patiently())
+        tokio::time::timeout(limit, self.connect_without_timeout())
             .await
             .map_err(|_| anyhow::anyhow!("{} did not answer within {limit:?}", self.address))?
     }
@@ -71,7 +71,7 @@ impl Endpoint {
         Ok(tokio_rustls::TlsConnector::from(config).connect(name, tcp).await?)
     }
 
-    async fn connect_patiently(&self) -> Result<Channel> {
+    async fn connect_without_timeout(&self) -> Result<Channel> {
         let tcp = TcpStream::connect(&self.address).await.context(self.address.clone())?;
         tcp.set_nodelay(true)?;
         let (sender, scheme) = match &self.tls {
@@ -85,7 +85,11 @@ impl Endpoint {
 }
 
 /// Reads a client's certificate and the CA it trusts, in PEM.
-pub fn mutual_tls(ca: &Path, certificate: &Path, key: &Path) -> Result<Arc<rustls::ClientConfig>> {
+pub(crate) fn mutual_tls(
+    ca: &Path,
+    certificate: &Path,
+    key: &Path,
+) -> Result<Arc<rustls::ClientConfig>> {
     let mut roots = rustls::RootCertStore::empty();
     for root in CertificateDer::pem_file_iter(ca).context("the CA's file")? {
         roots.add(root?)?;
@@ -162,7 +166,7 @@ where
     }
 }
 
-/// A tokio stream in hyper's terms. Reads go through `scratch`, which spares `unsafe` and costs a copy.
+/// A tokio stream in hyper's terms. Reads go through `scratch`, which avoids `unsafe` and costs a copy.
 struct Io<T> {
     stream: T,
     scratch: Box<[u8]>,

@@ -1,110 +1,12 @@
-//! Server processes. Each one runs on free loopback ports with its own directory. The tests can send it signals
-//! and measure it, and it is killed when its owner is dropped.
+//! Server processes. A test can signal and measure a process, which is killed when it is dropped.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
-use std::net::TcpListener;
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
-
-use anyhow::{Context, Result, bail};
-
-use crate::channel::Endpoint;
-
-/// How to start a server. The same plan can start it again.
-#[derive(Clone)]
-pub struct Plan {
-    /// The words before the binary on the command line, such as `env A=1`. They must not fork.
-    pub launcher: Vec<String>,
-    /// The binary.
-    pub binary: PathBuf,
-    /// Its arguments.
-    pub arguments: Vec<String>,
-    /// The file to which its output is appended.
-    pub log: PathBuf,
-    /// Where its clients connect.
-    pub endpoint: Endpoint,
-}
-
-impl Plan {
-    /// Creates the plan of a single member without TLS, with its data under `directory`.
-    pub fn single(binary: &Path, directory: &Path, extra: &[String]) -> Result<Self> {
-        fs::create_dir_all(directory)?;
-        let ports = free_ports(2)?;
-        let client = format!("http://127.0.0.1:{}", ports[0]);
-        let peer = format!("http://127.0.0.1:{}", ports[1]);
-        let mut arguments = flags(&[
-            ("data-dir", &directory.join("data").display().to_string()),
-            ("listen-client-urls", &client),
-            ("advertise-client-urls", &client),
-            ("listen-peer-urls", &peer),
-            ("initial-advertise-peer-urls", &peer),
-            ("initial-cluster", &format!("default={peer}")),
-            ("log-level", "warn"),
-        ]);
-        arguments.extend_from_slice(extra);
-        Ok(Self {
-            launcher: Vec::new(),
-            binary: binary.to_owned(),
-            arguments,
-            log: directory.join("log"),
-            endpoint: Endpoint::clear(&client),
-        })
-    }
-
-    /// Starts the process; it may not serve yet.
-    pub fn start(&self) -> Result<Process> {
-        let log = File::options().create(true).append(true).open(&self.log)?;
-        let child = command(&self.launcher, &self.binary)
-            .args(&self.arguments)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()
-            .with_context(|| format!("{} does not start", self.binary.display()))?;
-        Ok(Process { child, started: Instant::now(), log: self.log.clone() })
-    }
-
-    /// Starts the process and waits until it answers a read, at most for `limit`. Returns the process and the time
-    /// until then.
-    pub async fn start_and_wait(&self, limit: Duration) -> Result<(Process, Duration)> {
-        let mut process = self.start()?;
-        loop {
-            if self.answers().await {
-                let took = process.started.elapsed();
-                return Ok((process, took));
-            }
-            if let Some(status) = process.child.try_wait()? {
-                bail!("{} ended: {status}\n{}", self.binary.display(), process.last_words());
-            }
-            if process.started.elapsed() > limit {
-                bail!(
-                    "{} does not serve after {limit:?}\n{}",
-                    self.binary.display(),
-                    process.last_words()
-                );
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    }
-
-    /// Whether a linearizable read works.
-    pub async fn answers(&self) -> bool {
-        use mainstay_proto::etcdserverpb::RangeRequest;
-        use mainstay_proto::etcdserverpb::kv_client::KvClient;
-        let limit = Duration::from_secs(2);
-        let Ok(channel) = self.endpoint.connect(limit).await else { return false };
-        let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
-        let mut client = KvClient::new(channel);
-        matches!(tokio::time::timeout(limit, client.range(request)).await, Ok(Ok(_)))
-    }
-}
 
 /// Returns a command that runs a binary through a launcher, which may be empty.
 pub fn command(launcher: &[impl AsRef<OsStr>], binary: &Path) -> Command {
@@ -142,56 +44,6 @@ fn ticks<'a>(times: impl Iterator<Item = &'a str>) -> Duration {
     Duration::from_secs(ticks) / u32::try_from(per_second).expect("about a hundred")
 }
 
-/// Formats `--name=value` arguments.
-pub fn flags(pairs: &[(&str, &str)]) -> Vec<String> {
-    pairs.iter().map(|(name, value)| format!("--{name}={value}")).collect()
-}
-
-/// The ports for servers. By default, they are below those that the kernel uses for outgoing connections. So a
-/// killed server finds its port free again.
-static PORTS: OnceLock<RangeInclusive<u16>> = OnceLock::new();
-
-/// The ports without `--ports`.
-const PORTS_BY_DEFAULT: RangeInclusive<u16> = 11_000..=30_999;
-
-/// Sets the ports that servers may be given, as `first-last`. To be called once, before any server starts.
-pub fn use_ports(range: &str) -> Result<()> {
-    let parsed = range.split_once('-').and_then(|(first, last)| {
-        let range = first.trim().parse::<u16>().ok()?..=last.trim().parse::<u16>().ok()?;
-        (!range.is_empty()).then_some(range)
-    });
-    let range = parsed.with_context(|| format!("--ports: {range:?} is not first-last"))?;
-    PORTS.set(range).map_err(|_| anyhow::anyhow!("--ports was given twice"))
-}
-
-/// Returns the range of ports in the form of `--ports`.
-pub fn ports() -> String {
-    let range = PORTS.get_or_init(|| PORTS_BY_DEFAULT);
-    format!("{}-{}", range.start(), range.end())
-}
-
-/// Finds ports that nobody listens on. If another process takes one before the server does, the run fails with a
-/// message.
-pub fn free_ports(count: usize) -> Result<Vec<u16>> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let range = PORTS.get_or_init(|| PORTS_BY_DEFAULT);
-    let (base, length) = (u32::from(*range.start()), u32::try_from(range.len())?);
-    let mut ports = Vec::new();
-    // Concurrent runs begin at different places, and one run never returns a port twice.
-    let first = std::process::id().wrapping_mul(20);
-    for _ in 0..length {
-        let place = first.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % length;
-        let port = u16::try_from(base + place)?;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            ports.push(port);
-        }
-        if ports.len() == count {
-            return Ok(ports);
-        }
-    }
-    bail!("no {count} free ports in {range:?}")
-}
-
 /// A running server. Dropping it kills it.
 pub struct Process {
     child: Child,
@@ -200,6 +52,23 @@ pub struct Process {
 }
 
 impl Process {
+    /// Starts a command, and appends its output to the file `log`.
+    pub(crate) fn spawn(command: &mut Command, log: &Path) -> io::Result<Self> {
+        let file = File::options().create(true).append(true).open(log)?;
+        let child = command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn()?;
+        Ok(Self { child, started: Instant::now(), log: log.to_owned() })
+    }
+
+    /// Returns when the process was started.
+    pub(crate) fn started(&self) -> Instant {
+        self.started
+    }
+
+    /// Returns the exit status, if the process has exited.
+    pub(crate) fn exit_status(&mut self) -> io::Result<Option<ExitStatus>> {
+        self.child.try_wait()
+    }
+
     /// Sends a signal to the process, and to nothing else.
     pub fn signal(&self, signal: i32) {
         let pid = i32::try_from(self.child.id()).expect("process ids are small");
@@ -286,7 +155,7 @@ impl Process {
     }
 
     /// The last lines of its log.
-    pub fn last_words(&self) -> String {
+    pub fn log_tail(&self) -> String {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<_> = text.lines().rev().take(12).collect();
         lines.into_iter().rev().collect::<Vec<_>>().join("\n")

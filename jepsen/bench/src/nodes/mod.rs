@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use harness::{cpu_time, cpu_time_of_all};
 use mainstay_proto::etcdserverpb as pb;
 
 pub(super) use self::contents::{Contents, Kind};
@@ -32,7 +33,6 @@ use super::neighbours::{SMALL_NICE, each_thread};
 use super::subject::Subject;
 use super::wire::within;
 use super::{Bench, NAMES};
-use crate::process::{cpu_time, cpu_time_of_all};
 
 /// The common part of these cases' names, for `--only`.
 pub(super) const NODE_CASE: &str = "nodes";

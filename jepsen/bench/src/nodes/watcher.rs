@@ -6,14 +6,14 @@ use std::time::Instant;
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
+use harness::Endpoint;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 
 use super::contents::Kind;
 use super::writer::micros;
-use crate::bench::guarded::header_revision;
-use crate::bench::wire::{Value, Wire, field};
-use crate::channel::Endpoint;
+use crate::cas_txn::header_revision;
+use crate::wire::{Value, Wire, field};
 
 /// The size of a page, as in kube-apiserver.
 const PAGE: i64 = 500;

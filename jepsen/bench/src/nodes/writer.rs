@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use harness::Endpoint;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::APISERVERS;
 use super::contents::{Contents, Kind};
-use crate::bench::guarded::{Answer, guarded};
-use crate::bench::wire::{Method, Wire};
-use crate::channel::Endpoint;
+use crate::cas_txn::{Answer, guarded};
+use crate::wire::{Method, Wire};
 
 /// The writes of one node in a second: a lease every 10 s, a status every 5 min, and ten pods that live for an hour with
 /// six writes each.

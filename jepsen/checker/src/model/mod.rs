@@ -11,14 +11,16 @@
 //!
 //! Left out: auth, quotas, members and clocks. A lease ends only when somebody revokes it.
 
+mod validate;
+
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use self::validate::validate;
 use crate::blob::Blob;
 use crate::op::*;
 use crate::timeline::{Timeline, scan};
-use crate::validate::validate;
 
 /// Largest time to live that a lease may ask for, in seconds.
 pub const TTL_MAX: i64 = 9_000_000_000;
@@ -556,5 +558,4 @@ fn relation(compare: &Compare, kv: &KeyValue) -> bool {
 }
 
 #[cfg(test)]
-#[path = "model_tests.rs"]
 mod tests;

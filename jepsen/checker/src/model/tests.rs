@@ -1,7 +1,7 @@
 //! Tests the sequential model against etcd's rules, one rule in each test.
 
+use super::validate::TXN_OPERATIONS_MAX;
 use super::*;
-use crate::validate::TXN_OPERATIONS_MAX;
 
 fn put(key: &str, value: &str) -> Operation {
     Operation::Put(Put { key: key.into(), value: value.into(), ..Put::default() })

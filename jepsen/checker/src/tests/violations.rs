@@ -2,7 +2,7 @@
 
 use crate::history::What;
 use crate::op::*;
-use crate::story::*;
+use crate::tests::history_builder::*;
 use crate::verdict::{FinalState, check_with_truth};
 
 fn stale_kv(story: &Story, key: &str, revision: i64) -> KeyValue {

@@ -2,7 +2,7 @@
 
 use crate::history::{Record, WatchRecord, WatchRequest, What};
 use crate::op::*;
-use crate::story::*;
+use crate::tests::history_builder::*;
 
 /// Six revisions: puts of a and b, one txn of both (r5), a delete of a (r6), and a put of it anew (r7).
 fn told() -> Story {

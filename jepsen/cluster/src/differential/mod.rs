@@ -328,7 +328,7 @@ impl Run {
             );
         }
         if self.differences > 0 {
-            println!("last words of the server:\n{}", self.ours.last_words());
+            println!("last words of the server:\n{}", self.ours.log_tail());
         }
         println!(
             "{} operations (seed {}) at {:.0} requests/s, {} of them refused alike, {} watch events, {} hashes up to \

@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use harness::{Channel, Plan, Process};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 use mainstay_proto::etcdserverpb::lease_client::LeaseClient;
@@ -21,8 +22,6 @@ use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Streaming};
 
 use super::request::{Answer, Error, Level, Request};
-use crate::channel::Channel;
-use crate::process::{Plan, Process};
 
 /// The longest time to wait for one answer.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -135,8 +134,8 @@ impl Side {
     }
 
     /// The last lines of the server's log.
-    pub fn last_words(&self) -> String {
-        self.process.as_ref().map(Process::last_words).unwrap_or_default()
+    pub fn log_tail(&self) -> String {
+        self.process.as_ref().map(Process::log_tail).unwrap_or_default()
     }
 }
 

@@ -3,7 +3,6 @@
 //! After each episode, every member must answer a linearizable read and the cluster must accept writes. A member may end by
 //! itself only if its disk is full, or while it joins or leaves the cluster.
 
-mod fault;
 mod operator;
 
 use std::ops::Range;
@@ -11,12 +10,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-pub use fault::{Abilities, Fault};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
 use super::client::Client;
+use super::fault::{Abilities, Fault};
 use super::hosts::{Clock, Hosts, Link};
 use super::load::eventually;
 use super::members::{Members, name};
@@ -222,7 +221,7 @@ impl<'a> Nemesis<'a> {
             }
             for place in &places {
                 ensure!(
-                    self.members.plans[*place].answers().await,
+                    self.members.plans[*place].is_ready().await,
                     "{} does not serve",
                     name(*place)
                 );
@@ -239,7 +238,7 @@ impl<'a> Nemesis<'a> {
     fn check_processes(&mut self) -> Result<()> {
         for (place, slot) in self.members.processes.iter_mut().enumerate() {
             if let Some(process) = slot.take_if(|process| !process.runs()) {
-                let error = anyhow::anyhow!("{} has ended:\n{}", name(place), process.last_words());
+                let error = anyhow::anyhow!("{} has ended:\n{}", name(place), process.log_tail());
                 if !self.full.contains(&place) {
                     return Err(error.context(Broken("member-exit")));
                 }

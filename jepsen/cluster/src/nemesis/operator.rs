@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use checker::op::{self, Operation};
+use harness::Channel;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::cluster_client::ClusterClient;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::Nemesis;
-use crate::channel::Channel;
-use crate::cluster::client::DEADLINE;
-use crate::cluster::load::eventually;
-use crate::cluster::members::{Members, name};
-use crate::cluster::outcome::Broken;
+use crate::client::DEADLINE;
+use crate::load::eventually;
+use crate::members::{Members, name};
+use crate::outcome::Broken;
 
 impl Nemesis<'_> {
     /// Stops a member with SIGTERM, starts it, and waits for the cluster.
@@ -95,11 +95,11 @@ async fn join(members: &mut Members, place: usize) -> Result<()> {
     let joined = eventually(async || {
         // A new member of etcd ends if it asks a peer that has not applied its addition yet.
         if let Some(ended) = members.processes[place].take_if(|process| !process.runs()) {
-            println!("while joining, {} has ended:\n{}", name(place), ended.last_words());
+            println!("while joining, {} has ended:\n{}", name(place), ended.log_tail());
             members.restart(place)?;
         }
         try_change(members, place, Goal::Voter).await?;
-        ensure!(members.plans[place].answers().await, "{} does not serve", name(place));
+        ensure!(members.plans[place].is_ready().await, "{} does not serve", name(place));
         Ok(())
     });
     joined.await.context(Broken("membership"))
@@ -114,7 +114,7 @@ async fn change(members: &Members, place: usize, goal: Goal) -> Result<()> {
 
 /// Reads the list of members first, because an earlier attempt without an answer may have succeeded.
 async fn try_change(members: &Members, place: usize, goal: Goal) -> Result<()> {
-    let (mut cluster, url) = (other_member(members, place).await?, &members.peer_urls[place]);
+    let (mut cluster, url) = (other_member(members, place).await?, &members.plans[place].peer_url);
     let list =
         cluster.member_list(pb::MemberListRequest { linearizable: true }).await?.into_inner();
     match (list.members.iter().find(|member| member.peer_urls.contains(url)), goal) {

@@ -9,7 +9,7 @@ use checker::op::{self, Operation};
 use rand::RngExt;
 
 use super::{equal, prefix, put, txn};
-use crate::cluster::client::Client;
+use crate::client::Client;
 
 /// The TTL of all leases in seconds. It is the shortest one that etcd grants.
 const TTL: i64 = 2;

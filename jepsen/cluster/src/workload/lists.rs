@@ -12,7 +12,7 @@ use checker::serial::{self, ListOp, ListTransaction};
 use rand::seq::SliceRandom;
 
 use super::{equal, get, put, txn, update};
-use crate::cluster::client::Client;
+use crate::client::Client;
 
 const PREFIX: &str = "/list/";
 

@@ -9,7 +9,7 @@ use checker::op::{self, Operation, Reply};
 use rand::RngExt;
 
 use super::{equal, prefix, put};
-use crate::cluster::client::Client;
+use crate::client::Client;
 
 /// Sends a series of operations. Later ones compare with the replies to earlier ones.
 pub async fn round(client: &mut Client) -> Option<()> {

@@ -3,15 +3,15 @@
 //! Each round has a new user and a new role, so a change with an unknown outcome cannot affect a later round. The right answer
 //! is therefore always known, and the workload judges it. The checker judges the reads and writes themselves.
 
+use harness::Channel;
 use http::HeaderValue;
 use mainstay_proto::etcdserverpb::auth_client::AuthClient;
 use mainstay_proto::{authpb, etcdserverpb as pb};
 use tonic::Code;
 
 use super::{get, put};
-use crate::channel::Channel;
-use crate::cluster::client::{Client, DEADLINE, sign_in, within};
-use crate::cluster::outcome::Finding;
+use crate::client::{Client, DEADLINE, sign_in, within};
+use crate::outcome::Finding;
 
 const KEY: &str = "guarded";
 

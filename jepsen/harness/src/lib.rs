@@ -1,0 +1,48 @@
+//! What all tests with real servers share.
+//!
+//! A [`Plan`] describes a server, starts its [`Process`] and checks that it is ready. An [`Authority`] issues certificates.
+//! An [`Endpoint`] opens a [`Channel`] for gRPC clients.
+//!
+//! This crate shares only the generated messages with the server. With the server's own HTTP/2 or TLS code on both ends of a
+//! connection, a mistake in that code could stay hidden.
+
+mod certificates;
+mod channel;
+mod flags;
+mod plan;
+mod ports;
+mod process;
+
+use std::process::ExitCode;
+
+pub use certificates::Authority;
+pub use channel::{Channel, Endpoint};
+pub use flags::{client_flags, flags, peer_flags};
+pub use plan::Plan;
+pub use ports::{Ports, free_ports};
+pub use process::{ENDS_WITH_PARENT, Process, command, cpu_time, cpu_time_of_all};
+
+/// Runs a test on a runtime with two threads.
+pub fn block_on<T>(test: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .expect("the runtime starts");
+    let outcome = runtime.block_on(test);
+    // Watch streams may still be open.
+    runtime.shutdown_background();
+    outcome
+}
+
+/// Returns 0 if a test passed and 1 if it failed. If it could not run, prints the error and returns 2.
+pub fn exit_code(passed: anyhow::Result<bool>) -> ExitCode {
+    match passed {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("jepsen: {error:#}");
+            ExitCode::from(2)
+        }
+    }
+}
