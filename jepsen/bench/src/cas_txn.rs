@@ -1,4 +1,4 @@
-//! A write as kube-apiserver makes it, and its answer.
+//! A write as kube-apiserver makes it, and its response.
 
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb::{self as pb, compare, request_op, response_op};
@@ -7,8 +7,8 @@ use prost::Message;
 use super::wire::{Value, field};
 
 /// Makes a write that applies only if the object still has this revision, or does not exist for revision 0. Otherwise, the
-/// answer contains the object. Without a value, the object is deleted.
-pub fn guarded(key: Bytes, revision: i64, value: Option<Bytes>) -> pb::TxnRequest {
+/// response contains the object. Without a value, the object is deleted.
+pub fn cas_txn(key: Bytes, revision: i64, value: Option<Bytes>) -> pb::TxnRequest {
     let compare = pb::Compare {
         result: compare::CompareResult::Equal.into(),
         target: compare::CompareTarget::Mod.into(),
@@ -34,35 +34,35 @@ pub fn guarded(key: Bytes, revision: i64, value: Option<Bytes>) -> pb::TxnReques
     }
 }
 
-/// The answer to such a write.
-pub struct Answer {
+/// The response to such a write.
+pub struct Response {
     /// Whether the write applied.
     pub succeeded: bool,
     /// The revision of the write, or that of the object if the write did not apply.
     pub revision: i64,
 }
 
-impl Answer {
+impl Response {
     /// Reads it from a `TxnResponse`.
     pub fn read(message: &[u8]) -> Option<Self> {
-        let (mut rest, mut answer) = (message, Self { succeeded: false, revision: 0 });
+        let (mut rest, mut response) = (message, Self { succeeded: false, revision: 0 });
         while let Some((number, value)) = field(&mut rest) {
             match (number, value) {
-                (1, Value::Bytes(header)) => answer.revision = header_revision(header),
-                (2, Value::Number(succeeded)) => answer.succeeded = succeeded == 1,
+                (1, Value::Bytes(header)) => response.revision = header_revision(header),
+                (2, Value::Number(succeeded)) => response.succeeded = succeeded == 1,
                 _ => {}
             }
         }
-        if !answer.succeeded {
-            let response = pb::TxnResponse::decode(message).ok()?.responses.pop()?.response;
-            let Some(response_op::Response::ResponseRange(found)) = response else { return None };
-            answer.revision = found.kvs.first().map_or(0, |kv| kv.mod_revision);
+        if !response.succeeded {
+            let range = pb::TxnResponse::decode(message).ok()?.responses.pop()?.response;
+            let Some(response_op::Response::ResponseRange(found)) = range else { return None };
+            response.revision = found.kvs.first().map_or(0, |kv| kv.mod_revision);
         }
-        Some(answer)
+        Some(response)
     }
 }
 
-/// Returns the revision in the header of an answer.
+/// Returns the revision in the header of a response.
 pub fn header_revision(mut header: &[u8]) -> i64 {
     while let Some((number, value)) = field(&mut header) {
         if let (3, Value::Number(revision)) = (number, value) {
@@ -79,18 +79,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_has_the_revision_of_the_write_or_of_the_object() {
+    fn a_response_has_the_revision_of_the_write_or_of_the_object() {
         let header = Some(pb::ResponseHeader { revision: 300, raft_term: 2, ..Default::default() });
         let applied = pb::TxnResponse { header, succeeded: true, responses: vec![] };
-        let answer = Answer::read(&applied.encode_to_vec()).expect("a complete answer");
-        assert_eq!((answer.succeeded, answer.revision), (true, 300));
+        let response = Response::read(&applied.encode_to_vec()).expect("a complete response");
+        assert_eq!((response.succeeded, response.revision), (true, 300));
 
         let found = KeyValue { key: "a".into(), mod_revision: 7, ..Default::default() };
         let found = pb::RangeResponse { kvs: vec![found], ..Default::default() };
         let response = Some(response_op::Response::ResponseRange(found));
         let responses = vec![pb::ResponseOp { response }];
         let rejected = pb::TxnResponse { succeeded: false, responses, ..applied };
-        let answer = Answer::read(&rejected.encode_to_vec()).expect("a complete answer");
-        assert_eq!((answer.succeeded, answer.revision), (false, 7));
+        let response = Response::read(&rejected.encode_to_vec()).expect("a complete response");
+        assert_eq!((response.succeeded, response.revision), (false, 7));
     }
 }

@@ -32,7 +32,7 @@ impl Bench {
                     .await?;
                     let written = subject.revision().await? - before;
                     let told = i64::try_from(done.count)?;
-                    // Puts in flight at the end were written, but their answers do not count.
+                    // Puts in flight at the end were written, but their responses do not count.
                     ensure!(written >= told, "{told} puts were answered and {written} written");
                     Ok(done)
                 })
@@ -90,9 +90,9 @@ impl Bench {
                 closed_loop(100, time, move |number| {
                     let mut kv = kv.clone();
                     async move {
-                        let answer =
+                        let response =
                             kv.range(get(list_key("gets", number % 10_000), serializable)).await?;
-                        found(answer.into_inner().kvs.len(), 1)
+                        found(response.into_inner().kvs.len(), 1)
                     }
                 })
             })
@@ -133,10 +133,10 @@ impl Bench {
                 closed_loop(4, time, move |_| {
                     let (mut kv, request) = (kv.clone(), request.clone());
                     async move {
-                        let answer = kv.range(request).await?.into_inner();
-                        found(answer.kvs.len(), shown)?;
+                        let response = kv.range(request).await?.into_inner();
+                        found(response.kvs.len(), shown)?;
                         found(
-                            usize::try_from(answer.count).unwrap_or(0),
+                            usize::try_from(response.count).unwrap_or(0),
                             usize::try_from(keys).unwrap_or(0),
                         )
                     }

@@ -108,7 +108,7 @@ fn run(command: &mut Command) -> Result<()> {
 }
 
 impl Bench {
-    /// Measures the small client while one member's disk is slow or hangs, on both servers in turns.
+    /// Measures the small client while one member's disk is slow or hangs, on both servers alternately.
     pub(super) async fn disks(&mut self, directory: &Path) -> Result<()> {
         for (role, place) in [("a follower", 1), ("the leader", 0)] {
             for (what, hangs) in [("is slow", false), ("hangs", true)] {

@@ -19,21 +19,21 @@ use prost::Message;
 /// The result of a load.
 #[derive(Clone, Debug, Default)]
 pub struct Done {
-    /// The number of successful answers, or of received events.
+    /// The number of successful responses, or of received events.
     pub count: u64,
     /// How long the load ran.
     pub took: Duration,
-    /// Each answer's latency in microseconds, sorted.
+    /// Each response's latency in microseconds, sorted.
     pub latencies: Vec<u32>,
 }
 
 impl Done {
-    /// Answers a second.
+    /// Responses per second.
     pub fn rate(&self) -> f64 {
         self.count as f64 / self.took.as_secs_f64().max(1e-9)
     }
 
-    /// Returns the latency that this part of the answers did not exceed, in microseconds.
+    /// Returns the latency that this part of the responses did not exceed, in microseconds.
     pub fn percentile(&self, part: f64) -> u32 {
         let last = self.latencies.len().saturating_sub(1);
         self.latencies.get((last as f64 * part) as usize).copied().unwrap_or(0)

@@ -1,8 +1,8 @@
-//! The benchmark: it measures Mainstay and an etcd on one machine, in turns, both with fsync.
+//! The benchmark: it measures Mainstay and an etcd on one machine, alternately, both with fsync.
 //!
 //! A *case* is one kind of load. It runs in several rounds. Each round measures both servers one after the other,
 //! and begins with the other one each time. So a slow minute of the machine affects both. The report has the rate
-//! over all rounds, the latencies of all answers, and the server's CPU time per operation. That time comes
+//! over all rounds, the latencies of all responses, and the server's CPU time per operation. That time comes
 //! from `/proc/<pid>/stat`, and includes all threads and all members. Ratios above 1 are in Mainstay's favour.
 //!
 //! NB: The client runs on the same cores. With two cores, the rate shows what server *and* client achieve
@@ -77,7 +77,7 @@ struct Options {
     /// One short round with fewer keys.
     #[arg(long)]
     quick: bool,
-    /// Only run cases whose name contains this text.
+    /// Only run cases whose name contains this string.
     #[arg(long)]
     only: Option<String>,
     /// Where to create the data directories. This should be on the disk to measure, not in memory.
@@ -238,7 +238,7 @@ impl Bench {
         only.is_some_and(|only| words.iter().any(|word| only.contains(word)))
     }
 
-    /// Measures one case on both servers, in turns.
+    /// Measures one case on both servers, alternately.
     async fn measure<F>(
         &mut self,
         case: String,

@@ -1,8 +1,8 @@
 //! Measures a small client while another client, the neighbour, causes a heavy load.
 //!
-//! The small client sends a put or a get every five milliseconds, whether or not the earlier ones have been answered. If it
+//! The small client sends a put or a get every five milliseconds, whether or not the earlier ones have completed. If it
 //! waited for them, a server that stops for a second would be measured only once in this second. After an error, the client
-//! repeats the request, and the answer counts from the first attempt.
+//! repeats the request, and the response counts from the first attempt.
 //!
 //! In production, clients run on other machines. So the kernel prefers the small client to the servers, and the servers to
 //! the neighbour's client, if it permits that.
@@ -116,14 +116,14 @@ impl Noise {
     pub(super) const HEADING: &'static str = "| beside | server | put p50 ms | p99 | worst | get p50 ms | p99 | worst | errors | elections | resident MB |\n|---|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|";
 
     pub(super) fn row(&self) -> String {
-        let figures = |waits: &[u64]| {
+        let summary = |waits: &[u64]| {
             let at =
                 |part: usize| waits.get((waits.len() * part / 1000).min(waits.len().max(1) - 1));
             [500, 990, 1000].map(|part| {
                 at(part).map_or("–".to_owned(), |micros| format!("{:.2}", *micros as f64 / 1e3))
             })
         };
-        let (puts, gets) = (figures(&self.waits.puts), figures(&self.waits.gets));
+        let (puts, gets) = (summary(&self.waits.puts), summary(&self.waits.gets));
         format!(
             "| {} | {} | {} | {} | {} | {} | {:.0} |",
             self.case,
@@ -138,7 +138,7 @@ impl Noise {
 }
 
 impl Bench {
-    /// Measures the small client beside each neighbour, on both servers in turns.
+    /// Measures the small client beside each neighbour, on both servers alternately.
     pub(super) async fn neighbours(&mut self, directory: &Path) -> Result<()> {
         let keys = self.options.neighbour_keys;
         for members in ["1 member", "3 members"] {
@@ -214,7 +214,7 @@ pub(super) async fn beside(
     let endpoint = subject.plans[member].endpoint.clone();
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let small = std::thread::spawn(move || small_client(&endpoint, &stopped));
-    // Gets some answers before the load begins, so that the connection is already in use.
+    // Gets some responses before the load begins, so that the connection is already in use.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let begun = Instant::now();
     if let Err(error) = noise.await {
@@ -263,8 +263,8 @@ fn small_client(
         }
         let mut waits = Waits::default();
         for (asked, sorted) in [(puts, &mut waits.puts), (gets, &mut waits.gets)] {
-            for answer in asked {
-                let (micros, errors) = answer.await?;
+            for response in asked {
+                let (micros, errors) = response.await?;
                 sorted.push(micros);
                 waits.errors += errors;
             }
@@ -282,19 +282,19 @@ struct Small {
 }
 
 impl Small {
-    /// Sends one request. Returns how long its answer took, in microseconds, and how many errors came before.
+    /// Sends one request. Returns how long its response took, in microseconds, and how many errors came before.
     async fn ask(mut self, writes: bool, number: u64) -> (u64, usize) {
         let (sent, key) = (Instant::now(), list_key("small", number));
         let _place = self.free.acquire().await;
         let mut errors = 0;
         loop {
-            let is_answered = if writes {
+            let is_completed = if writes {
                 self.kv.put(put(key.clone())).await.is_ok()
             } else {
                 self.kv.range(get(key.clone(), false)).await.is_ok()
             };
-            errors += usize::from(!is_answered);
-            if is_answered || *self.stopped.borrow() {
+            errors += usize::from(!is_completed);
+            if is_completed || *self.stopped.borrow() {
                 return (u64::try_from(sent.elapsed().as_micros()).unwrap_or(u64::MAX), errors);
             }
             tokio::time::sleep(REPEAT).await;
@@ -408,12 +408,12 @@ async fn closed_watchers(subject: &Subject, count: i64) -> Result<()> {
             .send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })?;
     }
     let mut client = pb::watch_client::WatchClient::new(connect(subject).await?);
-    let answers = client.watch(UnboundedReceiverStream::new(receiver)).await?.into_inner();
+    let responses = client.watch(UnboundedReceiverStream::new(receiver)).await?.into_inner();
     let mut kv = pb::kv_client::KvClient::new(connect(subject).await?);
     for number in 0..100 {
         kv.put(put(list_key("closed", number))).await?;
     }
-    drop((requests, answers));
+    drop((requests, responses));
     Ok(())
 }
 
@@ -441,8 +441,9 @@ async fn unread(subject: &Subject, streams: usize, time: Duration) -> Result<()>
             let request_union = Some(RequestUnion::CreateRequest(create));
             requests.send(pb::WatchRequest { request_union })?;
             let mut client = pb::watch_client::WatchClient::new(channel.clone());
-            let answers = client.watch(UnboundedReceiverStream::new(receiver)).await?.into_inner();
-            open.push((requests, answers));
+            let responses =
+                client.watch(UnboundedReceiverStream::new(receiver)).await?.into_inner();
+            open.push((requests, responses));
         }
     }
     let (mut kv, begun) = (pb::kv_client::KvClient::new(connect(subject).await?), Instant::now());

@@ -1,6 +1,6 @@
 //! The longest pause of a put while somebody takes a backup or defragments a large store, under full write load.
 //!
-//! A *pause* is the time between two successful answers to one writer, which sends its next put at once. So a rejected put
+//! A *pause* is the time between two successful responses to one writer, which sends its next put at once. So a rejected put
 //! does not end a pause. In each round, the same load also runs beside nothing, for as long as the work took. This baseline
 //! shows the pauses that the load and the disk cause by themselves. It would be too low if it were shorter, because a disk is
 //! slow for a moment every few seconds.
@@ -68,7 +68,7 @@ pub(super) struct Pauses {
     work: Work,
     server: &'static str,
     megabytes: u64,
-    answers: usize,
+    responses: usize,
     errors: usize,
     took: Duration,
     /// The longest pause of each round.
@@ -88,7 +88,7 @@ impl Pauses {
             self.work.name(),
             self.server,
             self.megabytes,
-            self.answers as f64 / took,
+            self.responses as f64 / took,
             self.errors,
             took / self.longest.len() as f64,
             sorted.get(sorted.len() / 2).map_or("–".to_owned(), millis),
@@ -98,7 +98,7 @@ impl Pauses {
 }
 
 impl Bench {
-    /// Fills both stores and measures both servers in turns.
+    /// Fills both stores and measures both servers alternately.
     pub(super) async fn pauses(&mut self, directory: &Path) -> Result<()> {
         let megabytes = self.options.pause_megabytes;
         let mut both = Vec::new();
@@ -117,7 +117,7 @@ impl Bench {
                 work,
                 server,
                 megabytes,
-                answers: 0,
+                responses: 0,
                 errors: 0,
                 took: Duration::ZERO,
                 longest: Vec::new(),
@@ -130,7 +130,7 @@ impl Bench {
                 for line in &mut lines[who * Work::ALL.len()..][..Work::ALL.len()] {
                     let what = || format!("{} of {}", line.work.name(), line.server);
                     let seen = beside(&both[who], line.work, time).await.with_context(what)?;
-                    line.answers += seen.answers;
+                    line.responses += seen.responses;
                     line.errors += seen.errors;
                     line.took += seen.took;
                     time = time.max(seen.took);
@@ -156,7 +156,7 @@ fn large_put(key: String) -> pb::PutRequest {
 
 /// What the writers saw.
 struct Seen {
-    answers: usize,
+    responses: usize,
     errors: usize,
     took: Duration,
     longest: Duration,
@@ -175,32 +175,32 @@ async fn beside(subject: &Subject, work: Work, time: Duration) -> Result<Seen> {
     let took = begun.elapsed();
     tokio::time::sleep(Duration::from_millis(500)).await;
     stop.send_replace(true);
-    let mut seen = Seen { answers: 0, errors: 0, took, longest: Duration::ZERO };
+    let mut seen = Seen { responses: 0, errors: 0, took, longest: Duration::ZERO };
     for writer in writers {
-        let (answers, errors, longest) = writer.await?;
-        seen.answers += answers;
+        let (responses, errors, longest) = writer.await?;
+        seen.responses += responses;
         seen.errors += errors;
         seen.longest = seen.longest.max(longest);
     }
     done?;
-    ensure!(seen.answers > 0, "no put was answered");
+    ensure!(seen.responses > 0, "no put was answered");
     Ok(seen)
 }
 
-/// Puts until told to stop. Returns the numbers of answers and errors, and the longest pause.
+/// Puts until told to stop. Returns the numbers of responses and errors, and the longest pause.
 async fn write(
     mut kv: pb::kv_client::KvClient<harness::Channel>,
     writer: u64,
     stopped: watch::Receiver<bool>,
 ) -> (usize, usize, Duration) {
-    let (mut answers, mut errors, mut longest) = (0, 0, Duration::ZERO);
-    let mut answered = Instant::now();
+    let (mut responses, mut errors, mut longest) = (0, 0, Duration::ZERO);
+    let mut completed = Instant::now();
     for number in 0_u64.. {
         let key = list_key("load", (number * WRITERS + writer) % LOAD_KEYS);
         let done = kv.put(put(key)).await;
-        longest = longest.max(answered.elapsed());
+        longest = longest.max(completed.elapsed());
         if done.is_ok() {
-            (answers, answered) = (answers + 1, Instant::now());
+            (responses, completed) = (responses + 1, Instant::now());
         } else {
             errors += 1;
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -209,5 +209,5 @@ async fn write(
             break;
         }
     }
-    (answers, errors, longest)
+    (responses, errors, longest)
 }

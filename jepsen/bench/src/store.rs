@@ -21,14 +21,14 @@ struct Seen {
     fill_cpu: Duration,
     /// Resident and anonymous bytes, directly after the keys were written.
     filled: (u64, u64),
-    /// The same after a start and one answer.
+    /// The same after a start and one response.
     started: (u64, u64),
     starts: Vec<Duration>,
 }
 
 impl Bench {
-    /// Fills both stores and measures both servers. Then it starts them several times in turns. A start lasts
-    /// until the first linearizable answer, and all keys must still be there.
+    /// Fills both stores and measures both servers. Then it starts them several times alternately. A start lasts
+    /// until the first linearizable response, and all keys must still be there.
     pub(super) async fn store(&mut self, directory: &Path) -> Result<()> {
         let keys = self.options.store_keys;
         let binaries = [self.options.server.clone(), self.options.reference.clone()];

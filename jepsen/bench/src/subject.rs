@@ -120,8 +120,8 @@ impl Subject {
 
     /// The store's revision.
     pub async fn revision(&self) -> Result<i64> {
-        let answer = self.kv().range(get("none", false)).await?.into_inner();
-        Ok(answer.header.map_or(0, |header| header.revision))
+        let response = self.kv().range(get("none", false)).await?.into_inner();
+        Ok(response.header.map_or(0, |header| header.revision))
     }
 
     /// Writes `count` keys in txns of 100. `make` turns each key into its put.

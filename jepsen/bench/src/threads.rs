@@ -16,7 +16,7 @@ use mainstay_proto::etcdserverpb as pb;
 use tokio::task::JoinSet;
 
 use super::Bench;
-use super::cas_txn::{Answer, guarded, header_revision};
+use super::cas_txn::{Response, cas_txn, header_revision};
 use super::nodes::{Contents, Kind};
 use super::subject::{Subject, get};
 use super::wire::{Value, Wire, field};
@@ -224,18 +224,18 @@ async fn client(
     let mut waiting = HashMap::new();
     for number in 0..IN_FLIGHT {
         let key = Bytes::from(format!("{prefix}/{number}"));
-        let create = guarded(key.clone(), 0, Some(value.clone()));
+        let create = cas_txn(key.clone(), 0, Some(value.clone()));
         waiting.insert(wire.request(&txn, &create, true), (key, true));
     }
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     loop {
         wire.turn(|stream, message| {
             if let Some((key, is_txn)) = waiting.remove(&stream) {
-                answers.push((key, message.and_then(|message| revision(message, is_txn))));
+                responses.push((key, message.and_then(|message| revision(message, is_txn))));
             }
         })
         .await?;
-        for (key, revision) in answers.drain(..) {
+        for (key, revision) in responses.drain(..) {
             let revision = revision.with_context(|| format!("a refused {operation:?}"))?;
             done.fetch_add(1, Ordering::Relaxed);
             let (same, value) = (key.clone(), value.clone());
@@ -246,7 +246,7 @@ async fn client(
                 }
                 Operation::Get => (wire.request(&range, &get(key, false), true), false),
                 Operation::Renewal => {
-                    (wire.request(&txn, &guarded(key, revision, Some(value)), true), true)
+                    (wire.request(&txn, &cas_txn(key, revision, Some(value)), true), true)
                 }
             };
             waiting.insert(stream, (same, is_txn));
@@ -254,12 +254,12 @@ async fn client(
     }
 }
 
-/// Returns the revision in an answer, unless a transaction did not apply.
+/// Returns the revision in a response, unless a transaction did not apply.
 fn revision(mut message: &[u8], is_txn: bool) -> Option<i64> {
     if is_txn {
-        return Answer::read(message)
-            .filter(|answer| answer.succeeded)
-            .map(|answer| answer.revision);
+        return Response::read(message)
+            .filter(|response| response.succeeded)
+            .map(|response| response.revision);
     }
     match field(&mut message)? {
         (1, Value::Bytes(header)) => Some(header_revision(header)),

@@ -48,15 +48,16 @@ async fn fan_out(subject: &Subject, watchers: usize, time: Duration) -> Result<D
             })?;
         }
         let mut client = WatchClient::new(channels[stream % channels.len()].clone());
-        let mut answers = client.watch(UnboundedReceiverStream::new(receiver)).await?.into_inner();
+        let mut responses =
+            client.watch(UnboundedReceiverStream::new(receiver)).await?.into_inner();
         for _ in 0..10 {
-            let created = answers.message().await?.context("the stream ended")?;
+            let created = responses.message().await?.context("the stream ended")?;
             ensure!(created.created && !created.canceled, "a watcher was refused");
         }
         streams.push(requests);
         let (received, latencies) = (received.clone(), latencies.clone());
         tasks.push(tokio::spawn(async move {
-            while let Ok(Some(response)) = answers.message().await {
+            while let Ok(Some(response)) = responses.message().await {
                 let now = started.elapsed();
                 let mut latencies = latencies.lock().unwrap_or_else(PoisonError::into_inner);
                 for event in response.events {

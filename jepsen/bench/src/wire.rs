@@ -2,7 +2,7 @@
 //! servers.
 //!
 //! One task owns a [`Wire`] and calls [`Wire::turn`] again and again. Each request has the same few headers, and the
-//! client does not decode those of the server. So it knows that a call failed, because the answer has no message, but it
+//! client does not decode those of the server. So it knows that a call failed, because the response has no message, but it
 //! does not know the error.
 
 use std::collections::{HashMap, VecDeque};
@@ -203,8 +203,8 @@ impl Wire {
         match kind {
             frame::DATA => self.data(stream, payload, on),
             frame::SETTINGS | frame::PING if !is_flagged => {
-                let answer = if kind == frame::PING { payload } else { &[] };
-                self.control(kind, frame::END_STREAM, 0, answer);
+                let response = if kind == frame::PING { payload } else { &[] };
+                self.control(kind, frame::END_STREAM, 0, response);
             }
             frame::WINDOW_UPDATE if stream == 0 => {
                 let more = payload.try_into().context("a window update of another size")?;
@@ -289,7 +289,7 @@ fn messages(mut bytes: &[u8], mut on: impl FnMut(&[u8])) -> &[u8] {
 pub enum Value<'a> {
     /// A number.
     Number(u64),
-    /// A text, bytes or a message.
+    /// A string, bytes or a message.
     Bytes(&'a [u8]),
 }
 

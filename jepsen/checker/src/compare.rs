@@ -30,7 +30,7 @@ fn mismatch(checker: &'static str, message: String) -> Option<Mismatch> {
     Some(Mismatch { checker, message })
 }
 
-/// The circumstances of a comparison: the state after the operation, whether the answer may be stale, and the
+/// The circumstances of a comparison: the state after the operation, whether the response may be stale, and the
 /// revision in the reply.
 pub(crate) struct Context<'m> {
     pub store: &'m Etcd,
@@ -41,7 +41,7 @@ pub(crate) struct Context<'m> {
 }
 
 impl Context<'_> {
-    /// Finds the first difference between what the model answers and what the server answered.
+    /// Finds the first difference between what the model returns and what the server returned.
     pub fn diff(&self, op: &Operation, expected: &Reply, actual: &Reply) -> Option<Mismatch> {
         match (op, expected, actual) {
             (Operation::Put(_), Reply::Put(expected), Reply::Put(actual)) => self
@@ -150,7 +150,7 @@ impl Context<'_> {
         let at = if range.revision > 0 { range.revision } else { self.store.revision() };
         let all = self.store.select(range, at).0;
         let mut rest: Vec<&KeyValue> = all.iter().collect();
-        // With keys_only, the answer lacks the values that it is sorted by, so the order cannot be checked.
+        // With keys_only, the response lacks the values that it is sorted by, so the order cannot be checked.
         let hidden = range.keys_only && range.sort_target == SortTarget::Value;
         for (place, kv) in got.kvs.iter().enumerate() {
             match rest.iter().position(|other| *other == kv) {

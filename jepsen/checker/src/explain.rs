@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::blob::Blob;
 use crate::history::{Record, WatchRecord, What};
-use crate::lookahead::{Fitness, Outlook};
+use crate::lookahead::{Fitness, Lookahead};
 use crate::model::Etcd;
 use crate::op::*;
 use crate::ops::{Op, Ops, Outcome};
@@ -46,13 +46,13 @@ pub(crate) enum Candidate {
 
 /// How certain the maker of a gap's revision is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Doubt {
-    /// Nobody else can have made it.
-    None,
-    /// Somebody else may have made it, with exactly the same changes.
-    Who,
+pub(crate) enum Confidence {
     /// Somebody else may have made it, with other changes.
-    What,
+    Guess,
+    /// Somebody else may have made it, with exactly the same changes.
+    SameChanges,
+    /// Nobody else can have made it.
+    Certain,
 }
 
 /// Which candidates of a gap were tried already.
@@ -98,7 +98,7 @@ const LAST_RESORT: usize = 5;
 const FIRST: [Phase; LAST_RESORT] = phases(true);
 const LAST: [Phase; LAST_RESORT] = phases(false);
 
-/// The earliest end of each lease. Each answered grant and renewal adds a TTL.
+/// The earliest end of each lease. Each acknowledged grant and renewal adds a TTL.
 fn lives_until(ops: &Ops<'_>) -> BTreeMap<i64, u64> {
     let mut lives = BTreeMap::new();
     for op in &ops.all {
@@ -129,7 +129,7 @@ pub(crate) struct Gaps<'h> {
     lives_until: BTreeMap<i64, u64>,
     /// What watches must have shown of each change.
     views: Vec<View<'h>>,
-    outlook: Outlook<'h>,
+    lookahead: Lookahead<'h>,
 }
 
 impl<'h> Gaps<'h> {
@@ -173,13 +173,13 @@ impl<'h> Gaps<'h> {
             leased,
             lives_until: lives_until(ops),
             views: Vec::new(),
-            outlook: Outlook::default(),
+            lookahead: Lookahead::default(),
         };
         if any_gap {
             gaps.collect_witnesses(records, states, is_gap);
             gaps.collect_sightings(ops);
             gaps.views = views(records);
-            gaps.outlook = Outlook::new(ops, &gaps.unknown, &gaps.leased, states);
+            gaps.lookahead = Lookahead::new(ops, &gaps.unknown, &gaps.leased, states);
         }
         gaps
     }
@@ -242,14 +242,14 @@ impl<'h> Gaps<'h> {
 
     /// Returns whether somebody else could have made `revision` as well, even somebody who was used elsewhere.
     /// This considers everything that was ever shown. The store is unchanged afterwards.
-    pub fn doubt(
+    pub fn confidence(
         &self,
         store: &mut Etcd,
         ops: &Ops<'h>,
         revision: i64,
         chosen: Candidate,
         truth: Option<&[Change]>,
-    ) -> Doubt {
+    ) -> Confidence {
         let made = store.timeline().at(revision).to_vec();
         store.undo_to(revision - 1);
         let witness = self.witness.get(&revision);
@@ -257,7 +257,7 @@ impl<'h> Gaps<'h> {
         let others = (0..before).map(Candidate::Op);
         let leases: Vec<i64> = store.leases_with_keys().collect();
         let others = leases.into_iter().map(Candidate::Lease).chain(others);
-        let mut doubt = Doubt::None;
+        let mut confidence = Confidence::Certain;
         for other in others {
             if other == chosen
                 || !self.possible(ops, other, revision, witness)
@@ -270,15 +270,16 @@ impl<'h> Gaps<'h> {
                 && self.fits(store, revision, true, truth)
             {
                 let same = store.timeline().at(revision) == made;
-                doubt = doubt.max(if same { Doubt::Who } else { Doubt::What });
+                confidence =
+                    confidence.min(if same { Confidence::SameChanges } else { Confidence::Guess });
             }
             store.undo_to(revision - 1);
-            if doubt == Doubt::What {
+            if confidence == Confidence::Guess {
                 break;
             }
         }
         store.force(&made);
-        doubt
+        confidence
     }
 
     /// Tells from the request alone whether a plain put is impossible.
@@ -306,7 +307,7 @@ impl<'h> Gaps<'h> {
         if put.ignore_value {
             return None;
         }
-        Some(self.outlook.fitness_of_put(store, revision, &put.key, &put.value))
+        Some(self.lookahead.fitness_of_put(store, revision, &put.key, &put.value))
     }
 
     /// A cheap test that rules out some candidates.
@@ -419,7 +420,7 @@ impl<'h> Gaps<'h> {
 
     /// Returns whether the last change of the store has the wanted fitness.
     fn suits(&self, store: &Etcd, kind: Kind) -> bool {
-        let fitness = self.outlook.fitness_of_latest(store);
+        let fitness = self.lookahead.fitness_of_latest(store);
         match kind {
             Kind::Fresh(wanted) => fitness == wanted,
             Kind::Leases | Kind::Seen => fitness != Fitness::Impossible,

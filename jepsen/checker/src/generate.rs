@@ -1,7 +1,7 @@
 //! Generates random correct histories, by a simulated concurrent run of the sequential model.
 //!
 //! Processes invoke operations. The model applies each one at some moment between its call and its return. If the
-//! answer is lost, the model applies it at any later moment or never. Watchers read the model's timeline, and
+//! response is lost, the model applies it at any later moment or never. Watchers read the model's timeline, and
 //! leases expire by the simulated clock. One seed decides everything. The checkers must accept all of these
 //! histories. Tests then break one promise at a time.
 
@@ -24,7 +24,7 @@ pub struct Plan {
     pub processes: u64,
     /// Keys, named `k0`, `k1` ….
     pub keys: u64,
-    /// How many of a hundred answers are lost.
+    /// How many of a hundred responses are lost.
     pub unknown_percent: u64,
     /// The number of watches that are opened during the run.
     pub watches: u64,
@@ -114,7 +114,7 @@ const NODES: u64 = 3;
 
 struct Pending {
     operation: Operation,
-    /// The answer, once the operation is applied.
+    /// The response, once the operation is applied.
     applied: Option<Result<Reply, String>>,
 }
 
@@ -138,7 +138,7 @@ struct Run {
     store: Etcd,
     records: Vec<Record>,
     pending: BTreeMap<u64, Pending>,
-    /// Operations whose answer was lost before they were applied.
+    /// Operations whose response was lost before they were applied.
     lost: Vec<Operation>,
     leases: BTreeMap<i64, Lease>,
     next_lease: i64,

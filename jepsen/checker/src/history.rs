@@ -49,9 +49,9 @@ pub enum What {
     Invoke(Operation),
     /// Its reply arrived.
     Ok(Reply),
-    /// It surely did not happen; the error's text.
+    /// It surely did not happen; the error message.
     Fail(String),
-    /// The outcome is unknown; the error's text.
+    /// The outcome is unknown; the error message.
     Info(String),
     /// An event of a watch stream.
     Watch(WatchRecord),

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `lease-early` | a lease exists for at least its TTL after its grant and after each successful renewal |
 //! | `lease-renew-after-end` | after somebody saw a lease's end, nobody can renew it or attach a key to it |
-//! | `lease-ttl` | a grant gives at least the requested TTL; a TTL answer is between the least possible rest and the granted TTL |
+//! | `lease-ttl` | a grant gives at least the requested TTL; a TTL response is between the least possible rest and the granted TTL |
 //!
 //! The replay checks that all keys of an ended lease are removed in one revision (`lease-atomic`, `lease-revoke`).
 //!
@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 
 use crate::explain::puts;
-use crate::lease_expiry::Reigns;
+use crate::lease_expiry::LeaderIntervals;
 use crate::linear::LeaseEnd;
 use crate::op::{Operation, Reply};
 use crate::ops::{Op, Ops, Outcome};
@@ -33,7 +33,7 @@ const LATE_SLACK: u64 = SECOND / 10;
 struct Life<'a, 'h> {
     grants: Vec<&'a Op<'h>>,
     granted: Option<i64>,
-    /// The grant, followed by the answered renewals.
+    /// The grant, followed by the acknowledged renewals.
     renewals: Vec<Renewal>,
     /// The record of the earliest invocation of a revoke.
     revoke_called: Option<usize>,
@@ -49,8 +49,8 @@ struct Renewal {
     /// The promised end, counted from the invocation.
     until: u64,
     ttl: u64,
-    /// When the answer came.
-    answered: u64,
+    /// When the response came.
+    completed: u64,
     call: usize,
     ret: usize,
 }
@@ -60,7 +60,7 @@ impl Renewal {
         let ttl = u64::try_from(ttl).unwrap_or(0).saturating_mul(SECOND);
         let ret = op.ret.unwrap_or(usize::MAX);
         let until = op.call_time.saturating_add(ttl);
-        Renewal { until, ttl, answered: op.ret_time, call: op.call, ret }
+        Renewal { until, ttl, completed: op.ret_time, call: op.call, ret }
     }
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn check(ops: &Ops<'_>, ends: &[LeaseEnd], options: &Options, verdict
     }
     lives.retain(|_, life| life.grants.len() == 1);
     verdict.stats.leases = lives.len();
-    let reigns = options.lease_late.map(|drift| Reigns::find(ops, drift));
+    let intervals = options.lease_late.map(|drift| LeaderIntervals::find(ops, drift));
     for (&id, life) in &lives {
         let slack = options.lease_slack_ns;
         let mut judge = Judge { id, life, slack, found: &mut verdict.violations };
@@ -87,9 +87,9 @@ pub(crate) fn check(ops: &Ops<'_>, ends: &[LeaseEnd], options: &Options, verdict
             judge.renewed_after(done, "it was revoked");
         }
         for op in &life.others {
-            judge.answer(op);
-            if let Some(reigns) = &reigns {
-                judge.late(op, reigns);
+            judge.check_response(op);
+            if let Some(intervals) = &intervals {
+                judge.late(op, intervals);
             }
         }
     }
@@ -168,7 +168,7 @@ impl Judge<'_, '_, '_> {
         if self.life.revoke_called.is_some_and(|called| called < record) {
             return;
         }
-        // A renewal that was answered later counts as well, because it cannot have succeeded after the end.
+        // A renewal that was acknowledged later counts as well, because it cannot have succeeded after the end.
         let known = self.life.renewals.iter().filter(|renewal| renewal.call < record);
         if let Some(last) = known.max_by_key(|renewal| renewal.until)
             && last.until > time.saturating_add(self.slack)
@@ -192,8 +192,8 @@ impl Judge<'_, '_, '_> {
         }
     }
 
-    /// Judges an answer that says that the lease exists, and for how long.
-    fn late(&mut self, op: &Op<'_>, reigns: &Reigns) {
+    /// Judges a response that says that the lease exists, and for how long.
+    fn late(&mut self, op: &Op<'_>, intervals: &LeaderIntervals) {
         let left = match op.reply() {
             Some(Reply::LeaseKeepAlive(reply)) if reply.ttl > 0 => 0,
             Some(Reply::LeaseTimeToLive(reply)) if reply.ttl > 0 => {
@@ -208,9 +208,9 @@ impl Judge<'_, '_, '_> {
         let others = self.life.renewals.iter();
         let before = others.filter(|renewal| renewal.call < end && renewal.call != op.call);
         let latest =
-            before.map(|renewal| reigns.latest_end(renewal.answered, renewal.ttl, op.ret_time));
+            before.map(|renewal| intervals.latest_end(renewal.completed, renewal.ttl, op.ret_time));
         let Some(latest) = latest.max() else { return };
-        let lives_until = op.call_time + reigns.fast(left);
+        let lives_until = op.call_time + intervals.fast(left);
         if lives_until > latest + LATE_SLACK {
             let late = (lives_until - latest) / 1_000_000;
             let message = format!("lease {} lives {late} ms longer than it may", self.id);
@@ -218,7 +218,7 @@ impl Judge<'_, '_, '_> {
         }
     }
 
-    fn answer(&mut self, op: &Op<'_>) {
+    fn check_response(&mut self, op: &Op<'_>) {
         let end = op.ret.unwrap_or(op.call);
         let granted = self.life.granted;
         // If the question came while the grant was in progress, the lease may not have existed yet.
@@ -249,7 +249,7 @@ impl Judge<'_, '_, '_> {
                 }
                 let mut wrong = reply.ttl > reply.granted_ttl;
                 wrong |= granted.is_some_and(|granted| granted != reply.granted_ttl);
-                // The answer has whole seconds, rounded down, so up to one second may be missing.
+                // The response has whole seconds, rounded down, so up to one second may be missing.
                 let before = self.life.renewals.iter().filter(|renewal| renewal.ret < op.call);
                 let until = before.map(|renewal| renewal.until).max().unwrap_or(0);
                 let least = until.saturating_sub(op.ret_time.saturating_add(self.slack)) / SECOND;

@@ -1,4 +1,4 @@
-//! Leases that live on after their time, judged by what leaders said of them.
+//! Finds leases that outlive their TTL, from the leaders' responses about them.
 //!
 //! | checker | rule |
 //! |---|---|
@@ -10,8 +10,8 @@
 //!   grants the whole TTL again.
 //! - From then on, a new leader adds the time in which nobody led, and at most an eighth of the TTL (or a second).
 //!
-//! So the judge must know when one leader surely led. It takes that from the terms in the headers of answered writes
-//! ([`Reign`]). All other time counts as leaderless. Any doubt thereby lengthens what a lease may live.
+//! So the checker must know when there certainly was a leader. It infers that from the terms in the headers of acknowledged writes
+//! ([`LeaderInterval`]). All other time counts as leaderless. So uncertainty only extends the time that a lease may live.
 //!
 //! Left out: when the keys of an expired lease go. A leader that cannot commit anything cannot end a lease either.
 
@@ -26,23 +26,23 @@ const SECOND: u64 = 1_000 * MILLISECOND;
 /// How long a leader may wait between two looks at its leases, and something for clocks that differ.
 const POLL: u64 = 60 * MILLISECOND;
 
-/// A part of the time in which one leader led.
+/// An interval in which one member certainly was the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Reign {
+struct LeaderInterval {
     /// From here on, its clock for leases runs.
     from: u64,
-    /// What it had to write down by then is in the log of every later leader.
+    /// Everything that it had to log by then is in the log of every later leader.
     to: u64,
 }
 
 /// What is known of leaders in a history.
-pub(crate) struct Reigns {
-    all: Vec<Reign>,
+pub(crate) struct LeaderIntervals {
+    all: Vec<LeaderInterval>,
     /// By how much clocks may differ in rate, in millionths.
     drift: u64,
 }
 
-/// An answered write: when it was asked for, and when its answer came.
+/// An acknowledged write: when it was asked for, and when its response came.
 #[derive(Clone, Copy)]
 struct Write {
     call: u64,
@@ -50,7 +50,7 @@ struct Write {
     member: u64,
 }
 
-impl Reigns {
+impl LeaderIntervals {
     /// Finds out who led when.
     pub fn find(ops: &Ops<'_>, drift: u64) -> Self {
         // When each member was first seen in a term.
@@ -66,14 +66,14 @@ impl Reigns {
                 terms.entry(term).or_default().push(write);
             }
         }
-        let reign = |(term, writes): (u64, Vec<Write>)| {
+        let interval = |(term, writes): (u64, Vec<Write>)| {
             // A member that is in this term takes new entries from no earlier leader. So there was a leader when
-            // such a member answered a write that came after.
+            // such a member acknowledged a write that came after.
             let heard = |write: &&Write| seen[&(term, write.member)] < write.call;
             let elected = writes.iter().filter(heard).map(|write| write.ret).min()?;
-            Reign::of(writes.into_iter().filter(|write| write.call > elected).collect())
+            LeaderInterval::of(writes.into_iter().filter(|write| write.call > elected).collect())
         };
-        Reigns { all: terms.into_iter().filter_map(reign).collect(), drift }
+        LeaderIntervals { all: terms.into_iter().filter_map(interval).collect(), drift }
     }
 
     /// Returns how long a time by a leader's clock may really last.
@@ -87,15 +87,15 @@ impl Reigns {
         time - (time / 1_000_000).saturating_mul(self.drift).min(time)
     }
 
-    /// Returns the last moment at which a lease may end whose last renewal was answered at `renewed`, as far as a
+    /// Returns the last moment at which a lease may end whose last renewal was acknowledged at `renewed`, as far as a
     /// leader can know until `now`.
     pub fn latest_end(&self, renewed: u64, ttl: u64, now: u64) -> u64 {
         let step = (ttl / 32).clamp(SECOND / 10, 10 * SECOND);
         let written_after = self.slow((ttl / 2).min(60 * SECOND) + step) + POLL;
         let lag = self.slow((ttl / 8).clamp(SECOND, 30 * SECOND)) + POLL;
         let (mut end, mut since, mut written) = (renewed + self.slow(ttl), renewed, false);
-        let lefts = std::iter::once(0).chain(self.all.iter().map(|reign| reign.to));
-        let nexts = self.all.iter().map(|reign| reign.from).chain([u64::MAX]);
+        let lefts = std::iter::once(0).chain(self.all.iter().map(|interval| interval.to));
+        let nexts = self.all.iter().map(|interval| interval.from).chain([u64::MAX]);
         for (left, next) in lefts.zip(nexts) {
             if next <= renewed {
                 continue;
@@ -114,8 +114,8 @@ impl Reigns {
     }
 }
 
-impl Reign {
-    /// Returns the surely led time that some writes show, all of which one leader committed. `None` if it is too short.
+impl LeaderInterval {
+    /// Returns the interval that the writes of one leader prove. `None` if it is too short.
     fn of(writes: Vec<Write>) -> Option<Self> {
         // A leader that takes the second write has applied the first one, and with it the beginning of its term.
         let first = writes.iter().map(|write| write.ret).min()?;
@@ -126,7 +126,7 @@ impl Reign {
         let but_one =
             writes.iter().filter(|write| write.ret < last).map(|write| write.call).max()?;
         let due = writes.iter().map(|write| write.ret).filter(|ret| ret + POLL < but_one).max()?;
-        (due > from).then_some(Reign { from, to: due })
+        (due > from).then_some(LeaderInterval { from, to: due })
     }
 }
 
@@ -134,21 +134,21 @@ impl Reign {
 mod tests {
     use super::SECOND;
     use crate::op::{LeaseTimeToLive, Operation, Reply};
-    use crate::tests::history_builder::{Story, grant, keep_alive};
+    use crate::tests::history_builder::{HistoryBuilder, grant, keep_alive};
 
     /// Writes ten times a second in a term, for a while.
-    fn lead(s: &mut Story, term: u64, seconds: u64) {
+    fn lead(s: &mut HistoryBuilder, term: u64, seconds: u64) {
         for _ in 0..seconds * 10 {
             s.wait(SECOND / 10);
-            let answer = s.put(1, "k", "v");
-            s.edit(answer, |reply| {
+            let response = s.put(1, "k", "v");
+            s.edit(response, |reply| {
                 reply.header_mut().term = term;
                 reply.header_mut().member = 1;
             });
         }
     }
 
-    fn left(s: &mut Story, seconds: i64) {
+    fn left(s: &mut HistoryBuilder, seconds: i64) {
         let asked = s.run(2, Operation::LeaseTimeToLive(LeaseTimeToLive { id: 7, keys: false }));
         s.edit(asked, |reply| {
             if let Reply::LeaseTimeToLive(reply) = reply {
@@ -157,8 +157,8 @@ mod tests {
         });
     }
 
-    fn granted() -> Story {
-        let mut s = Story::new();
+    fn granted() -> HistoryBuilder {
+        let mut s = HistoryBuilder::new();
         s.options.lease_late = Some(0);
         lead(&mut s, 1, 1);
         s.run(1, grant(7, 16));

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::blob::Blob;
 use crate::compare::Context;
-use crate::explain::{Candidate, Cursor, Doubt, Gaps, Keys, keys_of};
+use crate::explain::{Candidate, Confidence, Cursor, Gaps, Keys, keys_of};
 use crate::history::Record;
 use crate::model::Etcd;
 use crate::op::*;
@@ -207,7 +207,7 @@ impl<'h> Replay<'_, 'h> {
                     continue;
                 }
             }
-            // The gap with the new explanation has answers, too.
+            // The gap with the new explanation has responses, too.
             while let Some(choice) = self.choices.last()
                 && choice.revision == self.store.revision()
                 && self.pass(choice.revision) == Next::Again
@@ -215,7 +215,7 @@ impl<'h> Replay<'_, 'h> {
         }
     }
 
-    /// Checks everything that was answered and shown at a revision. Continues after it if nothing contradicts it.
+    /// Checks everything that was returned and shown at a revision. Continues after it if nothing contradicts it.
     fn pass(&mut self, revision: i64) -> Next {
         let next = self.observe(revision);
         if next == Next::GoOn && self.failure.as_ref().is_some_and(|failure| failure.at <= revision)
@@ -364,14 +364,14 @@ impl<'h> Replay<'_, 'h> {
         self.choices.push(Choice { revision, chosen, cursor, conflict });
     }
 
-    /// Checks every answer at a revision. The store is at that revision.
+    /// Checks every response at a revision. The store is at that revision.
     fn observe(&mut self, revision: i64) -> Next {
         let mut at = seek(&self.observers, self.hints.1, revision);
         self.hints.1 = at;
         while let Some(&(_, number)) = self.observers.get(at).filter(|(at, _)| *at == revision) {
             at += 1;
             let op = &self.ops.all[number];
-            let Some((checker, message)) = self.judge_answer(op, revision) else { continue };
+            let Some((checker, message)) = self.judge_response(op, revision) else { continue };
             let keys = keys_of(&self.store, op);
             let words = format!("{message}; at r{revision}, {:?}", op.operation);
             let violation = Violation::new(checker, words, op.evidence());
@@ -383,7 +383,7 @@ impl<'h> Replay<'_, 'h> {
             return Next::GoOn;
         }
         // What watches and final states show may contradict a guess. If they are wrong themselves, their own
-        // checkers report it. The texts here are printed only if the search gave up.
+        // checkers report it. The messages here are printed only if the search gave up.
         if let Some(event) = self.gaps.contradicted(&self.store) {
             let keys = BTreeSet::from([(event.kv.key.clone(), Blob::default())]);
             let words = format!("r{revision} does not fit the event of {}", event.kv.key);
@@ -402,7 +402,7 @@ impl<'h> Replay<'_, 'h> {
         Next::GoOn
     }
 
-    fn judge_answer(&mut self, op: &Op<'_>, revision: i64) -> Option<(&'static str, String)> {
+    fn judge_response(&mut self, op: &Op<'_>, revision: i64) -> Option<(&'static str, String)> {
         if let Operation::LeaseRevoke(revoke) = op.operation {
             let left = self.store.attached(revoke.id).count();
             return (left > 0).then(|| {
@@ -526,11 +526,11 @@ impl<'h> Replay<'_, 'h> {
             past.undo_to(*revision);
             let truth = self.truth.filter(|truth| *revision <= truth.revision());
             let truth = truth.map(|truth| truth.at(*revision));
-            match (self.gaps.doubt(&mut past, self.ops, *revision, *chosen, truth), chosen) {
-                (Doubt::What, _) => {
+            match (self.gaps.confidence(&mut past, self.ops, *revision, *chosen, truth), chosen) {
+                (Confidence::Guess, _) => {
                     guessed.insert(*revision, self.gaps.candidate_keys(self.ops, *revision));
                 }
-                (Doubt::None, Candidate::Lease(lease)) => {
+                (Confidence::Certain, Candidate::Lease(lease)) => {
                     lease_ends.push(LeaseEnd { lease: *lease, revision: *revision });
                 }
                 _ => {}

@@ -54,7 +54,7 @@ struct Fate {
 
 /// Everything that is known about the future of these keys.
 #[derive(Default)]
-pub(crate) struct Outlook<'h> {
+pub(crate) struct Lookahead<'h> {
     singles: BTreeSet<&'h Blob>,
     ranges: BTreeSet<(&'h Blob, &'h [u8])>,
     fates: BTreeMap<&'h Blob, Fate>,
@@ -68,7 +68,7 @@ pub(crate) struct Outlook<'h> {
     compared: BTreeMap<(&'h Blob, &'h Blob), i64>,
 }
 
-impl<'h> Outlook<'h> {
+impl<'h> Lookahead<'h> {
     /// Collects everything shown of the keys that `unknown` operations touch, and of the `leased` ones.
     pub fn new(
         ops: &Ops<'h>,
@@ -76,13 +76,13 @@ impl<'h> Outlook<'h> {
         leased: &BTreeSet<&'h Blob>,
         states: &'h [FinalState],
     ) -> Self {
-        let mut outlook = Outlook { singles: leased.clone(), ..Outlook::default() };
+        let mut lookahead = Lookahead { singles: leased.clone(), ..Lookahead::default() };
         for candidate in unknown {
             ops.all[candidate.op].operation.touches(&mut |start, end| {
                 if end.is_empty() {
-                    outlook.singles.insert(start);
+                    lookahead.singles.insert(start);
                 } else {
-                    outlook.ranges.insert((start, end));
+                    lookahead.ranges.insert((start, end));
                 }
             });
         }
@@ -90,29 +90,29 @@ impl<'h> Outlook<'h> {
         for op in &ops.all {
             puts(op.operation, &mut |put| {
                 if put.ignore_value {
-                    outlook.kept.insert(&put.key);
-                } else if outlook.follows(&put.key) && !written.insert((&put.key, &put.value)) {
-                    outlook.repeated.insert((&put.key, &put.value));
+                    lookahead.kept.insert(&put.key);
+                } else if lookahead.follows(&put.key) && !written.insert((&put.key, &put.value)) {
+                    lookahead.repeated.insert((&put.key, &put.value));
                 }
             });
         }
-        let answers = || ops.all.iter().filter_map(|op| Some((op.operation, op.reply()?)));
-        for (operation, reply) in answers() {
-            outlook.writes(operation, reply, reply.header().revision);
+        let responses = || ops.all.iter().filter_map(|op| Some((op.operation, op.reply()?)));
+        for (operation, reply) in responses() {
+            lookahead.writes(operation, reply, reply.header().revision);
         }
-        for (operation, reply) in answers() {
-            outlook.reply(operation, reply);
+        for (operation, reply) in responses() {
+            lookahead.reply(operation, reply);
         }
         for state in states {
-            outlook.end(state);
+            lookahead.end(state);
         }
-        for fate in outlook.fates.values_mut() {
+        for fate in lookahead.fates.values_mut() {
             fate.sights.sort_unstable();
             fate.quiet.sort_unstable();
             fate.puts.sort_unstable();
             fate.deletes.sort_unstable();
         }
-        outlook
+        lookahead
     }
 
     fn follows(&self, key: &Blob) -> bool {

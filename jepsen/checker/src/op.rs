@@ -36,7 +36,7 @@ plain! {
 }
 
 plain! {
-    /// The header of a reply: who answered, in which term, at which revision of the store.
+    /// The header of a reply: who responded, in which term, at which revision of the store.
     pub struct Header {
         revision: i64,
         member: u64,
@@ -356,7 +356,7 @@ impl Operation {
         }
     }
 
-    /// Returns whether the operation may be answered from stale local data. This holds for a serializable range,
+    /// Returns whether the operation may be served from stale local data. This holds for a serializable range,
     /// and for a txn that has such ranges and no other operations.
     pub fn serializable(&self) -> bool {
         match self {

@@ -2,7 +2,7 @@
 //!
 //! The *floor* of an operation is the greatest revision that anybody was shown before the invocation, by any reply
 //! or watch message. The store had reached that revision by then. So a write must get a revision above its floor,
-//! and a linearizable answer must not be older than its floor. These two comparisons are all the rules about real
+//! and a linearizable response must not be older than its floor. These two comparisons are all the rules about real
 //! time, and one pass over the records finds the floors.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ pub(crate) enum Outcome<'h> {
 pub(crate) struct Op<'h> {
     /// Record of the invocation.
     pub call: usize,
-    /// The record of the answer. `None` if the outcome is unknown, because the effect may come at any later time.
+    /// The record of the response. `None` if the outcome is unknown, because the effect may come at any later time.
     pub ret: Option<usize>,
     pub call_time: u64,
     pub ret_time: u64,
@@ -118,7 +118,7 @@ pub(crate) fn pair(records: &[Record]) -> Ops<'_> {
                 };
                 let op = &mut ops.all[at];
                 if let What::Ok(reply) = &record.what {
-                    if !answers(op.operation, reply) {
+                    if !is_valid_reply(op.operation, reply) {
                         malformed(format!("{reply:?} is no reply to {:?}", op.operation));
                         continue;
                     }
@@ -158,7 +158,7 @@ fn show(seen: &mut Vec<Seen>, revision: i64, record: usize, time: u64) {
 }
 
 /// Whether the reply is of the kind the operation asks for.
-fn answers(operation: &Operation, reply: &Reply) -> bool {
+fn is_valid_reply(operation: &Operation, reply: &Reply) -> bool {
     matches!(
         (operation, reply),
         (Operation::Put(_), Reply::Put(_))

@@ -3,7 +3,7 @@
 //! | checker | rule |
 //! |---|---|
 //! | `real-time` | a write gets a revision above everything that was shown before it was invoked |
-//! | `stale-read` | a linearizable answer is not older than anything that was shown before the request |
+//! | `stale-read` | a linearizable response is not older than anything that was shown before the request |
 //! | `watch-stale` | a member creates no watch at an older revision than it had shown before the request |
 //! | `compaction` | nobody reads below an acknowledged compaction, and nobody is rejected as compacted without one |
 //!
@@ -42,7 +42,7 @@ pub(crate) fn real_time(ops: &Ops<'_>, violations: &mut Vec<Violation>) {
 }
 
 /// Finds watches that begin before a revision which their member has shown. Their clients would take old events for new ones.
-/// Watches are not linearizable, so the answers of other members do not count.
+/// Watches are not linearizable, so the responses of other members do not count.
 pub(crate) fn stale_watches(records: &[Record], violations: &mut Vec<Violation>) {
     // For each member, the records in which it first showed a higher revision, with this revision.
     let mut shown: BTreeMap<u64, Vec<(usize, i64)>> = BTreeMap::new();
@@ -61,7 +61,7 @@ pub(crate) fn stale_watches(records: &[Record], violations: &mut Vec<Violation>)
             What::Watch(WatchRecord::Create { watch, .. }) => {
                 requested.insert(*watch, number);
             }
-            // A store without member ids does not say who has answered.
+            // A store without member ids does not say who has responded.
             What::Watch(WatchRecord::Created { watch, header }) if header.member != 0 => {
                 let Some(&call) = requested.get(watch) else { continue };
                 let mut shown = shown.get(&header.member).into_iter().flatten();
@@ -84,7 +84,7 @@ pub(crate) fn stale_watches(records: &[Record], violations: &mut Vec<Violation>)
     }
 }
 
-/// Returns whether the answer shows keys as they were at one revision.
+/// Returns whether the response shows keys as they were at one revision.
 pub(crate) fn reads_keys(operation: &Operation) -> bool {
     matches!(operation, Operation::Range(_) | Operation::DeleteRange(_) | Operation::Txn(_))
 }

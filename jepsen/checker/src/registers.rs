@@ -28,7 +28,7 @@ pub enum RegisterOp {
     Write(Option<Blob>),
     /// A delete that removed something (true) or found nothing.
     Removed(bool),
-    /// Wrote `to` if the value was `from`. The answer, if there was one, says whether it did.
+    /// Wrote `to` if the value was `from`. The response, if there was one, says whether it did.
     CompareAndSet {
         /// The value compared with.
         from: Blob,

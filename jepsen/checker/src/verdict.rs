@@ -13,7 +13,7 @@ use crate::{lease, linear, realtime, registers, serial, watch};
 /// A broken promise.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Violation {
-    /// The name of the check that found it. Tests and the hunt for planted defects depend on it.
+    /// The name of the check that found it. Tests and mutation testing depend on it.
     pub checker: &'static str,
     /// A description.
     pub message: String,
@@ -120,7 +120,7 @@ pub struct Stats {
     pub records: usize,
     /// Operations invoked.
     pub operations: usize,
-    /// Operations that were answered. The next fields have those that were certainly rejected, and those with an
+    /// Operations that have a response. The next fields have those that were certainly rejected, and those with an
     /// unknown outcome.
     pub ok: usize,
     /// See `ok`.

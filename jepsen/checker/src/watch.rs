@@ -47,7 +47,7 @@ struct Watcher<'h> {
     created_at: usize,
     created: bool,
     ended: bool,
-    /// The client has asked for the end, and has no answer yet.
+    /// The client has asked for the end, and has no response yet.
     cancel_asked: bool,
     /// The first revision wanted. If the request said "from now on", this is known once the watch is created.
     start: i64,
@@ -184,11 +184,11 @@ impl<'h> Run<'_, '_, 'h> {
             What::Watch(WatchRecord::Canceled { compact_revision, .. }) => Some(*compact_revision),
             _ => None,
         };
-        // The client may cancel the watch while the news of a compaction is on its way. Then the server answers
+        // The client may cancel the watch while the news of a compaction is on its way. Then the server responds
         // both with "canceled".
-        let answered = canceled == Some(0) && std::mem::take(&mut watcher.cancel_asked);
+        let completed = canceled == Some(0) && std::mem::take(&mut watcher.cancel_asked);
         if watcher.ended {
-            if !answered {
+            if !completed {
                 self.after_the_end(watcher, record);
             }
             return;

@@ -1,6 +1,6 @@
 //! A client that records each request and its end.
 //!
-//! A client records a request before it sends it, and the end after the answer. An error counts as a certain
+//! A client records a request before it sends it, and the end after the response. An error counts as a certain
 //! rejection only if its code says so about the request itself. After any other error, the outcome of a write is
 //! unknown, and the client never sends it again.
 
@@ -69,7 +69,7 @@ impl Recorder {
     }
 }
 
-/// How long a client usually waits for an answer.
+/// How long a client usually waits for a response.
 pub const DEADLINE: Duration = Duration::from_secs(3);
 
 /// One logical client.
@@ -78,7 +78,7 @@ pub struct Client {
     pub deadline: Duration,
     /// The mean time between two paced requests.
     pub pace: Duration,
-    /// Whether the client uses the JSON gateway. It then signs in as root.
+    /// Whether the client uses the JSON gateway. It then authenticates as root.
     pub gateway: bool,
     /// Paced requests end when this is set.
     pub stop: Arc<AtomicBool>,
@@ -156,12 +156,12 @@ impl Client {
     ) -> Result<Reply, Status> {
         let node = self.member as u64 + 1;
         self.recorder.note(self.process, node, What::Invoke(operation.clone()));
-        let answer = if self.gateway {
+        let response = if self.gateway {
             within(self.deadline, gateway::ask(channel, &operation)).await
         } else {
             within(self.deadline, grpc::ask(channel, &operation)).await
         };
-        let what = match &answer {
+        let what = match &response {
             Ok(reply) => What::Ok(reply.clone()),
             Err(status) => {
                 if !(self.pinned && status.code() == Code::DeadlineExceeded) {
@@ -171,7 +171,7 @@ impl Client {
             }
         };
         self.recorder.note(self.process, node, what);
-        answer
+        response
     }
 
     /// Connects only to this member from now on.
@@ -204,7 +204,7 @@ impl Client {
     async fn connect(&self) -> Option<Channel> {
         let mut channel = self.endpoints[self.member].connect(Duration::from_secs(1)).await.ok()?;
         if self.gateway {
-            channel.token = Some(sign_in(channel.clone(), ROOT.0, ROOT.1).await.ok()?);
+            channel.token = Some(authenticate(channel.clone(), ROOT.0, ROOT.1).await.ok()?);
         }
         Some(channel)
     }
@@ -227,7 +227,7 @@ fn failure(operation: &Operation, status: &Status) -> What {
 }
 
 /// Returns a token for a user.
-pub async fn sign_in(
+pub async fn authenticate(
     channel: Channel,
     name: &str,
     password: &str,
@@ -242,6 +242,7 @@ pub async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    let answer = tokio::time::timeout(limit, call).await;
-    answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no answer within {limit:?}"))))
+    let response = tokio::time::timeout(limit, call).await;
+    response
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no answer within {limit:?}"))))
 }

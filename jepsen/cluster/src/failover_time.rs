@@ -1,10 +1,10 @@
 //! Measures how long writes fail after `kill -9` of the leader, and checks that no acknowledged write is lost.
 //!
 //! Writers on the two remaining members put as fast as they can. Each put has its own key and a short deadline,
-//! and is never repeated. The gap is the longest time between two answered puts around the kill. Before the next
-//! round, every member, including the killed one, must have every key whose put was answered.
+//! and is never repeated. The gap is the longest time between two acknowledged puts around the kill. Before the next
+//! round, every member, including the killed one, must have every key whose put was acknowledged.
 //!
-//! If several servers are compared, they take turns. Each one has a cluster that stays for all rounds, and each
+//! If several servers are compared, they alternate. Each one has a cluster that stays for all rounds, and each
 //! round begins with another server. So a slow minute of the machine affects all of them.
 
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ use mainstay_proto::etcdserverpb::kv_client::KvClient;
 
 use super::members::{MEMBERS, Members, Setup};
 
-/// How long a writer waits for an answer.
+/// How long a writer waits for a response.
 const DEADLINE: Duration = Duration::from_millis(100);
 /// The number of writers at each remaining member.
 const WRITERS: usize = 4;
@@ -30,9 +30,9 @@ pub struct Gaps {
     pub binary: String,
     /// The gap of each round, in order.
     pub gaps: Vec<Duration>,
-    /// The number of answered puts in all rounds.
+    /// The number of acknowledged puts in all rounds.
     pub acknowledged: usize,
-    /// Answered puts that a member did not have afterwards, and that member.
+    /// Acknowledged puts that a member did not have afterwards, and that member.
     pub lost: Vec<String>,
 }
 
@@ -45,7 +45,7 @@ impl Gaps {
     }
 }
 
-/// Kills the leaders of clusters of the given servers `rounds` times, in turns.
+/// Kills the leaders of clusters of the given servers `rounds` times, alternately.
 pub async fn measure(binaries: &[&Path], directory: &Path, rounds: usize) -> Result<Vec<Gaps>> {
     let mut clusters = Vec::new();
     for (place, binary) in binaries.iter().enumerate() {
@@ -72,15 +72,15 @@ pub async fn measure(binaries: &[&Path], directory: &Path, rounds: usize) -> Res
     Ok(clusters.into_iter().map(|(_, gaps)| gaps).collect())
 }
 
-/// The puts that were answered, with the time of each answer.
-type Answered = Arc<Mutex<Vec<(Instant, Bytes)>>>;
+/// The puts that were acknowledged, with the time of each response.
+type Acknowledged = Arc<Mutex<Vec<(Instant, Bytes)>>>;
 
 async fn once(members: &mut Members, gaps: &mut Gaps, round: usize) -> Result<()> {
     members.wait(Duration::from_secs(30)).await?;
     // All members are connected and up to date before the kill.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let leader = members.leader().await.context("no leader")?;
-    let answered = Answered::default();
+    let acknowledged = Acknowledged::default();
     let mut writers = Vec::new();
     for place in (0..MEMBERS).filter(|place| *place != leader) {
         let channel = members.plans[place].endpoint.connect(Duration::from_secs(5)).await?;
@@ -89,7 +89,7 @@ async fn once(members: &mut Members, gaps: &mut Gaps, round: usize) -> Result<()
             writers.push(tokio::spawn(write(
                 KvClient::new(channel.clone()),
                 name,
-                answered.clone(),
+                acknowledged.clone(),
             )));
         }
     }
@@ -99,11 +99,12 @@ async fn once(members: &mut Members, gaps: &mut Gaps, round: usize) -> Result<()
     tokio::time::sleep(Duration::from_secs(6)).await;
     writers.iter().for_each(|writer| writer.abort());
     members.restart(leader)?;
-    let answered = std::mem::take(&mut *answered.lock().unwrap_or_else(PoisonError::into_inner));
-    gaps.gaps.push(gap(&answered, killed)?);
-    gaps.acknowledged += answered.len();
+    let acknowledged =
+        std::mem::take(&mut *acknowledged.lock().unwrap_or_else(PoisonError::into_inner));
+    gaps.gaps.push(gap(&acknowledged, killed)?);
+    gaps.acknowledged += acknowledged.len();
     members.wait(Duration::from_secs(30)).await?;
-    let wanted: BTreeSet<Bytes> = answered.into_iter().map(|(_, key)| key).collect();
+    let wanted: BTreeSet<Bytes> = acknowledged.into_iter().map(|(_, key)| key).collect();
     for place in 0..MEMBERS {
         let held = held(members, place, round).await?;
         let lost = wanted.difference(&held);
@@ -114,14 +115,17 @@ async fn once(members: &mut Members, gaps: &mut Gaps, round: usize) -> Result<()
 }
 
 /// Puts one key after the other until it is aborted.
-async fn write(kv: KvClient<harness::Channel>, name: String, answered: Answered) {
+async fn write(kv: KvClient<harness::Channel>, name: String, acknowledged: Acknowledged) {
     for number in 0_u64.. {
         let key = Bytes::from(format!("{name}/{number}"));
         let put = pb::PutRequest { key: key.clone(), value: "x".into(), ..Default::default() };
         let mut kv = kv.clone();
         match tokio::time::timeout(DEADLINE, kv.put(put)).await {
             Ok(Ok(_)) => {
-                answered.lock().unwrap_or_else(PoisonError::into_inner).push((Instant::now(), key));
+                acknowledged
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push((Instant::now(), key));
             }
             // A rejection comes at once. Without a pause, the next attempt would only load the machine.
             _ => tokio::time::sleep(Duration::from_millis(2)).await,
@@ -129,12 +133,12 @@ async fn write(kv: KvClient<harness::Channel>, name: String, answered: Answered)
     }
 }
 
-/// Returns the longest time between two answers that ends after the kill.
-fn gap(answered: &[(Instant, Bytes)], killed: Instant) -> Result<Duration> {
-    let times = answered.iter().map(|(time, _)| *time);
+/// Returns the longest time between two responses that ends after the kill.
+fn gap(acknowledged: &[(Instant, Bytes)], killed: Instant) -> Result<Duration> {
+    let times = acknowledged.iter().map(|(time, _)| *time);
     let pairs = times.clone().zip(times.skip(1));
     let gap = pairs.filter(|(_, later)| *later > killed).map(|(one, other)| other - one).max();
-    let resumed = answered.last().is_some_and(|(last, _)| *last > killed + DEADLINE);
+    let resumed = acknowledged.last().is_some_and(|(last, _)| *last > killed + DEADLINE);
     gap.filter(|_| resumed).context("no write was answered in the 6 s after the leader's death")
 }
 
@@ -148,6 +152,6 @@ async fn held(members: &Members, place: usize, round: usize) -> Result<BTreeSet<
         ..Default::default()
     };
     let mut kv = KvClient::new(channel).max_decoding_message_size(usize::MAX);
-    let answer = kv.range(range).await?.into_inner();
-    Ok(answer.kvs.into_iter().map(|kv| kv.key).collect())
+    let response = kv.range(range).await?.into_inner();
+    Ok(response.kvs.into_iter().map(|kv| kv.key).collect())
 }

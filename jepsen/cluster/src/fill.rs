@@ -99,7 +99,7 @@ pub async fn add_users(channel: Channel) -> Result<()> {
     Ok(())
 }
 
-/// Checks at each member that the reader can sign in and may read, but not write.
+/// Checks at each member that the reader can authenticate and may read, but not write.
 pub async fn check_users(members: &Members) -> Result<()> {
     for plan in &members.plans {
         let channel = plan.endpoint.connect(Duration::from_secs(5)).await?;
@@ -127,6 +127,6 @@ pub async fn check_users(members: &Members) -> Result<()> {
 /// Returns the hash of all keys of a member, at a revision.
 pub async fn hash(channel: Channel, revision: i64) -> Result<(i64, u32)> {
     let request = pb::HashKvRequest { revision };
-    let answer = MaintenanceClient::new(channel).hash_kv(request).await?.into_inner();
-    Ok((answer.compact_revision, answer.hash))
+    let response = MaintenanceClient::new(channel).hash_kv(request).await?.into_inner();
+    Ok((response.compact_revision, response.hash))
 }

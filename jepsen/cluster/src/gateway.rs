@@ -15,8 +15,8 @@ use tower_service::Service;
 /// Sends an operation on keys and returns the reply.
 pub async fn ask(channel: Channel, operation: &Operation) -> Result<Reply, Status> {
     let (kind, request) = request(operation);
-    let answer = post(channel, kind, &request).await;
-    let (success, body) = answer.map_err(|error| Status::unavailable(error.to_string()))?;
+    let response = post(channel, kind, &request).await;
+    let (success, body) = response.map_err(|error| Status::unavailable(error.to_string()))?;
     if !success {
         let code = body["code"].as_i64().and_then(|code| i32::try_from(code).ok());
         let message = body["message"].as_str().unwrap_or_default();

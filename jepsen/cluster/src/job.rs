@@ -17,7 +17,7 @@ use super::client::{Client, Recorder};
 use super::fault::{Abilities, Fault};
 use super::fill;
 use super::hosts::{Clock, SANDBOX};
-use super::load::{Load, PATIENCE, judge};
+use super::load::{Load, TIMEOUT, judge};
 use super::members::{Members, Setup};
 use super::nemesis::Nemesis;
 use super::outcome::{Broken, Episode, Finding, Outcome};
@@ -142,13 +142,13 @@ impl<'a> Job<'a> {
         let setup = Setup {
             binary: older.unwrap_or(self.server),
             size,
-            spare: size >= 3,
+            vacant: size >= 3,
             hosts,
             environment,
         };
         let members = Members::start(setup, &self.directory).await?;
         if self.store.is_complete() {
-            fill::add_users(members.plans[0].endpoint.connect(PATIENCE).await?).await?;
+            fill::add_users(members.plans[0].endpoint.connect(TIMEOUT).await?).await?;
         }
         Ok(members)
     }

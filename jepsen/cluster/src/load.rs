@@ -26,7 +26,7 @@ use super::watcher;
 use super::workload::{Workload, lists, prefix, update};
 
 /// How long a cluster without faults may need for anything. The limit is generous, because the machine may be busy.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The running clients and watchers.
 pub struct Load {
@@ -87,7 +87,7 @@ impl Load {
         }
         self.last_revision.send_replace(revision);
         for watcher in self.watchers.drain(..) {
-            let ended = tokio::time::timeout(PATIENCE, watcher).await;
+            let ended = tokio::time::timeout(TIMEOUT, watcher).await;
             ended.context("a watcher does not get the last event")??;
         }
         if !store.is_complete() {
@@ -98,9 +98,9 @@ impl Load {
 
     /// Returns the workloads that never had a successful request, and so have tested nothing.
     pub fn idle(&self, records: &[Record]) -> Vec<Workload> {
-        let answered = records.iter().filter(|record| matches!(record.what, What::Ok(_)));
-        let answered: BTreeSet<_> = answered.map(|record| record.process).collect();
-        let idle = (0..).zip(&self.workloads).filter(|(process, _)| !answered.contains(process));
+        let completed = records.iter().filter(|record| matches!(record.what, What::Ok(_)));
+        let completed: BTreeSet<_> = completed.map(|record| record.process).collect();
+        let idle = (0..).zip(&self.workloads).filter(|(process, _)| !completed.contains(process));
         idle.map(|(_, workload)| *workload).filter(|it| !matches!(it, Workload::Probe(_))).collect()
     }
 }
@@ -114,11 +114,11 @@ pub fn judge(records: &[Record], options: &checker::Options, directory: &Path) -
     Ok(verdict)
 }
 
-/// Repeats an attempt until it succeeds. Returns its last error after [`PATIENCE`].
+/// Repeats an attempt until it succeeds. Returns its last error after [`TIMEOUT`].
 pub async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     loop {
-        let result = tokio::time::timeout(PATIENCE / 4, attempt()).await;
+        let result = tokio::time::timeout(TIMEOUT / 4, attempt()).await;
         let result = result.context("no answer").and_then(|result| result);
         if result.is_ok() || Instant::now() > until {
             return result;

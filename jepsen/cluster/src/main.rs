@@ -54,7 +54,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Send one random stream of requests to Mainstay and to an etcd. The answers must be equal.
+    /// Send one random stream of requests to Mainstay and to an etcd. The responses must be equal.
     Differential(differential::Options),
     /// Run real clusters under load and faults, and check the histories.
     Cluster(run::Options),

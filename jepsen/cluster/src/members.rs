@@ -22,7 +22,7 @@ pub struct Setup<'a> {
     pub binary: &'a Path,
     pub size: usize,
     /// Whether there is a place for one more member.
-    pub spare: bool,
+    pub vacant: bool,
     /// Whether each member has a host of its own.
     pub hosts: bool,
     /// Variables for the members, as `NAME=value`.
@@ -35,7 +35,7 @@ impl<'a> Setup<'a> {
         Self {
             binary,
             size: MEMBERS,
-            spare: false,
+            vacant: false,
             hosts: false,
             environment: vec!["ETCD_LOG_LEVEL=warn".to_owned()],
         }
@@ -50,20 +50,20 @@ pub struct Members {
     pub processes: Vec<Option<Process>>,
     pub authority: Authority,
     /// The place that has no member.
-    pub spare: Option<usize>,
+    pub vacant: Option<usize>,
     data: Vec<PathBuf>,
 }
 
 impl Members {
     /// Starts the members and waits until they serve.
     pub async fn start(setup: Setup<'_>, directory: &Path) -> Result<Self> {
-        let places = setup.size + usize::from(setup.spare);
+        let places = setup.size + usize::from(setup.vacant);
         let mut members = Self {
             hosts: setup.hosts.then(|| Hosts::create(places)).transpose()?,
             plans: Vec::new(),
             processes: Vec::new(),
             authority: Authority::create(&directory.join("certs"))?,
-            spare: setup.spare.then_some(setup.size),
+            vacant: setup.vacant.then_some(setup.size),
             data: Vec::new(),
         };
         for _ in 0..places {
@@ -119,7 +119,7 @@ impl Members {
 
     /// Returns the places that have a member.
     pub fn places(&self) -> Vec<usize> {
-        (0..self.plans.len()).filter(|place| Some(*place) != self.spare).collect()
+        (0..self.plans.len()).filter(|place| Some(*place) != self.vacant).collect()
     }
 
     /// Returns the endpoints of all places.
@@ -197,6 +197,6 @@ async fn status(endpoint: &Endpoint) -> Option<pb::StatusResponse> {
     let limit = Duration::from_millis(500);
     let channel = endpoint.connect(limit).await.ok()?;
     let mut client = MaintenanceClient::new(channel);
-    let answer = tokio::time::timeout(limit, client.status(pb::StatusRequest {})).await;
-    Some(answer.ok()?.ok()?.into_inner())
+    let response = tokio::time::timeout(limit, client.status(pb::StatusRequest {})).await;
+    Some(response.ok()?.ok()?.into_inner())
 }

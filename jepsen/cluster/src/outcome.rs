@@ -43,7 +43,7 @@ impl Outcome {
         Ok(std::fs::write(directory.join(Self::FILE), serde_json::to_vec(self)?)?)
     }
 
-    /// Mainstay must keep its promises, and a planted defect must be found. Other stores are only observed.
+    /// Mainstay must keep its promises, and a mutant must be found. Other stores are only observed.
     pub fn passes(&self) -> bool {
         match self.planted {
             Some(_) => !self.findings.is_empty(),

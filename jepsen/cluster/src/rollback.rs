@@ -1,4 +1,4 @@
-//! The way back: a new cluster of etcd continues from a backup of Mainstay, with the same flags.
+//! The rollback: a new cluster of etcd continues from a backup of Mainstay, with the same flags.
 
 use std::path::Path;
 use std::process::Command;

@@ -39,7 +39,7 @@ pub struct Options {
     /// An older Mainstay. The clusters begin with it, and their first fault is the upgrade.
     #[arg(long)]
     upgrade_from: Option<PathBuf>,
-    /// Defects of sim/mutants that are planted in the server. Each one gets its own clusters, and must be found.
+    /// Mutants of sim/mutants that are built into the server. Each one gets its own clusters, and must be found.
     #[arg(long, value_delimiter = ',')]
     planted: Vec<String>,
     /// How often to kill the leader afterwards, to measure the write gap precisely.

@@ -80,8 +80,8 @@ async fn once(
         client.watch(UnboundedReceiverStream::new(receiver)),
     );
     let mut complete = false;
-    if let (Ok(()), Ok(Ok(answers))) = (asked, opened.await) {
-        let mut answers = answers.into_inner();
+    if let (Ok(()), Ok(Ok(responses))) = (asked, opened.await) {
+        let mut responses = responses.into_inner();
         loop {
             let goal = *last.borrow_and_update();
             if goal > 0 && *from > goal {
@@ -90,7 +90,7 @@ async fn once(
             }
             let message = tokio::select! {
                 biased;
-                message = tokio::time::timeout(Duration::from_secs(3), answers.message()) => message,
+                message = tokio::time::timeout(Duration::from_secs(3), responses.message()) => message,
                 _ = last.changed() => continue,
             };
             // The store is so busy that three seconds without an event mean that the member is paused or cut off.

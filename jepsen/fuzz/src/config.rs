@@ -123,7 +123,7 @@ pub fn urls() -> Vec<Vec<u8>> {
     texts.map(|text| text.as_bytes().to_vec()).into()
 }
 
-/// Reads a URL. Its text must lead to the same URL, because the membership stores URLs as texts.
+/// Reads a URL. Its string form must lead to the same URL, because the membership stores URLs as strings.
 pub fn read_url(input: &[u8]) -> Result<(), String> {
     let Ok(url) = Url::parse(&String::from_utf8_lossy(input)) else { return Ok(()) };
     let again = Url::parse(url.as_str())

@@ -317,7 +317,7 @@ mod tests {
     const FOUND: &[(&str, &[u8])] = &[
         // The entry had another id after it was written again.
         ("entries", b"\x22\x03\x0a\x01a\xe2\x09\x08\x0a\x06\x28\x05\x10\x03\x18\x09"),
-        // The key was accepted, and then no user could sign in.
+        // The key was accepted, and then no user could authenticate.
         ("token-keys", include_bytes!("../../../src/store/src/auth/fixtures/rsa-damaged.pem")),
     ];
 

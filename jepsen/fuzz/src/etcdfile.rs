@@ -6,7 +6,7 @@
 //! # What a reader must do
 //! - It ends, and it does not panic.
 //! - It reads a few times the length of the file at most, and never asks for more memory than the file has bytes.
-//! - It returns an error or the right answer. For a log, an earlier state of the log is right too, because a log that was cut
+//! - It returns an error or the right result. For a log, an earlier state of the log is right too, because a log that was cut
 //!   between two records looks like one.
 //!
 //! A database has no checksums. So each damaged place may change one row without a notice. Backups end with a hash, which must
@@ -559,7 +559,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damaged_files_of_etcd_give_an_error_or_the_right_answer() {
+    fn damaged_files_of_etcd_give_an_error_or_the_right_result() {
         let readers: [(fn(&mut StdRng) -> Result<bool, String>, u64); 2] =
             [(database, 1_500), (log, 6_000)];
         for (judge, cases) in readers {

@@ -9,7 +9,7 @@ const BYTES_MAX: usize = 64 << 10;
 /// Bytes that have a meaning in one of the formats.
 const SPECIAL: &[u8] = b"\0\x01\x7f\x80\xff\"'{}[]()<>\\/%&=?#:;,.@*|- \t\r\n";
 
-/// Numbers at the limits of their types, and texts that are almost numbers.
+/// Numbers at the limits of their types, and strings that are almost numbers.
 const NUMBERS: &[&str] = &[
     "0",
     "-0",
@@ -41,7 +41,7 @@ const NUMBERS: &[&str] = &[
     "340282366920938463463374607431768211456",
 ];
 
-/// Texts that are not valid UTF-8, or that are at its limits.
+/// Strings that are not valid UTF-8, or that are at its limits.
 const TEXTS: &[&[u8]] = &[
     b"\xc3(",
     b"\xed\xa0\x80",

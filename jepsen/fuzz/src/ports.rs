@@ -1,7 +1,7 @@
 //! The ports of a running member. An input contains all bytes that a client sends on one connection: HTTP/1, WebSocket, and
 //! HTTP/2 with gRPC.
 //!
-//! The member runs in this process. After each connection, it must answer another request in time, and its memory must not
+//! The member runs in this process. After each connection, it must serve another request in time, and its memory must not
 //! have grown much.
 
 use std::io::{Read, Write};
@@ -21,9 +21,9 @@ use tokio::sync::oneshot;
 const SILENCE: Duration = Duration::from_millis(3);
 
 /// How long the next request may take. Other programs may need the CPU meanwhile.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The most bytes that are read from a connection. Some requests have an endless answer.
+/// The most bytes that are read from a connection. Some requests have an endless response.
 const READ_MAX: usize = 1 << 20;
 
 /// The most memory that one connection may cost the process.
@@ -91,19 +91,19 @@ fn start() -> Member {
     Member { client, peer, stop, thread, _directory: directory }
 }
 
-/// Sends an input, and reads what the member answers.
+/// Sends an input, and reads the member's response.
 fn converse(port: u16, input: &[u8]) -> std::io::Result<()> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(SILENCE))?;
-    stream.set_write_timeout(Some(ANSWER_MAX))?;
+    stream.set_write_timeout(Some(RESPONSE_TIME_MAX))?;
     // The first pieces arrive alone, so the member sees incomplete headers.
     let (first, rest) = input.split_at(input.len() / 2);
     stream.write_all(first)?;
     stream.write_all(rest)?;
-    let (mut answer, mut read) = ([0; 16 << 10], 0);
+    let (mut response, mut read) = ([0; 16 << 10], 0);
     while read < READ_MAX {
-        match stream.read(&mut answer)? {
+        match stream.read(&mut response)? {
             0 => break,
             length => read += length,
         }
@@ -114,11 +114,11 @@ fn converse(port: u16, input: &[u8]) -> std::io::Result<()> {
 /// Returns the page of a port.
 fn page(port: u16, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(ANSWER_MAX))?;
+    stream.set_read_timeout(Some(RESPONSE_TIME_MAX))?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 fn read(port: u16, input: &[u8]) -> Result<(), String> {
@@ -126,10 +126,10 @@ fn read(port: u16, input: &[u8]) -> Result<(), String> {
     // The member may close the connection at any moment.
     let _ = converse(port, input);
     let asked = Instant::now();
-    let answer =
+    let response =
         page(port, "/version").map_err(|error| format!("it answers nobody after that: {error}"))?;
-    if !answer.starts_with("HTTP/1.1 200") {
-        return Err(format!("/version is {answer:?} after {:?}", asked.elapsed()));
+    if !response.starts_with("HTTP/1.1 200") {
+        return Err(format!("/version is {response:?} after {:?}", asked.elapsed()));
     }
     let grown = resident().saturating_sub(before);
     if grown > MEMORY_MAX { Err(format!("the process has grown by {grown} bytes")) } else { Ok(()) }
@@ -221,7 +221,8 @@ pub fn for_clients() -> Vec<Vec<u8>> {
         limit: 5,
         ..Default::default()
     };
-    let sign_in = pb::AuthenticateRequest { name: "root".to_owned(), password: "p".to_owned() };
+    let authenticate =
+        pb::AuthenticateRequest { name: "root".to_owned(), password: "p".to_owned() };
     let grant = pb::LeaseGrantRequest { ttl: 5, id: 0 };
     let chunked = "POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n{\"key\r\n8\r\n\":\"aw\"} \r\n0\r\n\r\n";
     vec![
@@ -246,7 +247,7 @@ pub fn for_clients() -> Vec<Vec<u8>> {
             ("/etcdserverpb.Watch/Watch", watch.encode_to_vec()),
         ]),
         grpc(&[
-            ("/etcdserverpb.Auth/Authenticate", sign_in.encode_to_vec()),
+            ("/etcdserverpb.Auth/Authenticate", authenticate.encode_to_vec()),
             ("/etcdserverpb.Lease/LeaseGrant", grant.encode_to_vec()),
         ]),
         grpc(&[

@@ -129,7 +129,7 @@ impl Pattern {
         pattern
     }
 
-    /// Adds a field with a text.
+    /// Adds a string field.
     fn text(&mut self, text: &str) {
         let tag = 10 + 8 * (self.bytes.len() % 12) as u8;
         self.bytes.extend_from_slice(&[tag, (text.len() % 128) as u8]);

@@ -1,7 +1,7 @@
 //! The writes of one apiserver for its part of the nodes.
 //!
-//! Each write has a due time, and is sent then, whether or not earlier ones have been answered. Its latency counts from the
-//! due time. A write applies only to the revision that the apiserver knows. Otherwise, the answer contains the object,
+//! Each write has a due time, and is sent then, whether or not earlier ones have completed. Its latency counts from the
+//! due time. A write applies only to the revision that the apiserver knows. Otherwise, the response contains the object,
 //! and the apiserver sends the write again.
 
 use std::collections::{HashMap, VecDeque};
@@ -15,14 +15,14 @@ use rand::{RngExt, SeedableRng};
 
 use super::APISERVERS;
 use super::contents::{Contents, Kind};
-use crate::cas_txn::{Answer, guarded};
+use crate::cas_txn::{Response, cas_txn};
 use crate::wire::{Method, Wire};
 
 /// The writes of one node in a second: a lease every 10 s, a status every 5 min, and ten pods that live for an hour with
 /// six writes each.
 pub const WRITES_PER_NODE: f64 = 1.0 / 10.0 + 1.0 / 300.0 + 10.0 * 6.0 / 3600.0;
 
-/// After this many seconds without answers, the writer stops. The servers would need too long for the rest.
+/// After this many seconds without responses, the writer stops. The servers would need too long for the rest.
 const OVERLOAD_SECONDS: f64 = 2.0;
 
 /// The number of requests in flight while the objects are created.
@@ -129,7 +129,7 @@ impl Writer {
             if self.pending.is_empty() {
                 return Ok(());
             }
-            self.answers(begun, None, &mut seen).await?;
+            self.responses(begun, None, &mut seen).await?;
             if !seen.errors.is_empty() {
                 errors += seen.errors.len();
                 ensure!(errors < ERRORS_MAX, "the server refused {errors} objects");
@@ -139,7 +139,7 @@ impl Writer {
         }
     }
 
-    /// Sends the load, and waits for all answers.
+    /// Sends the load, and waits for all responses.
     pub async fn run(&mut self, load: Load) -> Result<Seen> {
         let (mut seen, mut end) = (Seen::default(), load.begun + load.time);
         let rate = load.nodes as f64 * WRITES_PER_NODE;
@@ -147,7 +147,7 @@ impl Writer {
         for number in 0_u64.. {
             due += Duration::from_secs_f64(self.random.random_range(0.5..1.5) / rate);
             while due < end && due > Instant::now() {
-                self.answers(load.begun, Some(due), &mut seen).await?;
+                self.responses(load.begun, Some(due), &mut seen).await?;
             }
             if self.pending.len() as f64 > rate * OVERLOAD_SECONDS {
                 end = end.min(due);
@@ -159,7 +159,7 @@ impl Writer {
             self.write(number, load.nodes, due);
         }
         while !self.pending.is_empty() {
-            self.answers(load.begun, None, &mut seen).await?;
+            self.responses(load.begun, None, &mut seen).await?;
         }
         Ok(seen)
     }
@@ -216,42 +216,42 @@ impl Writer {
         let object = write.object * APISERVERS + self.place;
         let value = (write.action != Action::Delete)
             .then(|| self.contents.value(write.kind, object, self.sent));
-        let txn = guarded(write.kind.key(object).into(), write.revision, value);
+        let txn = cas_txn(write.kind.key(object).into(), write.revision, value);
         self.pending.insert(self.wire.request(&self.txn, &txn, true), write);
     }
 
-    /// Waits for answers until the given time, and handles them.
-    async fn answers(
+    /// Waits for responses until the given time, and handles them.
+    async fn responses(
         &mut self,
         begun: Instant,
         until: Option<Instant>,
         seen: &mut Seen,
     ) -> Result<()> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         let turn = self
             .wire
-            .turn(|stream, message| answers.push((stream, message.and_then(Answer::read))));
+            .turn(|stream, message| responses.push((stream, message.and_then(Response::read))));
         tokio::select! {
             biased;
             done = turn => done?,
             () = tokio::time::sleep_until(until.unwrap_or(begun).into()), if until.is_some() => {}
         }
         let now = Instant::now();
-        for (stream, answer) in answers {
-            // A stream also ends after its answer.
+        for (stream, response) in responses {
+            // A stream also ends after its response.
             let Some(mut write) = self.pending.remove(&stream) else { continue };
             let mut latency = micros(now - write.due);
-            match answer {
-                Some(answer) if answer.succeeded => {
+            match response {
+                Some(response) if response.succeeded => {
                     if let Some(revision) = self.objects[write.kind as usize].revision(write.object)
                     {
-                        *revision = answer.revision;
+                        *revision = response.revision;
                     }
                     let due = micros(write.due.saturating_duration_since(begun));
-                    seen.writes.push((answer.revision, due));
+                    seen.writes.push((response.revision, due));
                 }
-                Some(answer) => {
-                    write.revision = answer.revision;
+                Some(response) => {
+                    write.revision = response.revision;
                     self.send(write);
                     continue;
                 }

@@ -1,4 +1,4 @@
-//! A sequential etcd. It does one operation at a time, and answers each one as etcd would.
+//! A sequential etcd. It does one operation at a time, and responds to each one as etcd would.
 //!
 //! `Etcd::default()` is a fresh store at revision 1. [`Etcd::step`] applies one operation and returns the reply or
 //! the rejection, and `==` compares two states. The model is slow where etcd is fast, because it walks a range to
@@ -25,7 +25,7 @@ use crate::timeline::{Timeline, scan};
 /// Largest time to live that a lease may ask for, in seconds.
 pub const TTL_MAX: i64 = 9_000_000_000;
 
-/// Why a request was rejected; displayed as etcd's own text.
+/// Why a request was rejected; displayed as etcd's own message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Rejection {

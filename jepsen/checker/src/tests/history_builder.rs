@@ -7,7 +7,7 @@ use crate::op::*;
 use crate::verdict::{GroundTruth, Options, Verdict, check, check_with_truth};
 
 /// A history under construction.
-pub(crate) struct Story {
+pub(crate) struct HistoryBuilder {
     pub records: Vec<Record>,
     pub store: Etcd,
     pub options: Options,
@@ -17,10 +17,10 @@ pub(crate) struct Story {
 /// A second, in the history's nanoseconds.
 pub(crate) const SECOND: u64 = 1_000_000_000;
 
-impl Story {
+impl HistoryBuilder {
     pub fn new() -> Self {
         let options = Options::default();
-        Story { records: Vec::new(), store: Etcd::default(), options, time: 1 }
+        HistoryBuilder { records: Vec::new(), store: Etcd::default(), options, time: 1 }
     }
 
     /// Lets time pass.
@@ -35,14 +35,14 @@ impl Story {
         self.records.len() - 1
     }
 
-    /// Invokes an operation, applies it and answers it. Returns the number of the answer.
+    /// Invokes an operation, applies it and responds to it. Returns the number of the response.
     pub fn run(&mut self, process: u64, operation: Operation) -> usize {
         let reply = self.store.step(&operation).expect("a story is right until it is spoilt");
         self.add(process, What::Invoke(operation));
         self.add(process, What::Ok(reply))
     }
 
-    /// Invokes an operation that is never answered. It is applied now or never.
+    /// Invokes an operation that never gets a response. It is applied now or never.
     pub fn lose(&mut self, process: u64, operation: Operation, applied: bool) {
         if applied {
             self.store.step(&operation).expect("a story is right until it is spoilt");
@@ -59,7 +59,7 @@ impl Story {
         self.run(process, get(key))
     }
 
-    /// Changes an answer.
+    /// Changes a response.
     pub fn edit(&mut self, record: usize, edit: impl FnOnce(&mut Reply)) {
         match &mut self.records[record].what {
             What::Ok(reply) => edit(reply),
@@ -67,7 +67,7 @@ impl Story {
         }
     }
 
-    /// Changes the answer to a range.
+    /// Changes the response to a range.
     pub fn edit_range(&mut self, record: usize, edit: impl FnOnce(&mut RangeReply)) {
         self.edit(record, |reply| match reply {
             Reply::Range(reply) => edit(reply),

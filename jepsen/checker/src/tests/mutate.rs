@@ -10,108 +10,112 @@ use crate::history::{Record, WatchRecord, WatchRequest, What};
 use crate::op::*;
 use crate::verdict::{Options, check};
 
-struct Spoiler {
+struct Mutation {
     name: &'static str,
     /// One of these checks must find it.
     checkers: &'static [&'static str],
-    spoil: fn(&mut Generated, &mut Random) -> bool,
+    mutate: fn(&mut Generated, &mut Random) -> bool,
 }
 
 const READ: &[&str] = &["lost-write", "txn-atomic", "serializable-state", "dirty-read"];
 
-const SPOILERS: &[Spoiler] = &[
-    Spoiler { name: "a read shows a key as it was before", checkers: READ, spoil: older_value },
-    Spoiler { name: "a read misses a key", checkers: READ, spoil: missing_key },
-    Spoiler {
+const MUTATIONS: &[Mutation] = &[
+    Mutation { name: "a read shows a key as it was before", checkers: READ, mutate: older_value },
+    Mutation { name: "a read misses a key", checkers: READ, mutate: missing_key },
+    Mutation {
         name: "a read shows a value nobody wrote",
         checkers: &["dirty-read", "serializable-state"],
-        spoil: |g, r| edit_kv(g, r, |kv| kv.value = "from nowhere".into()),
+        mutate: |g, r| edit_kv(g, r, |kv| kv.value = "from nowhere".into()),
     },
-    Spoiler {
+    Mutation {
         name: "a read shows a wrong version",
         checkers: &["key-metadata", "serializable-state"],
-        spoil: |g, r| edit_kv(g, r, |kv| kv.version += 1),
+        mutate: |g, r| edit_kv(g, r, |kv| kv.version += 1),
     },
-    Spoiler {
+    Mutation {
         name: "a read shows a wrong create revision",
         checkers: &["key-metadata", "serializable-state"],
-        spoil: |g, r| edit_kv(g, r, |kv| kv.create_revision -= 1),
+        mutate: |g, r| edit_kv(g, r, |kv| kv.create_revision -= 1),
     },
-    Spoiler { name: "a wrong count", checkers: &["count"], spoil: wrong_count },
-    Spoiler { name: "a wrong prev_kv", checkers: &["prev-kv"], spoil: wrong_prev_kv },
-    Spoiler {
+    Mutation { name: "a wrong count", checkers: &["count"], mutate: wrong_count },
+    Mutation { name: "a wrong prev_kv", checkers: &["prev-kv"], mutate: wrong_prev_kv },
+    Mutation {
         name: "a wrong number of deleted keys",
         checkers: &["delete-count"],
-        spoil: wrong_deleted,
+        mutate: wrong_deleted,
     },
-    Spoiler { name: "a txn says the other branch", checkers: &["txn-branch"], spoil: wrong_branch },
-    Spoiler {
+    Mutation {
+        name: "a txn says the other branch",
+        checkers: &["txn-branch"],
+        mutate: wrong_branch,
+    },
+    Mutation {
         name: "two writes claim one revision",
         checkers: &["revision-unique"],
-        spoil: reused_revision,
+        mutate: reused_revision,
     },
-    Spoiler {
+    Mutation {
         name: "a write nobody asked for",
         // If a write kept the old value, the history looks as if that value had been written twice.
         checkers: &["gap", "duplicate-apply"],
-        spoil: forgotten_write,
+        mutate: forgotten_write,
     },
-    Spoiler {
+    Mutation {
         name: "writes in an order against real time",
         checkers: &["real-time"],
-        spoil: swapped_revisions,
+        mutate: swapped_revisions,
     },
-    Spoiler { name: "an old linearizable read", checkers: &["stale-read"], spoil: stale_read },
-    Spoiler {
+    Mutation { name: "an old linearizable read", checkers: &["stale-read"], mutate: stale_read },
+    Mutation {
         name: "a watch misses an event",
         checkers: &["watch-reliable", "watch-resumable", "watch-atomic", "watch-bookmarkable"],
-        spoil: missed_event,
+        mutate: missed_event,
     },
-    Spoiler {
+    Mutation {
         name: "a watch repeats an event",
         checkers: &["watch-unique"],
-        spoil: repeated_event,
+        mutate: repeated_event,
     },
-    Spoiler {
+    Mutation {
         name: "a watch swaps two events",
         checkers: &["watch-ordered", "watch-atomic"],
-        spoil: swapped_events,
+        mutate: swapped_events,
     },
-    Spoiler {
+    Mutation {
         name: "a watch shows a wrong version",
         checkers: &["watch-create-flag"],
-        spoil: |g, r| edit_event(g, r, |event| event.kv.version += 1),
+        mutate: |g, r| edit_event(g, r, |event| event.kv.version += 1),
     },
-    Spoiler {
+    Mutation {
         name: "a watch shows a wrong value",
         checkers: &["watch-value"],
-        spoil: |g, r| edit_event(g, r, |event| event.kv.value = "from nowhere".into()),
+        mutate: |g, r| edit_event(g, r, |event| event.kv.value = "from nowhere".into()),
     },
-    Spoiler {
+    Mutation {
         name: "a watch shows a wrong prev_kv",
         checkers: &["watch-prev-kv"],
-        spoil: |g, r| {
+        mutate: |g, r| {
             edit_event(g, r, |event| match &mut event.prev_kv {
                 Some(kv) => kv.version += 1,
                 none => *none = Some(KeyValue::default()),
             })
         },
     },
-    Spoiler {
+    Mutation {
         name: "a watch ignores its filters",
         checkers: &["watch-filtered"],
-        spoil: ignored_filter,
+        mutate: ignored_filter,
     },
-    Spoiler {
+    Mutation {
         name: "a progress notice too early",
         checkers: &["watch-bookmarkable"],
-        spoil: early_notice,
+        mutate: early_notice,
     },
 ];
 
 #[test]
-fn spoilt_histories_are_rejected_by_the_right_checker() {
-    for spoiler in SPOILERS {
+fn mutated_histories_are_rejected_by_the_right_checker() {
+    for mutation in MUTATIONS {
         let mut done = 0;
         for seed in 0..80 {
             let plan = Plan {
@@ -123,16 +127,16 @@ fn spoilt_histories_are_rejected_by_the_right_checker() {
             };
             let mut run = generate(&plan);
             let mut random = Random::new(seed);
-            if !(spoiler.spoil)(&mut run, &mut random) {
+            if !(mutation.mutate)(&mut run, &mut random) {
                 continue;
             }
             done += 1;
             let options = Options { watch_complete_to: Some(run.revision), ..Options::default() };
             let verdict = check(&run.records, &options);
-            let found = spoiler.checkers.iter().any(|checker| verdict.found(checker));
-            assert!(found, "«{}», seed {seed}\n{verdict}", spoiler.name);
+            let found = mutation.checkers.iter().any(|checker| verdict.found(checker));
+            assert!(found, "«{}», seed {seed}\n{verdict}", mutation.name);
         }
-        assert!(done >= 20, "«{}» could be done in only {done} of 80 histories", spoiler.name);
+        assert!(done >= 20, "«{}» could be done in only {done} of 80 histories", mutation.name);
     }
 }
 
@@ -148,7 +152,7 @@ fn pick(
     (many > 0).then(|| places[usize::try_from(random.below(many)).unwrap()])
 }
 
-/// The operation that a record answers.
+/// The operation that a record responds to.
 fn asked(records: &[Record], at: usize) -> &Operation {
     let process = records[at].process;
     let invoke = records[..at].iter().rev().find_map(|record| match &record.what {
@@ -304,15 +308,15 @@ fn stale_read(run: &mut Generated, random: &mut Random) -> bool {
         matches!(what, What::Ok(Reply::Range(_))) && !asked(records, at).serializable()
     };
     let Some(at) = pick(&run.records, random, linearizable) else { return false };
-    // The same request and answer again, at the end.
-    let (question, mut answer) = (asked(&run.records, at).clone(), run.records[at].clone());
+    // The same request and response again, at the end.
+    let (question, mut response) = (asked(&run.records, at).clone(), run.records[at].clone());
     if *revision(&mut run.records, at) >= run.revision {
         return false;
     }
-    answer.time = run.records.last().unwrap().time;
-    answer.process = 1000;
-    run.records.push(Record { what: What::Invoke(question), ..answer.clone() });
-    run.records.push(answer);
+    response.time = run.records.last().unwrap().time;
+    response.process = 1000;
+    run.records.push(Record { what: What::Invoke(question), ..response.clone() });
+    run.records.push(response);
     // By then, everybody had seen newer data.
     run.records.iter().any(|record| match &record.what {
         What::Ok(reply) => reply.header().revision == run.revision,

@@ -5,13 +5,13 @@ use crate::op::*;
 use crate::tests::history_builder::*;
 use crate::verdict::{FinalState, check_with_truth};
 
-fn stale_kv(story: &Story, key: &str, revision: i64) -> KeyValue {
-    story.store.timeline().get(key.as_bytes(), revision).expect("it was there").clone()
+fn stale_kv(builder: &HistoryBuilder, key: &str, revision: i64) -> KeyValue {
+    builder.store.timeline().get(key.as_bytes(), revision).expect("it was there").clone()
 }
 
 #[test]
 fn lost_acknowledged_write_is_found_by_the_next_read() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.put(1, "a", "2");
     let read = s.get(2, "a");
@@ -24,7 +24,7 @@ fn lost_acknowledged_write_is_found_by_the_next_read() {
 
 #[test]
 fn lost_first_write_is_found_by_a_read_of_nothing() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     let read = s.get(2, "a");
     s.edit_range(read, |reply| {
@@ -36,7 +36,7 @@ fn lost_first_write_is_found_by_a_read_of_nothing() {
 
 #[test]
 fn lost_delete_is_found_by_a_read_of_what_is_gone() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.run(1, delete("a", ""));
     let read = s.get(2, "a");
@@ -51,10 +51,10 @@ fn lost_delete_is_found_by_a_read_of_what_is_gone() {
 
 #[test]
 fn write_lost_with_its_revision_shows_as_the_revision_given_twice() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     let first = s.records.clone();
-    let mut after_loss = Story::new();
+    let mut after_loss = HistoryBuilder::new();
     after_loss.put(1, "b", "1");
     s.records.extend(after_loss.records.into_iter().map(|mut record| {
         record.time += SECOND;
@@ -67,19 +67,19 @@ fn write_lost_with_its_revision_shows_as_the_revision_given_twice() {
 
 #[test]
 fn stale_linearizable_read_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     let read = s.get(2, "a");
     s.put(1, "a", "2");
     s.assert_right();
-    // The same answer, but requested after the second put was acknowledged.
-    let (invoke, answer) = (s.records[read - 1].clone(), s.records[read].clone());
+    // The same response, but requested after the second put was acknowledged.
+    let (invoke, response) = (s.records[read - 1].clone(), s.records[read].clone());
     s.add(2, invoke.what);
-    s.add(2, answer.what);
+    s.add(2, response.what);
     s.assert_only_with_registers("stale-read");
 }
 
-impl Story {
+impl HistoryBuilder {
     /// The named check must reject the history. Other checks may do so only if they judge the same fact.
     /// another side do.
     #[track_caller]
@@ -93,7 +93,7 @@ impl Story {
 
 #[test]
 fn serializable_read_may_be_stale_but_must_equal_some_state() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.put(1, "a", "2");
     let read = s.run(
@@ -113,7 +113,7 @@ fn serializable_read_may_be_stale_but_must_equal_some_state() {
 
 #[test]
 fn dirty_read_of_a_value_nobody_wrote_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     let read = s.get(2, "a");
     s.edit_range(read, |reply| reply.kvs[0].value = "never".into());
@@ -122,7 +122,7 @@ fn dirty_read_of_a_value_nobody_wrote_is_found() {
 
 #[test]
 fn dirty_read_of_a_rejected_write_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.add(1, What::Invoke(put("a", "2")));
     s.add(1, What::Fail("too many requests".into()));
@@ -133,7 +133,7 @@ fn dirty_read_of_a_rejected_write_is_found() {
 
 #[test]
 fn read_of_a_revision_above_its_own_header_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     let read = s.get(2, "a");
     s.put(1, "a", "2");
@@ -144,7 +144,7 @@ fn read_of_a_revision_above_its_own_header_is_found() {
 
 #[test]
 fn read_of_a_write_not_yet_invoked_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     let read = s.get(2, "a");
     s.put(1, "a", "2");
@@ -158,7 +158,7 @@ fn read_of_a_write_not_yet_invoked_is_found() {
 
 #[test]
 fn writes_ordered_against_real_time_are_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     let first = s.put(1, "a", "1");
     let second = s.put(2, "b", "2");
     s.edit(first, |reply| reply.header_mut().revision = 3);
@@ -168,7 +168,7 @@ fn writes_ordered_against_real_time_are_found() {
 
 #[test]
 fn one_write_applied_twice_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.put(1, "b", "2");
     s.store.step(&put("b", "2")).unwrap();
@@ -178,7 +178,7 @@ fn one_write_applied_twice_is_found() {
 
 #[test]
 fn one_unknown_write_applied_twice_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.lose(1, put("a", "1"), true);
     s.get(2, "a");
     s.assert_right();
@@ -190,7 +190,7 @@ fn one_unknown_write_applied_twice_is_found() {
 
 #[test]
 fn revision_that_nobody_can_have_made_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.store.step(&put("z", "?")).unwrap();
     s.put(1, "a", "2");
@@ -199,13 +199,13 @@ fn revision_that_nobody_can_have_made_is_found() {
 
 #[test]
 fn unknown_write_that_never_happened_leaves_no_gap() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.lose(1, put("a", "1"), false);
     s.put(2, "a", "2");
     s.get(2, "a");
     s.assert_right();
     // But it cannot explain a gap that existed before its invocation.
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.store.step(&put("a", "1")).unwrap();
     s.put(2, "b", "2");
     s.lose(1, put("a", "1"), false);
@@ -214,7 +214,7 @@ fn unknown_write_that_never_happened_leaves_no_gap() {
 
 #[test]
 fn unknown_write_is_found_out_by_what_reads_show() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.lose(1, put("a", "never"), false);
     s.lose(2, put("b", "late"), true);
     s.lose(3, put("c", "never"), false);
@@ -227,7 +227,7 @@ fn unknown_write_is_found_out_by_what_reads_show() {
 
 #[test]
 fn wrong_guess_about_a_gap_is_taken_back() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     // Nobody ever sees the written value, only that the other values were not written.
     s.lose(1, put("a", "overwritten"), true);
     s.lose(2, put("b", "never"), false);
@@ -246,7 +246,7 @@ fn wrong_guess_about_a_gap_is_taken_back() {
 /// A seed of the simulator found this: only the final state showed which of two leases had ended.
 #[test]
 fn a_lease_that_must_still_live_is_not_blamed_for_a_gap() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.run(1, grant(7, 2));
     s.run(1, leased("old", "1", 7));
     s.wait(3 * SECOND);
@@ -273,7 +273,7 @@ fn a_lease_whose_key_is_there_in_the_end_is_not_blamed_for_a_gap() {
 }
 
 fn told_by_the_end_alone(kept: i64, gone: i64) {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.run(1, grant(kept, 2));
     s.run(1, grant(gone, 2));
     s.run(1, leased("kept", "1", kept));
@@ -291,7 +291,7 @@ fn told_by_the_end_alone(kept: i64, gone: i64) {
 
 #[test]
 fn wrong_prev_kv_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.put(1, "a", "2");
     let put = Put { key: "a".into(), value: "3".into(), prev_kv: true, ..Put::default() };
@@ -307,7 +307,7 @@ fn wrong_prev_kv_is_found() {
 
 #[test]
 fn wrong_prev_kvs_of_a_delete_are_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.put(1, "b", "1");
     let gone = s.run(1, delete("a", "z"));
@@ -323,7 +323,7 @@ fn wrong_version_create_revision_or_lease_is_found() {
     let edits: [fn(&mut KeyValue); 3] =
         [|kv| kv.version += 1, |kv| kv.create_revision -= 1, |kv| kv.lease = 5];
     for edit in edits {
-        let mut s = Story::new();
+        let mut s = HistoryBuilder::new();
         s.put(1, "x", "1");
         s.put(1, "a", "1");
         s.put(1, "a", "2");
@@ -337,7 +337,7 @@ fn wrong_version_create_revision_or_lease_is_found() {
 fn wrong_count_and_wrong_more_are_found() {
     let edits: [fn(&mut RangeReply); 2] = [|reply| reply.count -= 1, |reply| reply.more = false];
     for edit in edits {
-        let mut s = Story::new();
+        let mut s = HistoryBuilder::new();
         ["a", "b", "c"].iter().for_each(|key| _ = s.put(1, key, "1"));
         let read = s.run(2, Operation::Range(Range { limit: 2, ..everything() }));
         s.assert_right();
@@ -348,14 +348,14 @@ fn wrong_count_and_wrong_more_are_found() {
 
 #[test]
 fn wrong_order_of_keys_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     ["a", "b", "c"].iter().for_each(|key| _ = s.put(1, key, "1"));
     let read = s.run(2, Operation::Range(everything()));
     s.edit_range(read, |reply| reply.kvs.swap(0, 2));
     s.assert_only("order");
     let by_mod =
         Range { sort_target: SortTarget::Mod, sort_order: SortOrder::Descend, ..everything() };
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     ["a", "b", "c"].iter().for_each(|key| _ = s.put(1, key, "1"));
     let read = s.run(2, Operation::Range(by_mod));
     s.assert_right();
@@ -367,7 +367,7 @@ fn wrong_order_of_keys_is_found() {
 fn keys_with_equal_sort_values_may_come_in_any_order() {
     let by_version =
         Range { sort_target: SortTarget::Version, sort_order: SortOrder::Ascend, ..everything() };
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     ["a", "b", "c"].iter().for_each(|key| _ = s.put(1, key, "1"));
     let read = s.run(2, Operation::Range(by_version));
     s.edit_range(read, |reply| reply.kvs.swap(0, 2));
@@ -376,7 +376,7 @@ fn keys_with_equal_sort_values_may_come_in_any_order() {
 
 #[test]
 fn txn_applied_in_part_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "0");
     s.put(1, "b", "0");
     s.run(1, both(vec![put("a", "1"), put("b", "1")]));
@@ -389,7 +389,7 @@ fn txn_applied_in_part_is_found() {
 
 #[test]
 fn txn_on_the_wrong_branch_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     let txn = s.run(2, when("a", "1", vec![put("b", "yes")], vec![put("b", "no")]));
     s.assert_right();
@@ -402,7 +402,7 @@ fn txn_on_the_wrong_branch_is_found() {
 
 #[test]
 fn wrong_replies_inside_a_txn_are_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     let txn = s.run(2, both(vec![put("b", "1"), get("b"), get("a")]));
     s.assert_right();
@@ -430,7 +430,7 @@ fn wrong_replies_inside_a_txn_are_found() {
 
 #[test]
 fn wrong_delete_count_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.put(1, "b", "1");
     let gone = s.run(1, delete("a", "z"));
@@ -444,7 +444,7 @@ fn wrong_delete_count_is_found() {
 
 #[test]
 fn delete_of_something_that_says_nothing_happened_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     let header = s.header(2);
     s.add(1, What::Invoke(delete("a", "")));
@@ -454,7 +454,7 @@ fn delete_of_something_that_says_nothing_happened_is_found() {
 
 #[test]
 fn acknowledged_write_that_had_to_be_rejected_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     let bad = Put { key: "x".into(), ignore_value: true, ..Put::default() };
     let header = s.header(3);
@@ -465,17 +465,17 @@ fn acknowledged_write_that_had_to_be_rejected_is_found() {
 
 #[test]
 fn read_below_an_acknowledged_compaction_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     (0..4).for_each(|n| _ = s.put(1, "a", &n.to_string()));
     let old = Operation::Range(Range { key: "a".into(), revision: 2, ..Range::default() });
     s.run(1, old.clone());
     s.run(1, compact(4));
     s.assert_right();
-    let answer = s.records[s.records.len() - 3].what.clone();
+    let response = s.records[s.records.len() - 3].what.clone();
     s.add(1, What::Invoke(old.clone()));
-    s.add(1, answer);
+    s.add(1, response);
     s.assert_only("compaction");
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     (0..4).for_each(|n| _ = s.put(1, "a", &n.to_string()));
     s.add(1, What::Invoke(old));
     s.add(1, What::Fail("etcdserver: mvcc: required revision has been compacted".into()));
@@ -484,7 +484,7 @@ fn read_below_an_acknowledged_compaction_is_found() {
 
 #[test]
 fn write_skew_is_found_as_a_cycle() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "x", "0");
     s.put(1, "y", "0");
     s.run(2, both(vec![get("x"), get("y"), put("x", "1")]));
@@ -504,7 +504,7 @@ fn write_skew_is_found_as_a_cycle() {
 
 #[test]
 fn final_state_without_an_acknowledged_write_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.put(1, "b", "2");
     let kvs: Vec<KeyValue> = s.store.all().cloned().collect();
@@ -529,7 +529,7 @@ fn final_state_without_an_acknowledged_write_is_found() {
 
 #[test]
 fn acknowledged_write_missing_in_the_ground_truth_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.put(1, "b", "2");
     let mut truth = s.truth();
@@ -542,7 +542,7 @@ fn acknowledged_write_missing_in_the_ground_truth_is_found() {
 #[test]
 fn lease_that_expires_early_is_found() {
     let tell = |early: bool| {
-        let mut s = Story::new();
+        let mut s = HistoryBuilder::new();
         s.run(1, grant(7, 5));
         s.run(1, leased("a", "1", 7));
         s.wait(3 * SECOND);
@@ -556,11 +556,11 @@ fn lease_that_expires_early_is_found() {
     tell(true).assert_only("lease-early");
 }
 
-/// An unanswered put may have moved the key to a lease that was due. Here, the replay finds this at once. Only
+/// A put without a response may have moved the key to a lease that was due. Here, the replay finds this at once. Only
 /// seed 60002950 of the simulator's corpus shows the case where the replay first tries another explanation.
 #[test]
 fn a_lease_is_not_blamed_for_a_key_that_may_have_left_it() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.run(1, grant(7, 2));
     s.run(1, leased("other", "1", 7));
     s.wait(SECOND);
@@ -575,12 +575,12 @@ fn a_lease_is_not_blamed_for_a_key_that_may_have_left_it() {
 }
 
 #[test]
-fn lease_that_a_renewal_or_a_ttl_answer_calls_gone_early_is_found() {
+fn lease_that_a_renewal_or_a_ttl_response_calls_gone_early_is_found() {
     for operation in
         [keep_alive(7), Operation::LeaseTimeToLive(LeaseTimeToLive { id: 7, keys: false })]
     {
         let tell = |wait| {
-            let mut s = Story::new();
+            let mut s = HistoryBuilder::new();
             s.run(1, grant(7, 5));
             s.wait(wait);
             s.store.end_lease(7);
@@ -594,21 +594,21 @@ fn lease_that_a_renewal_or_a_ttl_answer_calls_gone_early_is_found() {
 
 #[test]
 fn renewal_after_an_acknowledged_revoke_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.run(1, grant(7, 5));
     s.run(1, leased("a", "1", 7));
     let renewed = s.run(1, keep_alive(7));
     s.run(1, revoke(7));
     s.run(1, keep_alive(7));
     s.assert_right();
-    let answer = s.records[renewed].what.clone();
-    *s.records.last_mut().map(|record| &mut record.what).unwrap() = answer;
+    let response = s.records[renewed].what.clone();
+    *s.records.last_mut().map(|record| &mut record.what).unwrap() = response;
     s.assert_only("lease-renew-after-end");
 }
 
 #[test]
 fn key_attached_to_a_revoked_lease_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.run(1, grant(7, 5));
     s.run(1, revoke(7));
     s.assert_right();
@@ -622,14 +622,14 @@ fn key_attached_to_a_revoked_lease_is_found() {
 }
 
 #[test]
-fn implausible_ttl_answers_are_found() {
+fn implausible_ttl_responses_are_found() {
     let ask = Operation::LeaseTimeToLive(LeaseTimeToLive { id: 7, keys: false });
     for (ttl, granted) in [(6, 5), (1, 5), (5, 9)] {
-        let mut s = Story::new();
+        let mut s = HistoryBuilder::new();
         s.run(1, grant(7, 5));
-        let answer = s.run(1, ask.clone());
+        let response = s.run(1, ask.clone());
         s.assert_right();
-        s.edit(answer, |reply| {
+        s.edit(response, |reply| {
             let Reply::LeaseTimeToLive(reply) = reply else { panic!() };
             (reply.ttl, reply.granted_ttl) = (ttl, granted);
         });
@@ -639,7 +639,7 @@ fn implausible_ttl_answers_are_found() {
 
 #[test]
 fn lease_whose_keys_go_in_two_revisions_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.watch(1, watch_all());
     s.run(1, grant(7, 5));
     s.run(1, leased("a", "1", 7));
@@ -659,7 +659,7 @@ fn lease_whose_keys_go_in_two_revisions_is_found() {
 
 #[test]
 fn acknowledged_revoke_that_leaves_keys_is_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.run(1, grant(7, 5));
     s.run(1, leased("a", "1", 7));
     s.add(1, What::Invoke(revoke(7)));
@@ -671,11 +671,11 @@ fn acknowledged_revoke_that_leaves_keys_is_found() {
 
 #[test]
 fn records_that_break_the_rules_of_recording_are_found() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.add(1, What::Fail("no open operation".into()));
     s.assert_only("history");
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.add(1, What::Invoke(get("a")));
     s.add(1, What::Ok(Reply::Put(PutReply::default())));
     s.assert_only("history");

@@ -5,8 +5,8 @@ use crate::op::*;
 use crate::tests::history_builder::*;
 
 /// Six revisions: puts of a and b, one txn of both (r5), a delete of a (r6), and a put of it anew (r7).
-fn told() -> Story {
-    let mut s = Story::new();
+fn told() -> HistoryBuilder {
+    let mut s = HistoryBuilder::new();
     s.put(1, "a", "1");
     s.put(1, "b", "1");
     s.put(1, "a", "2");
@@ -17,7 +17,7 @@ fn told() -> Story {
     s
 }
 
-fn watched(request: WatchRequest) -> Story {
+fn watched(request: WatchRequest) -> HistoryBuilder {
     let mut s = told();
     s.watch(1, request);
     s
@@ -40,11 +40,11 @@ fn right_watches_are_accepted() {
     assert_eq!(s.verdict().stats.events, 7);
 }
 
-/// Three writes have no answer. Only the event of one revision shows which of them was first, because two could
+/// Three writes have no response. Only the event of one revision shows which of them was first, because two could
 /// have made it. It is not enough to go back to that revision alone.
 #[test]
 fn a_gap_that_is_explained_otherwise_still_has_to_fit_its_events() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.run(1, grant(7, 60));
     s.add(1, What::Invoke(put("j", "1")));
     s.add(2, What::Invoke(put("k", "1")));
@@ -402,7 +402,7 @@ fn progress_after_the_end_is_found() {
 
 /// The client cancels the watch while the news of a compaction is on its way.
 #[test]
-fn cancel_that_crosses_a_compaction_is_answered_once() {
+fn cancel_that_crosses_a_compaction_gets_one_response() {
     let mut s = told();
     s.run(1, compact(5));
     s.watch(1, watch_all());
@@ -428,7 +428,7 @@ fn header_older_than_its_events_is_found() {
 
 #[test]
 fn events_of_unknown_writes_are_judged_too() {
-    let mut s = Story::new();
+    let mut s = HistoryBuilder::new();
     s.watch(1, watch_all());
     s.lose(1, put("a", "1"), true);
     s.lose(2, put("b", "1"), false);

@@ -1,4 +1,4 @@
-//! Decides whether two answers are equal, which differences are allowed, and how to show a difference.
+//! Decides whether two responses are equal, which differences are allowed, and how to show a difference.
 //!
 //! Ids and terms are never compared, because each cluster has its own. The protocol leaves three more things open:
 //! the order of a lease's keys, the exact remaining seconds of a lease, and the order of keys that are equal in
@@ -10,7 +10,7 @@ use mainstay_proto::etcdserverpb::{self as pb, request_op, response_op};
 use mainstay_proto::mvccpb::event::EventType;
 use mainstay_proto::mvccpb::{Event, KeyValue};
 
-use super::request::{Answer, Request};
+use super::request::{Request, Response};
 
 /// A difference that is there on purpose, or that comes from the age of the reference.
 pub struct Known {
@@ -18,8 +18,8 @@ pub struct Known {
     pub before: (u32, u32, u32),
     /// Why.
     pub reason: &'static str,
-    /// Removes the difference from the two answers: (request, ours, the reference's).
-    pub level: fn(&Request, &mut Answer, &mut Answer),
+    /// Removes the difference from the two responses: (request, ours, the reference's).
+    pub mask: fn(&Request, &mut Response, &mut Response),
 }
 
 /// A version that is newer than any reference.
@@ -30,10 +30,10 @@ pub const KNOWN: &[Known] = &[
     Known {
         before: EVER,
         reason: "3.7 leaves the lease out of a response with keys_only (etcd#22209)",
-        level: |request, ours, theirs| {
-            let level = |range: &pb::RangeRequest,
-                         ours: &mut pb::RangeResponse,
-                         theirs: &mut pb::RangeResponse| {
+        mask: |request, ours, theirs| {
+            let mask = |range: &pb::RangeRequest,
+                        ours: &mut pb::RangeResponse,
+                        theirs: &mut pb::RangeResponse| {
                 let bare: BTreeSet<_> = theirs
                     .kvs
                     .iter()
@@ -43,12 +43,12 @@ pub const KNOWN: &[Known] = &[
                 ours.kvs.iter_mut().filter(|kv| bare.contains(&kv.key)).for_each(|kv| kv.lease = 0);
             };
             match (request, ours, theirs) {
-                (Request::Range(range), Answer::Range(ours), Answer::Range(theirs)) => {
-                    level(range, ours, theirs)
+                (Request::Range(range), Response::Range(ours), Response::Range(theirs)) => {
+                    mask(range, ours, theirs)
                 }
-                (Request::Txn(txn), Answer::Txn(ours), Answer::Txn(theirs)) => {
+                (Request::Txn(txn), Response::Txn(ours), Response::Txn(theirs)) => {
                     each_inner_range(txn, ours, theirs, &mut |range, ours, theirs| {
-                        level(range, ours, theirs)
+                        mask(range, ours, theirs)
                     });
                 }
                 _ => {}
@@ -58,13 +58,13 @@ pub const KNOWN: &[Known] = &[
     Known {
         before: EVER,
         reason: "keys that compare equal have no order, and a limit may fall between any of them",
-        level: |request, ours, theirs| match (request, ours, theirs) {
-            (Request::Range(range), Answer::Range(ours), Answer::Range(theirs)) => {
-                level_ties(range, ours, theirs)
+        mask: |request, ours, theirs| match (request, ours, theirs) {
+            (Request::Range(range), Response::Range(ours), Response::Range(theirs)) => {
+                mask_ties(range, ours, theirs)
             }
-            (Request::Txn(txn), Answer::Txn(ours), Answer::Txn(theirs)) => {
+            (Request::Txn(txn), Response::Txn(ours), Response::Txn(theirs)) => {
                 each_inner_range(txn, ours, theirs, &mut |range, ours, theirs| {
-                    level_ties(range, ours, theirs)
+                    mask_ties(range, ours, theirs)
                 });
             }
             _ => {}
@@ -73,26 +73,26 @@ pub const KNOWN: &[Known] = &[
     Known {
         before: (3, 5, 8),
         reason: "older ones tell progress before the events it promises",
-        level: |_, _, theirs| {
-            if let Answer::Level(streams) = theirs {
-                streams
-                    .iter_mut()
-                    .for_each(|level| level.broken.retain(|rule| !rule.contains("after progress")));
+        mask: |_, _, theirs| {
+            if let Response::Synced(streams) = theirs {
+                streams.iter_mut().for_each(|synced| {
+                    synced.broken.retain(|rule| !rule.contains("after progress"))
+                });
             }
         },
     },
     Known {
         before: (3, 4, 34),
         reason: "older ones remove a tombstone at the compacted revision, so a watch from there misses the delete",
-        level: |request, ours, theirs| {
+        mask: |request, ours, theirs| {
             if let (
-                Request::WatchLevel { compacted, .. },
-                Answer::Level(ours),
-                Answer::Level(theirs),
+                Request::WatchSync { compacted, .. },
+                Response::Synced(ours),
+                Response::Synced(theirs),
             ) = (request, ours, theirs)
             {
                 ours.iter_mut().zip(theirs).for_each(|(ours, theirs)| {
-                    level_tombstones(*compacted, &mut ours.events, &theirs.events);
+                    mask_tombstones(*compacted, &mut ours.events, &theirs.events);
                 });
             }
         },
@@ -100,8 +100,8 @@ pub const KNOWN: &[Known] = &[
     Known {
         before: (3, 5, 0),
         reason: "older ones answer about alarms without a header",
-        level: |_, ours, theirs| {
-            if let (Answer::Alarms(ours), Answer::Alarms(theirs)) = (ours, theirs)
+        mask: |_, ours, theirs| {
+            if let (Response::Alarms(ours), Response::Alarms(theirs)) = (ours, theirs)
                 && theirs.header.is_none()
             {
                 theirs.header = ours.header;
@@ -111,8 +111,8 @@ pub const KNOWN: &[Known] = &[
     Known {
         before: (3, 6, 0),
         reason: "older ones check all puts of a txn before all its ranges, so of two refusals they name another",
-        level: |request, ours, theirs| {
-            if let (Request::Txn(_), Answer::Error(range), Answer::Error(put)) =
+        mask: |request, ours, theirs| {
+            if let (Request::Txn(_), Response::Error(range), Response::Error(put)) =
                 (request, &*ours, &*theirs)
                 && ["compacted", "future revision"].iter().any(|end| range.message.ends_with(end))
                 && ["lease not found", "key not found"].iter().any(|end| put.message.ends_with(end))
@@ -124,8 +124,8 @@ pub const KNOWN: &[Known] = &[
     Known {
         before: (3, 5, 0),
         reason: "older ones refuse to hash the compacted revision itself",
-        level: |request, ours, theirs| {
-            if let (Request::HashKv(asked), Answer::HashKv(_), Answer::Error(error)) =
+        mask: |request, ours, theirs| {
+            if let (Request::HashKv(asked), Response::HashKv(_), Response::Error(error)) =
                 (request, &*ours, &*theirs)
                 && asked.revision > 0
                 && error.message.ends_with("required revision has been compacted")
@@ -137,8 +137,8 @@ pub const KNOWN: &[Known] = &[
     Known {
         before: (3, 6, 0),
         reason: "HashKV names the revision it hashed only since 3.6",
-        level: |_, ours, theirs| {
-            if let (Answer::HashKv(ours), Answer::HashKv(theirs)) = (ours, theirs)
+        mask: |_, ours, theirs| {
+            if let (Response::HashKv(ours), Response::HashKv(theirs)) = (ours, theirs)
                 && theirs.hash_revision == 0
             {
                 theirs.hash_revision = ours.hash_revision;
@@ -149,23 +149,25 @@ pub const KNOWN: &[Known] = &[
 
 /// The result of a comparison.
 pub enum Verdict {
-    /// The answers are equal, apart from these allowed differences (their places in [`KNOWN`]).
+    /// The responses are equal, apart from these allowed differences (their places in [`KNOWN`]).
     Equal(Vec<usize>),
     /// The lines that differ.
     Different(String),
 }
 
-/// Compares the answers to one request.
+/// Compares the responses to one request.
 pub fn compare(
     request: &Request,
-    mut ours: Answer,
-    mut theirs: Answer,
+    mut ours: Response,
+    mut theirs: Response,
     reference: (u32, u32, u32),
     seconds: i64,
 ) -> Verdict {
     normalize(&mut ours);
     normalize(&mut theirs);
-    if let (Answer::LeaseTimeToLive(ours), Answer::LeaseTimeToLive(theirs)) = (&ours, &mut theirs) {
+    if let (Response::LeaseTimeToLive(ours), Response::LeaseTimeToLive(theirs)) =
+        (&ours, &mut theirs)
+    {
         // Both clocks count whole seconds. After a restart, the reference begins again with the full TTL.
         let near = (ours.ttl - theirs.ttl).abs() <= seconds + 2;
         if near && ours.ttl.min(theirs.ttl) > 0 {
@@ -179,7 +181,7 @@ pub fn compare(
         }
         if reference < known.before {
             let before = (ours.clone(), theirs.clone());
-            (known.level)(request, &mut ours, &mut theirs);
+            (known.mask)(request, &mut ours, &mut theirs);
             if before != (ours.clone(), theirs.clone()) {
                 used.push(place);
             }
@@ -193,22 +195,22 @@ pub fn compare(
 }
 
 /// Removes the values that each cluster has for itself, and sorts what has no order.
-fn normalize(answer: &mut Answer) {
+fn normalize(response: &mut Response) {
     let own = |header: &mut pb::ResponseHeader| {
         (header.cluster_id, header.member_id, header.raft_term) = (0, 0, 0);
     };
-    answer.header_mut().map(own);
-    match answer {
-        Answer::LeaseTimeToLive(answer) => answer.keys.sort(),
-        Answer::LeaseLeases(answer) => answer.leases.sort_by_key(|lease| lease.id),
-        Answer::Watch(said) => said.iter_mut().for_each(|response| {
+    response.header_mut().map(own);
+    match response {
+        Response::LeaseTimeToLive(response) => response.keys.sort(),
+        Response::LeaseLeases(response) => response.leases.sort_by_key(|lease| lease.id),
+        Response::Watch(said) => said.iter_mut().for_each(|response| {
             response.header.as_mut().map(own);
         }),
         _ => {}
     }
 }
 
-/// Calls `each` for every range in a txn, nested ones too, with both servers' answers to it.
+/// Calls `each` for every range in a txn, nested ones too, with both servers' responses to it.
 fn each_inner_range(
     txn: &pb::TxnRequest,
     ours: &mut pb::TxnResponse,
@@ -245,7 +247,7 @@ fn each_inner_range(
 }
 
 /// Removes deletes at the compacted revision from our events, if the reference's watcher did not get them.
-fn level_tombstones(
+fn mask_tombstones(
     compacted: i64,
     ours: &mut BTreeMap<i64, Vec<Event>>,
     theirs: &BTreeMap<i64, Vec<Event>>,
@@ -262,7 +264,7 @@ fn level_tombstones(
 }
 
 /// Makes both lists equal if they are sorted as requested and differ only in keys that compare equal.
-fn level_ties(
+fn mask_ties(
     range: &pb::RangeRequest,
     ours: &mut pb::RangeResponse,
     theirs: &mut pb::RangeResponse,
@@ -278,7 +280,7 @@ fn level_ties(
         if range.sort_order == 2 { by(other).cmp(&by(one)) } else { by(one).cmp(&by(other)) }
     };
     let sorted = |kvs: &[KeyValue]| kvs.is_sorted_by(|one, other| order(one, other).is_le());
-    // With keys_only, the answers do not contain the values that they are sorted by.
+    // With keys_only, the responses do not contain the values that they are sorted by.
     let blind = range.sort_target == 4 && range.keys_only;
     let same_keys = ours.kvs.len() == theirs.kvs.len()
         && (blind || ours.kvs.iter().map(by).eq(theirs.kvs.iter().map(by)));
@@ -305,7 +307,7 @@ fn level_ties(
 }
 
 /// Returns the lines that differ in two values: ours with `+`, and the reference's with `-`.
-fn difference(ours: &Answer, theirs: &Answer) -> String {
+fn difference(ours: &Response, theirs: &Response) -> String {
     let (ours, theirs) = (format!("{ours:#?}"), format!("{theirs:#?}"));
     let (ours, theirs): (Vec<_>, Vec<_>) = (ours.lines().collect(), theirs.lines().collect());
     let same = ours.iter().zip(&theirs).take_while(|(one, other)| one == other).count();
@@ -333,7 +335,7 @@ fn difference(ours: &Answer, theirs: &Answer) -> String {
     text
 }
 
-/// Returns the text without fields that have their default value. Long runs of one character are shortened.
+/// Returns the string without fields that have their default value. Long runs of one character are shortened.
 pub fn terse(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
@@ -364,7 +366,7 @@ pub fn terse(text: &str) -> String {
     out
 }
 
-/// Returns the text, or its beginning and its length if it is long.
+/// Returns the string, or its beginning and its length if it is long.
 pub fn shorten(text: &str, limit: usize) -> String {
     if text.chars().count() <= limit {
         return text.to_owned();
@@ -374,18 +376,18 @@ pub fn shorten(text: &str, limit: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::request::Level;
+    use super::super::request::Synced;
     use super::*;
 
     fn kv(key: &'static str, version: i64) -> KeyValue {
         KeyValue { key: key.into(), version, ..Default::default() }
     }
 
-    fn range(kvs: Vec<KeyValue>, more: bool) -> Answer {
-        Answer::Range(pb::RangeResponse { kvs, more, ..Default::default() })
+    fn range(kvs: Vec<KeyValue>, more: bool) -> Response {
+        Response::Range(pb::RangeResponse { kvs, more, ..Default::default() })
     }
 
-    fn equal(request: &Request, ours: Answer, theirs: Answer) -> bool {
+    fn equal(request: &Request, ours: Response, theirs: Response) -> bool {
         matches!(compare(request, ours, theirs, (3, 7, 1), 0), Verdict::Equal(_))
     }
 
@@ -413,9 +415,9 @@ mod tests {
         };
         let told = |events: Vec<Event>| {
             let events = BTreeMap::from([(7, events)]);
-            Answer::Level(vec![Level { events, ..Level::default() }])
+            Response::Synced(vec![Synced { events, ..Synced::default() }])
         };
-        let request = Request::WatchLevel { streams: vec![0], revision: 9, compacted: 5 };
+        let request = Request::WatchSync { streams: vec![0], revision: 9, compacted: 5 };
         let equal = |ours, theirs, version| {
             matches!(compare(&request, told(ours), told(theirs), version, 0), Verdict::Equal(_))
         };
@@ -429,7 +431,7 @@ mod tests {
     fn ids_and_terms_do_not_count_but_revisions_do() {
         let put = |member_id, revision| {
             let header = Some(pb::ResponseHeader { member_id, revision, ..Default::default() });
-            Answer::Put(pb::PutResponse { header, prev_kv: None })
+            Response::Put(pb::PutResponse { header, prev_kv: None })
         };
         let request = Request::Put(pb::PutRequest::default());
         assert!(equal(&request, put(1, 5), put(2, 5)));

@@ -1,8 +1,8 @@
-//! Generates the stream of requests. It is random, but the same seed and the same answers always give the same
+//! Generates the stream of requests. It is random, but the same seed and the same responses always give the same
 //! stream.
 //!
 //! There are few keys, values and leases, and revisions are near the present. So most requests find something. The
-//! reference's answers tell which revisions, leases and watchers exist, and nothing else influences the next
+//! reference's responses tell which revisions, leases and watchers exist, and nothing else influences the next
 //! request.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use mainstay_proto::etcdserverpb::{self as pb, request_op};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::request::{Answer, Request};
+use super::request::{Request, Response};
 
 /// How many operations a txn may have by default.
 const TXN_OPERATIONS_MAX: usize = 128;
@@ -24,7 +24,7 @@ pub const STREAMS: usize = 4;
 /// The source of requests.
 pub struct Generator {
     random: StdRng,
-    /// The store's revision, from the reference's answers.
+    /// The store's revision, from the reference's responses.
     pub revision: i64,
     /// The greatest revision that was compacted; -1 before.
     pub compacted: i64,
@@ -86,18 +86,18 @@ impl Generator {
         }
     }
 
-    /// Learns from the reference's answer.
-    pub fn learn(&mut self, request: &Request, answer: &Answer) {
-        self.revision = self.revision.max(answer.revision());
-        match (request, answer) {
-            (Request::LeaseGrant(grant), Answer::LeaseGrant(_)) => {
+    /// Learns from the reference's response.
+    pub fn learn(&mut self, request: &Request, response: &Response) {
+        self.revision = self.revision.max(response.revision());
+        match (request, response) {
+            (Request::LeaseGrant(grant), Response::LeaseGrant(_)) => {
                 self.leases.insert(grant.id);
             }
-            (Request::LeaseRevoke(revoke), Answer::LeaseRevoke(_)) => {
+            (Request::LeaseRevoke(revoke), Response::LeaseRevoke(_)) => {
                 self.leases.remove(&revoke.id);
             }
-            (Request::Compact(compact), Answer::Compact(_)) => self.compacted = compact.revision,
-            (Request::WatchCreate { stream, compacted, .. }, Answer::Watch(said)) => {
+            (Request::Compact(compact), Response::Compact(_)) => self.compacted = compact.revision,
+            (Request::WatchCreate { stream, compacted, .. }, Response::Watch(said)) => {
                 if let Some(first) = said.first()
                     && first.created
                     && !first.canceled
@@ -289,7 +289,7 @@ impl Generator {
             range.sort_target = 0;
             range.sort_order = range.sort_order.min(1);
         }
-        // The reference has a known defect with order NONE and another target: its answers have duplicates and
+        // The reference has a known bug with order NONE and another target: its responses have duplicates and
         // gaps.
         if range.sort_order == 0 {
             range.sort_target = range.sort_target.min(0);

@@ -1,12 +1,12 @@
-//! The differential test. It sends one random stream of requests to Mainstay and to an etcd. Both answers must be
+//! The differential test. It sends one random stream of requests to Mainstay and to an etcd. Both responses must be
 //! equal, field by field. This includes rejections and watch events.
 //!
-//! It sends one request at a time, to both servers at once, and draws the next request when both have answered. So
+//! It sends one request at a time, to both servers at once, and draws the next request when both have responded. So
 //! events have the same order on both servers. During the test, both servers are killed and started again on their
 //! data. Before each compaction or kill, and sometimes in between, the test asks the watch streams for progress.
 //! Then it compares all events until that point.
 //!
-//! At the beginning, it sends bad requests one by one. Each must get the right code and text ([`rejections`]).
+//! At the beginning, it sends bad requests one by one. Each must get the right code and message ([`rejections`]).
 //!
 //! A compaction takes effect at once, but its old rows go later. Until then, older etcds may return a hash that
 //! belongs to no state. So the test waits until each compaction is finished: it sends a second, physical one,
@@ -34,7 +34,7 @@ use anyhow::Result;
 use compare::{KNOWN, Verdict, compare, shorten, terse};
 use generate::{Abilities, Generator, STREAMS};
 use mainstay_proto::etcdserverpb as pb;
-use request::{Answer, Request};
+use request::{Request, Response};
 use side::Side;
 use tally::Tally;
 
@@ -62,7 +62,7 @@ pub struct Options {
     /// Stop after this many differences.
     #[arg(long, default_value_t = 10)]
     differences_max: u64,
-    /// Print each request and answer from this operation on.
+    /// Print each request and response from this operation on.
     #[arg(long)]
     show_from: Option<u64>,
     /// Keep the data directories and logs here instead of in a temporary directory.
@@ -128,11 +128,11 @@ struct Run {
     started: Instant,
     sent: u64,
     tally: Tally,
-    /// The reference's answers about the hash of each compaction, as long as it remembers them.
+    /// The reference's responses about the hash of each compaction, as long as it remembers them.
     remembered: BTreeMap<i64, pb::HashKvResponse>,
-    /// Answers about compactions that the reference has forgotten because of a restart.
+    /// Responses about compactions that the reference has forgotten because of a restart.
     forgotten: BTreeMap<i64, pb::HashKvResponse>,
-    /// How often such an answer was compared.
+    /// How often such a response was compared.
     recalled: u64,
     used: Vec<u64>,
     differences: u64,
@@ -147,10 +147,10 @@ impl Run {
         {
             let request = self.generator.request();
             match &request {
-                Request::Compact(_) => self.level_watches(all.clone()).await,
+                Request::Compact(_) => self.sync_watches(all.clone()).await,
                 // The last messages of a watcher before its end would depend on timing.
-                Request::WatchCancel { stream, .. } => self.level_watches(vec![*stream]).await,
-                _ if self.sent % 500 == 499 => self.level_watches(all.clone()).await,
+                Request::WatchCancel { stream, .. } => self.sync_watches(vec![*stream]).await,
+                _ if self.sent % 500 == 499 => self.sync_watches(all.clone()).await,
                 _ => {}
             }
             self.sent += 1;
@@ -166,7 +166,7 @@ impl Run {
                 }
             }
             if self.sent % restart_every == 0 {
-                self.level_watches(all.clone()).await;
+                self.sync_watches(all.clone()).await;
                 let (ours, theirs) = tokio::join!(self.ours.crash(), self.theirs.crash());
                 ours?;
                 theirs?;
@@ -187,7 +187,7 @@ impl Run {
             }
         }
         if self.differences < self.options.differences_max {
-            self.level_watches(all.clone()).await;
+            self.sync_watches(all.clone()).await;
             self.whole_store().await;
         }
         Ok(())
@@ -201,7 +201,7 @@ impl Run {
     }
 
     /// Waits until the last compaction is finished, and compares the hashes: those of both servers, and ours with
-    /// its own answer from before the end.
+    /// its own response from before the end.
     async fn compacted(&mut self) {
         let requests = self.whole_hashes();
         let mut early = Vec::new();
@@ -224,27 +224,27 @@ impl Run {
     }
 
     /// After a restart, the reference no longer knows the hashes of earlier compactions, but our server does. So
-    /// this compares our answer with the reference's answer from before the restart.
-    fn remember(&mut self, request: &Request, ours: &Answer, theirs: &mut Answer) {
+    /// this compares our response with the reference's response from before the restart.
+    fn remember(&mut self, request: &Request, ours: &Response, theirs: &mut Response) {
         let Request::HashKv(asked) = request else { return };
         if asked.revision > self.generator.compacted {
             return;
         }
         // A remembered hash names the compaction before, because it was computed under that one.
-        if let Answer::HashKv(hash) = theirs
+        if let Response::HashKv(hash) = theirs
             && hash.compact_revision < asked.revision
         {
             self.remembered.insert(asked.revision, *hash);
-        } else if let Answer::HashKv(ours) = ours
+        } else if let Response::HashKv(ours) = ours
             && let Some(hash) = self.forgotten.get(&asked.revision)
         {
             self.recalled += 1;
-            *theirs = Answer::HashKv(pb::HashKvResponse { header: ours.header, ..*hash });
+            *theirs = Response::HashKv(pb::HashKvResponse { header: ours.header, ..*hash });
         }
     }
 
-    /// Sends a request to both servers, compares the answers, and lets the generator learn. Returns our answer.
-    async fn ask(&mut self, request: Request) -> Answer {
+    /// Sends a request to both servers, compares the responses, and lets the generator learn. Returns our response.
+    async fn ask(&mut self, request: Request) -> Response {
         let (ours, mut theirs) = tokio::join!(self.ours.ask(&request), self.theirs.ask(&request));
         self.tally.note(&request, &theirs);
         if self.options.show_from.is_some_and(|from| self.sent >= from) {
@@ -256,7 +256,7 @@ impl Run {
         }
         self.generator.learn(&request, &theirs);
         self.remember(&request, &ours, &mut theirs);
-        let answer = ours.clone();
+        let response = ours.clone();
         let seconds = i64::try_from(self.started.elapsed().as_secs()).expect("a run ends");
         match compare(&request, ours, theirs, self.theirs.version, seconds) {
             Verdict::Equal(used) => used.into_iter().for_each(|known| self.used[known] += 1),
@@ -271,7 +271,7 @@ impl Run {
                     shorten(&terse(&format!("{request:?}")), 4_000)
                 );
                 if matches!(request, Request::HashKv(_)) {
-                    // If one server changes its answer a moment later, that server was wrong.
+                    // If one server changes its response a moment later, that server was wrong.
                     tokio::time::sleep(Duration::from_millis(500)).await;
                     let (ours, theirs) =
                         tokio::join!(self.ours.ask(&request), self.theirs.ask(&request));
@@ -279,17 +279,17 @@ impl Run {
                 }
             }
         }
-        answer
+        response
     }
 
     /// Compares the events of all watchers until now.
-    async fn level_watches(&mut self, streams: Vec<usize>) {
+    async fn sync_watches(&mut self, streams: Vec<usize>) {
         // The last stream may have watchers that begin in the future, and then it gets no progress notice. So this
         // makes a put that the stream's first watcher sees. All earlier events arrive before it.
         let put = pb::PutRequest { key: "\0sentinel".into(), ..Default::default() };
         self.ask(Request::Put(put)).await;
         let (revision, compacted) = (self.generator.revision, self.generator.compacted);
-        self.ask(Request::WatchLevel { streams, revision, compacted }).await;
+        self.ask(Request::WatchSync { streams, revision, compacted }).await;
     }
 
     /// Compares everything that can be read at the end of a part: all keys at several revisions, and all leases.

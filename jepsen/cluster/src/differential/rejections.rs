@@ -1,15 +1,15 @@
-//! Sends bad requests one by one. Clients depend on the codes and texts of the rejections, so this file lists each
+//! Sends bad requests one by one. Clients depend on the codes and messages of the rejections, so this file lists each
 //! of them.
 //!
-//! [`CASES`] holds the answers of etcd 3.7. Our server must give exactly these answers, and so must the reference.
-//! If an older reference is known to answer otherwise, its answer is listed as well and must match exactly.
+//! [`CASES`] holds the responses of etcd 3.7. Our server must give exactly these responses, and so must the reference.
+//! If an older reference is known to respond otherwise, its response is listed as well and must match exactly.
 
 use anyhow::{Result, bail};
 use mainstay_proto::etcdserverpb::{self as pb, request_op};
 use prost::Message;
 use tonic::Code;
 
-use super::request::{Answer, Request};
+use super::request::{Request, Response};
 use super::side::Side;
 
 /// What a server says to a request.
@@ -27,9 +27,9 @@ struct Case {
     what: &'static str,
     request: Request,
     says: Says,
-    /// The answer of references before this version, and the reason.
+    /// The response of references before this version, and the reason.
     older: Option<((u32, u32, u32), Says, &'static str)>,
-    /// Our own answer where it differs on purpose, and the reason.
+    /// Our own response where it differs on purpose, and the reason.
     ours: Option<(Says, &'static str)>,
 }
 
@@ -37,8 +37,8 @@ struct Case {
 pub async fn run(ours: &mut Side, theirs: &mut Side) -> Result<usize> {
     for request in set_up() {
         for side in [&mut *ours, &mut *theirs] {
-            let answer = side.ask(&request).await;
-            if let Answer::Error(error) = answer {
+            let response = side.ask(&request).await;
+            if let Response::Error(error) = response {
                 bail!("{}: {request:?}: {error:?}", side.name);
             }
         }
@@ -76,10 +76,10 @@ pub async fn run(ours: &mut Side, theirs: &mut Side) -> Result<usize> {
     Ok(wrong)
 }
 
-fn said(answer: Answer) -> Says {
-    match answer {
-        Answer::Error(error) => Says::No(error.code, error.message),
-        Answer::Watch(said) => match said.iter().find(|response| response.canceled) {
+fn said(response: Response) -> Says {
+    match response {
+        Response::Error(error) => Says::No(error.code, error.message),
+        Response::Watch(said) => match said.iter().find(|response| response.canceled) {
             Some(response) => {
                 let reasons = [WATCH_DUPLICATE, WATCH_EMPTY, COMPACTED, ""];
                 let known = reasons.into_iter().find(|reason| *reason == response.cancel_reason);

@@ -1,4 +1,4 @@
-//! One type for all requests and one for all answers, so that a stream of requests is plain data.
+//! One type for all requests and one for all responses, so that a stream of requests is plain data.
 
 use std::fmt;
 
@@ -33,17 +33,17 @@ pub enum Request {
     },
     /// All events of the streams' watchers up to `revision`. `compacted` is the compacted revision, which has not
     /// changed since the last such request.
-    WatchLevel {
+    WatchSync {
         streams: Vec<usize>,
         revision: i64,
         compacted: i64,
     },
 }
 
-/// The answer to a request. The parts of a streamed answer are put together.
+/// The response to a request. The parts of a streamed response are put together.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs)]
-pub enum Answer {
+pub enum Response {
     Put(pb::PutResponse),
     Range(pb::RangeResponse),
     DeleteRange(pb::DeleteRangeResponse),
@@ -59,13 +59,13 @@ pub enum Answer {
     /// The stream's messages about the watcher, in order.
     Watch(Vec<pb::WatchResponse>),
     /// For each requested stream: the events of its watchers, and the rules that it broke.
-    Level(Vec<Level>),
+    Synced(Vec<Synced>),
     Error(Error),
 }
 
 /// The messages of a stream's watchers since the last request for them.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Level {
+pub struct Synced {
     /// The events of each watcher.
     pub events: std::collections::BTreeMap<i64, Vec<mainstay_proto::mvccpb::Event>>,
     /// Broken promises of the protocol. None of them depends on timing.
@@ -79,7 +79,7 @@ pub struct Level {
 pub struct Error {
     /// gRPC's code.
     pub code: tonic::Code,
-    /// The server's text.
+    /// The server's message.
     pub message: String,
 }
 
@@ -114,32 +114,32 @@ impl Request {
             Request::Alarms => "alarms",
             Request::WatchCreate { .. } => "watch_create",
             Request::WatchCancel { .. } => "watch_cancel",
-            Request::WatchLevel { .. } => "watch_level",
+            Request::WatchSync { .. } => "watch_sync",
         }
     }
 }
 
-impl Answer {
-    /// Returns the answer's header, if it has one.
+impl Response {
+    /// Returns the response's header, if it has one.
     pub fn header_mut(&mut self) -> Option<&mut pb::ResponseHeader> {
         match self {
-            Answer::Put(answer) => answer.header.as_mut(),
-            Answer::Range(answer) => answer.header.as_mut(),
-            Answer::DeleteRange(answer) => answer.header.as_mut(),
-            Answer::Txn(answer) => answer.header.as_mut(),
-            Answer::Compact(answer) => answer.header.as_mut(),
-            Answer::LeaseGrant(answer) => answer.header.as_mut(),
-            Answer::LeaseRevoke(answer) => answer.header.as_mut(),
-            Answer::LeaseKeepAlive(answer) => answer.header.as_mut(),
-            Answer::LeaseTimeToLive(answer) => answer.header.as_mut(),
-            Answer::LeaseLeases(answer) => answer.header.as_mut(),
-            Answer::HashKv(answer) => answer.header.as_mut(),
-            Answer::Alarms(answer) => answer.header.as_mut(),
-            Answer::Watch(_) | Answer::Level(_) | Answer::Error(_) => None,
+            Response::Put(response) => response.header.as_mut(),
+            Response::Range(response) => response.header.as_mut(),
+            Response::DeleteRange(response) => response.header.as_mut(),
+            Response::Txn(response) => response.header.as_mut(),
+            Response::Compact(response) => response.header.as_mut(),
+            Response::LeaseGrant(response) => response.header.as_mut(),
+            Response::LeaseRevoke(response) => response.header.as_mut(),
+            Response::LeaseKeepAlive(response) => response.header.as_mut(),
+            Response::LeaseTimeToLive(response) => response.header.as_mut(),
+            Response::LeaseLeases(response) => response.header.as_mut(),
+            Response::HashKv(response) => response.header.as_mut(),
+            Response::Alarms(response) => response.header.as_mut(),
+            Response::Watch(_) | Response::Synced(_) | Response::Error(_) => None,
         }
     }
 
-    /// Returns the revision in the answer's header; 0 without a header.
+    /// Returns the revision in the response's header; 0 without a header.
     pub fn revision(&self) -> i64 {
         // The copy is cheap enough, because this runs only once for each request.
         self.clone().header_mut().map_or(0, |header| header.revision)

@@ -1,5 +1,5 @@
 //! One of the two servers: its process, its connection and its watch streams. It takes a request and returns the
-//! answer.
+//! response.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -21,10 +21,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Streaming};
 
-use super::request::{Answer, Error, Level, Request};
+use super::request::{Error, Request, Response, Synced};
 
-/// The longest time to wait for one answer.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// The longest time to wait for one response.
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The id of the first watcher on every stream. It sees the puts that separate the parts of the run.
 const SENTINEL: i64 = 1 << 50;
@@ -46,7 +46,7 @@ struct Connected {
     lease: LeaseClient<Channel>,
     maintenance: MaintenanceClient<Channel>,
     streams: Vec<Stream>,
-    /// Whether the server sends a progress notice before the events that it covers: a defect of etcd before 3.4.25
+    /// Whether the server sends a progress notice before the events that it covers: a bug of etcd before 3.4.25
     /// and 3.5.8.
     patient: bool,
     beats: mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>,
@@ -120,15 +120,15 @@ impl Side {
         self.connect().await.with_context(|| format!("{} after kill -9", self.name))
     }
 
-    /// Sends a request. An error of the connection counts as an answer as well.
-    pub async fn ask(&mut self, request: &Request) -> Answer {
+    /// Sends a request. An error of the connection counts as a response as well.
+    pub async fn ask(&mut self, request: &Request) -> Response {
         let connected = self.connected.as_mut().expect("connected between crashes");
-        match timeout(PATIENCE, connected.ask(request)).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(error)) => Answer::Error(error),
-            Err(_) => Answer::Error(Error {
+        match timeout(TIMEOUT, connected.ask(request)).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) => Response::Error(error),
+            Err(_) => Response::Error(Error {
                 code: Code::DeadlineExceeded,
-                message: format!("no answer within {PATIENCE:?}"),
+                message: format!("no answer within {TIMEOUT:?}"),
             }),
         }
     }
@@ -140,60 +140,60 @@ impl Side {
 }
 
 impl Connected {
-    async fn ask(&mut self, request: &Request) -> Result<Answer, Error> {
+    async fn ask(&mut self, request: &Request) -> Result<Response, Error> {
         Ok(match request.clone() {
-            Request::Put(put) => Answer::Put(self.kv.put(put).await?.into_inner()),
-            Request::Range(range) => Answer::Range(self.kv.range(range).await?.into_inner()),
+            Request::Put(put) => Response::Put(self.kv.put(put).await?.into_inner()),
+            Request::Range(range) => Response::Range(self.kv.range(range).await?.into_inner()),
             Request::RangeStream(range) => self.range_stream(range).await?,
             Request::DeleteRange(delete) => {
-                Answer::DeleteRange(self.kv.delete_range(delete).await?.into_inner())
+                Response::DeleteRange(self.kv.delete_range(delete).await?.into_inner())
             }
-            Request::Txn(txn) => Answer::Txn(self.kv.txn(txn).await?.into_inner()),
+            Request::Txn(txn) => Response::Txn(self.kv.txn(txn).await?.into_inner()),
             Request::Compact(compact) => {
-                Answer::Compact(self.kv.compact(compact).await?.into_inner())
+                Response::Compact(self.kv.compact(compact).await?.into_inner())
             }
             Request::LeaseGrant(grant) => {
-                Answer::LeaseGrant(self.lease.lease_grant(grant).await?.into_inner())
+                Response::LeaseGrant(self.lease.lease_grant(grant).await?.into_inner())
             }
             Request::LeaseRevoke(revoke) => {
-                Answer::LeaseRevoke(self.lease.lease_revoke(revoke).await?.into_inner())
+                Response::LeaseRevoke(self.lease.lease_revoke(revoke).await?.into_inner())
             }
             Request::LeaseKeepAlive(beat) => {
                 let closed = || Error { code: Code::Unknown, message: "the stream ended".into() };
                 self.beats.send(beat).map_err(|_| closed())?;
-                Answer::LeaseKeepAlive(self.beaten.message().await?.ok_or_else(closed)?)
+                Response::LeaseKeepAlive(self.beaten.message().await?.ok_or_else(closed)?)
             }
             Request::LeaseTimeToLive(ask) => {
-                Answer::LeaseTimeToLive(self.lease.lease_time_to_live(ask).await?.into_inner())
+                Response::LeaseTimeToLive(self.lease.lease_time_to_live(ask).await?.into_inner())
             }
             Request::LeaseLeases => {
-                let answer = self.lease.lease_leases(pb::LeaseLeasesRequest {}).await?;
-                Answer::LeaseLeases(answer.into_inner())
+                let response = self.lease.lease_leases(pb::LeaseLeasesRequest {}).await?;
+                Response::LeaseLeases(response.into_inner())
             }
             Request::HashKv(hash) => {
-                Answer::HashKv(self.maintenance.hash_kv(hash).await?.into_inner())
+                Response::HashKv(self.maintenance.hash_kv(hash).await?.into_inner())
             }
             Request::Alarms => {
                 let get = pb::AlarmRequest::default();
-                Answer::Alarms(self.maintenance.alarm(get).await?.into_inner())
+                Response::Alarms(self.maintenance.alarm(get).await?.into_inner())
             }
             Request::WatchCreate { stream, compacted, request } => {
                 self.streams[stream].create(request, compacted).await
             }
             Request::WatchCancel { stream, watch } => self.streams[stream].cancel(watch).await,
-            Request::WatchLevel { streams, revision, .. } => {
+            Request::WatchSync { streams, revision, .. } => {
                 // Watchers of the last stream may begin in the future. Then the stream gets no progress notice.
                 let last = self.streams.len() - 1;
                 let all = streams.iter().map(|&stream| {
-                    self.streams[stream].level(revision, stream != last, self.patient)
+                    self.streams[stream].sync(revision, stream != last, self.patient)
                 });
-                Answer::Level(together(all.collect()).await)
+                Response::Synced(together(all.collect()).await)
             }
         })
     }
 
     /// Puts the chunks together, and checks that each has only the fields that it may have.
-    async fn range_stream(&mut self, range: pb::RangeRequest) -> Result<Answer, Error> {
+    async fn range_stream(&mut self, range: pb::RangeRequest) -> Result<Response, Error> {
         let mut chunks = self.kv.range_stream(range).await?.into_inner();
         let mut whole = pb::RangeResponse::default();
         while let Some(chunk) = chunks.message().await? {
@@ -205,7 +205,7 @@ impl Connected {
             whole.kvs.extend(chunk.kvs);
             (whole.header, whole.more, whole.count) = (chunk.header, chunk.more, chunk.count);
         }
-        Ok(Answer::Range(whole))
+        Ok(Response::Range(whole))
     }
 }
 
@@ -217,11 +217,11 @@ struct Stream {
 
 #[derive(Default)]
 struct Heard {
-    /// Answers to creations and cancellations.
+    /// Responses to creations and cancellations.
     controls: VecDeque<pb::WatchResponse>,
     /// The newest progress notice of the whole stream.
     progress: i64,
-    level: Level,
+    synced: Synced,
     /// The revision each watcher has reached.
     reached: BTreeMap<i64, i64>,
     /// The promise of a progress notice to each watcher: no events up to this revision will follow.
@@ -246,20 +246,21 @@ impl Stream {
             ..Default::default()
         };
         requests.send(ask(RequestUnion::CreateRequest(first)))?;
-        let mut answers = client.watch(UnboundedReceiverStream::new(receiver)).await?.into_inner();
+        let mut responses =
+            client.watch(UnboundedReceiverStream::new(receiver)).await?.into_inner();
         let heard = Arc::new((Mutex::new(Heard::default()), Notify::new()));
         let ear = heard.clone();
         tokio::spawn(async move {
             loop {
-                let message = answers.message().await;
+                let message = responses.message().await;
                 let mut heard = lock(&ear.0);
                 match message {
                     Ok(Some(response)) => heard.note(response),
-                    Ok(None) => heard.level.broken.push("the stream ended".into()),
-                    Err(status) => heard.level.broken.push(format!("the stream broke: {status}")),
+                    Ok(None) => heard.synced.broken.push("the stream ended".into()),
+                    Err(status) => heard.synced.broken.push(format!("the stream broke: {status}")),
                 }
                 let over =
-                    heard.level.broken.last().is_some_and(|why| why.starts_with("the stream"));
+                    heard.synced.broken.last().is_some_and(|why| why.starts_with("the stream"));
                 drop(heard);
                 ear.1.notify_one();
                 if over {
@@ -295,37 +296,37 @@ impl Stream {
         self.wait(Instant::now() + limit, |heard| heard.controls.pop_front()).await
     }
 
-    async fn create(&mut self, request: pb::WatchCreateRequest, compacted: bool) -> Answer {
+    async fn create(&mut self, request: pb::WatchCreateRequest, compacted: bool) -> Response {
         let notify = request.progress_notify;
         self.send(RequestUnion::CreateRequest(request));
         let mut said = Vec::new();
-        said.extend(self.control(PATIENCE / 3).await);
+        said.extend(self.control(TIMEOUT / 3).await);
         let created = said.first().filter(|first| first.created && !first.canceled).cloned();
         if let (true, Some(created)) = (notify, &created) {
             lock(&self.heard.0).notified.insert(created.watch_id);
         }
         if let (true, Some(created)) = (compacted, created) {
-            said.extend(self.control(PATIENCE / 3).await);
+            said.extend(self.control(TIMEOUT / 3).await);
             // A real client does the same. Until then, etcd sends no progress notices on the stream.
             self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest {
                 watch_id: created.watch_id,
             }));
-            said.extend(self.control(PATIENCE / 6).await);
+            said.extend(self.control(TIMEOUT / 6).await);
         }
-        Answer::Watch(said)
+        Response::Watch(said)
     }
 
-    async fn cancel(&mut self, watch: i64) -> Answer {
+    async fn cancel(&mut self, watch: i64) -> Response {
         self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: watch }));
-        Answer::Watch(self.control(PATIENCE / 3).await.into_iter().collect())
+        Response::Watch(self.control(TIMEOUT / 3).await.into_iter().collect())
     }
 
     /// Waits until all events up to `revision` have arrived. At this revision, there is a put that the stream's
     /// first watcher sees. Where `progress` notices work, this asks for one. Otherwise, it waits for that
     /// watcher's event and a short silence.
-    async fn level(&self, revision: i64, progress: bool, patient: bool) -> Level {
-        let until = Instant::now() + PATIENCE / 2;
-        let level = |heard: &mut Heard| {
+    async fn sync(&self, revision: i64, progress: bool, patient: bool) -> Synced {
+        let until = Instant::now() + TIMEOUT / 2;
+        let synced = |heard: &mut Heard| {
             let at = if progress {
                 heard.progress
             } else {
@@ -338,7 +339,7 @@ impl Stream {
                 self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
             }
             let soon = Instant::now() + Duration::from_millis(30);
-            if self.wait(soon, level).await.is_some() {
+            if self.wait(soon, synced).await.is_some() {
                 break;
             }
         }
@@ -353,9 +354,9 @@ impl Stream {
             {}
         }
         let mut heard = lock(&self.heard.0);
-        let mut level = std::mem::take(&mut heard.level);
-        level.progress = if progress { heard.progress } else { 0 };
-        level
+        let mut synced = std::mem::take(&mut heard.synced);
+        synced.progress = if progress { heard.progress } else { 0 };
+        synced
     }
 }
 
@@ -395,7 +396,7 @@ impl Heard {
         if response.events.is_empty() {
             if watch == -1 {
                 if revision < self.progress {
-                    self.level
+                    self.synced
                         .broken
                         .push(format!("progress fell from {} to {revision}", self.progress));
                 }
@@ -404,7 +405,7 @@ impl Heard {
             } else if self.notified.contains(&watch) {
                 self.promised.insert(watch, revision);
             } else {
-                self.level.broken.push(format!("watcher {watch}: a response about nothing"));
+                self.synced.broken.push(format!("watcher {watch}: a response about nothing"));
             }
             return;
         }
@@ -414,15 +415,15 @@ impl Heard {
             if at > revision {
                 let text =
                     format!("watcher {watch}: an event of revision {at} under header {revision}");
-                self.level.broken.push(text);
+                self.synced.broken.push(text);
             }
             if at < *reached {
-                self.level.broken.push(format!("watcher {watch}: revision {at} after {reached}"));
+                self.synced.broken.push(format!("watcher {watch}: revision {at} after {reached}"));
             }
             let promised = self.promised.get(&watch).copied().unwrap_or(0);
             if at <= promised {
                 let text = format!("watcher {watch}: revision {at} after progress {promised}");
-                self.level.broken.push(text);
+                self.synced.broken.push(text);
             }
         }
         let first = response.events[0].kv.as_ref().map_or(0, |kv| kv.mod_revision);
@@ -432,7 +433,7 @@ impl Heard {
             .and_then(|event| event.kv.as_ref())
             .map_or(0, |kv| kv.mod_revision);
         if first == *reached && !self.partial.get(&watch).copied().unwrap_or(false) {
-            self.level
+            self.synced
                 .broken
                 .push(format!("watcher {watch}: revision {first} is split over responses"));
         }
@@ -440,7 +441,7 @@ impl Heard {
         self.partial.insert(watch, response.fragment);
         // The watchers that only keep the stream awake are left out.
         if watch != SENTINEL {
-            self.level.events.entry(watch).or_default().extend(response.events);
+            self.synced.events.entry(watch).or_default().extend(response.events);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Counts requests and answers. A run without requests would find no difference either, so the counts prove that
+//! Counts requests and responses. A run without requests would find no difference either, so the counts prove that
 //! it tested something.
 
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use mainstay_proto::etcdserverpb::{self as pb, request_op};
 use mainstay_proto::mvccpb;
 
-use super::request::{Answer, Request};
+use super::request::{Request, Response};
 
 /// Counts by kind, by feature, by rejection.
 #[derive(Default)]
@@ -25,19 +25,19 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Counts a request and the reference's answer to it.
-    pub fn note(&mut self, request: &Request, answer: &Answer) {
+    /// Counts a request and the reference's response to it.
+    pub fn note(&mut self, request: &Request, response: &Response) {
         self.requests += 1;
         *self.kinds.entry(request.kind()).or_default() += 1;
         self.note_request(request);
-        match answer {
-            Answer::Error(error) => {
+        match response {
+            Response::Error(error) => {
                 self.rejected += 1;
                 let text = format!("{}: {:?} {}", request.kind(), error.code, error.message);
                 *self.rejections.entry(text).or_default() += 1;
             }
-            Answer::HashKv(_) => self.hashes += 1,
-            Answer::Watch(said) => {
+            Response::HashKv(_) => self.hashes += 1,
+            Response::Watch(said) => {
                 for response in said.iter().filter(|response| response.canceled) {
                     let why = match (&response.cancel_reason[..], response.compact_revision) {
                         ("", 0) => continue,
@@ -47,15 +47,15 @@ impl Tally {
                     *self.rejections.entry(format!("{}: {why}", request.kind())).or_default() += 1;
                 }
             }
-            Answer::Level(streams) => {
-                streams.iter().flat_map(|level| level.events.values()).flatten().for_each(
+            Response::Synced(streams) => {
+                streams.iter().flat_map(|synced| synced.events.values()).flatten().for_each(
                     |event| {
                         self.note_event(event);
                     },
                 );
             }
-            Answer::Range(range) => self.feature("range answers with more to come", range.more),
-            Answer::Txn(txn) => self.feature("txns that succeeded", txn.succeeded),
+            Response::Range(range) => self.feature("range answers with more to come", range.more),
+            Response::Txn(txn) => self.feature("txns that succeeded", txn.succeeded),
             _ => {}
         }
     }

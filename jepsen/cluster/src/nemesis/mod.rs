@@ -1,6 +1,6 @@
 //! Injects faults. An *episode* consists of one fault, its repair, and the recovery of the cluster.
 //!
-//! After each episode, every member must answer a linearizable read and the cluster must accept writes. A member may end by
+//! After each episode, every member must serve a linearizable read and the cluster must accept writes. A member may end by
 //! itself only if its disk is full, or while it joins or leaves the cluster.
 
 mod operator;
@@ -140,7 +140,7 @@ impl<'a> Nemesis<'a> {
             Defragment => self.defragment(places).await?,
             Certificates => self.rotate_certificates(places).await?,
             Upgrade => {
-                // This includes the spare place, so members that join later have the new version.
+                // This includes the vacant place, so members that join later have the new version.
                 self.members.plans.iter_mut().for_each(|plan| plan.binary = self.server.to_owned());
                 for place in places {
                     self.restart_in_order(*place).await?;

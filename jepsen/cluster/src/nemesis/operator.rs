@@ -26,14 +26,14 @@ impl Nemesis<'_> {
     }
 
     pub(super) async fn move_member(&mut self, victim: usize) -> Result<()> {
-        let new = self.members.spare.take().expect("there is a spare place between episodes");
+        let new = self.members.vacant.take().expect("there is a spare place between episodes");
         change(self.members, new, Goal::Learner).await?;
         join(self.members, new).await?;
         change(self.members, victim, Goal::Removed).await?;
         // Clients can still reach the removed member, unless it ends by itself.
         self.sleep(500..1_500).await;
         self.members.kill(victim);
-        self.members.spare = Some(victim);
+        self.members.vacant = Some(victim);
         Ok(())
     }
 
@@ -112,7 +112,7 @@ async fn change(members: &Members, place: usize, goal: Goal) -> Result<()> {
         .context(Broken("membership"))
 }
 
-/// Reads the list of members first, because an earlier attempt without an answer may have succeeded.
+/// Reads the list of members first, because an earlier attempt without a response may have succeeded.
 async fn try_change(members: &Members, place: usize, goal: Goal) -> Result<()> {
     let (mut cluster, url) = (other_member(members, place).await?, &members.plans[place].peer_url);
     let list =

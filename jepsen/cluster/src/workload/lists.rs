@@ -127,11 +127,11 @@ mod tests {
 
     #[test]
     fn a_read_must_agree_with_the_outcome_of_an_earlier_append() {
-        let answer =
+        let response =
             |succeeded| What::Ok(Reply::Txn(op::TxnReply { succeeded, ..Default::default() }));
         for (end, may_show, may_lack) in [
-            (answer(true), true, false),
-            (answer(false), false, true),
+            (response(true), true, false),
+            (response(false), false, true),
             (What::Fail(String::new()), false, true),
             (What::Info(String::new()), true, true),
         ] {

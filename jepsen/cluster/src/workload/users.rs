@@ -1,6 +1,6 @@
 //! Users and permissions. When one member has acknowledged a change, every member must obey it.
 //!
-//! Each round has a new user and a new role, so a change with an unknown outcome cannot affect a later round. The right answer
+//! Each round has a new user and a new role, so a change with an unknown outcome cannot affect a later round. The right response
 //! is therefore always known, and the workload judges it. The checker judges the reads and writes themselves.
 
 use harness::Channel;
@@ -10,7 +10,7 @@ use mainstay_proto::{authpb, etcdserverpb as pb};
 use tonic::Code;
 
 use super::{get, put};
-use crate::client::{Client, DEADLINE, sign_in, within};
+use crate::client::{Client, DEADLINE, authenticate, within};
 use crate::outcome::Finding;
 
 const KEY: &str = "guarded";
@@ -27,7 +27,7 @@ pub async fn round(client: &mut Client) -> Option<()> {
     let perm = Some(authpb::Permission { perm_type: 2, key: KEY.into(), ..Default::default() });
     let permit = pb::AuthRoleGrantPermissionRequest { name: name(), perm };
     within(DEADLINE, admin(client).await?.role_grant_permission(permit)).await.ok()?;
-    let token = sign_in(client.connection().await?, &user, "old").await.ok()?;
+    let token = authenticate(client.connection().await?, &user, "old").await.ok()?;
 
     let grant = pb::AuthUserGrantRoleRequest { user: name(), role: name() };
     within(DEADLINE, admin(client).await?.user_grant_role(grant.clone())).await.ok()?;
@@ -45,7 +45,7 @@ pub async fn round(client: &mut Client) -> Option<()> {
     };
     within(DEADLINE, admin(client).await?.user_change_password(change)).await.ok()?;
     access(client, &token, false, "got a new password").await?;
-    if sign_in(client.connection().await?, &user, "old").await.is_ok() {
+    if authenticate(client.connection().await?, &user, "old").await.is_ok() {
         report(client, format!("{user} signs in with its old password"));
     }
 
