@@ -4,76 +4,47 @@
 //! whole production servers. They start with their own `start`, use the real LMDB and speak real gRPC. Only the
 //! runtime is simulated, and the seed decides every delay, loss and crash there.
 //!
+//! Each module imports only modules that come before it in this table.
+//!
 //! | module | what it is |
 //! |---|---|
+//! | [`switch`] | turns mutants on |
+//! | [`runtime`] | simulated tasks, time, randomness, network and disks |
 //! | [`plan`] | everything that the seed decides before the run |
-//! | [`runtime`], [`network`], [`disk`], [`time`] | the simulated runtime |
-//! | [`world`] | machines and the processes on them |
+//! | [`world`] | machines, the processes on them, and the connections of clients |
+//! | [`invariants`] | what must hold, besides what `jepsen/checker` checks |
 //! | [`workload`] | clients, and the history they record |
 //! | [`nemesis`] | the faults |
-//! | [`buggify`] | which rare code paths of the server a run takes |
-//! | [`run`] | one run: faults, healing, demands and the verdict |
-//! | [`scenarios`] | situations written by hand |
-//! | [`memory`] | the allocator, which counts what a request costs |
-//! | [`crash_matrix`] | a power loss in every disk call of every operation |
+//! | [`run`] | one run: faults, healing, liveness checks and the verdict; shrinking, and the timeline page |
 //! | [`etcd`] | the files of an etcd cluster that is to be replaced |
-//! | [`hunt`], [`switch`] | planted defects, and how many seeds it takes to find each |
-//! | [`timeline`] | a run as a page for a browser |
-//! | [`shrink`] | makes a failing seed small |
-//! | [`invariants`] | what must hold, besides what `jepsen/checker` judges |
+//! | [`scenarios`] | situations written by hand |
+//! | [`crash_matrix`] | a power loss in every disk call of every operation |
+//! | [`storm`] | the bare Raft core, with its own network, disks, faults and invariants |
+//! | [`hunt`] | mutation testing: how many seeds it takes to kill each mutant |
 //!
-//! A run is deterministic: it has its own thread and simulation, and takes all randomness from the seed. [`trace`]
-//! hashes every packet, disk call and client operation, so that two runs can be compared.
+//! A run is deterministic: it has its own thread and simulation, and takes all randomness from the seed.
+//! [`runtime::trace`] hashes every packet, disk call and client operation, so that two runs can be compared.
 
 #[cfg(madsim)]
-pub mod admin;
-#[cfg(madsim)]
-pub mod buggify;
-#[cfg(madsim)]
 pub mod crash_matrix;
-#[cfg(madsim)]
-pub mod crypto;
-#[cfg(madsim)]
-pub mod disk;
 #[cfg(madsim)]
 pub mod etcd;
 #[cfg(madsim)]
 pub mod hunt;
 #[cfg(madsim)]
-mod intercept;
-#[cfg(madsim)]
 pub mod invariants;
-#[cfg(madsim)]
-pub mod logs;
-#[cfg(madsim)]
-pub mod memory;
 #[cfg(madsim)]
 pub mod nemesis;
 #[cfg(madsim)]
-pub mod network;
-#[cfg(madsim)]
 pub mod plan;
-pub mod rng;
 #[cfg(madsim)]
 pub mod run;
 #[cfg(madsim)]
 pub mod runtime;
 #[cfg(madsim)]
 pub mod scenarios;
-#[cfg(madsim)]
-pub mod shrink;
 pub mod storm;
 pub mod switch;
-#[cfg(madsim)]
-pub mod time;
-#[cfg(madsim)]
-pub mod timeline;
-#[cfg(madsim)]
-pub mod trace;
-#[cfg(madsim)]
-mod verdict;
-#[cfg(madsim)]
-pub mod work;
 #[cfg(madsim)]
 pub mod workload;
 #[cfg(madsim)]

@@ -10,9 +10,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use sim::plan::{Fault, Temper};
+use sim::run::shrink::Cuts;
 use sim::run::{self, Options, Report};
-use sim::shrink::Cuts;
-use sim::timeline::Recorder;
+use sim::runtime::recording::Recorder;
 
 /// The fixed seeds: the first ones.
 const FIXED: u64 = 120;

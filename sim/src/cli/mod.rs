@@ -10,7 +10,8 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand};
-use sim::{run, scenarios, storm, timeline};
+use sim::runtime::recording::Recorder;
+use sim::{run, scenarios, storm};
 
 /// Runs Mainstay in a deterministic simulation: the seed decides everything, and the same seed replays the same
 /// run.
@@ -194,7 +195,7 @@ pub fn main() -> ExitCode {
 }
 
 fn run_one(args: &Run) -> bool {
-    let recorder = args.timeline.is_some().then(timeline::Recorder::default);
+    let recorder = args.timeline.is_some().then(Recorder::default);
     let dir = recorder.is_some().then(sim::temporary_dir);
     let history = dir.as_ref().map(|dir| dir.path().join("history"));
     let options = run::Options {
@@ -216,7 +217,7 @@ fn run_one(args: &Run) -> bool {
         println!("{}", cuts.apply(args.seed));
     }
     quiet_panics();
-    let outcome = sim::shrink::run(args.seed, &cuts, &options);
+    let outcome = sim::run::shrink::run(args.seed, &cuts, &options);
     if let (Some(recorder), Some(path)) = (recorder, &args.timeline) {
         let failure = outcome.as_ref().err().map(|failure| &**failure);
         let plan = cuts.apply(args.seed).to_string();
@@ -257,7 +258,7 @@ fn list_checks() -> bool {
 
 /// Writes the page of a run whose history is in a file.
 fn draw(
-    recorder: &timeline::Recorder,
+    recorder: &Recorder,
     path: &std::path::Path,
     plan: &str,
     history: Option<&std::path::Path>,

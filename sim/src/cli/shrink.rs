@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use sim::plan::{Fault, Kind};
 use sim::run::Options;
-use sim::shrink::{self, Cuts};
+use sim::run::shrink::{self, Cuts};
 
 /// What to leave out of a seed.
 #[derive(Args, Default)]

@@ -338,7 +338,7 @@ pub fn buggify(from: u64, seeds: u64) -> bool {
 fn print_sites(sums: &Sums) -> bool {
     println!("{:<34} {:>10} {:>8} {:>10} {:>8}", "site", "passed", "seeds", "taken", "seeds");
     let mut untaken = Vec::new();
-    for site in sim::buggify::SITES {
+    for site in sim::runtime::buggify::SITES {
         let SiteSums { reached, fired, seeds_reached, seeds_fired } =
             sums.sites.get(site).copied().unwrap_or_default();
         println!("{site:<34} {reached:>10} {seeds_reached:>8} {fired:>10} {seeds_fired:>8}");
@@ -348,7 +348,7 @@ fn print_sites(sums: &Sums) -> bool {
     }
     println!(
         "{} sites in {} seeds, {} never taken {untaken:?}",
-        sim::buggify::SITES.len(),
+        sim::runtime::buggify::SITES.len(),
         sums.seeds,
         untaken.len()
     );

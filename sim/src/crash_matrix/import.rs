@@ -17,9 +17,9 @@ use mainstay_store::wal::Wal;
 
 use super::member::{Came, Content, LOG, close, picture};
 use super::{Effort, Machine, Row, Trial, fill};
-use crate::disk::{HostDisk, Persistence};
 use crate::etcd::{Cluster, Stopped};
-use crate::rng::Rng;
+use crate::runtime::disk::{HostDisk, Persistence};
+use crate::runtime::rng::Rng;
 
 /// The name of the row.
 pub const NAME: &str = "import from etcd";

@@ -17,7 +17,7 @@ use mainstay_store::storage::{Storage, StorageOptions};
 use mainstay_store::wal::{self, Mark, Wal, WalBatch, WalOptions, WalRecord};
 use mainstay_types::{ClusterId, Index, LeaseId, LogPosition, NodeId, Term};
 
-use crate::disk::{HostDisk, SimDisk};
+use crate::runtime::disk::{HostDisk, SimDisk};
 
 /// The segments are small, so that the log soon begins another one.
 pub(super) const LOG: WalOptions = WalOptions { segment_bytes: 3_072, unsynced: false };
@@ -372,8 +372,8 @@ pub(super) fn recover(
         Err(came) => return Ok(came),
     };
     // The first start must not have returned data that was only in the page cache.
-    let mut rng = crate::rng::Rng::new(0, "again");
-    host.power_loss(crate::disk::Persistence::Nothing, &mut rng);
+    let mut rng = crate::runtime::rng::Rng::new(0, "again");
+    host.power_loss(crate::runtime::disk::Persistence::Nothing, &mut rng);
     match look(host, reference, promise)? {
         Ok(seen) if seen == first => Ok(Came::Back),
         Ok(seen) => {

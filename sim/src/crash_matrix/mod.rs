@@ -35,9 +35,9 @@ use std::sync::Arc;
 pub use self::import::NAME as IMPORT;
 use self::member::{Came, Promise, Reference, Stage};
 pub use self::operations::{ALL, Operation};
-use crate::disk::{HostDisk, Persistence};
-use crate::rng::Rng;
-use crate::trace::Trace;
+use crate::runtime::disk::{HostDisk, Persistence};
+use crate::runtime::rng::Rng;
+use crate::runtime::trace::Trace;
 
 /// How much work to do.
 #[derive(Clone, Copy, Debug)]

@@ -38,8 +38,8 @@ use mainstay_store::wal::Recovered;
 use self::raft::{Entry, Group, Hard, Record, len, upto};
 use self::state::Request;
 pub use self::state::State;
-use crate::network::PEER_PORT;
-use crate::rng::Rng;
+use crate::runtime::network::PEER_PORT;
+use crate::runtime::rng::Rng;
 
 /// The number of members.
 pub const MEMBERS: usize = 3;

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::state::Request;
-use crate::rng::Rng;
+use crate::runtime::rng::Rng;
 
 /// An entry of the log.
 #[derive(Clone, Debug)]

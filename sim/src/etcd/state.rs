@@ -10,8 +10,8 @@ use mainstay_proto::{authpb, etcdserverpb as pb, membershippb, raftpb};
 use prost::Message;
 
 use super::raft::Entry;
-use crate::workload::endpoint::CLIENT_PORT;
-use crate::workload::wire;
+use crate::world::endpoint::CLIENT_PORT;
+use crate::world::wire;
 
 /// The number of the alarm NOSPACE.
 pub const NOSPACE: i32 = 1;

@@ -8,7 +8,7 @@ pub mod storage;
 
 use std::sync::{Arc, Mutex};
 
-use crate::trace::lock;
+use crate::runtime::trace::lock;
 
 /// A violation of a property.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub struct Found(Arc<Mutex<Vec<Violation>>>);
 impl Found {
     /// Adds one.
     pub fn add(&self, violation: Violation) {
-        crate::timeline::broken(&violation.checker);
+        crate::runtime::recording::broken(&violation.checker);
         lock(&self.0).push(violation);
     }
 
@@ -52,4 +52,12 @@ impl Found {
     pub fn take(&self) -> Vec<Violation> {
         std::mem::take(&mut *lock(&self.0))
     }
+}
+
+/// Returns the message of a panic.
+pub(crate) fn message_of(panic: &(dyn std::any::Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| panic.downcast_ref::<&str>().copied())
+        .unwrap_or("a panic without a message")
+        .to_owned()
 }

@@ -29,7 +29,7 @@ impl Strike {
             self.see_it_is_on(on).await;
         }
         // Continue even without an answer, because the alarm may be on.
-        let through = crate::trace::lock(&nemesis.members).clone();
+        let through = crate::runtime::trace::lock(&nemesis.members).clone();
         self.change(&through, async |admin, member| {
             admin.alarm(member, AlarmAction::Deactivate, on).await
         })

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use super::{Nemesis, Strike};
-use crate::disk::WriteDamage;
 use crate::plan::Fault;
-use crate::time::sleep;
-use crate::trace::lock;
+use crate::runtime::disk::WriteDamage;
+use crate::runtime::time::sleep;
+use crate::runtime::trace::lock;
 use crate::world::Phase;
 
 impl Strike {

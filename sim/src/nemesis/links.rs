@@ -1,8 +1,8 @@
 //! Strikes at the links between members.
 
 use super::Strike;
-use crate::network::Host;
 use crate::plan::Fault;
+use crate::runtime::network::Host;
 
 impl Strike {
     /// Cuts a member off from the others, in one direction or in both.

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::{Nemesis, Strike};
-use crate::disk::Persistence;
 use crate::plan::Fault;
-use crate::time::sleep;
-use crate::trace::lock;
+use crate::runtime::disk::Persistence;
+use crate::runtime::time::sleep;
+use crate::runtime::trace::lock;
 
 impl Strike {
     /// Ends processes, or takes the power of their machines, and starts them again later.

@@ -5,11 +5,11 @@ use std::time::Duration;
 use mainstay_proto::etcdserverpb as pb;
 
 use super::Strike;
-use crate::admin::Admin;
 use crate::invariants::Violation;
-use crate::time::sleep;
-use crate::trace::lock;
+use crate::runtime::time::sleep;
+use crate::runtime::trace::lock;
 use crate::world::Phase;
+use crate::world::admin::Admin;
 
 /// How long a membership change may take from its first step to its last.
 const CHANGE_LIMIT: Duration = Duration::from_secs(120);

@@ -22,15 +22,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 pub(crate) use self::alarm::ABOUT as ALARM_ABOUT;
-use crate::admin::Admin;
-use crate::disk::Persistence;
 use crate::invariants::{Found, Violation};
-use crate::network::{Host, Params};
 use crate::plan::{CLOCK_RATE_CHANGE, Fault, Temper};
-use crate::rng::Rng;
-use crate::time::{sleep, within};
-use crate::trace::lock;
+use crate::runtime::disk::Persistence;
+use crate::runtime::network::{Host, Params};
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
 use crate::workload::Members;
+use crate::world::admin::Admin;
 use crate::world::{End, Phase, World};
 
 /// How often each fault took effect.
@@ -256,7 +256,7 @@ impl Nemesis {
     /// Undoes all faults of links, disks and power, and starts all members.
     pub async fn heal(&self) {
         let world = &self.world;
-        crate::buggify::quiet();
+        crate::runtime::buggify::quiet();
         world.network.heal_all();
         world.network.set_params(Params { give_up: Duration::from_secs(10), ..Params::default() });
         for (i, slot) in world.slots.iter().enumerate() {
@@ -330,9 +330,9 @@ impl Strike {
 
     /// Strikes, and returns whether the fault took effect.
     async fn fires(mut self, fault: Fault) -> bool {
-        let band = crate::timeline::strike(fault);
+        let band = crate::runtime::recording::strike(fault.name());
         let fired = self.deal(fault).await;
-        crate::timeline::strike_over(band, fired);
+        crate::runtime::recording::strike_over(band, fired);
         if fired {
             self.nemesis.fired_one(fault);
         }

@@ -9,9 +9,9 @@ use mainstay_runtime::{Disk as _, OpenMode};
 use super::{Nemesis, Strike};
 use crate::invariants::Violation;
 use crate::plan::{Fault, Temper};
-use crate::rng::Rng;
-use crate::time::{sleep, within};
-use crate::trace::lock;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
 use crate::world::Phase;
 
 /// How long a member may take to serve again if it can connect to the others, but nobody can connect to it.

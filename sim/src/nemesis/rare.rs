@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Nemesis, Strike};
-use crate::disk::Persistence;
 use crate::invariants::Violation;
 use crate::plan::Fault;
-use crate::rng::Rng;
-use crate::time::sleep;
-use crate::trace::lock;
+use crate::runtime::disk::Persistence;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::sleep;
+use crate::runtime::trace::lock;
 use crate::world::Phase;
 
 /// How long a removed member gets to find out that it was removed.

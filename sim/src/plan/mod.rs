@@ -18,8 +18,8 @@ use std::time::Duration;
 
 pub use self::rare::Rare;
 pub use self::strain::Strain;
-use crate::network::Params;
-use crate::rng::Rng;
+use crate::runtime::network::Params;
+use crate::runtime::rng::Rng;
 
 /// The plan of a run.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ pub struct Plan {
     pub fault_length: (u64, u64),
     /// What clients do.
     pub load: Load,
-    /// How many of a million rare code paths are active: see [`crate::buggify`].
+    /// How many of a million rare code paths are active: see [`crate::runtime::buggify`].
     pub buggify: u32,
     /// Whether all connections use TLS. That is so in one of sixteen runs, because the handshakes take more
     /// CPU time than all the rest of a run.
@@ -69,7 +69,7 @@ pub struct Plan {
     pub mask: Mask,
 }
 
-/// The parts of a failing seed that are left out (see [`crate::shrink`]). The run waits instead of dealing a
+/// The parts of a failing seed that are left out (see [`crate::run::shrink`]). The run waits instead of dealing a
 /// strike.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mask {

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{Fault, Temper};
-use crate::rng::Rng;
+use crate::runtime::rng::Rng;
 
 /// The rare situations of a run. They are drawn from random streams of their own, so a new one changes nothing else
 /// in a seed's plan.

@@ -5,7 +5,7 @@
 use std::fmt;
 
 use super::Temper;
-use crate::rng::Rng;
+use crate::runtime::rng::Rng;
 
 /// The load of a run, in addition to its clients. It is drawn from a random stream of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -9,6 +9,10 @@
 //! to one another and to what the history says. A panic anywhere in the server is a violation as well. At the end,
 //! all members are killed and their disks are checked ([`invariants::storage`](crate::invariants::storage)).
 
+pub mod shrink;
+mod timeline;
+mod verdict;
+
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,29 +24,31 @@ use checker::verdict::{FinalState, Options as Judgement};
 use madsim::runtime::Runtime;
 use mainstay_proto::etcdserverpb as pb;
 
-use crate::admin::Admin;
 use crate::invariants::answers::late_answer;
 use crate::invariants::leaders::Leaders;
-use crate::invariants::{Found, Violation, monotonic, storage};
-use crate::logs::Logs;
+use crate::invariants::{Found, Violation, message_of, monotonic, storage};
 use crate::nemesis::{Fired, Nemesis};
 use crate::plan::{Fault, Kind, Load, Plan, Strain, Temper};
-use crate::rng::Rng;
-use crate::time::{sleep, within};
-use crate::trace::lock;
+use crate::runtime::logs::Logs;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
+use crate::runtime::{disk, network, work};
 use crate::workload::careless::Careless;
 use crate::workload::draw::Draw;
-use crate::workload::endpoint::Badge;
 use crate::workload::flood::Flood;
 use crate::workload::history::History;
 use crate::workload::inspector::Inspector;
+use crate::workload::internal_ops::propose_internal_ops;
 use crate::workload::prober::Prober;
 use crate::workload::users::visitor::Visitor;
 use crate::workload::users::warden::Warden;
 use crate::workload::watcher::{Numbers, Watcher};
-use crate::workload::{self, ClientContext, Members, Score, users, wire};
+use crate::workload::{self, ClientContext, Members, Score, users};
+use crate::world::admin::Admin;
+use crate::world::endpoint::Badge;
+use crate::world::wire;
 use crate::world::{Phase, World};
-use crate::{disk, network, work};
 
 /// Options of a run.
 #[derive(Clone, Debug, Default)]
@@ -56,7 +62,7 @@ pub struct Options {
     /// The scenario's name, if it is one.
     pub scenario: Option<String>,
     /// Records the run for the page that shows it.
-    pub timeline: Option<crate::timeline::Recorder>,
+    pub timeline: Option<crate::runtime::recording::Recorder>,
     /// How long the demands may take; without it, the plan's timeouts decide.
     pub patience: Option<Duration>,
     /// How many steps the run may take at most; without it, [`work::STEPS_MAX`].
@@ -79,7 +85,7 @@ pub struct Report {
     /// Strikes that took effect.
     pub fired: Fired,
     /// How often the run passed and took each rare code path.
-    pub buggified: crate::buggify::Sites,
+    pub buggified: crate::runtime::buggify::Sites,
     /// Faults that no strike caused: see [`ambient`].
     pub ambient: Vec<(&'static str, u64)>,
     /// The network's counts.
@@ -180,27 +186,29 @@ where
     F: FnOnce(Arc<World>, Base, Logs, Plan) -> Boxed<Outcome> + 'static,
 {
     crate::switch::activate(&options.mutants);
-    options.timeline.iter().for_each(crate::timeline::Recorder::install);
+    options.timeline.iter().for_each(crate::runtime::recording::Recorder::install);
     let logs = Logs::new(options.echo);
     let _guard = logs.install();
     let base = Base { patience: options.patience, ..Base::default() };
     let (text, seed) = (plan.to_string(), plan.seed);
     let compacts = plan.tuning.auto_compaction.is_some();
-    crate::crypto::begin(seed);
-    crate::buggify::begin(seed, if plan.mask.no_buggify { 0 } else { plan.buggify });
+    crate::runtime::crypto::begin(seed);
+    crate::runtime::buggify::begin(seed, if plan.mask.no_buggify { 0 } else { plan.buggify });
     if plan.rare.crowd > 0 && !plan.mask.no_buggify {
         // Otherwise, the first watchers of a crowd would be cut off before the last ones are there.
-        crate::buggify::want("watchers_catch_up_late");
+        crate::runtime::buggify::want("watchers_catch_up_late");
     } else if plan.strain.computing > 0 && !plan.mask.no_buggify {
         // Otherwise, no entry of these small runs takes long.
-        crate::buggify::want("entry_is_applied_apart");
+        crate::runtime::buggify::want("entry_is_applied_apart");
     }
     work::begin(options.steps_max.unwrap_or(work::STEPS_MAX));
     let (inner, inner_logs) = (base.clone(), logs.clone());
     let caught = catch_unwind(AssertUnwindSafe(|| {
         let runtime = Runtime::with_seed_and_config(seed, madsim::Config::default());
         let outcome = runtime.block_on(async move {
-            let world = World::new(plan.clone(), inner_logs.clone());
+            let world = World::new(plan.clone(), inner_logs.clone(), |member, rng| {
+                Box::pin(propose_internal_ops(member, rng))
+            });
             *lock(&inner.world) = Some(world.clone());
             let limit = SIMULATED_MAX + plan.rough;
             let situation = work::counted(situation(world.clone(), inner, inner_logs, plan));
@@ -239,7 +247,7 @@ where
     }
     outcome.report.seed = seed;
     outcome.report.steps = work::steps();
-    outcome.report.buggified = crate::buggify::end();
+    outcome.report.buggified = crate::runtime::buggify::end();
     let taken = between_members(&outcome.report.buggified);
     outcome.report.ambient.extend(taken);
     outcome.judgement.auto_compaction = compacts;
@@ -269,13 +277,6 @@ where
     let mutants: String = options.mutants.iter().map(|id| format!(" --mutant {id}")).collect();
     let replay = format!("{} {what}{mutants}", crate::switch::program());
     Err(Box::new(Failure { report, plan: text, violations, states, replay }))
-}
-
-pub(crate) fn message_of(panic: &(dyn std::any::Any + Send)) -> String {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref::<&str>().copied())
-        .unwrap_or("a panic without a message")
-        .to_owned()
 }
 
 /// Judges the recorded history.
@@ -354,7 +355,7 @@ fn ambient(
 
 /// Counts faults of messages between members. The network's streams cause none of them, but the rare code paths
 /// do.
-fn between_members(sites: &crate::buggify::Sites) -> [(&'static str, u64); 4] {
+fn between_members(sites: &crate::runtime::buggify::Sites) -> [(&'static str, u64); 4] {
     let of = |site| sites.get(site).map_or(0, |passes| passes.fired);
     [
         ("message-lost", of("message_is_lost") + of("transport_loses_a_batch")),

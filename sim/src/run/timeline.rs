@@ -1,171 +1,23 @@
 //! Shows a run as a page for a browser: the members with their roles and terms, the clients' operations, the
 //! faults, log lines, messages between members on demand, and the place of the failure.
 //!
-//! While a run is recorded, other modules report events here. The [`Recorder`] is installed for the thread of the
-//! run. Without a recorder the calls do nothing, and they never change the run. The page is one file that needs
-//! nothing else: `page.html` with the recording in it as JSON.
+//! The page is one file that needs nothing else: `timeline.html` with the [`Recorder`]'s events in it as JSON.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
 
 use checker::history::{Record, WatchRecord, What};
 use checker::op::Operation;
-use madsim::time::TimeHandle;
 
-use crate::plan::Fault;
-use crate::run::Failure;
-use crate::trace::lock;
+use super::Failure;
+use crate::runtime::recording::{Band, Line, Packet, Recorder, Recording};
+use crate::runtime::trace::lock;
 
-/// Records what happens. Clones share the recording.
-#[derive(Clone, Debug, Default)]
-pub struct Recorder(Arc<Mutex<Recording>>);
-
-#[derive(Debug, Default)]
-struct Recording {
-    lines: Vec<Line>,
-    processes: Vec<Process>,
-    strikes: Vec<Band>,
-    broken: Vec<(f64, String)>,
-    packets: Vec<Packet>,
-}
-
-/// Data that one member sent to another: the time of its start and end, and the number of bytes.
-#[derive(Debug)]
-struct Packet {
-    sent: f64,
-    at: f64,
-    from: u32,
-    to: u32,
-    kind: &'static str,
-    bytes: usize,
-}
-
-/// Host numbers from here on belong to clients.
-const CLIENTS_FROM: u32 = 1_000;
-
-/// A page cannot show more packets than this. Later ones are left out.
-const PACKETS_MAX: usize = 60_000;
-
-/// A log line.
-#[derive(Debug)]
-struct Line {
-    at: f64,
-    who: String,
-    level: String,
-    text: String,
-    fields: String,
-}
-
-/// The start or end of a process.
-#[derive(Debug)]
-struct Process {
-    at: f64,
-    host: u64,
-    starts: bool,
-    power: bool,
-}
-
-/// A fault, from its strike until it was undone.
-#[derive(Debug)]
-struct Band {
-    fault: Fault,
-    from: f64,
-    to: Option<f64>,
-    fired: bool,
-}
-
-thread_local! {
-    static RECORDER: RefCell<Option<Recorder>> = const { RefCell::new(None) };
-}
-
-fn with(act: impl FnOnce(&mut Recording, f64)) {
-    RECORDER.with_borrow(|recorder| {
-        let Some(recorder) = recorder else { return };
-        let at = TimeHandle::try_current().map_or(0.0, |time| time.elapsed().as_secs_f64());
-        act(&mut lock(&recorder.0), at);
-    });
-}
-
-/// Receives the events of the trace. Only the starts and ends of processes matter here.
-pub(crate) fn noted(what: &str, numbers: [u64; 3]) {
-    if what == "start" || what == "end" {
-        let [host, second, _] = numbers;
-        let starts = what == "start";
-        with(|recording, at| {
-            let power = !starts && second == 1;
-            recording.processes.push(Process { at, host, starts, power });
-        });
-    }
-}
-
-/// A packet arrived `took` after it was sent.
-pub(crate) fn arrived(
-    from: u32,
-    to: u32,
-    took: std::time::Duration,
-    kind: &'static str,
-    bytes: usize,
-) {
-    if from >= CLIENTS_FROM || to >= CLIENTS_FROM {
-        return;
-    }
-    with(|recording, at| {
-        if recording.packets.len() < PACKETS_MAX {
-            let sent = at - took.as_secs_f64();
-            recording.packets.push(Packet { sent, at, from, to, kind, bytes });
-        }
-    });
-}
-
-/// A member logged a line.
-pub(crate) fn logged(who: &str, level: &str, text: &str, fields: &str) {
-    with(|recording, at| {
-        recording.lines.push(Line {
-            at,
-            who: who.to_owned(),
-            level: level.to_owned(),
-            text: text.to_owned(),
-            fields: fields.trim().to_owned(),
-        });
-    });
-}
-
-/// A fault strikes. Returns its number, for [`strike_over`].
-pub(crate) fn strike(fault: Fault) -> usize {
-    let mut number = 0;
-    with(|recording, from| {
-        number = recording.strikes.len();
-        recording.strikes.push(Band { fault, from, to: None, fired: false });
-    });
-    number
-}
-
-/// The strike is over. `fired` says whether it took effect.
-pub(crate) fn strike_over(number: usize, fired: bool) {
-    with(|recording, at| {
-        if let Some(band) = recording.strikes.get_mut(number) {
-            (band.to, band.fired) = (Some(at), fired);
-        }
-    });
-}
-
-/// A check found a violation during the run.
-pub(crate) fn broken(checker: &str) {
-    with(|recording, at| recording.broken.push((at, checker.to_owned())));
-}
-
-const PAGE: &str = include_str!("timeline/page.html");
+const PAGE: &str = include_str!("timeline.html");
 
 impl Recorder {
-    /// Records what happens on this thread from now on.
-    pub(crate) fn install(&self) {
-        RECORDER.set(Some(self.clone()));
-    }
-
     /// Writes the page of a run, with its plan, its history and its failure, if there was one.
     pub fn write(
         &self,
@@ -219,7 +71,7 @@ fn json(
     let faults = recording.strikes.iter().map(|band| {
         let Band { fault, from, to, fired } = band;
         let to = to.unwrap_or(end);
-        format!("[{from:.6},{to:.6},{},{fired}]", quoted(fault.name()))
+        format!("[{from:.6},{to:.6},{},{fired}]", quoted(fault))
     });
     let broken = marks(recording, history, failure, end)
         .into_iter()

@@ -11,7 +11,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
 
-use crate::rng::Rng;
+use crate::runtime::rng::Rng;
 
 /// How often a run passed a site, and how often the site fired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use rustls::crypto::{
 };
 use rustls::{Error, NamedGroup, PeerMisbehaved};
 
-use crate::rng::Rng;
+use crate::runtime::rng::Rng;
 
 thread_local! {
     static STREAM: RefCell<Option<Rng>> = const { RefCell::new(None) };

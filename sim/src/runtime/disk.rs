@@ -8,7 +8,7 @@
 //! newest of these changes.
 //!
 //! The log uses the disk through the runtime's interface, [`SimDisk`]. LMDB calls the C library itself, so
-//! [`crate::intercept`] catches its `pwrite`, `pwritev`, `fdatasync` and so on. So the real LMDB runs under the
+//! [`intercept`] catches its `pwrite`, `pwritev`, `fdatasync` and so on. So the real LMDB runs under the
 //! same model, with production's flags.
 //!
 //! Invariants:
@@ -29,6 +29,7 @@
 
 mod caught;
 mod damage;
+mod intercept;
 mod process;
 mod undo;
 
@@ -45,8 +46,8 @@ use self::damage::ReadDamage;
 pub use self::damage::WriteDamage;
 pub use self::process::{SimDisk, SimFile};
 use self::undo::{Data, Fate, NameOp, Tracked, Undo, put_at};
-use crate::rng::Rng;
-use crate::trace::{Trace, lock};
+use crate::runtime::rng::Rng;
+use crate::runtime::trace::{Trace, lock};
 
 const SECTOR: usize = 512;
 
@@ -202,7 +203,7 @@ fn gone() -> io::Error {
 impl HostDisk {
     /// Creates an empty disk in a real directory, which must exist and be empty.
     pub fn new(root: PathBuf, trace: Trace) -> Arc<Self> {
-        crate::intercept::install();
+        intercept::install();
         let disk = Arc::new(Self {
             root,
             epoch: AtomicU64::new(0),

@@ -10,6 +10,18 @@
 //!
 //! Invariant: nothing here asks the real machine for time, randomness or threads.
 
+pub mod buggify;
+pub mod crypto;
+pub mod disk;
+pub mod logs;
+pub mod memory;
+pub mod network;
+pub mod recording;
+pub mod rng;
+pub mod time;
+pub mod trace;
+pub mod work;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -23,12 +35,12 @@ use mainstay_runtime::{
 };
 use tokio::sync::mpsc;
 
-use crate::disk::SimDisk;
-use crate::network::Port;
-use crate::rng::Rng;
-use crate::time::Sleep;
-use crate::trace::lock;
-use crate::work;
+use crate::runtime::disk::SimDisk;
+use crate::runtime::network::Port;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::Sleep;
+use crate::runtime::trace::lock;
+use crate::runtime::work;
 
 /// The properties of a machine's clocks.
 #[derive(Clone, Copy, Debug)]
@@ -144,7 +156,7 @@ impl System for SimRuntime {
     }
 
     fn cryptography(&self) -> rustls::crypto::CryptoProvider {
-        crate::crypto::provider()
+        crate::runtime::crypto::provider()
     }
 
     fn wall(&self) -> Duration {

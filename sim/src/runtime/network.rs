@@ -37,9 +37,9 @@ use mainstay_runtime::{Address, BoxFuture, Listener, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 
-use crate::rng::Rng;
-use crate::time::{Alarm, Sleep};
-use crate::trace::{Trace, lock};
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{Alarm, Sleep};
+use crate::runtime::trace::{Trace, lock};
 
 /// The port on which members listen for one another.
 pub const PEER_PORT: u16 = 2380;
@@ -300,7 +300,7 @@ impl State {
             What::Rst => ("rst", 0),
         };
         self.trace.note(kind, [id, side as u64, len as u64]);
-        crate::timeline::arrived(from.0, to.0, took, kind, len);
+        crate::runtime::recording::arrived(from.0, to.0, took, kind, len);
         let silence = if mute { Some(*pipe.unanswered.get_or_insert(now)) } else { None };
         pipe.unanswered = silence;
         let mut answer = false;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use madsim::time::{Instant, TimeHandle};
 
-use crate::trace::lock;
+use crate::runtime::trace::lock;
 
 /// Wakes the task that waits when the timer fires.
 #[derive(Default)]

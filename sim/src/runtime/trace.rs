@@ -46,7 +46,7 @@ impl Trace {
 
     /// Adds an event: its kind, and up to three numbers that describe it.
     pub fn note(&self, what: &str, numbers: [u64; 3]) {
-        crate::timeline::noted(what, numbers);
+        crate::runtime::recording::noted(what, numbers);
         let now = u64::try_from(self.time.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let mut state = lock(&self.state);
         let mut hash =

@@ -8,9 +8,9 @@ use tonic::{Code, Status};
 
 use super::{Held, calm, must, play};
 use crate::run::Options;
-use crate::time::sleep;
-use crate::trace::lock;
-use crate::workload::endpoint::Endpoint;
+use crate::runtime::time::sleep;
+use crate::runtime::trace::lock;
+use crate::world::endpoint::Endpoint;
 
 /// The time for applying an entry on the worker, and again for giving it back to the driver.
 const STEP: Duration = Duration::from_secs(1);
@@ -19,7 +19,7 @@ const USER: &str = "root";
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(1, 32), options, async |scene| {
-        crate::buggify::want("events_are_published_late");
+        crate::runtime::buggify::want("events_are_published_late");
         scene.raise().await?;
         scene.unrecorded = true;
         let mut client = scene.world.endpoint("operator");

@@ -16,14 +16,14 @@ use mainstay_store::wal::{Wal, WalOptions};
 use pb::alarm_request::AlarmAction;
 
 use super::{Act, Held, Scene, calm, must, play};
-use crate::disk::Persistence;
 use crate::etcd::{Cluster, MEMBERS, Stopped};
 use crate::invariants::Violation;
-use crate::rng::Rng;
 use crate::run::Options;
-use crate::time::sleep;
-use crate::workload::endpoint::{Answer, Endpoint};
+use crate::runtime::disk::Persistence;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::sleep;
 use crate::workload::number;
+use crate::world::endpoint::{Answer, Endpoint};
 use crate::world::{End, Phase};
 
 /// The process number of the clients of etcd, and of the one that reads everything afterwards.

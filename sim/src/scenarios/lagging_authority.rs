@@ -9,8 +9,8 @@ use tonic::Status;
 
 use super::{Held, calm, must, play};
 use crate::run::Options;
-use crate::time::sleep;
-use crate::workload::endpoint::{Badge, Endpoint};
+use crate::runtime::time::sleep;
+use crate::world::endpoint::{Badge, Endpoint};
 
 /// The delay from the leader to the follower. It is shorter than the election timeout.
 const LAG: Duration = Duration::from_millis(600);

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use super::{Held, calm, must, play};
-use crate::rng::Rng;
 use crate::run::Options;
-use crate::time::sleep;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::sleep;
 use crate::workload::locker::{Locker, Uses};
 
 const CLIENTS: u64 = 5;

@@ -8,9 +8,10 @@ use checker::op::{DeleteRange, Operation};
 
 use super::{Held, calm, must, play};
 use crate::run::Options;
-use crate::time::sleep;
-use crate::trace::lock;
-use crate::workload::{number, wire};
+use crate::runtime::time::sleep;
+use crate::runtime::trace::lock;
+use crate::workload::number;
+use crate::world::wire;
 
 /// More operations than a driver applies itself.
 const KEYS: u32 = 1_500;

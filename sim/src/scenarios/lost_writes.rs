@@ -10,8 +10,9 @@ use madsim::task::JoinHandle;
 
 use super::{Held, Scene, calm, must, play};
 use crate::run::Options;
-use crate::time::sleep;
-use crate::workload::{number, wire};
+use crate::runtime::time::sleep;
+use crate::workload::number;
+use crate::world::wire;
 
 const WRITERS: usize = 20;
 const ROUNDS: u64 = 12;

@@ -5,27 +5,18 @@
 
 pub mod archive;
 mod changed_password;
-mod damaged_store;
-mod disk_loss;
-mod durability;
-mod forgotten_write;
+mod disks;
 pub mod from_etcd;
-mod full_disk;
 mod lagging_authority;
 mod leader_kill;
-mod learner;
 mod locks;
 mod long_entry;
 mod lost_writes;
+mod membership;
 mod read_then_watch;
-mod removed;
-mod removed_leader;
 mod renewal_behind_slow_write;
-mod replaced;
 mod slow_snapshot;
 mod snapshot;
-mod upkeep;
-mod wrong_value;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,15 +25,16 @@ use checker::history::What;
 use checker::op::{Operation, Put};
 use checker::verdict::FinalState;
 
-use crate::admin::Admin;
-use crate::disk::Persistence;
 use crate::invariants::{Found, Violation};
-use crate::network::Params;
 use crate::plan::{Load, Mask, Plan, Rare, Strain, Temper, Tuning};
 use crate::run::{self, Base, Failure, Options, Outcome, Report};
-use crate::time::sleep;
+use crate::runtime::disk::Persistence;
+use crate::runtime::network::Params;
+use crate::runtime::time::sleep;
 use crate::workload::history::History;
-use crate::workload::{number, wire};
+use crate::workload::number;
+use crate::world::admin::Admin;
+use crate::world::wire;
 use crate::world::{Phase, World};
 
 /// A scenario's result.
@@ -51,38 +43,38 @@ pub type Held = Result<Report, Box<Failure>>;
 /// The scenarios that `cargo test` plays, by name.
 pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("leader-kill", leader_kill::run),
-    ("disk-loss", disk_loss::run),
-    ("disk-loss-leader", disk_loss::run_leader),
-    ("torn-tail", durability::torn_tail),
-    ("single-member-power-loss", durability::single_member),
-    ("power-loss-in-every-call", durability::every_call),
+    ("disk-loss", disks::disk_loss::run),
+    ("disk-loss-leader", disks::disk_loss::run_leader),
+    ("torn-tail", disks::durability::torn_tail),
+    ("single-member-power-loss", disks::durability::single_member),
+    ("power-loss-in-every-call", disks::durability::every_call),
     ("snapshot-under-compaction", snapshot::run),
-    ("full-disk", full_disk::run),
-    ("filling-disk", full_disk::filling),
-    ("filling-disk-of-one", full_disk::filling_one_of_three),
-    ("removed-while-away", removed::run),
-    ("removed-leader-thrown-away", removed_leader::run),
-    ("promoted-too-soon", learner::promoted_too_soon),
-    ("damaged-store", damaged_store::run),
-    ("forgotten-write", forgotten_write::run),
+    ("full-disk", disks::full_disk::run),
+    ("filling-disk", disks::full_disk::filling),
+    ("filling-disk-of-one", disks::full_disk::filling_one_of_three),
+    ("removed-while-away", membership::removed::run),
+    ("removed-leader-thrown-away", membership::removed_leader::run),
+    ("promoted-too-soon", membership::learner::promoted_too_soon),
+    ("damaged-store", disks::damaged_store::run),
+    ("forgotten-write", disks::forgotten_write::run),
     ("slow-snapshot", slow_snapshot::run),
     ("long-entry", long_entry::run),
     ("renewal-behind-slow-write", renewal_behind_slow_write::run),
     ("read-then-watch", read_then_watch::run),
     ("changed-password", changed_password::run),
     ("lagging-authority", lagging_authority::run),
-    ("wrong-value", wrong_value::of_follower),
-    ("wrong-value-of-the-leader", wrong_value::of_leader),
+    ("wrong-value", disks::wrong_value::of_follower),
+    ("wrong-value-of-the-leader", disks::wrong_value::of_leader),
     ("locks", locks::run),
-    ("replaced-while-one-lags", replaced::run),
+    ("replaced-while-one-lags", membership::replaced::run),
     ("from-etcd", from_etcd::run),
     ("lost-writes", lost_writes::run),
-    ("disk-full-of-free-pages", full_disk::free_pages),
-    ("upkeep", upkeep::morning),
+    ("disk-full-of-free-pages", disks::full_disk::free_pages),
+    ("upkeep", disks::upkeep::morning),
 ];
 
 /// The scenarios that take too long for `cargo test`.
-pub const LONG: &[(&str, fn(&Options) -> Held)] = &[("upkeep-week", upkeep::week)];
+pub const LONG: &[(&str, fn(&Options) -> Held)] = &[("upkeep-week", disks::upkeep::week)];
 
 /// Plays the scenario with this name, if there is one.
 pub fn run(name: &str, options: &Options) -> Option<Held> {

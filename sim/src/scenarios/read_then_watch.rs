@@ -8,18 +8,18 @@ use pb::watch_request::RequestUnion;
 
 use super::{Act, Held, calm, must, play};
 use crate::run::Options;
-use crate::time::{sleep, within};
-use crate::trace::lock;
-use crate::workload::endpoint::{Endpoint, Requests};
-use crate::workload::wire;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
+use crate::world::endpoint::{Endpoint, Requests};
+use crate::world::wire;
 
 /// The time for applying an entry on the worker, and again for publishing its events.
 const STEP: Duration = Duration::from_secs(1);
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(1, 31), options, async |scene| {
-        crate::buggify::want("entry_is_applied_apart");
-        crate::buggify::want("events_are_published_late");
+        crate::runtime::buggify::want("entry_is_applied_apart");
+        crate::runtime::buggify::want("events_are_published_late");
         scene.raise().await?;
         scene.unrecorded = true;
         lock(&scene.world.slots[0].machine).computing = (STEP, STEP);

@@ -7,9 +7,9 @@ use checker::op::{LeaseGrant, LeaseKeepAlive, LeaseRevoke, Operation, Reply};
 
 use super::{Held, calm, must, play};
 use crate::run::Options;
-use crate::time::sleep;
-use crate::trace::lock;
-use crate::workload::endpoint::Answer;
+use crate::runtime::time::sleep;
+use crate::runtime::trace::lock;
+use crate::world::endpoint::Answer;
 
 /// More operations than a driver applies itself.
 const KEYS: u32 = 1_500;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Held, calm, must, play};
 use crate::plan::{Plan, Tuning};
 use crate::run::Options;
-use crate::time::sleep;
+use crate::runtime::time::sleep;
 use crate::world::Phase;
 
 pub(super) fn run(options: &Options) -> Held {

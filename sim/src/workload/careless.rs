@@ -21,13 +21,13 @@ use http_body::Frame;
 use tonic::Status;
 use tonic::codegen::{Service as _, http};
 
-use super::endpoint::{Endpoint, Requests};
 use super::{ClientContext, watcher};
 use crate::invariants::{Found, Violation};
-use crate::memory;
-use crate::rng::Rng;
-use crate::time::{sleep, within};
-use crate::trace::lock;
+use crate::runtime::memory;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
+use crate::world::endpoint::{Endpoint, Requests};
 
 /// How many requests announce a large message at once.
 const ANNOUNCED: usize = 12;

@@ -12,7 +12,7 @@ use checker::op::{
 };
 
 use crate::plan::{Kind, Load};
-use crate::rng::Rng;
+use crate::runtime::rng::Rng;
 
 /// The state from which a client's operations are drawn.
 pub struct Draw {

@@ -9,10 +9,10 @@ use std::time::Duration;
 use mainstay_proto::etcdserverpb as pb;
 
 use super::ClientContext;
-use super::endpoint::Endpoint;
-use crate::rng::Rng;
-use crate::time::{sleep, within};
-use crate::trace::lock;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
+use crate::world::endpoint::Endpoint;
 
 /// No other client uses this key.
 const KEY: &str = "flood";

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use checker::history::{Record, What};
 use madsim::time::TimeHandle;
 
-use crate::trace::{Trace, lock};
+use crate::runtime::trace::{Trace, lock};
 
 /// The history of a run. Clones share it.
 #[derive(Clone)]

@@ -23,11 +23,11 @@ use tonic::codegen::tokio_stream::StreamExt as _;
 use tonic::{Code, Status};
 
 use super::ClientContext;
-use super::endpoint::Endpoint;
 use crate::invariants::{Found, Violation};
-use crate::rng::Rng;
-use crate::time::{sleep, within};
-use crate::trace::lock;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
+use crate::world::endpoint::Endpoint;
 
 /// The result of a read: the keys, and a reply with the rest.
 type Read = (Vec<mainstay_proto::mvccpb::KeyValue>, pb::RangeResponse);

@@ -11,8 +11,8 @@ use mainstay_server::{LocalMember, ServeError};
 use mainstay_store::command::{AlarmAction, Op, Outcome, Rejection};
 use mainstay_types::{LeaseId, NodeId};
 
-use crate::rng::Rng;
-use crate::time::sleep;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::sleep;
 
 /// The id of a member that no cluster has.
 const NOBODY: NodeId = NodeId(77);

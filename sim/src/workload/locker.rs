@@ -9,11 +9,11 @@ use std::time::Duration;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::v3lockpb::{LockRequest, UnlockRequest};
 
-use super::endpoint::Endpoint;
 use crate::invariants::{Found, Violation};
-use crate::rng::Rng;
-use crate::time::{sleep, within};
-use crate::trace::lock;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
+use crate::world::endpoint::Endpoint;
 
 /// The TTL of a client's lease, in seconds. The longest wait and the longest use together are shorter.
 const TTL: i64 = 5;

@@ -6,7 +6,6 @@
 
 pub mod careless;
 pub mod draw;
-pub mod endpoint;
 pub mod flood;
 pub mod history;
 pub mod inspector;
@@ -15,7 +14,6 @@ pub mod locker;
 pub mod prober;
 pub mod users;
 pub mod watcher;
-pub mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -25,10 +23,10 @@ use checker::history::What;
 use checker::op::{Operation, Reply};
 
 use self::draw::Draw;
-use self::endpoint::{Answer, Endpoint};
 use self::history::History;
-use crate::time::sleep;
-use crate::trace::lock;
+use crate::runtime::time::sleep;
+use crate::runtime::trace::lock;
+use crate::world::endpoint::{Answer, Endpoint, is_unreachable};
 
 /// The names of the members that clients may call, kept by the world.
 pub type Members = Arc<Mutex<Vec<String>>>;
@@ -192,7 +190,7 @@ async fn perform(
         lock(&shared.leases).insert(grant.id);
     }
     let answer = endpoint.call(to, op, patience).await;
-    let down = matches!(&answer, Answer::Rejected(text) if endpoint::is_unreachable(text));
+    let down = matches!(&answer, Answer::Rejected(text) if is_unreachable(text));
     let ok = take_in(process, node, answer, op, shared, draw);
     if down {
         // The member is not running. Like a client library, this client waits before it tries again.

@@ -11,11 +11,11 @@ use std::io;
 use std::time::Duration;
 
 use super::ClientContext;
-use super::endpoint::{CLIENT_PORT, Endpoint, PROBE_PORT};
 use crate::invariants::{Found, Violation};
-use crate::rng::Rng;
-use crate::time::{sleep, within};
-use crate::trace::lock;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
+use crate::world::endpoint::{CLIENT_PORT, Endpoint, PROBE_PORT};
 
 /// The prober.
 pub struct Prober {

@@ -18,13 +18,14 @@ use madsim::time::TimeHandle;
 use mainstay_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 
-use super::endpoint::{Answer, Endpoint, Requests};
 use super::history::History;
-use super::{ClientContext, number, wire};
+use super::{ClientContext, number};
 use crate::invariants::{Found, Violation};
-use crate::rng::Rng;
-use crate::time::{sleep, within};
-use crate::trace::lock;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
+use crate::world::endpoint::{Answer, Endpoint, Requests};
+use crate::world::wire;
 
 /// Numbers for streams and watches that are unique in a run.
 #[derive(Clone, Default)]

@@ -6,8 +6,8 @@ use std::time::Duration;
 use mainstay_proto::etcdserverpb as pb;
 use tonic::Status;
 
-use crate::time::within;
-use crate::workload::endpoint::{Endpoint, PROBE_PORT};
+use crate::runtime::time::within;
+use crate::world::endpoint::{Endpoint, PROBE_PORT};
 
 /// An operator at a terminal.
 #[derive(Clone)]

@@ -26,8 +26,8 @@ use tonic::codegen::{Service, http};
 use tonic::{Code, Status};
 
 use super::wire;
-use crate::time::within;
-use crate::trace::lock;
+use crate::runtime::time::within;
+use crate::runtime::trace::lock;
 
 /// The port that members serve clients on.
 pub const CLIENT_PORT: u16 = 2379;
@@ -150,7 +150,7 @@ impl Endpoint {
     }
 
     /// Returns the channel to a member.
-    pub(super) fn channel(&mut self, member: &str) -> Line {
+    pub(crate) fn channel(&mut self, member: &str) -> Line {
         let badge = self.badge.clone();
         Line { channel: self.plain_channel(member), badge }
     }

@@ -12,9 +12,14 @@
 //! - A power loss takes only unsynced data, so it may hit any number of members. A wipe takes more, so it happens
 //!   only when all members are well (`nemesis`).
 
+pub mod admin;
+pub mod endpoint;
+pub mod wire;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -23,20 +28,19 @@ use madsim::task::NodeId;
 use madsim::time::TimeHandle;
 use mainstay_config as config;
 use mainstay_runtime::Runtime;
-use mainstay_server::StopReason;
+use mainstay_server::{LocalMember, StopReason};
 use tokio::sync::oneshot;
 
-use crate::crypto::Files;
-use crate::disk::{HostDisk, Persistence};
-use crate::logs::Logs;
-use crate::network::{Host, Network, PEER_PORT};
+use self::endpoint::{Badge, CLIENT_PORT, Endpoint, PROBE_PORT};
 use crate::plan::Plan;
-use crate::rng::Rng;
+use crate::runtime::crypto::Files;
+use crate::runtime::disk::{HostDisk, Persistence};
+use crate::runtime::logs::Logs;
+use crate::runtime::network::{Host, Network, PEER_PORT};
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::{Trace, lock};
 use crate::runtime::{Machine, SimRuntime, Tasks};
-use crate::time::{sleep, within};
-use crate::trace::{Trace, lock};
-use crate::workload::endpoint::{Badge, CLIENT_PORT, Endpoint, PROBE_PORT};
-use crate::workload::internal_ops::propose_internal_ops;
 
 /// How a process ended by itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,6 +101,9 @@ struct State {
     paused: bool,
 }
 
+/// Creates the workload that runs inside a member's process for as long as the member serves.
+pub type InProcess = fn(LocalMember, Rng) -> Pin<Box<dyn Future<Output = ()> + Send>>;
+
 /// All machines of a run.
 pub struct World {
     /// The run's plan.
@@ -111,6 +118,7 @@ pub struct World {
     pub slots: Vec<Slot>,
     /// The log lines.
     pub logs: Logs,
+    in_process: InProcess,
     handle: Handle,
     clients_disk: Arc<HostDisk>,
     /// The certificates, if there is TLS.
@@ -139,7 +147,7 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(30);
 
 impl World {
     /// Creates the machines of a plan, a spare one, and those of another cluster. No process runs yet.
-    pub fn new(plan: Plan, logs: Logs) -> Arc<Self> {
+    pub fn new(plan: Plan, logs: Logs, in_process: InProcess) -> Arc<Self> {
         let strangers = if plan.rare.stranger { STRANGERS } else { 0 };
         let spares = 1 + u32::try_from(strangers).expect("a handful of members");
         let trace = Trace::new();
@@ -211,6 +219,7 @@ impl World {
             network,
             slots,
             logs,
+            in_process,
             handle,
             clients_disk,
             tls,
@@ -472,9 +481,10 @@ impl World {
         let node: NodeHandle = self.handle.get_node(slot.node).expect("it was made at the start");
         let state = slot.state.clone();
         let chance = Rng::new(self.plan.seed, &format!("internals {} {starts}", slot.name));
+        let in_process = self.in_process;
         drop(node.spawn(async move {
-            let serving = serve(config, Runtime::new(runtime), stopped, &state, chance);
-            let end = crate::work::counted(serving).await;
+            let serving = serve(config, Runtime::new(runtime), stopped, &state, in_process, chance);
+            let end = crate::runtime::work::counted(serving).await;
             let mut state = lock(&state);
             // A planted crash has already set the phase. A dead process reports nothing.
             if disk.alive() {
@@ -598,6 +608,7 @@ async fn serve(
     runtime: Runtime,
     stopped: oneshot::Receiver<()>,
     state: &Mutex<State>,
+    in_process: InProcess,
     chance: Rng,
 ) -> End {
     let starting = mainstay_server::start(config, runtime);
@@ -621,7 +632,7 @@ async fn serve(
             state.phase = Phase::Serving;
         }
     }
-    let inside = propose_internal_ops(server.local().clone(), chance);
+    let inside = in_process(server.local().clone(), chance);
     tokio::select! {
         biased;
         () = &mut stopped => {

@@ -10,27 +10,10 @@
 //! A disk without a member is skipped. It was never used, or was wiped and has not joined again. Each check knows
 //! which differences a kill may cause.
 
-mod chains;
-mod commit;
-mod compact;
-mod contiguous;
-mod counts;
-mod finished_compaction;
-mod gap;
-mod index;
-mod lease_keys;
-mod leases;
-mod leftovers;
-mod log_matching;
-mod members;
-mod owner;
+mod files;
 pub mod picture;
-mod position;
 mod replicas;
-mod revisions;
-mod seals;
-mod term;
-mod versions;
+mod tables;
 
 #[cfg(test)]
 mod tests;
@@ -40,35 +23,35 @@ use std::sync::Arc;
 
 use self::picture::{Opened, Picture};
 use super::Violation;
-use crate::disk::HostDisk;
+use crate::runtime::disk::HostDisk;
 
 /// A property of one disk.
 type Check = fn(&Picture) -> Option<Violation>;
 
 /// Properties of the log and of the disk as a whole.
 const OF_DISK: &[Check] = &[
-    contiguous::check,
-    commit::check,
-    term::check,
-    position::check,
-    gap::check,
-    leftovers::check,
-    seals::check,
+    files::contiguous::check,
+    files::commit::check,
+    files::term::check,
+    files::position::check,
+    files::gap::check,
+    files::leftovers::check,
+    files::seals::check,
 ];
 
 /// Properties of the tables. They need everything to be readable.
 const OF_TABLES: &[Check] = &[
-    owner::check,
-    compact::check,
-    revisions::check,
-    chains::check,
-    versions::check,
-    index::check,
-    counts::check,
-    finished_compaction::check,
-    lease_keys::check,
-    leases::check,
-    members::check,
+    tables::owner::check,
+    tables::compact::check,
+    tables::revisions::check,
+    tables::chains::check,
+    tables::versions::check,
+    tables::index::check,
+    tables::counts::check,
+    tables::finished_compaction::check,
+    tables::lease_keys::check,
+    tables::leases::check,
+    tables::members::check,
 ];
 
 /// Checks the disks of a run, by the names of their machines. No process may run on them, and each store must be
@@ -81,7 +64,8 @@ pub fn check(disks: &[(&str, &Arc<HostDisk>)]) -> Vec<Violation> {
             Ok(Ok(one)) => opened.extend(one),
             Ok(Err(error)) => found.push(Violation::new("disk-read", format!("{name}: {error}"))),
             Err(panic) => {
-                let text = format!("{name}: a panic: {}", crate::run::message_of(panic.as_ref()));
+                let text =
+                    format!("{name}: a panic: {}", crate::invariants::message_of(panic.as_ref()));
                 found.push(Violation::new("disk-read", text));
             }
         }
@@ -90,14 +74,14 @@ pub fn check(disks: &[(&str, &Arc<HostDisk>)]) -> Vec<Violation> {
         found.extend(broken(&one.picture));
     }
     let pictures: Vec<&Picture> = opened.iter().map(|one| &one.picture).collect();
-    found.extend(log_matching::check(&pictures));
+    found.extend(files::log_matching::check(&pictures));
     // A store that is damaged in itself cannot be compared with others.
     if found.is_empty() {
         let replay = catch_unwind(AssertUnwindSafe(|| replicas::replay(&mut opened)));
         match replay {
             Ok(replicas) => found.extend(replicas::check(&replicas)),
             Err(panic) => {
-                let panic = crate::run::message_of(panic.as_ref());
+                let panic = crate::invariants::message_of(panic.as_ref());
                 let text = format!("applying the committed entries panics: {panic}");
                 found.push(Violation::new("equal-tables", text));
             }

@@ -16,7 +16,7 @@ use mainstay_store::storage::{Storage, StorageOptions, Table, generations};
 use mainstay_store::wal::{Recovered, Wal, WalOptions};
 use mainstay_types::{ClusterId, LeaseId, LogPosition};
 
-use crate::disk::HostDisk;
+use crate::runtime::disk::HostDisk;
 
 /// The content of a disk.
 #[derive(Clone, Debug)]

@@ -17,8 +17,8 @@ use mainstay_types::{LeaseId, NodeId, Term};
 
 use super::picture::{Opened, Picture};
 use super::{broken, check};
-use crate::disk::HostDisk;
-use crate::trace::Trace;
+use crate::runtime::disk::HostDisk;
+use crate::runtime::trace::Trace;
 
 const LOG: WalOptions = WalOptions { segment_bytes: 16_384, unsynced: false };
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
 
 use super::{Owner, ROOTS, TRACKED, gone};
-use crate::trace::lock;
+use crate::runtime::trace::lock;
 
 /// The result of an intercepted call.
 pub(crate) enum Caught {

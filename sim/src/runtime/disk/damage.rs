@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::HostDisk;
-use crate::trace::lock;
+use crate::runtime::trace::lock;
 
 /// What a disk may do to a write that it reports as successful.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 //!
 //! LMDB is C code that is linked into this program, and it calls `pwrite` and similar functions by name. The
 //! functions here have those names, so the linker connects LMDB to them. A call on a file of a simulated disk goes
-//! to [`crate::disk`]. The disk records the write until it is synced, and rejects it if the process is dead or the
+//! to [`crate::runtime::disk`]. The disk records the write until it is synced, and rejects it if the process is dead or the
 //! disk is full. A sync costs no real I/O. All other calls go to the kernel unchanged.
 //!
 //! Rust's standard library calls the `…64` variants, which this module does not define. So the simulator's own
@@ -15,7 +15,7 @@ use std::sync::Once;
 
 use libc::{c_int, c_void, iovec, off_t, size_t, ssize_t};
 
-use crate::disk::{Caught, caught_resize, caught_sync, caught_write};
+use crate::runtime::disk::{Caught, caught_resize, caught_sync, caught_write};
 
 /// Makes sure that the linker includes this module.
 pub(crate) fn install() {

@@ -11,7 +11,7 @@ use mainstay_runtime::{Disk, DiskFile, Lock, OpenMode};
 use super::damage::{flip, is_log};
 use super::undo::NameOp;
 use super::{HostDisk, Owner, SECTOR, WriteDamage, gone};
-use crate::trace::lock;
+use crate::runtime::trace::lock;
 
 /// The disk as one process of the machine sees it.
 #[derive(Clone)]

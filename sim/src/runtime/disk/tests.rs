@@ -277,7 +277,7 @@ fn a_commit_without_sync_would_be_caught() {
         // SAFETY: the descriptor is open and the bytes are readable.
         let n = unsafe {
             libc::syscall(libc::SYS_lseek, file.as_raw_fd(), 0, libc::SEEK_SET);
-            crate::intercept::pwrite(file.as_raw_fd(), b"page".as_ptr().cast(), 4, 0)
+            crate::runtime::disk::intercept::pwrite(file.as_raw_fd(), b"page".as_ptr().cast(), 4, 0)
         };
         assert_eq!(n, 4);
         assert_eq!(written(&host, "data"), b"page");
@@ -286,8 +286,13 @@ fn a_commit_without_sync_would_be_caught() {
         host.boot();
         // SAFETY: as above.
         let rc = unsafe {
-            crate::intercept::pwrite(file.as_raw_fd(), b"page".as_ptr().cast(), 4, 0);
-            crate::intercept::fdatasync(file.as_raw_fd())
+            crate::runtime::disk::intercept::pwrite(
+                file.as_raw_fd(),
+                b"page".as_ptr().cast(),
+                4,
+                0,
+            );
+            crate::runtime::disk::intercept::fdatasync(file.as_raw_fd())
         };
         assert_eq!(rc, 0);
         host.power_loss(Persistence::Nothing, &mut Rng::new(1, "test"));
@@ -295,7 +300,9 @@ fn a_commit_without_sync_would_be_caught() {
         host.set_full(true);
         host.boot();
         // SAFETY: as above.
-        let n = unsafe { crate::intercept::pwrite(file.as_raw_fd(), b"x".as_ptr().cast(), 1, 9) };
+        let n = unsafe {
+            crate::runtime::disk::intercept::pwrite(file.as_raw_fd(), b"x".as_ptr().cast(), 1, 9)
+        };
         assert_eq!((n, io::Error::last_os_error().raw_os_error()), (-1, Some(libc::ENOSPC)));
     });
 }

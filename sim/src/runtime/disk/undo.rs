@@ -8,8 +8,8 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::{Persistence, SECTOR, State, TRACKED};
-use crate::rng::Rng;
-use crate::trace::lock;
+use crate::runtime::rng::Rng;
+use crate::runtime::trace::lock;
 
 #[derive(Default)]
 pub(super) struct Tracked {

@@ -59,7 +59,7 @@ fn a_cut_link_delays_and_then_breaks() {
     check(Params::default(), |network, _, mut near, mut far| async move {
         network.cut(A, B);
         near.write_all(b"late").await.unwrap();
-        crate::time::sleep(Duration::from_secs(3)).await;
+        crate::runtime::time::sleep(Duration::from_secs(3)).await;
         network.heal(A, B);
         let mut buf = [0; 4];
         far.read_exact(&mut buf).await.unwrap();
@@ -72,7 +72,11 @@ fn a_cut_link_delays_and_then_breaks() {
         assert_eq!(network.counters().gave_up, 1);
         // The other side does not notice before it sends.
         network.heal(A, B);
-        assert!(crate::time::within(Duration::from_secs(60), far.read(&mut buf)).await.is_none());
+        assert!(
+            crate::runtime::time::within(Duration::from_secs(60), far.read(&mut buf))
+                .await
+                .is_none()
+        );
         far.write_all(b"hello?").await.unwrap();
         assert!(far.read(&mut buf).await.is_err());
     });
@@ -87,7 +91,7 @@ fn one_way_silence_breaks_a_stream_that_sends() {
         while near.write_all(b"x").await.is_ok() {
             delivered += 1;
             assert_eq!(far.read(&mut buf).await.unwrap(), 1, "the way there is not cut");
-            crate::time::sleep(Duration::from_millis(100)).await;
+            crate::runtime::time::sleep(Duration::from_millis(100)).await;
         }
         assert!((140..170).contains(&delivered), "{delivered}");
     });
@@ -101,7 +105,7 @@ fn a_killed_process_says_goodbye_and_a_dead_machine_does_not() {
         assert_eq!(near.read(&mut buf).await.unwrap(), 0, "the kernel sends a FIN");
         near.write_all(b"x").await.unwrap();
         assert!(near.read(&mut buf).await.is_ok(), "it was the end already");
-        crate::time::sleep(Duration::from_millis(20)).await;
+        crate::runtime::time::sleep(Duration::from_millis(20)).await;
         assert!(near.write_all(b"y").await.is_err(), "the write was answered by a reset");
         drop(far);
         assert_eq!(
@@ -114,7 +118,7 @@ fn a_killed_process_says_goodbye_and_a_dead_machine_does_not() {
         network.power_off(B);
         drop(far);
         let hour = Duration::from_secs(3600);
-        assert!(crate::time::within(hour, near.read(&mut buf)).await.is_none(), "silence");
+        assert!(crate::runtime::time::within(hour, near.read(&mut buf)).await.is_none(), "silence");
         let before = elapsed();
         let error = a.connect("b", 80).await.err().unwrap();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
@@ -134,7 +138,7 @@ fn a_dead_process_can_neither_listen_nor_connect_nor_send() {
         let mut buf = [0; 4];
         assert_eq!(far.read(&mut buf).await.unwrap(), 0);
         let connect = a.connect("b", 80);
-        assert!(crate::time::within(Duration::from_secs(60), connect).await.is_none());
+        assert!(crate::runtime::time::within(Duration::from_secs(60), connect).await.is_none());
         let again = network.boot(A);
         assert!(again.connect("b", 80).await.is_ok());
     });
@@ -145,10 +149,11 @@ fn a_writer_waits_for_a_slow_reader() {
     let params = Params { window: 1_000, ..Params::default() };
     check(params, |_, _, mut near, mut far| async move {
         let write = near.write_all(&[7; 3_000]);
-        assert!(crate::time::within(Duration::from_secs(60), write).await.is_none());
+        assert!(crate::runtime::time::within(Duration::from_secs(60), write).await.is_none());
         let mut got = vec![0; 1_000];
         far.read_exact(&mut got).await.unwrap();
-        let more = crate::time::within(Duration::from_secs(1), near.write_all(&[7; 1_000])).await;
+        let more =
+            crate::runtime::time::within(Duration::from_secs(1), near.write_all(&[7; 1_000])).await;
         assert!(more.is_some());
     });
 }

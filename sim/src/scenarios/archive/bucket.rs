@@ -8,9 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_archive::{Bucket, Object};
 
-use crate::rng::Rng;
-use crate::time::sleep;
-use crate::trace::lock;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::sleep;
+use crate::runtime::trace::lock;
 
 /// Clones share the objects.
 #[derive(Clone)]

@@ -10,8 +10,8 @@ use prost::Message;
 
 use super::{Run, TTL_MIN, broken, scratch};
 use crate::invariants::Violation;
+use crate::runtime::trace::lock;
 use crate::scenarios::{Act, must};
-use crate::trace::lock;
 
 /// The number of random revisions, and of random times, that are restored.
 const MOMENTS: usize = 20;

@@ -20,12 +20,12 @@ use mainstay_proto::mvccpb::KeyValue;
 
 use self::bucket::SimBucket;
 use super::{Act, Held, Scene, calm, must, play};
-use crate::disk::Persistence;
 use crate::invariants::Violation;
-use crate::rng::Rng;
 use crate::run::Options;
-use crate::time::{sleep, within};
-use crate::workload::endpoint::CLIENT_PORT;
+use crate::runtime::disk::Persistence;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::world::endpoint::CLIENT_PORT;
 
 /// The number of times that an archiver is killed in one run.
 pub const KILLS: u32 = 50;
@@ -125,7 +125,7 @@ impl Run {
                 self.client = client(scene, "writer");
             }
         }
-        crate::trace::lock(&self.bucket.0).faults = 0;
+        crate::runtime::trace::lock(&self.bucket.0).faults = 0;
         sleep(Duration::from_secs(15)).await;
         // The last archiver must take over from the others, whichever of them writes.
         for archiver in archivers.split_off(1) {

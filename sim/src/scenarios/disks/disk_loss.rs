@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
-use super::{Act, Held, Scene, calm, must, play};
 use crate::run::Options;
-use crate::time::sleep;
+use crate::runtime::time::sleep;
+use crate::scenarios::{Act, Held, Scene, calm, must, play};
 use crate::world::{End, Phase};
 
-pub(super) fn run(options: &Options) -> Held {
+pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 2), options, async |scene| lose(scene, false).await)
 }
 
-pub(super) fn run_leader(options: &Options) -> Held {
+pub(crate) fn run_leader(options: &Options) -> Held {
     play(calm(3, 3), options, async |scene| lose(scene, true).await)
 }
 

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use super::{Held, calm, must, play};
-use crate::disk::Persistence;
 use crate::run::Options;
-use crate::time::sleep;
+use crate::runtime::disk::Persistence;
+use crate::runtime::time::sleep;
+use crate::scenarios::{Held, calm, must, play};
 use crate::world::Phase;
 
 const MODELS: [Persistence; 4] =
     [Persistence::Nothing, Persistence::Prefix, Persistence::Subset, Persistence::Torn];
 
 /// One member answers a put, and loses its power in the same instant.
-pub(super) fn single_member(options: &Options) -> Held {
+pub(crate) fn single_member(options: &Options) -> Held {
     play(calm(1, 4), options, async |scene| {
         scene.raise().await?;
         for round in 0..12 {
@@ -29,7 +29,7 @@ pub(super) fn single_member(options: &Options) -> Held {
 
 /// All members lose their power with half-written logs. All of them start again, and no acknowledged write is
 /// lost.
-pub(super) fn torn_tail(options: &Options) -> Held {
+pub(crate) fn torn_tail(options: &Options) -> Held {
     play(calm(3, 5), options, async |scene| {
         scene.raise().await?;
         for round in 0..10 {
@@ -53,7 +53,7 @@ pub(super) fn torn_tail(options: &Options) -> Held {
 }
 
 /// A single member loses its power in each of its next disk calls in turn.
-pub(super) fn every_call(options: &Options) -> Held {
+pub(crate) fn every_call(options: &Options) -> Held {
     play(calm(1, 6), options, async |scene| {
         scene.raise().await?;
         for n in 1..=40 {

@@ -4,13 +4,13 @@
 
 use std::time::Duration;
 
-use super::{Act, Held, Scene, calm, must, play};
-use crate::disk::{Persistence, WriteDamage};
 use crate::run::Options;
-use crate::time::sleep;
+use crate::runtime::disk::{Persistence, WriteDamage};
+use crate::runtime::time::sleep;
+use crate::scenarios::{Act, Held, Scene, calm, must, play};
 use crate::world::{End, Phase};
 
-pub(super) fn run(options: &Options) -> Held {
+pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 21), options, async |scene| forget(scene).await)
 }
 

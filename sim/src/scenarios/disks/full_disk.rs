@@ -5,13 +5,14 @@ use std::time::Duration;
 use checker::history::What;
 use checker::op::{DeleteRange, Operation};
 
-use super::{Act, Held, Scene, calm, must, play};
 use crate::run::Options;
-use crate::time::sleep;
-use crate::workload::{number, wire};
+use crate::runtime::time::sleep;
+use crate::scenarios::{Act, Held, Scene, calm, must, play};
+use crate::workload::number;
 use crate::world::Phase;
+use crate::world::wire;
 
-pub(super) fn run(options: &Options) -> Held {
+pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 8), options, async |scene| {
         scene.raise().await?;
         let leader = scene.leader().await?;
@@ -36,7 +37,7 @@ pub(super) fn run(options: &Options) -> Held {
 }
 
 /// The error by which etcd's clients recognise a lack of space.
-pub(super) const NO_SPACE: &str = "ResourceExhausted: etcdserver: mvcc: database space exceeded";
+pub(crate) const NO_SPACE: &str = "ResourceExhausted: etcdserver: mvcc: database space exceeded";
 
 /// How much space a disk gets: the server's reserve, and a little more.
 const ROOM: u64 = 100 << 20;
@@ -46,7 +47,7 @@ const VALUE: usize = 64 << 10;
 
 impl Scene {
     /// Tells whether a member knows of an alarm.
-    pub(super) async fn alarmed(&mut self, name: &str) -> bool {
+    pub(crate) async fn alarmed(&mut self, name: &str) -> bool {
         let status = self.admin.status(name).await;
         status.is_ok_and(|status| status.errors.iter().any(|error| error.contains("NOSPACE")))
     }
@@ -70,7 +71,7 @@ impl Scene {
 
 /// The disk of a single member fills. The member rejects writes before one fails, and still accepts requests that
 /// free space. Once there is space, it accepts writes again, without a restart or an operator.
-pub(super) fn filling(options: &Options) -> Held {
+pub(crate) fn filling(options: &Options) -> Held {
     play(calm(1, 9), options, async |scene| {
         scene.raise().await?;
         let only = scene.names[0].clone();
@@ -127,7 +128,7 @@ pub(super) fn filling(options: &Options) -> Held {
 
 /// The store itself fills the disk. A compaction then frees pages in its file, but no space on the disk. The member must accept
 /// writes again, because it can reuse these pages.
-pub(super) fn free_pages(options: &Options) -> Held {
+pub(crate) fn free_pages(options: &Options) -> Held {
     let mut plan = calm(1, 11);
     (plan.disk_size, plan.tuning.segment) = (Some(64 << 20), 4 << 20);
     play(plan, options, async |scene| {
@@ -161,7 +162,7 @@ pub(super) fn free_pages(options: &Options) -> Held {
 
 /// One disk of three fills. The other two members are a quorum, so no write is rejected. When one of them stops,
 /// the member with the full disk is needed, and raises the alarm until it is not needed any more.
-pub(super) fn filling_one_of_three(options: &Options) -> Held {
+pub(crate) fn filling_one_of_three(options: &Options) -> Held {
     play(calm(3, 10), options, async |scene| {
         scene.raise().await?;
         let leader = scene.leader().await?;

@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use super::full_disk::NO_SPACE;
-use super::{Act, Held, Scene, calm, must, play};
 use crate::invariants::Violation;
 use crate::plan::Tuning;
 use crate::run::Options;
-use crate::time::sleep;
+use crate::runtime::time::sleep;
+use crate::scenarios::{Act, Held, Scene, calm, must, play};
 
 const QUOTA_BYTES: u64 = 48 << 20;
 
@@ -21,12 +21,12 @@ const RETENTION: u64 = 5;
 const PUTS_PER_MINUTE: u64 = 12;
 
 /// Three members, until their files are small again.
-pub(super) fn morning(options: &Options) -> Held {
+pub(crate) fn morning(options: &Options) -> Held {
     run(options, 3, 1, 60)
 }
 
 /// One member for seven whole days.
-pub(super) fn week(options: &Options) -> Held {
+pub(crate) fn week(options: &Options) -> Held {
     run(&Options { steps_max: Some(u64::MAX), ..options.clone() }, 1, 7, 24 * 60)
 }
 

@@ -10,19 +10,19 @@ use mainstay_runtime::files::Files;
 use mainstay_store::storage::{Storage, StorageOptions, generations};
 use pb::alarm_request::AlarmAction;
 
-use super::{Act, Held, Scene, calm, must, play};
 use crate::invariants::Violation;
 use crate::run::Options;
-use crate::time::sleep;
+use crate::runtime::time::sleep;
+use crate::scenarios::{Act, Held, Scene, calm, must, play};
 use crate::world::{COMPARING_SEED, End, Phase};
 
 /// One of two followers has the wrong value.
-pub(super) fn of_follower(options: &Options) -> Held {
+pub(crate) fn of_follower(options: &Options) -> Held {
     play(calm(3, COMPARING_SEED), options, async |scene| compare(scene, false).await)
 }
 
 /// The leader has the wrong value.
-pub(super) fn of_leader(options: &Options) -> Held {
+pub(crate) fn of_leader(options: &Options) -> Held {
     play(calm(3, COMPARING_SEED), options, async |scene| compare(scene, true).await)
 }
 

@@ -1,9 +1,9 @@
 //! A learner is promoted right after it was added. It is not in sync yet, and the answer must say so.
 
-use super::{Held, calm, must, play};
 use crate::run::Options;
+use crate::scenarios::{Held, calm, must, play};
 
-pub(super) fn promoted_too_soon(options: &Options) -> Held {
+pub(crate) fn promoted_too_soon(options: &Options) -> Held {
     play(calm(3, 12), options, async |scene| {
         scene.raise().await?;
         let leader = scene.leader().await?;

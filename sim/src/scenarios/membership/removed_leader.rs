@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use super::{Held, calm, must, play};
 use crate::run::Options;
+use crate::scenarios::{Held, calm, must, play};
 
-pub(super) fn run(options: &Options) -> Held {
+pub(crate) fn run(options: &Options) -> Held {
     play(calm(2, 12), options, async |scene| {
         scene.raise().await?;
         let leader = scene.leader().await?;

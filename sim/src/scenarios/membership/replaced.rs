@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use super::{Held, calm, must, play};
 use crate::run::Options;
-use crate::time::sleep;
+use crate::runtime::time::sleep;
+use crate::scenarios::{Held, calm, must, play};
 
-pub(super) fn run(options: &Options) -> Held {
+pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 13), options, async |scene| {
         scene.raise().await?;
         let leader = scene.leader().await?;

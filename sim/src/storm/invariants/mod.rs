@@ -15,63 +15,39 @@ macro_rules! must {
     };
 }
 
-mod appends_are_earned;
-mod applied_contiguous;
-mod campaigns_can_win;
-mod commit_is_durable;
-mod commit_is_of_this_term;
-mod commit_only_grows;
-mod commits_agree;
-mod config_chain;
-mod configuration_is_the_applied_one;
-mod durable_is_on_disk;
-mod hard_state_only_grows;
-mod leader_append_only;
-mod leader_completeness;
-mod log_matching;
-mod machine_is_not_ahead;
-mod no_message_from_a_later_term;
-mod one_change_at_a_time;
-mod one_leader_per_term;
-mod one_vote_per_term;
-mod only_voters_campaign;
-mod promises_are_durable;
-mod promises_survive;
-mod reads_are_linearizable;
-mod state_machine_safety;
-mod term_only_grows;
-mod transfer_takes_no_commands;
-mod votes_are_asked_by_the_durable;
+mod apply;
+mod election;
+mod replication;
 
 use std::collections::BTreeMap;
 
 use mainstay_raft::ConfState;
 use mainstay_types::{Index, NodeId, Term};
 
-pub(super) use self::appends_are_earned::{appends_are_earned, note_heard};
-pub(super) use self::applied_contiguous::applied_contiguous;
-pub(super) use self::campaigns_can_win::campaigns_can_win;
-pub(super) use self::commits_agree::commits_agree;
-pub(super) use self::config_chain::config_chain;
-pub(super) use self::configuration_is_the_applied_one::configuration_is_the_applied_one;
-pub(super) use self::durable_is_on_disk::durable_is_on_disk;
-pub(super) use self::hard_state_only_grows::hard_state_only_grows;
-pub(super) use self::leader_append_only::leader_append_only;
-pub(super) use self::leader_completeness::leader_completeness;
-pub(super) use self::log_matching::log_matching;
-pub(super) use self::machine_is_not_ahead::machine_is_not_ahead;
-pub(super) use self::no_message_from_a_later_term::no_message_from_a_later_term;
-pub(super) use self::one_change_at_a_time::one_change_at_a_time;
-pub(super) use self::one_leader_per_term::one_leader_per_term;
-pub(super) use self::one_vote_per_term::one_vote_per_term;
-pub(super) use self::only_voters_campaign::only_voters_campaign;
-pub(super) use self::promises_are_durable::promises_are_durable;
-pub(super) use self::promises_survive::promises_survive;
-pub(super) use self::reads_are_linearizable::reads_are_linearizable;
-pub(super) use self::state_machine_safety::state_machine_safety;
-pub(super) use self::term_only_grows::term_only_grows;
-pub(super) use self::transfer_takes_no_commands::transfer_takes_no_commands;
-pub(super) use self::votes_are_asked_by_the_durable::votes_are_asked_by_the_durable;
+pub(super) use self::apply::applied_contiguous::applied_contiguous;
+pub(super) use self::apply::config_chain::config_chain;
+pub(super) use self::apply::configuration_is_the_applied_one::configuration_is_the_applied_one;
+pub(super) use self::apply::machine_is_not_ahead::machine_is_not_ahead;
+pub(super) use self::apply::one_change_at_a_time::one_change_at_a_time;
+pub(super) use self::apply::reads_are_linearizable::reads_are_linearizable;
+pub(super) use self::apply::state_machine_safety::state_machine_safety;
+pub(super) use self::election::campaigns_can_win::campaigns_can_win;
+pub(super) use self::election::leader_completeness::leader_completeness;
+pub(super) use self::election::no_message_from_a_later_term::no_message_from_a_later_term;
+pub(super) use self::election::one_leader_per_term::one_leader_per_term;
+pub(super) use self::election::one_vote_per_term::one_vote_per_term;
+pub(super) use self::election::only_voters_campaign::only_voters_campaign;
+pub(super) use self::election::term_only_grows::term_only_grows;
+pub(super) use self::election::transfer_takes_no_commands::transfer_takes_no_commands;
+pub(super) use self::election::votes_are_asked_by_the_durable::votes_are_asked_by_the_durable;
+pub(super) use self::replication::appends_are_earned::{appends_are_earned, note_heard};
+pub(super) use self::replication::commits_agree::commits_agree;
+pub(super) use self::replication::durable_is_on_disk::durable_is_on_disk;
+pub(super) use self::replication::hard_state_only_grows::hard_state_only_grows;
+pub(super) use self::replication::leader_append_only::leader_append_only;
+pub(super) use self::replication::log_matching::log_matching;
+pub(super) use self::replication::promises_are_durable::promises_are_durable;
+pub(super) use self::replication::promises_survive::promises_survive;
 use super::machine::{Machine, mix};
 
 /// The observer's notes.
@@ -88,9 +64,9 @@ pub(super) struct Truth {
     /// The configuration after each index that changed it.
     confs: BTreeMap<Index, ConfState>,
     /// What each leader has sent to each peer.
-    flows: appends_are_earned::Flows,
+    flows: replication::appends_are_earned::Flows,
     /// What was committed when a node first asked for pre-votes for a term.
-    asked: campaigns_can_win::Asked,
+    asked: election::campaigns_can_win::Asked,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -149,16 +125,11 @@ pub(super) fn fingerprint(truth: &Truth) -> u64 {
 
 #[cfg(all(test, madsim))]
 mod tests {
-    use std::fs;
-    use std::path::Path;
-
     use crate::invariants::catalogue::CHECKS;
 
     #[test]
     fn a_file_holds_the_property_that_it_is_named_after_and_no_other() {
-        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/storm/invariants");
-        for entry in fs::read_dir(dir).expect("the sources are there") {
-            let path = entry.expect("an entry").path();
+        for (path, text) in crate::sources("src/storm/invariants") {
             let file = path.file_stem().and_then(|stem| stem.to_str()).expect("a name in ASCII");
             if file == "mod" {
                 continue;
@@ -167,7 +138,6 @@ mod tests {
                 CHECKS.iter().any(|check| check.name == file),
                 "{file} is not in the catalogue"
             );
-            let text = fs::read_to_string(&path).expect("a source is text");
             let words: String = text.split_whitespace().collect();
             for before in ["must!(\"", "Broken{name:\""] {
                 for rest in words.split(before).skip(1) {

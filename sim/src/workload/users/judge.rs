@@ -7,8 +7,8 @@ use mainstay_proto::etcdserverpb as pb;
 
 use super::{AREAS, Act, Areas, Deed, Notes, Window, warden};
 use crate::invariants::Violation;
-use crate::time::{sleep, within};
-use crate::workload::endpoint::Endpoint;
+use crate::runtime::time::{sleep, within};
+use crate::world::endpoint::Endpoint;
 
 /// How long a healed member may take for an answer.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -12,12 +12,12 @@ use tonic::metadata::AsciiMetadataValue;
 
 use super::{AREAS, Act, Areas, Book, Deed, span};
 use crate::invariants::{Found, Violation};
-use crate::rng::Rng;
-use crate::time::{sleep, within};
-use crate::trace::lock;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
 use crate::workload::ClientContext;
-use crate::workload::endpoint::{Endpoint, Requests};
 use crate::world::World;
+use crate::world::endpoint::{Endpoint, Requests};
 
 /// How long a user waits for an answer.
 const PATIENCE: Duration = Duration::from_secs(1);

@@ -14,11 +14,11 @@ use tonic::{Response, Status};
 
 use super::{AREAS, Book, Rights, USERS, Window, span};
 use crate::invariants::{Found, Violation};
-use crate::rng::Rng;
-use crate::time::{sleep, within};
-use crate::trace::lock;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
 use crate::workload::ClientContext;
-use crate::workload::endpoint::{Endpoint, Line};
+use crate::world::endpoint::{Endpoint, Line};
 
 const ROOT: &str = "root";
 const ROLES: [&str; 3] = ["r1", "r2", "r3"];

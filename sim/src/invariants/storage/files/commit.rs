@@ -1,8 +1,8 @@
 //! The commit index on disk is within the log on disk, because a member stores entries before it commits them
 //! (Raft, §5.3). The start itself checks only the log's end (`WalError::TooShort`).
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -18,7 +18,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 mod tests {
     use mainstay_types::Index;
 
-    use super::super::tests::fires;
+    use crate::invariants::storage::tests::fires;
 
     #[test]
     fn a_commit_index_beyond_the_log_is_seen() {

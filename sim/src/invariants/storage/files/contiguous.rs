@@ -1,8 +1,8 @@
 //! The log's entries have no gap, and no term is lower than the one before (Raft, §5.3: an entry is appended after
 //! the one that it names).
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -23,7 +23,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 mod tests {
     use mainstay_types::Term;
 
-    use super::super::tests::fires;
+    use crate::invariants::storage::tests::fires;
 
     #[test]
     fn a_gap_and_a_falling_term_are_seen() {

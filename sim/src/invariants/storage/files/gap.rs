@@ -1,8 +1,8 @@
 //! No entry is missing between the store's position and the beginning of the log. A gap would mean that the log
 //! was trimmed before the store had made the entries durable.
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -23,7 +23,7 @@ mod tests {
     use mainstay_store::wal::Mark;
     use mainstay_types::LogPosition;
 
-    use super::super::tests::fires;
+    use crate::invariants::storage::tests::fires;
 
     #[test]
     fn a_log_that_was_trimmed_too_far_is_seen() {

@@ -2,8 +2,8 @@
 //! unfinished files at all, because the next opening removes what a crash has left (`storage::generations`,
 //! `storage::log`).
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// How many generations of the store may exist at once: the active one, two old ones that are being removed, a snapshot
 /// that arrives, and the copy of a defragmentation.
@@ -83,7 +83,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::fires;
+    use crate::invariants::storage::tests::fires;
 
     #[test]
     fn what_nobody_clears_away_is_seen() {

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks the disks of a run.
 pub fn check(pictures: &[&Picture]) -> Option<Violation> {
@@ -38,8 +38,8 @@ mod tests {
     use bytes::Bytes;
     use mainstay_types::Term;
 
-    use super::super::tests::picture;
     use super::*;
+    use crate::invariants::storage::tests::picture;
 
     #[test]
     fn logs_that_differ_are_seen() {

@@ -5,8 +5,8 @@
 //! store is still exactly at the snapshot's position.
 //! still stands exactly where the snapshot left it.
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -32,7 +32,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 mod tests {
     use mainstay_types::{Index, LogPosition, Term};
 
-    use super::super::tests::fires;
+    use crate::invariants::storage::tests::fires;
 
     #[test]
     fn a_log_without_the_stores_entry_is_seen() {

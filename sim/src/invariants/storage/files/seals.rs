@@ -1,8 +1,8 @@
 //! Everything in the store can be read, and all checksums are right. Each table has as many rows as LMDB counts.
 //! So the store notices data that the disk has lost (`storage::seal`, `mvcc::codec`).
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -18,7 +18,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 mod tests {
     use mainstay_store::storage::Table;
 
-    use super::super::tests::{fires_on, flipped};
+    use crate::invariants::storage::tests::{fires_on, flipped};
 
     #[test]
     fn a_row_that_does_not_fit_its_checksum_or_has_no_form_is_seen() {

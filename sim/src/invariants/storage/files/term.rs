@@ -1,8 +1,8 @@
 //! The term on disk is not lower than the term of the last entry. A member that accepts an entry is in that
 //! entry's term, and stores both together (Raft, §5.1).
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -18,7 +18,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 mod tests {
     use mainstay_types::Term;
 
-    use super::super::tests::fires;
+    use crate::invariants::storage::tests::fires;
 
     #[test]
     fn a_term_that_was_forgotten_is_seen() {

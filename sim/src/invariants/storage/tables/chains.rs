@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use mainstay_types::Revision;
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -34,7 +34,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::fires;
+    use crate::invariants::storage::tests::fires;
 
     #[test]
     fn a_chain_that_leads_elsewhere_is_seen() {

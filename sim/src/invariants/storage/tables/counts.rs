@@ -1,8 +1,8 @@
 //! The number of live keys between two fences is the stored count. The store answers `count` from these numbers
 //! without looking at the keys, so they must be exact (`mvcc::counts`).
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -28,7 +28,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 mod tests {
     use mainstay_store::storage::Table;
 
-    use super::super::tests::{fires, fires_on};
+    use crate::invariants::storage::tests::{fires, fires_on};
 
     #[test]
     fn a_count_that_is_wrong_or_missing_is_seen() {

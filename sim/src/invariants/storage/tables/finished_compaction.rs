@@ -1,8 +1,8 @@
 //! After a compaction was scrubbed, its unreachable rows are gone. These are the rows below it that a newer row up
 //! to it replaces, and the tombstones below it. Otherwise, their space would never become free (`mvcc::physical_compaction`).
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -28,7 +28,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::fires;
+    use crate::invariants::storage::tests::fires;
 
     #[test]
     fn a_row_that_outlives_its_compaction_is_seen() {

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -32,7 +32,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 mod tests {
     use mainstay_store::storage::Table;
 
-    use super::super::tests::{fires, fires_on};
+    use crate::invariants::storage::tests::{fires, fires_on};
 
     #[test]
     fn an_entry_that_lies_or_is_missing_is_seen() {

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use mainstay_types::LeaseId;
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -33,7 +33,7 @@ mod tests {
     use mainstay_store::storage::Table;
     use mainstay_types::LeaseId;
 
-    use super::super::tests::fires_on;
+    use crate::invariants::storage::tests::fires_on;
 
     #[test]
     fn a_key_that_its_lease_has_lost_is_seen() {

@@ -1,7 +1,7 @@
 //! The lease of each live key exists, because a lease and its keys end in the same revision (etcd's API).
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -19,7 +19,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 mod tests {
     use mainstay_store::storage::Table;
 
-    use super::super::tests::fires_on;
+    use crate::invariants::storage::tests::fires_on;
 
     #[test]
     fn a_lease_that_leaves_its_keys_behind_is_seen() {

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -24,7 +24,7 @@ mod tests {
     use mainstay_store::storage::Table;
     use mainstay_types::NodeId;
 
-    use super::super::tests::{fires, fires_on};
+    use crate::invariants::storage::tests::{fires, fires_on};
 
     #[test]
     fn a_member_that_raft_does_not_know_is_seen() {

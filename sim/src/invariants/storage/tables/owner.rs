@@ -7,8 +7,8 @@
 
 use mainstay_types::NodeId;
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -35,7 +35,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 mod tests {
     use mainstay_types::NodeId;
 
-    use super::super::tests::fires;
+    use crate::invariants::storage::tests::fires;
 
     #[test]
     fn a_log_or_a_directory_of_another_member_is_seen() {

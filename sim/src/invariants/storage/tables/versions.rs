@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use super::picture::Picture;
 use crate::invariants::Violation;
+use crate::invariants::storage::picture::Picture;
 
 /// Checks a disk.
 pub fn check(picture: &Picture) -> Option<Violation> {
@@ -33,7 +33,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::fires;
+    use crate::invariants::storage::tests::fires;
 
     #[test]
     fn a_version_that_was_skipped_is_seen() {

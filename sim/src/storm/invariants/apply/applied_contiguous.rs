@@ -3,7 +3,7 @@
 use mainstay_raft::Entry;
 use mainstay_types::{Index, NodeId};
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 
 /// Checks the entries that a driver receives after it was given everything up to `after`.
 pub(in crate::storm) fn applied_contiguous(id: NodeId, after: Index, entries: &[Entry]) -> Verdict {

@@ -2,7 +2,7 @@
 
 use mainstay_raft::Node;
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 use crate::storm::machine::Machine;
 
 /// Checks a node after a step.

@@ -4,7 +4,7 @@
 use mainstay_raft::{Entry, Node, Payload, Role};
 use mainstay_types::Index;
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 
 /// Checks entries that a node hands to its disk. `last_change` is the index of the last change that it handed over
 /// before.

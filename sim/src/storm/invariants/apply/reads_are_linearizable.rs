@@ -3,7 +3,7 @@
 
 use mainstay_types::{Index, NodeId};
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 
 /// Checks a read that was answered at `index`. When the client asked, `floor` was known to be committed.
 pub(in crate::storm) fn reads_are_linearizable(id: NodeId, floor: Index, index: Index) -> Verdict {

@@ -3,7 +3,7 @@
 
 use mainstay_types::NodeId;
 
-use super::{Broken, Truth, Verdict};
+use crate::storm::invariants::{Broken, Truth, Verdict};
 use crate::storm::machine::Machine;
 
 /// Checks a machine that has applied an entry or was replaced by a snapshot.

@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use mainstay_raft::{Node, Role};
 use mainstay_types::{LogPosition, NodeId, Term};
 
-use super::{Broken, Truth, Verdict};
+use crate::storm::invariants::{Broken, Truth, Verdict};
 
 /// The questions of each node for each term that it wanted to begin.
-pub(super) type Asked = BTreeMap<(NodeId, Term), Question>;
+pub(in crate::storm) type Asked = BTreeMap<(NodeId, Term), Question>;
 
 /// What was true when a node asked for pre-votes.
 #[derive(Debug)]
-pub(super) struct Question {
+pub(in crate::storm) struct Question {
     /// The last committed position at the first question.
     committed: LogPosition,
     /// The end of the longest log that the node has asked with.

@@ -2,7 +2,7 @@
 
 use mainstay_raft::Node;
 
-use super::{Broken, Truth, Verdict};
+use crate::storm::invariants::{Broken, Truth, Verdict};
 
 /// Checks a node that has just become leader.
 pub(in crate::storm) fn leader_completeness(truth: &Truth, node: &Node) -> Verdict {

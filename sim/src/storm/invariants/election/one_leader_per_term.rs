@@ -2,7 +2,7 @@
 
 use mainstay_raft::{Node, Role};
 
-use super::{Broken, Truth, Verdict};
+use crate::storm::invariants::{Broken, Truth, Verdict};
 
 /// Checks a node after a step.
 pub(in crate::storm) fn one_leader_per_term(truth: &mut Truth, node: &Node) -> Verdict {

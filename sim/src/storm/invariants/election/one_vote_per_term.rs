@@ -3,7 +3,7 @@
 
 use mainstay_raft::{Envelope, Message};
 
-use super::{Broken, Truth, Verdict};
+use crate::storm::invariants::{Broken, Truth, Verdict};
 
 /// Checks a message before the node sends it.
 pub(in crate::storm) fn one_vote_per_term(truth: &mut Truth, envelope: &Envelope) -> Verdict {

@@ -2,7 +2,7 @@
 
 use mainstay_raft::{Node, Role};
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 
 /// Checks a node after a step.
 pub(in crate::storm) fn only_voters_campaign(node: &Node) -> Verdict {

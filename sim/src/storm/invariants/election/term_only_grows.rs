@@ -3,7 +3,7 @@
 use mainstay_raft::Node;
 use mainstay_types::Term;
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 
 /// Checks a node after a step. `before` is its term before the step.
 pub(in crate::storm) fn term_only_grows(node: &Node, before: Term) -> Verdict {

@@ -3,7 +3,7 @@
 use mainstay_raft::{Node, Payload, Role};
 use mainstay_types::{Index, NodeId};
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 
 /// Checks a node after a step. Before the step, it was handing over to `before`, and its log ended at `last`.
 pub(in crate::storm) fn transfer_takes_no_commands(

@@ -5,7 +5,7 @@
 
 use mainstay_raft::{Envelope, Message, Node, Role};
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 use crate::storm::world::Member;
 
 /// Checks a message before the node sends it.

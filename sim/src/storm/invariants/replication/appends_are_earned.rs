@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use mainstay_raft::{AppendResponse, Envelope, Input, Message};
 use mainstay_types::{Index, NodeId, Term};
 
-use super::{Broken, Truth, Verdict};
+use crate::storm::invariants::{Broken, Truth, Verdict};
 
 /// What a leader may send before it has heard anything.
 const AT_FIRST: u64 = 32;
@@ -20,7 +20,7 @@ const EACH: u64 = 8;
 
 /// The appends that a leader has sent to a peer in a term.
 #[derive(Debug, Default)]
-pub(super) struct Flow {
+pub(in crate::storm) struct Flow {
     appends: u64,
     earned: u64,
     matched: Index,
@@ -28,7 +28,7 @@ pub(super) struct Flow {
 }
 
 /// All of them.
-pub(super) type Flows = BTreeMap<(Term, NodeId, NodeId), Flow>;
+pub(in crate::storm) type Flows = BTreeMap<(Term, NodeId, NodeId), Flow>;
 
 /// Checks a message before the node sends it.
 pub(in crate::storm) fn appends_are_earned(truth: &mut Truth, envelope: &Envelope) -> Verdict {

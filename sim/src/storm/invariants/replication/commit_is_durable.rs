@@ -4,11 +4,11 @@
 use mainstay_raft::{Node, Tally, tally};
 use mainstay_types::{LogPosition, NodeId};
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 use crate::storm::world::Members;
 
 /// Checks a leader whose commit index has just grown.
-pub(super) fn commit_is_durable(node: &Node, members: &Members) -> Verdict {
+pub(in crate::storm) fn commit_is_durable(node: &Node, members: &Members) -> Verdict {
     let index = node.commit();
     let Some(term) = node.term_at(index) else { return Ok(()) };
     let position = LogPosition::new(index, term);

@@ -3,10 +3,10 @@
 
 use mainstay_raft::Node;
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 
 /// Checks a leader whose commit index has just grown.
-pub(super) fn commit_is_of_this_term(node: &Node) -> Verdict {
+pub(in crate::storm) fn commit_is_of_this_term(node: &Node) -> Verdict {
     let term = node.term_at(node.commit());
     must!(
         "commit_is_of_this_term",

@@ -3,10 +3,10 @@
 use mainstay_raft::Node;
 use mainstay_types::Index;
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 
 /// Checks a node after a step. `before` is its commit index before the step.
-pub(super) fn commit_only_grows(node: &Node, before: Index) -> Verdict {
+pub(in crate::storm) fn commit_only_grows(node: &Node, before: Index) -> Verdict {
     let commit = node.commit();
     must!("commit_only_grows", commit >= before, "{}: {before} → {commit}", node.id());
     Ok(())

@@ -7,7 +7,7 @@ use mainstay_types::Index;
 use super::commit_is_durable::commit_is_durable;
 use super::commit_is_of_this_term::commit_is_of_this_term;
 use super::commit_only_grows::commit_only_grows;
-use super::{Broken, Committed, Truth, Verdict};
+use crate::storm::invariants::{Broken, Committed, Truth, Verdict};
 use crate::storm::world::Members;
 
 /// Checks a node after a step. `before` is its commit index before the step. This also calls the other checks of a

@@ -4,8 +4,8 @@
 use mainstay_raft::Node;
 use mainstay_types::LogPosition;
 
-use super::{Broken, Verdict};
 use crate::storm::disk::Disk;
+use crate::storm::invariants::{Broken, Verdict};
 
 /// Checks a node after a step.
 pub(in crate::storm) fn durable_is_on_disk(node: &Node, disk: &Disk) -> Verdict {

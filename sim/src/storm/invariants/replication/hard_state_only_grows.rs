@@ -3,7 +3,7 @@
 use mainstay_raft::HardState;
 use mainstay_types::NodeId;
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 
 /// Checks a disk across a write or a power loss.
 pub(in crate::storm) fn hard_state_only_grows(

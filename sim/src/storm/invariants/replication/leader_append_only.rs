@@ -4,7 +4,7 @@
 use mainstay_raft::{Node, Role};
 use mainstay_types::{LogPosition, Term};
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 
 /// Checks a node after a step. Before the step, its log ended at `last`, and `led` is the term that it led, if
 /// any.

@@ -4,7 +4,7 @@
 
 use mainstay_raft::{Entry, Node};
 
-use super::{Broken, Truth, Verdict};
+use crate::storm::invariants::{Broken, Truth, Verdict};
 use crate::storm::machine::digest;
 
 /// Checks entries that a node hands to its disk.

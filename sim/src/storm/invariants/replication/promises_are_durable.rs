@@ -8,7 +8,7 @@
 use mainstay_raft::{AppendResponse, Envelope, Message};
 use mainstay_types::LogPosition;
 
-use super::{Broken, Verdict};
+use crate::storm::invariants::{Broken, Verdict};
 use crate::storm::world::Member;
 
 /// Checks a message before the node sends it.

@@ -2,8 +2,8 @@
 
 use mainstay_types::{LogPosition, NodeId, Term};
 
-use super::{Broken, Verdict};
 use crate::storm::disk::Disk;
+use crate::storm::invariants::{Broken, Verdict};
 
 /// Checks a disk after a power loss, by what its node had promised before.
 pub(in crate::storm) fn promises_survive(

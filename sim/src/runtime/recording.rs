@@ -1,0 +1,156 @@
+//! Records the events of a run, for the page that `sim run --timeline` writes.
+//!
+//! The [`Recorder`] is installed for the thread of the run. Without a recorder the calls do nothing, and they never
+//! change the run.
+
+use std::cell::RefCell;
+use std::sync::{Arc, Mutex};
+
+use madsim::time::TimeHandle;
+
+use super::trace::lock;
+
+/// Records what happens. Clones share the recording.
+#[derive(Clone, Debug, Default)]
+pub struct Recorder(pub(crate) Arc<Mutex<Recording>>);
+
+impl Recorder {
+    /// Records what happens on this thread from now on.
+    pub(crate) fn install(&self) {
+        RECORDER.set(Some(self.clone()));
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Recording {
+    pub lines: Vec<Line>,
+    pub processes: Vec<Process>,
+    pub strikes: Vec<Band>,
+    pub broken: Vec<(f64, String)>,
+    pub packets: Vec<Packet>,
+}
+
+/// Data that one member sent to another: the time of its start and end, and the number of bytes.
+#[derive(Debug)]
+pub(crate) struct Packet {
+    pub sent: f64,
+    pub at: f64,
+    pub from: u32,
+    pub to: u32,
+    pub kind: &'static str,
+    pub bytes: usize,
+}
+
+/// Host numbers from here on belong to clients.
+const CLIENTS_FROM: u32 = 1_000;
+
+/// A page cannot show more packets than this. Later ones are left out.
+const PACKETS_MAX: usize = 60_000;
+
+/// A log line.
+#[derive(Debug)]
+pub(crate) struct Line {
+    pub at: f64,
+    pub who: String,
+    pub level: String,
+    pub text: String,
+    pub fields: String,
+}
+
+/// The start or end of a process.
+#[derive(Debug)]
+pub(crate) struct Process {
+    pub at: f64,
+    pub host: u64,
+    pub starts: bool,
+    pub power: bool,
+}
+
+/// A fault, from its strike until it was undone.
+#[derive(Debug)]
+pub(crate) struct Band {
+    pub fault: &'static str,
+    pub from: f64,
+    pub to: Option<f64>,
+    pub fired: bool,
+}
+
+thread_local! {
+    static RECORDER: RefCell<Option<Recorder>> = const { RefCell::new(None) };
+}
+
+fn with(act: impl FnOnce(&mut Recording, f64)) {
+    RECORDER.with_borrow(|recorder| {
+        let Some(recorder) = recorder else { return };
+        let at = TimeHandle::try_current().map_or(0.0, |time| time.elapsed().as_secs_f64());
+        act(&mut lock(&recorder.0), at);
+    });
+}
+
+/// Receives the events of the trace. Only the starts and ends of processes matter here.
+pub(crate) fn noted(what: &str, numbers: [u64; 3]) {
+    if what == "start" || what == "end" {
+        let [host, second, _] = numbers;
+        let starts = what == "start";
+        with(|recording, at| {
+            let power = !starts && second == 1;
+            recording.processes.push(Process { at, host, starts, power });
+        });
+    }
+}
+
+/// A packet arrived `took` after it was sent.
+pub(crate) fn arrived(
+    from: u32,
+    to: u32,
+    took: std::time::Duration,
+    kind: &'static str,
+    bytes: usize,
+) {
+    if from >= CLIENTS_FROM || to >= CLIENTS_FROM {
+        return;
+    }
+    with(|recording, at| {
+        if recording.packets.len() < PACKETS_MAX {
+            let sent = at - took.as_secs_f64();
+            recording.packets.push(Packet { sent, at, from, to, kind, bytes });
+        }
+    });
+}
+
+/// A member logged a line.
+pub(crate) fn logged(who: &str, level: &str, text: &str, fields: &str) {
+    with(|recording, at| {
+        recording.lines.push(Line {
+            at,
+            who: who.to_owned(),
+            level: level.to_owned(),
+            text: text.to_owned(),
+            fields: fields.trim().to_owned(),
+        });
+    });
+}
+
+/// A fault strikes. Returns its number, for [`strike_over`].
+pub(crate) fn strike(fault: &'static str) -> usize {
+    let mut number = 0;
+    with(|recording, from| {
+        number = recording.strikes.len();
+        recording.strikes.push(Band { fault, from, to: None, fired: false });
+    });
+    number
+}
+
+/// The strike is over. `fired` says whether it took effect.
+pub(crate) fn strike_over(number: usize, fired: bool) {
+    with(|recording, at| {
+        if let Some(band) = recording.strikes.get_mut(number) {
+            (band.to, band.fired) = (Some(at), fired);
+        }
+    });
+}
+
+/// A check found a violation during the run.
+pub(crate) fn broken(checker: &str) {
+    with(|recording, at| recording.broken.push((at, checker.to_owned())));
+}

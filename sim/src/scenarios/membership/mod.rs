@@ -1,0 +1,6 @@
+//! Scenarios in which members are added, removed or replaced.
+
+pub(super) mod learner;
+pub(super) mod removed;
+pub(super) mod removed_leader;
+pub(super) mod replaced;
