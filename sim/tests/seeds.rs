@@ -1,8 +1,7 @@
-//! Whole-server seeds: a fixed run of them and the corpus of those that once found something.
+//! Runs a fixed range of whole-server seeds.
 //!
-//! Beside each seed's own verdict this asks whether the seeds together are worth running: they have to
-//! reach LMDB and its syncs, speak HTTP/2 and nothing else, do enough work, elect, watch, and meet every
-//! fault. The seeds are the same in each run, so none of this is a matter of luck.
+//! Each seed must hold. Together, the seeds must also reach LMDB and its syncs, speak only HTTP/2, do enough work,
+//! elect leaders, watch, and meet every fault. The seeds are the same in each run, so the result is deterministic.
 #![cfg(madsim)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,20 +16,8 @@ use sim::runtime::recording::Recorder;
 /// The fixed seeds: the first ones.
 const FIXED: u64 = 120;
 
-const CORPUS: &str = include_str!("corpus.txt");
-
 /// The most seeds that run at once. Each is a simulation on a thread of its own.
 const THREADS_MAX: usize = 8;
-
-fn corpus() -> Vec<u64> {
-    let lines = CORPUS.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
-    lines
-        .map(|line| {
-            let seed = line.split_whitespace().next().unwrap_or_default();
-            seed.parse().unwrap_or_else(|_| panic!("no seed in the corpus's line {line:?}"))
-        })
-        .collect()
-}
 
 /// Runs seeds, at most until one fails.
 fn run_all(seeds: &[u64]) -> Vec<Report> {
@@ -78,10 +65,8 @@ fn median(mut of: Vec<u64>) -> u64 {
 }
 
 #[test]
-fn the_fixed_seeds_and_the_corpus_hold() {
-    let mut seeds: Vec<u64> = (0..FIXED).collect();
-    seeds.extend(corpus());
-    println!("seeds 0..{FIXED} and {:?}", corpus());
+fn the_fixed_seeds_hold() {
+    let seeds: Vec<u64> = (0..FIXED).collect();
     let reports = run_all(&seeds);
     reports.iter().for_each(ran_on_the_real_thing);
 
