@@ -96,7 +96,7 @@ async function check(page) {
   must(await value("document.documentElement.scrollWidth <= innerWidth"), "the page is wider than its window");
   must(await value("$('broken').style.display !== 'none'") === failing, "the list of what broke is shown wrongly");
 
-  // The wheel zooms where the pointer is; + and − about the middle; «all» shows all again.
+  // The wheel zooms where the pointer is; + and − about the middle; "all" shows all again.
   const whole = await span();
   const at = await value("(() => { const r = canvas.getBoundingClientRect(); return [r.left + 700, r.top + 60]; })()");
   const under = await value(`time(700)`);
@@ -121,7 +121,7 @@ async function check(page) {
   must((await span()).join() === whole.join(), "− does not come back to the whole");
   await value("view(1, 1.5)");
   await value("$('all').click()");
-  must((await span()).join() === whole.join(), "«all» does not show all");
+  must((await span()).join() === whole.join(), "the button does not show the whole run");
 
   // An operation shows what it was; a click keeps that, another one lets it go.
   await value("view(0, Math.min(data.end, 2))");

@@ -1,6 +1,6 @@
 //! The deterministic simulation of a cluster: a seed decides everything in a run, and the run ends with a verdict.
 //!
-//! There are two levels. Level 0 ([`storm`]) runs the bare Raft core in an event loop of its own. Level 1 runs
+//! There are two levels. Level 0 ([`raft_sim`]) runs the bare Raft core in an event loop of its own. Level 1 runs
 //! whole production servers. They start with their own `start`, use the real LMDB and speak real gRPC. Only the
 //! runtime is simulated, and the seed decides every delay, loss and crash there.
 //!
@@ -19,8 +19,8 @@
 //! | [`etcd`] | the files of an etcd cluster that is to be replaced |
 //! | [`scenarios`] | situations written by hand |
 //! | [`crash_matrix`] | a power loss in every disk call of every operation |
-//! | [`storm`] | the bare Raft core, with its own network, disks, faults and invariants |
-//! | [`hunt`] | mutation testing: how many seeds it takes to kill each mutant |
+//! | [`raft_sim`] | the bare Raft core, with its own network, disks, faults and invariants |
+//! | [`mutation`] | mutation testing: how many seeds it takes to kill each mutant |
 //!
 //! A run is deterministic: it has its own thread and simulation, and takes all randomness from the seed.
 //! [`runtime::trace`] hashes every packet, disk call and client operation, so that two runs can be compared.
@@ -30,20 +30,20 @@ pub mod crash_matrix;
 #[cfg(madsim)]
 pub mod etcd;
 #[cfg(madsim)]
-pub mod hunt;
-#[cfg(madsim)]
 pub mod invariants;
+#[cfg(madsim)]
+pub mod mutation;
 #[cfg(madsim)]
 pub mod nemesis;
 #[cfg(madsim)]
 pub mod plan;
+pub mod raft_sim;
 #[cfg(madsim)]
 pub mod run;
 #[cfg(madsim)]
 pub mod runtime;
 #[cfg(madsim)]
 pub mod scenarios;
-pub mod storm;
 pub mod switch;
 #[cfg(madsim)]
 pub mod workload;

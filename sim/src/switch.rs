@@ -1,7 +1,7 @@
-//! Switches planted defects on. This build has none. `scripts/hunt` builds a copy of the source with planted
-//! defects, and replaces this file there.
+//! Switches mutants on. This build has none. `scripts/mutation` builds a copy of the source with all
+//! mutants, and replaces this file there.
 
-/// Whether this build has planted defects.
+/// Whether this build has mutants.
 pub const PLANTED: bool = false;
 
 /// Returns the command that runs this program again.
@@ -10,10 +10,7 @@ pub fn program() -> String {
     "cargo run --bin sim --".to_owned()
 }
 
-/// Switches on exactly these defects for this thread.
+/// Switches on exactly these mutants for this thread.
 pub fn activate(ids: &[String]) {
-    assert!(
-        ids.is_empty(),
-        "this program has no planted defects; scripts/hunt builds one that has"
-    );
+    assert!(ids.is_empty(), "this program has no mutants; scripts/mutation builds one that has");
 }

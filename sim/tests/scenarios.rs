@@ -97,10 +97,10 @@ fn a_power_loss_in_any_call_breaks_no_promise() {
     assert!(rows.iter().map(|row| row.deeper_images).sum::<u64>() > 20);
 }
 
-/// Once, a founder could not start again if its log had its name before its first entries. The store held the
-/// founders' entries, so the log seemed to have lost them.
+/// Once, a bootstrapping member could not start again if its log had its name before its first entries. The store held
+/// the bootstrap entries, so the log seemed to have lost them.
 #[test]
-fn a_founder_that_lost_power_starts_or_is_none_yet() {
+fn a_power_loss_during_bootstrap_leaves_a_member_or_nothing() {
     let rows = crash_matrix::run(
         Effort { draws: 3, deeper_each: 8, deeper_draws: 1 },
         &["founding".into()],

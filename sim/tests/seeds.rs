@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use sim::plan::{Fault, Temper};
+use sim::plan::{Fault, FaultLevel};
 use sim::run::shrink::Cuts;
 use sim::run::{self, Options, Report};
 use sim::runtime::recording::Recorder;
@@ -92,8 +92,11 @@ fn the_fixed_seeds_hold() {
     }
     let over_mtls = share(|report| report.mtls);
     assert!(over_mtls * 32 > reports.len(), "{over_mtls} seeds speak mTLS, of {}", reports.len());
-    for temper in [Temper::Calm, Temper::Fair, Temper::Brutal] {
-        assert!(reports.iter().any(|report| report.temper == Some(temper)), "no seed is {temper}");
+    for fault_level in [FaultLevel::Calm, FaultLevel::Fair, FaultLevel::Brutal] {
+        assert!(
+            reports.iter().any(|report| report.fault_level == Some(fault_level)),
+            "no seed is {fault_level}"
+        );
     }
     let hours: f64 = reports.iter().map(|report| report.simulated.as_secs_f64() / 3600.0).sum();
     let undecided = share(|report| report.undecided > 0);
@@ -126,7 +129,8 @@ fn a_recorded_run_is_the_same_run_and_its_page_shows_it() {
     let recorder = Recorder::default();
     let dir = sim::temporary_dir();
     let (page, history) = (dir.path().join("t.html"), dir.path().join("h"));
-    let plan = Cuts { rough: Some(std::time::Duration::from_secs(2)), ..Cuts::default() }.apply(4);
+    let plan = Cuts { fault_duration: Some(std::time::Duration::from_secs(2)), ..Cuts::default() }
+        .apply(4);
     let plain = run::run_plan(plan.clone(), &Options::default()).expect("the seed holds");
     let options = Options {
         timeline: Some(recorder.clone()),

@@ -66,7 +66,7 @@ impl Dense {
     }
 }
 
-/// Applies edits, each with the name of its defect. If any edit does not fit, returns all errors.
+/// Applies edits, each with the name of its mutant. If any edit does not fit, returns all errors.
 pub fn apply(source: &str, edits: &[(&str, &Edit)]) -> Result<String, Vec<String>> {
     let dense = Dense::new(source);
     let mut changes: Vec<(Range<usize>, &str, &str)> = Vec::new();
@@ -77,7 +77,7 @@ pub fn apply(source: &str, edits: &[(&str, &Edit)]) -> Result<String, Vec<String
             Err(times) => wrong.push(format!("{id}.edit: `{}` occurs {times} times in", edit.find)),
         }
     }
-    // The sort is stable, so defects that insert text at the same place do so in the order of their names.
+    // The sort is stable, so mutants that insert text at the same place do so in the order of their names.
     changes.sort_by_key(|(place, ..)| (place.start, place.end));
     let mut text = String::new();
     let mut done = 0;
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn several_defects_may_insert_at_one_place() {
+    fn several_mutants_may_insert_at_one_place() {
         let (x, y) = (
             edit("if commit", "if x || commit"),
             edit("if commit > 1", "if crate::y || commit > 1"),
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn two_defects_cannot_replace_the_same_text() {
+    fn two_mutants_cannot_replace_the_same_text() {
         let (x, y) = (edit("a + b", "a - b"), edit("a + b;", "a * b;"));
         let wrong =
             apply("a + b;", &[("X", &x), ("Y", &y)]).expect_err("they contradict each other");

@@ -1,8 +1,8 @@
-//! Reads an edit file. The crate's text describes the format.
+//! Reads an edit file. The crate docs describe the format.
 
 use crate::{Edit, Level, Mutant};
 
-/// Reads the defect `id` from the text of its file.
+/// Reads the mutant `id` from the text of its file.
 pub(crate) fn parse(id: &str, text: &str) -> Result<Mutant, String> {
     let mut mutant = Mutant { id: id.to_owned(), ..Mutant::default() };
     let mut file = None;
@@ -62,20 +62,20 @@ fn push_line(text: &mut String, line: &str) {
     text.push_str(line.strip_prefix(' ').unwrap_or(line));
 }
 
-/// Rejects a file that lacks information for hunting the defect.
+/// Rejects a file that lacks information for testing the mutant.
 fn judge(mutant: &Mutant) -> Result<(), String> {
-    let hunted = !mutant.levels.is_empty();
+    let tested = !mutant.levels.is_empty();
     let switch = format!("crate::mutants::active(\"{}\")", mutant.id);
     let sees = |level| mutant.levels.contains(&level);
     let rules = [
         (!mutant.defect.is_empty(), "it does not say what is wrong"),
-        (hunted || !mutant.note.is_empty(), "it has no levels, and no note that says why"),
+        (tested || !mutant.note.is_empty(), "it has no levels, and no note that says why"),
         (
-            hunted != mutant.edits.is_empty(),
-            "a defect with levels has edits, and only such a defect",
+            tested != mutant.edits.is_empty(),
+            "a mutant with levels has edits, and only such a mutant",
         ),
         (
-            !hunted || mutant.edits.iter().any(|edit| edit.put.contains(&switch)),
+            !tested || mutant.edits.iter().any(|edit| edit.put.contains(&switch)),
             "no edit asks for its switch",
         ),
         (
@@ -83,7 +83,7 @@ fn judge(mutant: &Mutant) -> Result<(), String> {
             "the level `unit` names tests, and only it does",
         ),
         (
-            !(sees(Level::Storm) || sees(Level::Server)) || !mutant.checks.is_empty(),
+            !(sees(Level::RaftSim) || sees(Level::Server)) || !mutant.checks.is_empty(),
             "no check names this defect",
         ),
         (
@@ -107,7 +107,7 @@ mod tests {
     #[test]
     fn a_file_says_what_is_wrong_and_where() {
         let mutant = parse("X1", GOOD).expect("it is well formed");
-        assert_eq!(mutant.levels, [Level::Storm, Level::Unit]);
+        assert_eq!(mutant.levels, [Level::RaftSim, Level::Unit]);
         assert_eq!((mutant.checks.len(), mutant.tests.len()), (2, 1));
         let [first, second] = &mutant.edits[..] else { panic!("two edits: {:?}", mutant.edits) };
         assert_eq!((first.find.as_str(), second.find.as_str()), ("one\n  two", "three"));
@@ -115,13 +115,13 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_plant_its_defect_is_rejected() {
-        let rejected = |text: &str| parse("X1", text).expect_err("it is refused");
+    fn an_incomplete_file_is_rejected() {
+        let rejected = |text: &str| parse("X1", text).expect_err("it is rejected");
         assert!(rejected(&GOOD.replace("X1", "X2")).contains("switch"));
         assert!(rejected(&GOOD.replace("levels", "level")).contains("line 2"));
         assert!(rejected(&GOOD.replace("unit", "L1")).contains("tests"));
         assert!(rejected(&GOOD.replace("- one", "one")).contains("line 7"));
-        assert!(rejected("defect: it is not planted\n").contains("note"));
+        assert!(rejected("defect: it has no edits\n").contains("note"));
         assert!(rejected(&GOOD.replace("checks", "draws: users\nchecks")).contains("L1"));
     }
 }

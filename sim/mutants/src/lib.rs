@@ -1,13 +1,13 @@
-//! Known defects, each in an edit file of this crate. A test suite proves something only if it fails on code that
-//! is known to be wrong.
+//! Mutants: known defects, each in an edit file of this crate. A test suite proves something only if it fails on code
+//! that is known to be wrong.
 //!
-//! The server's source contains no defect. `scripts/hunt` copies the source, plants all defects into the copy, and
-//! builds the copy once. Each defect has a switch there, because one build per defect would take too long.
+//! The server's source contains no defect. `scripts/mutation` copies the source, applies all mutants to the copy, and
+//! builds the copy once. Each mutant has a switch there, because one build per mutant would take too long.
 //!
-//! `R16.edit` describes the defect R16:
+//! `R16.edit` describes the mutant R16:
 //!
 //! ```text
-//! defect: an answer to an older heartbeat confirms a newer read round
+//! defect: a response to an older heartbeat confirms a newer read round
 //! levels: L0
 //! checks: reads_are_linearizable
 //!
@@ -19,18 +19,18 @@
 //!
 //! The header has one fact per line:
 //! - `defect`: what is wrong.
-//! - `levels`: where the defect is hunted. A defect without levels is not planted, and `note` says why.
+//! - `levels`: where the mutant is tested. A mutant without levels has no edits, and `note` says why.
 //! - `checks`: the simulator's checks that describe exactly this defect.
-//! - `tests`: the unit tests that must fail with the defect. They belong to the level `unit`.
-//! - `draws`: the rare situations without which no seed of the level L1 can show the defect, such as `users`. The hunt
+//! - `tests`: the unit tests that must fail with the mutant. They belong to the level `unit`.
+//! - `draws`: the rare situations without which no seed of the level L1 can show the defect, such as `users`. A trial
 //!   runs only seeds that draw them.
-//! - `missed`: why seeds did not find it at first, for a defect that once survived a hunt.
+//! - `missed`: why seeds did not find it at first, for a mutant that once survived.
 //! - `note`: anything else that a reader of `sim/MUTANTS.md` should know.
 //!
 //! An edit names a file, the text to find (`-`), and the text that replaces it (`+`):
 //! - The text to find must occur exactly once in the file. White space and lines of comments do not count.
-//! - Only the difference between the two texts changes the file, so the texts of several defects may overlap.
-//!   Several defects may insert text at the same place. They do so in the order of their names.
+//! - Only the difference between the two texts changes the file, so the texts of several mutants may overlap.
+//!   Several mutants may insert text at the same place. They do so in the order of their names.
 //! - With every switch off, the copy must behave like the source.
 
 mod edit;
@@ -41,11 +41,11 @@ use std::path::Path;
 
 pub use edit::{Edit, apply};
 
-/// Where a defect is hunted.
+/// Where a mutant is tested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     /// The Raft core alone, under random faults (L0).
-    Storm,
+    RaftSim,
     /// Whole servers under random faults (L1).
     Server,
     /// Unit tests.
@@ -54,40 +54,40 @@ pub enum Level {
 
 impl Level {
     /// All of them.
-    pub const ALL: [Self; 3] = [Self::Storm, Self::Server, Self::Unit];
+    pub const ALL: [Self; 3] = [Self::RaftSim, Self::Server, Self::Unit];
 
     /// Returns the name that edit files and tables use.
     pub fn name(self) -> &'static str {
         match self {
-            Self::Storm => "L0",
+            Self::RaftSim => "L0",
             Self::Server => "L1",
             Self::Unit => "unit",
         }
     }
 }
 
-/// One known defect.
+/// One mutant: a known defect and the edits that cause it.
 #[derive(Clone, Debug, Default)]
 pub struct Mutant {
     /// The name of its file and of its switch. The first letter tells the origin: E is a mistake that etcd had, R
-    /// is one of Raft implementations, S is one of disks, A is one of authentication, and M and Q are mistakes that our own
-    /// parts could have.
+    /// is one of Raft implementations, S is one of disks, A is one of authentication, and M and Q are mistakes that are
+    /// specific to Mainstay.
     pub id: String,
     /// What is wrong.
     pub defect: String,
-    /// Where the defect is hunted.
+    /// Where the mutant is tested.
     pub levels: Vec<Level>,
     /// The checks that describe exactly this defect.
     pub checks: Vec<String>,
-    /// The unit tests that fail with the defect, each with its crate and module.
+    /// The unit tests that fail with the mutant, each with its crate and module.
     pub tests: Vec<String>,
-    /// The rare situations that a seed of whole servers must draw. Empty for most defects.
+    /// The rare situations that a seed of whole servers must draw. Empty for most mutants.
     pub draws: Vec<String>,
-    /// Why seeds did not find it at first. Empty for most defects.
+    /// Why seeds did not find it at first. Empty for most mutants.
     pub missed: String,
     /// Anything else that a reader of the table should know.
     pub note: String,
-    /// The changes that plant the defect.
+    /// The changes that cause the defect.
     pub edits: Vec<Edit>,
 }
 
@@ -107,24 +107,24 @@ pub fn load(dir: &Path) -> Result<Vec<Mutant>, String> {
     Ok(mutants.into_values().collect())
 }
 
-/// Plants all defects. Returns the new text of each file that changes, by its path below `root`.
-pub fn plant(root: &Path, mutants: &[Mutant]) -> Result<BTreeMap<String, String>, String> {
+/// Applies all mutants. Returns the new text of each file that changes, by its path below `root`.
+pub fn mutate(root: &Path, mutants: &[Mutant]) -> Result<BTreeMap<String, String>, String> {
     let mut edits: BTreeMap<&str, Vec<(&str, &Edit)>> = BTreeMap::new();
     for mutant in mutants {
         for edit in &mutant.edits {
             edits.entry(&edit.file).or_default().push((&mutant.id, edit));
         }
     }
-    let mut planted = BTreeMap::new();
+    let mut mutated = BTreeMap::new();
     let mut wrong = Vec::new();
     for (file, edits) in edits {
         let source = std::fs::read_to_string(root.join(file)).unwrap_or_default();
         match apply(&source, &edits) {
-            Ok(text) => drop(planted.insert(file.to_owned(), text)),
+            Ok(text) => drop(mutated.insert(file.to_owned(), text)),
             Err(errors) => wrong.extend(errors.into_iter().map(|error| format!("{error} {file}"))),
         }
     }
-    if wrong.is_empty() { Ok(planted) } else { Err(wrong.join("\n")) }
+    if wrong.is_empty() { Ok(mutated) } else { Err(wrong.join("\n")) }
 }
 
 #[cfg(test)]
@@ -137,11 +137,11 @@ mod tests {
         let here = Path::new(env!("CARGO_MANIFEST_DIR"));
         let mutants = load(here).expect("every edit file can be read");
         assert!(mutants.len() > 80, "{} edit files", mutants.len());
-        if let Err(errors) = plant(&here.join("../.."), &mutants) {
+        if let Err(errors) = mutate(&here.join("../.."), &mutants) {
             panic!(
-                "planted defects no longer fit the source:\n{errors}\n\
+                "mutants no longer fit the source:\n{errors}\n\
                  Change the lines with `-` in these files of sim/mutants to what the source says now, and the lines \
-                 with `+` so that they still plant the defect. Then run `scripts/hunt --mutant` with their names."
+                 with `+` so that they still cause the defect. Then run `scripts/mutation --mutant` with their names."
             );
         }
     }

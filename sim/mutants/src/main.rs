@@ -1,4 +1,4 @@
-//! `mutants FOLDER` copies the source to FOLDER and plants all known defects into the copy.
+//! `mutants FOLDER` copies the source to FOLDER and applies all mutants to the copy.
 //!
 //! It writes only files whose content changed, so that cargo builds the copy incrementally. The files of
 //! `sim/mutants/copy/` are added to the copy, or replace the file of the same name there.
@@ -32,7 +32,7 @@ fn copy(folder: &Path) -> Result<(), String> {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let root = here.join("../..");
     let mut files = read(&root)?;
-    for (path, text) in mutants::plant(&root, &mutants::load(here)?)? {
+    for (path, text) in mutants::mutate(&root, &mutants::load(here)?)? {
         files.insert(path.into(), text.into_bytes());
     }
     files.extend(read(&here.join("copy"))?);

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use sim::crash_matrix::rot::{self, Sweep, Verdict};
+use sim::crash_matrix::bit_rot::{self, Sweep, Verdict};
 use sim::crash_matrix::{self, ALL, Effort, IMPORT, Row};
 
 /// The options of `sim crash-matrix`.
@@ -27,7 +27,7 @@ pub struct CrashMatrix {
     /// Leave out the power losses.
     #[arg(long)]
     rot_only: bool,
-    /// Switch on a planted defect (needs the program that `scripts/hunt` builds).
+    /// Switch on a mutant (needs the program that `scripts/mutation` builds).
     #[arg(long)]
     mutant: Vec<String>,
 }
@@ -125,7 +125,7 @@ fn rotten(step: u64) -> bool {
         return false;
     };
     println!("\none flipped bit in every {step}-th byte, one at a time\n");
-    let sweeps = rot::sweep(&program, step);
+    let sweeps = bit_rot::sweep(&program, step);
     print!("{:<46} {:>8} {:>8}", "file", "bytes", "flips");
     Verdict::ALL.iter().for_each(|verdict| print!(" {:>13}", verdict.name()));
     println!();
@@ -147,6 +147,6 @@ fn rotten(step: u64) -> bool {
 
 /// Starts on flipped bits. The process may crash before the end.
 pub fn probe(args: &RotProbe) -> bool {
-    rot::probe(&args.template, &args.file, args.from, args.step);
+    bit_rot::probe(&args.template, &args.file, args.from, args.step);
     true
 }

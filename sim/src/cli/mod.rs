@@ -1,7 +1,7 @@
 //! The command line.
 
-mod hunt;
 mod matrix;
+mod mutation;
 mod shrink;
 mod swarm;
 
@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand};
 use sim::runtime::recording::Recorder;
-use sim::{run, scenarios, storm};
+use sim::{raft_sim, run, scenarios};
 
 /// Runs Mainstay in a deterministic simulation: the seed decides everything, and the same seed replays the same
 /// run.
 ///
-/// Level 0 (`storm`) runs the bare Raft core. Level 1 (`run`, `swarm`) runs whole production servers on a
+/// Level 0 (`raft_sim`) runs the bare Raft core. Level 1 (`run`, `swarm`) runs whole production servers on a
 /// simulated network, disk and clock.
 #[derive(Parser)]
 #[command(name = "sim", version)]
@@ -33,11 +33,11 @@ enum What {
     Shrink(shrink::Shrink),
     /// Play the scenario with this name, or list all scenarios.
     Scenario(Scenario),
-    /// Run many whole-server and storm seeds on two threads, until done or Ctrl-C.
+    /// Run many whole-server and Raft seeds on two threads, until done or Ctrl-C.
     Swarm(swarm::Swarm),
     /// Run seeds of the bare Raft core.
-    Storm(Storm),
-    /// Record a storm as a trace for a public TLA+ spec of Raft (see sim/TLA.md).
+    RaftSim(RaftSim),
+    /// Record a run of the bare Raft core as a trace for a public TLA+ spec of Raft (see sim/TLA.md).
     Trace(Trace),
     /// Run a seed in two fresh processes and compare their event hashes.
     Twice(Twice),
@@ -49,8 +49,8 @@ enum What {
     Report(Report),
     /// Print every check: its level, its name, its source, and what must hold.
     Invariants,
-    /// Hunt the planted defects: which check finds each one, and after how many seeds.
-    Hunt(hunt::Hunt),
+    /// Test the mutants: which check kills each one, and after how many seeds.
+    Mutation(mutation::Mutation),
     /// Take the power in every disk call of every operation of a member, and flip a bit of every byte.
     CrashMatrix(matrix::CrashMatrix),
     /// For the sweep's own use: starts on flipped bits, and may crash.
@@ -72,7 +72,7 @@ struct Run {
     /// Print only the event hash.
     #[arg(long)]
     hash: bool,
-    /// Switch on a planted defect (needs the program that `scripts/hunt` builds).
+    /// Switch on a mutant (needs the program that `scripts/mutation` builds).
     #[arg(long)]
     mutant: Vec<String>,
     /// Write the run as a page for a browser: members, clients, faults, log lines.
@@ -98,7 +98,7 @@ struct Scenario {
 }
 
 #[derive(Args)]
-struct Storm {
+struct RaftSim {
     /// One seed.
     #[arg(long, conflicts_with = "seeds")]
     seed: Option<u64>,
@@ -115,7 +115,7 @@ struct Storm {
     /// Go on after a failed seed.
     #[arg(long)]
     keep_going: bool,
-    /// Switch on a planted defect (needs the program that `scripts/hunt` builds).
+    /// Switch on a mutant (needs the program that `scripts/mutation` builds).
     #[arg(long)]
     mutant: Option<String>,
     /// Print each seed's number of events, to find the long ones.
@@ -169,7 +169,7 @@ struct Report {
     seeds: u64,
     /// How many seeds of the bare core.
     #[arg(long, default_value_t = 2_000)]
-    storm_seeds: u64,
+    raft_seeds: u64,
 }
 
 /// Runs the command.
@@ -180,14 +180,14 @@ pub fn main() -> ExitCode {
         What::Shrink(args) => shrink::run(&args),
         What::Scenario(args) => play(&args),
         What::Swarm(args) => swarm::run(&args),
-        What::Storm(args) => run_storm(&args),
+        What::RaftSim(args) => run_raft_sim(&args),
         What::Trace(args) => write_trace(&args),
         What::Twice(args) => run_twice(&args),
         What::Faults(args) => swarm::faults(args.from, args.seeds),
         What::Buggify(args) => swarm::buggify(args.from, args.seeds),
-        What::Report(args) => swarm::report(args.from, args.seeds, args.storm_seeds),
+        What::Report(args) => swarm::report(args.from, args.seeds, args.raft_seeds),
         What::Invariants => list_checks(),
-        What::Hunt(args) => return hunt::run(&args),
+        What::Mutation(args) => return mutation::run(&args),
         What::CrashMatrix(args) => matrix::run(&args),
         What::RotProbe(args) => matrix::probe(&args),
     };
@@ -308,23 +308,23 @@ fn quiet_panics() {
     }));
 }
 
-/// How much time passes between two progress reports of a campaign of storms.
-const STORM_PROGRESS: Duration = Duration::from_secs(10);
+/// How much time passes between two progress reports of a campaign of Raft seeds.
+const RAFT_PROGRESS: Duration = Duration::from_secs(10);
 
-fn run_storm(args: &Storm) -> bool {
+fn run_raft_sim(args: &RaftSim) -> bool {
     let seeds = match args.seed {
         Some(seed) => seed..seed + 1,
         None => args.from..args.from + args.seeds,
     };
     quiet_panics();
-    let options = storm::Options { standard: args.standard, ..Default::default() };
-    let mut counts = storm::Counts::default();
+    let options = raft_sim::Options { standard: args.standard, ..Default::default() };
+    let mut counts = raft_sim::Counts::default();
     let (mut simulated, mut held, mut failed) = (0, 0, Vec::new());
     let began = cpu_seconds();
     let mut told = swarm::wall_now();
     sim::switch::activate(args.mutant.as_slice());
     for seed in seeds.clone() {
-        if told.elapsed() >= STORM_PROGRESS {
+        if told.elapsed() >= RAFT_PROGRESS {
             told = swarm::wall_now();
             eprintln!(
                 "{} of {} seeds, failed {failed:?}",
@@ -332,7 +332,7 @@ fn run_storm(args: &Storm) -> bool {
                 seeds.end - seeds.start
             );
         }
-        match storm::run(seed, &options) {
+        match raft_sim::run(seed, &options) {
             Ok(report) if args.seed.is_some() => println!("{report:?}"),
             Ok(report) => {
                 if args.events {
@@ -366,10 +366,10 @@ fn run_storm(args: &Storm) -> bool {
 
 fn write_trace(args: &Trace) -> bool {
     quiet_panics();
-    let trace = match storm::tla::record(args.seed, args.lines) {
+    let trace = match raft_sim::tla::record(args.seed, args.lines) {
         Ok(trace) => trace,
         Err(violation) => {
-            let storm::Violation { seed, name, detail, at } = *violation;
+            let raft_sim::Violation { seed, name, detail, at } = *violation;
             eprintln!("seed {seed}: {name} broken at {at} µs: {detail}");
             eprintln!("replay: cargo run --bin sim -- trace --seed {seed}");
             return false;

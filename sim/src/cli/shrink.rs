@@ -14,12 +14,12 @@ pub struct Less {
     /// others.
     #[arg(long, value_delimiter = ',', value_name = "FAULTS")]
     only_faults: Option<Vec<String>>,
-    /// Only deal these strikes, by their number in the run, from 0 (or `none`).
+    /// Only make these injections, by their number in the run, from 0 (or `none`).
     #[arg(long, value_delimiter = ',', value_name = "NUMBERS")]
-    strikes: Option<Vec<String>>,
-    /// Let faults strike for this long only, such as `6s` or `1500ms`.
+    injections: Option<Vec<String>>,
+    /// Inject faults for this long only, such as `6s` or `1500ms`.
     #[arg(long, value_parser = duration)]
-    rough: Option<Duration>,
+    fault_duration: Option<Duration>,
     /// The number of clients that read and write.
     #[arg(long)]
     clients: Option<u32>,
@@ -35,13 +35,13 @@ pub struct Less {
     /// The number of members at the beginning.
     #[arg(long)]
     members: Option<u32>,
-    /// End with the faults: heal and demand nothing, and judge the history until then.
+    /// End with the faults: skip the healing and the liveness checks, and judge the history until then.
     #[arg(long)]
-    no_demands: bool,
+    no_liveness_checks: bool,
     /// Let the code take no rare paths.
     #[arg(long)]
     no_buggify: bool,
-    /// Wait only this long for the demands after healing, such as `3s`. A cluster that needs longer fails.
+    /// Wait only this long for the liveness checks after healing, such as `3s`. A cluster that needs longer fails.
     #[arg(long, value_parser = duration)]
     patience: Option<Duration>,
 }
@@ -52,7 +52,7 @@ pub struct Shrink {
     /// The seed; it must fail.
     #[arg(long)]
     seed: u64,
-    /// Switch on a planted defect (needs the program that `scripts/hunt` builds).
+    /// Switch on a mutant (needs the program that `scripts/mutation` builds).
     #[arg(long)]
     mutant: Vec<String>,
     /// The longest time to spend, in real seconds.
@@ -94,14 +94,14 @@ impl Less {
         let kinds = self.only_operations.as_ref().map(|names| named(names, Kind::ALL));
         Ok(Cuts {
             faults: faults.transpose()?,
-            strikes: self.strikes.as_ref().map(numbers).transpose()?,
-            rough: self.rough,
+            injections: self.injections.as_ref().map(numbers).transpose()?,
+            fault_duration: self.fault_duration,
             clients: self.clients,
             watchers: self.watchers,
             operations: kinds.transpose()?,
             keys: self.keys,
             members: self.members,
-            no_demands: self.no_demands,
+            no_liveness_checks: self.no_liveness_checks,
             no_buggify: self.no_buggify,
             patience: self.patience,
         })
@@ -115,13 +115,13 @@ pub fn run(args: &Shrink) -> bool {
     let options = Options { mutants: args.mutant.clone(), ..Options::default() };
     let began = Instant::now();
     let over = || began.elapsed() >= Duration::from_secs(args.seconds);
-    let ill = |cuts: &Cuts| {
+    let failure_of = |cuts: &Cuts| {
         let failure = shrink::run(args.seed, cuts, &options).err()?;
-        let ill = shrink::ill(args.seed, cuts, &failure);
-        eprintln!("{:>6.1} s: {} events:{cuts}", began.elapsed().as_secs_f64(), ill.events);
-        Some(ill)
+        let failed = shrink::failure_of(args.seed, cuts, &failure);
+        eprintln!("{:>6.1} s: {} events:{cuts}", began.elapsed().as_secs_f64(), failed.events);
+        Some(failed)
     };
-    let Some(shrunk) = shrink::shrink(args.seed, ill, over) else {
+    let Some(shrunk) = shrink::shrink(args.seed, failure_of, over) else {
         println!("seed {} holds: there is nothing to shrink", args.seed);
         return false;
     };

@@ -7,22 +7,22 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use sim::plan::{Fault, Plan, Temper};
+use sim::plan::{Fault, FaultLevel, Plan};
+use sim::raft_sim;
 use sim::run::{self, Report};
-use sim::storm;
 
 /// The options of `sim swarm`.
 #[derive(Args)]
 pub struct Swarm {
-    /// Run for this many seconds. Storm seeds get a tenth of the time, and whole-server seeds the rest.
-    #[arg(long, conflicts_with_all = ["seeds", "storm_seeds"])]
+    /// Run for this many seconds. Raft seeds get a tenth of the time, and whole-server seeds the rest.
+    #[arg(long, conflicts_with_all = ["seeds", "raft_seeds"])]
     seconds: Option<u64>,
     /// The number of whole-server seeds.
     #[arg(long)]
     seeds: Option<u64>,
-    /// The number of storm seeds.
+    /// The number of Raft seeds.
     #[arg(long)]
-    storm_seeds: Option<u64>,
+    raft_seeds: Option<u64>,
     /// The first seed; by default the time of day, so that each campaign runs new seeds.
     #[arg(long)]
     from: Option<u64>,
@@ -49,14 +49,14 @@ struct Sums {
     /// How many of them have members that use TLS.
     mtls: u64,
     passed_over: u64,
-    storm_seeds: u64,
+    raft_seeds: u64,
     simulated: Duration,
-    storm_simulated: Duration,
+    raft_simulated: Duration,
     operations: u64,
     packets: u64,
     faults: BTreeMap<&'static str, (u64, u64)>,
     failed: Vec<u64>,
-    storm_failed: Vec<u64>,
+    raft_failed: Vec<u64>,
     undecided: u64,
     mix: BTreeMap<&'static str, (u64, u64)>,
     sites: BTreeMap<&'static str, SiteSums>,
@@ -74,7 +74,7 @@ struct SiteSums {
 
 /// How much work a seed did.
 struct Work {
-    temper: Option<Temper>,
+    fault_level: Option<FaultLevel>,
     sent: u64,
     answered: u64,
     events: u64,
@@ -102,15 +102,15 @@ impl Sums {
             sums.seeds_fired += u64::from(passes.fired > 0);
         }
         self.work.push(Work {
-            temper: report.temper,
+            fault_level: report.fault_level,
             sent: report.score.sent,
             answered: report.score.answered,
             events: report.events as u64,
             terms: report.terms as u64,
             faults: report.fired.values().sum(),
         });
-        let strikes = report.fired.iter().map(|(fault, times)| (fault.name(), *times));
-        for (name, times) in strikes.chain(report.ambient.iter().copied()) {
+        let injections = report.fired.iter().map(|(fault, times)| (fault.name(), *times));
+        for (name, times) in injections.chain(report.ambient.iter().copied()) {
             let (seeds, sum) = self.faults.entry(name).or_default();
             *seeds += u64::from(times > 0);
             *sum += times;
@@ -121,7 +121,7 @@ impl Sums {
 struct Campaign {
     sums: Mutex<Sums>,
     next: AtomicU64,
-    next_storm: AtomicU64,
+    next_raft_seed: AtomicU64,
     began: Instant,
     stop: AtomicBool,
     keep_going: bool,
@@ -134,7 +134,7 @@ impl Campaign {
         Self {
             sums: Mutex::default(),
             next: AtomicU64::new(0),
-            next_storm: AtomicU64::new(0),
+            next_raft_seed: AtomicU64::new(0),
             began: wall_now(),
             stop: AtomicBool::new(false),
             keep_going,
@@ -166,14 +166,14 @@ impl Campaign {
         }
     }
 
-    fn storm(&self, seed: u64) {
-        let result = storm::run(seed, &storm::Options::default());
+    fn raft_sim(&self, seed: u64) {
+        let result = raft_sim::run(seed, &raft_sim::Options::default());
         let mut sums = self.sums.lock().expect("nobody panics while counting");
-        sums.storm_seeds += 1;
+        sums.raft_seeds += 1;
         match result {
-            Ok(report) => sums.storm_simulated += Duration::from_micros(report.simulated),
+            Ok(report) => sums.raft_simulated += Duration::from_micros(report.simulated),
             Err(violation) => {
-                sums.storm_failed.push(seed);
+                sums.raft_failed.push(seed);
                 drop(sums);
                 println!("\n{violation}\n");
                 self.stop.fetch_or(!self.keep_going, Ordering::SeqCst);
@@ -187,24 +187,24 @@ impl Campaign {
         let hours = |d: Duration| d.as_secs_f64() / 3600.0;
         let mut text = format!(
             "{:.0} s: {} whole-server seeds ({} over mTLS, {:.1}/s, {:.1} simulated hours, {:.2} h a minute), \
-             {} storm seeds ({:.1} h), {} operations, {} packets",
+             {} Raft seeds ({:.1} h), {} operations, {} packets",
             seconds,
             sums.seeds,
             sums.mtls,
             sums.seeds as f64 / seconds,
             hours(sums.simulated),
             hours(sums.simulated) / seconds * 60.0,
-            sums.storm_seeds,
-            hours(sums.storm_simulated),
+            sums.raft_seeds,
+            hours(sums.raft_simulated),
             sums.operations,
             sums.packets,
         );
-        let done = sums.seeds + sums.passed_over + sums.storm_seeds;
+        let done = sums.seeds + sums.passed_over + sums.raft_seeds;
         if let Some(total) = total.filter(|total| done > 0 && done < *total) {
             let left = seconds / done as f64 * (total - done) as f64;
             text.push_str(&format!(", about {left:.0} s to go"));
         }
-        for (kind, failed) in [("", &sums.failed), (" storm", &sums.storm_failed)] {
+        for (kind, failed) in [("", &sums.failed), (" Raft", &sums.raft_failed)] {
             if !failed.is_empty() {
                 text.push_str(&format!(", FAILED{kind} {failed:?}"));
             }
@@ -228,13 +228,13 @@ pub fn run(args: &Swarm) -> bool {
     let from = args.from.unwrap_or_else(default_from);
     let mut campaign = Campaign::new(from, args.keep_going);
     campaign.mtls_only = args.mtls;
-    let (seeds, storm_seeds) = match (args.seeds, args.storm_seeds) {
+    let (seeds, raft_seeds) = match (args.seeds, args.raft_seeds) {
         (None, None) if args.seconds.is_some() => (u64::MAX, u64::MAX),
         (None, None) => (100, 1_000),
-        (seeds, storm_seeds) => (seeds.unwrap_or(0), storm_seeds.unwrap_or(0)),
+        (seeds, raft_seeds) => (seeds.unwrap_or(0), raft_seeds.unwrap_or(0)),
     };
     let limit = args.seconds.map(Duration::from_secs);
-    supervise(&campaign, args.threads, seeds, storm_seeds, limit);
+    supervise(&campaign, args.threads, seeds, raft_seeds, limit);
     println!("\n{}", campaign.line(None));
     let sums = campaign.sums.lock().expect("nobody panics while counting");
     if sums.undecided > 0 {
@@ -246,10 +246,10 @@ pub fn run(args: &Swarm) -> bool {
     for seed in &sums.failed {
         println!("failed; replay: cargo run --bin sim -- run --seed {seed}");
     }
-    for seed in &sums.storm_failed {
-        println!("failed; replay: cargo run --bin sim -- storm --seed {seed}");
+    for seed in &sums.raft_failed {
+        println!("failed; replay: cargo run --bin sim -- raft-sim --seed {seed}");
     }
-    sums.failed.is_empty() && sums.storm_failed.is_empty()
+    sums.failed.is_empty() && sums.raft_failed.is_empty()
 }
 
 /// Runs a campaign until it is finished or Ctrl-C, and reports its progress.
@@ -257,7 +257,7 @@ fn supervise(
     campaign: &Campaign,
     threads: u64,
     seeds: u64,
-    storm_seeds: u64,
+    raft_seeds: u64,
     limit: Option<Duration>,
 ) {
     // SAFETY: the handler does nothing but store into an atomic.
@@ -268,14 +268,14 @@ fn supervise(
     let from = campaign.from;
     println!("seeds from {from} on; Ctrl-C ends the campaign after the seeds that are running");
     let live = std::io::stderr().is_terminal();
-    let total = limit.is_none().then(|| seeds.saturating_add(storm_seeds));
+    let total = limit.is_none().then(|| seeds.saturating_add(raft_seeds));
     std::thread::scope(|scope| {
         for _ in 0..threads.max(1) {
-            scope.spawn(|| work(campaign, seeds, storm_seeds, limit));
+            scope.spawn(|| work(campaign, seeds, raft_seeds, limit));
         }
         let pause = Duration::from_secs(if live { 1 } else { 30 });
         let mut told = wall_now();
-        while !campaign.stopped() && !over(campaign, seeds, storm_seeds, limit) {
+        while !campaign.stopped() && !over(campaign, seeds, raft_seeds, limit) {
             std::thread::sleep(Duration::from_millis(100));
             if told.elapsed() >= pause {
                 told = wall_now();
@@ -287,29 +287,29 @@ fn supervise(
     if STOP.load(Ordering::SeqCst) {
         let sums = campaign.sums.lock().expect("nobody panics while counting");
         println!(
-            "interrupted after {} whole-server and {} storm seeds, from {from} on",
-            sums.seeds, sums.storm_seeds
+            "interrupted after {} whole-server and {} Raft seeds, from {from} on",
+            sums.seeds, sums.raft_seeds
         );
     }
 }
 
-fn over(campaign: &Campaign, seeds: u64, storm_seeds: u64, limit: Option<Duration>) -> bool {
+fn over(campaign: &Campaign, seeds: u64, raft_seeds: u64, limit: Option<Duration>) -> bool {
     let sums = campaign.sums.lock().expect("nobody panics while counting");
     limit.is_some_and(|limit| campaign.began.elapsed() >= limit)
-        || (sums.seeds + sums.passed_over >= seeds && sums.storm_seeds >= storm_seeds)
+        || (sums.seeds + sums.passed_over >= seeds && sums.raft_seeds >= raft_seeds)
 }
 
-fn work(campaign: &Campaign, seeds: u64, storm_seeds: u64, limit: Option<Duration>) {
+fn work(campaign: &Campaign, seeds: u64, raft_seeds: u64, limit: Option<Duration>) {
     let done = |limit: Option<Duration>, share: u32| {
         campaign.stopped()
             || limit.is_some_and(|limit| campaign.began.elapsed() >= limit / 10 * share)
     };
     while !done(limit, 1) {
-        let n = campaign.next_storm.fetch_add(1, Ordering::SeqCst);
-        if n >= storm_seeds {
+        let n = campaign.next_raft_seed.fetch_add(1, Ordering::SeqCst);
+        if n >= raft_seeds {
             break;
         }
-        campaign.storm(campaign.from.wrapping_add(n));
+        campaign.raft_sim(campaign.from.wrapping_add(n));
     }
     while !done(limit, 10) {
         let n = campaign.next.fetch_add(1, Ordering::SeqCst);
@@ -378,9 +378,9 @@ pub fn faults(from: u64, seeds: u64) -> bool {
 }
 
 /// Runs seeds of both levels once, and prints all statistics.
-pub fn report(from: u64, seeds: u64, storm_seeds: u64) -> bool {
+pub fn report(from: u64, seeds: u64, raft_seeds: u64) -> bool {
     let campaign = Campaign::new(from, true);
-    supervise(&campaign, 2, seeds, storm_seeds, None);
+    supervise(&campaign, 2, seeds, raft_seeds, None);
     println!("\n{}\n", campaign.line(None));
     let sums = campaign.sums.lock().expect("nobody panics while counting");
     print_faults(&sums);
@@ -392,14 +392,14 @@ pub fn report(from: u64, seeds: u64, storm_seeds: u64) -> bool {
     }
     println!("\nchecks by place (`sim invariants` lists them): {places:?}");
     println!("{}", campaign_end(&campaign, &sums));
-    sums.failed.is_empty() && sums.storm_failed.is_empty() && all
+    sums.failed.is_empty() && sums.raft_failed.is_empty() && all
 }
 
 fn print_faults(sums: &Sums) {
     println!("{:<20} {:>8} {:>8} {:>8}", "fault", "times", "seeds", "share");
-    let strikes = Fault::ALL.iter().map(|fault| fault.name());
-    let ambient = sums.faults.keys().copied().filter(|name| strikes.clone().all(|s| s != *name));
-    for name in strikes.clone().chain(ambient) {
+    let injections = Fault::ALL.iter().map(|fault| fault.name());
+    let ambient = sums.faults.keys().copied().filter(|name| injections.clone().all(|s| s != *name));
+    for name in injections.clone().chain(ambient) {
         let (with, times) = sums.faults.get(name).copied().unwrap_or_default();
         println!("{name:<20} {times:>8} {with:>8} {:>7.1}%", share(with, sums.seeds));
     }
@@ -408,15 +408,20 @@ fn print_faults(sums: &Sums) {
         println!("{kind:<20} {sent:>8} {answered:>8} {:>7.1}%", share(*answered, *sent));
     }
     println!("\na seed's tenth percentile, median and ninetieth percentile:");
-    let header = ["temper", "seeds", "answered", "share of sent", "events", "terms", "faults"];
-    let [temper, seeds, rest @ ..] = header;
-    print!("{temper:<8} {seeds:>6}");
+    let header = ["level", "seeds", "answered", "share of sent", "events", "terms", "faults"];
+    let [fault_level, seeds, rest @ ..] = header;
+    print!("{fault_level:<8} {seeds:>6}");
     rest.iter().for_each(|name| print!(" {name:>17}"));
     println!();
-    for temper in [None, Some(Temper::Calm), Some(Temper::Fair), Some(Temper::Brutal)] {
-        let of: Vec<&Work> =
-            sums.work.iter().filter(|work| temper.is_none() || work.temper == temper).collect();
-        print!("{:<8} {:>6}", temper.map_or("all", Temper::name), of.len());
+    for fault_level in
+        [None, Some(FaultLevel::Calm), Some(FaultLevel::Fair), Some(FaultLevel::Brutal)]
+    {
+        let of: Vec<&Work> = sums
+            .work
+            .iter()
+            .filter(|work| fault_level.is_none() || work.fault_level == fault_level)
+            .collect();
+        print!("{:<8} {:>6}", fault_level.map_or("all", FaultLevel::name), of.len());
         let columns: [fn(&Work) -> u64; 5] = [
             |work| work.answered,
             |work| work.answered * 100 / work.sent.max(1),

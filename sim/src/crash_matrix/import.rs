@@ -15,7 +15,7 @@ use mainstay_store::datadir::import::import;
 use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::wal::Wal;
 
-use super::member::{Came, Content, LOG, close, picture};
+use super::member::{Content, LOG, RecoveryResult, close, image};
 use super::{Effort, Machine, Row, Trial, fill};
 use crate::etcd::{Cluster, Stopped};
 use crate::runtime::disk::{HostDisk, Persistence};
@@ -118,7 +118,7 @@ impl Seen {
         let boot = || datadir::boot(&disk, &paths, lock, LOG, 1);
         let booted = catch_unwind(AssertUnwindSafe(boot)).map_err(|_| "the start panics")?;
         let booted = booted.map_err(|error| format!("the member does not start: {error}"))?;
-        let data = picture(&booted.machine);
+        let data = image(&booted.machine);
         let log = Content {
             mark: booted.restored.base,
             hard: booted.restored.hard_state,
@@ -165,14 +165,14 @@ impl Trial for Import {
         ((), machine.host.counters().operations - before)
     }
 
-    fn recover(&self, host: &Arc<HostDisk>, (): &()) -> Result<Came, String> {
+    fn recover(&self, host: &Arc<HostDisk>, (): &()) -> Result<RecoveryResult, String> {
         let files = files_of_etcd(host.root());
         if files != self.etcd && files != self.seen.etcd {
             return Err("the files of etcd have changed".to_owned());
         }
-        let came = match Seen::of(host)? {
-            Some(seen) => seen.is(&self.seen).map(|()| Came::Back)?,
-            None => Came::Fresh,
+        let recovery = match Seen::of(host)? {
+            Some(seen) => seen.is(&self.seen).map(|()| RecoveryResult::Back)?,
+            None => RecoveryResult::Fresh,
         };
         run(host, None)?;
         // The import must not have relied on data that was only in the page cache.
@@ -181,7 +181,7 @@ impl Trial for Import {
             return Err("the second import leaves its working directory behind".to_owned());
         }
         let seen = Seen::of(host)?.ok_or("the second import made no member")?;
-        seen.is(&self.seen).map(|()| came)
+        seen.is(&self.seen).map(|()| recovery)
     }
 
     fn recover_and_die(&self, host: &Arc<HostDisk>, call: u64) {

@@ -28,20 +28,21 @@ pub(super) struct Reference {
     pub(super) own: NodeId,
     pub(super) entries: Vec<Entry>,
     /// By index, from 0.
-    pictures: Vec<Vec<String>>,
+    images: Vec<Vec<String>>,
 }
 
-/// How many entries of the founders the story begins with.
-pub(super) const FOUNDERS: u64 = 3;
+/// How many bootstrap entries the story begins with.
+pub(super) const INITIAL_MEMBERS: u64 = 3;
 
 impl Reference {
     /// Writes the story, and applies it once without a crash in a store of its own.
     pub(super) fn new() -> Self {
-        let names = (1..=FOUNDERS).map(|n| (format!("m{n}"), vec![format!("http://m{n}:2380")]));
+        let names =
+            (1..=INITIAL_MEMBERS).map(|n| (format!("m{n}"), vec![format!("http://m{n}:2380")]));
         let names: Vec<_> = names.collect();
         let (cluster, conf, mut entries) =
             bootstrap_entries(&names, "matrix").expect("the members differ");
-        let own = *conf.voters.first().expect("there are founders");
+        let own = *conf.voters.first().expect("there are initial members");
         let term = Term(2);
         let mut add = |payload| {
             let index = Index(u64::try_from(entries.len()).expect("few") + 1);
@@ -86,7 +87,7 @@ impl Reference {
             let command = Command::unmarked(id, op);
             add(Payload::Command(command.encode()));
         }
-        let mut reference = Self { cluster, own, entries, pictures: Vec::new() };
+        let mut reference = Self { cluster, own, entries, images: Vec::new() };
         reference.live_through();
         reference
     }
@@ -96,10 +97,10 @@ impl Reference {
         let storage = Storage::create(dir.path(), StorageOptions::default()).expect("created");
         let options = MachineOptions { cluster_id: self.cluster };
         let mut machine = Machine::open(storage, options).expect("an empty store opens");
-        self.pictures.push(picture(&machine));
+        self.images.push(image(&machine));
         for entry in &self.entries {
             machine.apply(std::slice::from_ref(entry));
-            self.pictures.push(picture(&machine));
+            self.images.push(image(&machine));
         }
         close(machine);
     }
@@ -111,14 +112,14 @@ impl Reference {
     }
 
     /// Returns the state that clients must see after an entry.
-    pub(super) fn picture(&self, index: Index) -> &[String] {
-        &self.pictures[usize::try_from(index.0).expect("a small number")]
+    pub(super) fn image(&self, index: Index) -> &[String] {
+        &self.images[usize::try_from(index.0).expect("a small number")]
     }
 }
 
 /// Returns everything that a client can learn from a machine: its tables, every key at every revision, and the
 /// hashes.
-pub(super) fn picture(machine: &Machine) -> Vec<String> {
+pub(super) fn image(machine: &Machine) -> Vec<String> {
     let reader = machine.reader();
     let store = reader.store();
     let mut lines = vec![
@@ -164,7 +165,7 @@ impl Content {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Promise {
     /// The member exists.
-    pub(super) founded: bool,
+    pub(super) bootstrapped: bool,
     /// The log after the last acknowledged sync.
     pub(super) synced: Content,
     /// The log with the data that is being written.
@@ -228,7 +229,7 @@ impl<'a> Stage<'a> {
         };
         let stored = booted.machine.applied().index;
         self.promise = Promise {
-            founded: true,
+            bootstrapped: true,
             synced: content.clone(),
             next: content,
             stored,
@@ -239,12 +240,12 @@ impl<'a> Stage<'a> {
             (Some(booted.log), Some(booted.machine), Some(booted.lock));
     }
 
-    /// Creates the member, with the founders' entries.
+    /// Creates the member, with the bootstrap entries.
     pub(super) fn found(&mut self) -> Act {
         let lock = said(datadir::take(&self.disk, &self.paths))?;
         self.lock = Some(lock);
-        let entries = self.reference.story(1, FOUNDERS).to_vec();
-        let last = entries.last().expect("there are founders").position();
+        let entries = self.reference.story(1, INITIAL_MEMBERS).to_vec();
+        let last = entries.last().expect("there are initial members").position();
         let (id, cluster_id) = (self.reference.own, self.reference.cluster);
         let hard = HardState { term: last.term, vote: None, commit: last.index };
         let content = Content { mark: last, hard, entries: Vec::new() };
@@ -252,7 +253,7 @@ impl<'a> Stage<'a> {
         (self.promise.stored, self.promise.stored_next) = (last.index, last.index);
         let new_member = NewMember { id, cluster_id, entries };
         said(datadir::create(&self.disk, &self.paths, &new_member, LOG, || 0x5eed, |_| ()))?;
-        self.promise.founded = true;
+        self.promise.bootstrapped = true;
         Ok(())
     }
 
@@ -352,7 +353,7 @@ fn stored(hard: HardState) -> wal::HardState {
 }
 
 /// The result of a start on an image.
-pub(super) enum Came {
+pub(super) enum RecoveryResult {
     /// The member kept its promises.
     Back,
     /// There is no member, and none was promised.
@@ -366,20 +367,20 @@ pub(super) fn recover(
     host: &Arc<HostDisk>,
     reference: &Reference,
     promise: &Promise,
-) -> Result<Came, String> {
+) -> Result<RecoveryResult, String> {
     let first = match look(host, reference, promise)? {
         Ok(seen) => seen,
-        Err(came) => return Ok(came),
+        Err(recovery) => return Ok(recovery),
     };
     // The first start must not have returned data that was only in the page cache.
     let mut rng = crate::runtime::rng::Rng::new(0, "again");
     host.power_loss(crate::runtime::disk::Persistence::Nothing, &mut rng);
     match look(host, reference, promise)? {
-        Ok(seen) if seen == first => Ok(Came::Back),
+        Ok(seen) if seen == first => Ok(RecoveryResult::Back),
         Ok(seen) => {
             Err(format!("the second start finds {seen:?}, but the first one found {first:?}"))
         }
-        Err(Came::Rejected(error)) => {
+        Err(RecoveryResult::Rejected(error)) => {
             Err(format!("the first start succeeded, but the second one refused: {error}"))
         }
         Err(_) => Err("the second start finds no member".to_owned()),
@@ -391,23 +392,23 @@ fn look(
     host: &Arc<HostDisk>,
     reference: &Reference,
     promise: &Promise,
-) -> Result<Result<(Content, Index), Came>, String> {
+) -> Result<Result<(Content, Index), RecoveryResult>, String> {
     let disk = host.boot();
     let paths = paths(host.root());
     let lock = match datadir::take(&disk, &paths) {
         Ok(lock) => lock,
-        Err(error) => return Ok(Err(Came::Rejected(error.to_string()))),
+        Err(error) => return Ok(Err(RecoveryResult::Rejected(error.to_string()))),
     };
     if !datadir::exists(&disk, &paths) {
-        if promise.founded {
+        if promise.bootstrapped {
             return Err("the member is gone".to_owned());
         }
-        return Ok(Err(Came::Fresh));
+        return Ok(Err(RecoveryResult::Fresh));
     }
     let boot = || datadir::boot(&disk, &paths, lock, LOG, 1);
     let booted = match catch_unwind(AssertUnwindSafe(boot)) {
         Ok(Ok(booted)) => booted,
-        Ok(Err(error)) => return Ok(Err(Came::Rejected(error.to_string()))),
+        Ok(Err(error)) => return Ok(Err(RecoveryResult::Rejected(error.to_string()))),
         Err(_) => return Err("the start panics".to_owned()),
     };
     let applied = booted.machine.applied();
@@ -468,7 +469,7 @@ fn place(index: Index) -> usize {
 }
 
 fn compare(reference: &Reference, at: Index, machine: &Machine) -> Result<(), String> {
-    let (seen, wanted) = (picture(machine), reference.picture(at));
+    let (seen, wanted) = (image(machine), reference.image(at));
     if seen == wanted {
         return Ok(());
     }

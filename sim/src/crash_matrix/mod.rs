@@ -4,7 +4,7 @@
 //! the log, and the `pwrite`, `fdatasync` and so on of LMDB. Then it repeats the operation for each call and each
 //! [`Persistence`] model, on a fresh copy of the member, and takes the power in that call. What is on the disk
 //! then is an *image*. The matrix starts a member on the image with the server's own code
-//! (`server::bootstrap::boot`), and checks:
+//! (`datadir::boot`), and checks:
 //!
 //! - The log holds exactly what was synced, or that and the whole batch that was being written.
 //! - The store stands at an entry between the last one acknowledged as stored and the last one written. Clients
@@ -18,13 +18,13 @@
 //!
 //! The [import](import) of a stopped etcd member is tried in the same way.
 //!
-//! Left out: I/O errors and full disks, which the whole-server runs inject, and flipped bits, which [`rot`]
+//! Left out: I/O errors and full disks, which the whole-server runs inject, and flipped bits, which [`bit_rot`]
 //! covers.
 
+pub mod bit_rot;
 mod import;
 mod member;
 mod operations;
-pub mod rot;
 
 use std::collections::BTreeSet;
 use std::collections::hash_map::DefaultHasher;
@@ -33,7 +33,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use self::import::NAME as IMPORT;
-use self::member::{Came, Promise, Reference, Stage};
+use self::member::{Promise, RecoveryResult, Reference, Stage};
 pub use self::operations::{ALL, Operation};
 use crate::runtime::disk::{HostDisk, Persistence};
 use crate::runtime::rng::Rng;
@@ -211,7 +211,11 @@ trait Trial {
     fn begin(&self, machine: &Machine, call: Option<u64>) -> (Self::Promise, u64);
 
     /// Continues on an image. An error means a broken promise.
-    fn recover(&self, host: &Arc<HostDisk>, promise: &Self::Promise) -> Result<Came, String>;
+    fn recover(
+        &self,
+        host: &Arc<HostDisk>,
+        promise: &Self::Promise,
+    ) -> Result<RecoveryResult, String>;
 
     /// Continues on an image, and takes the power in one of the disk calls.
     fn recover_and_die(&self, host: &Arc<HostDisk>, call: u64);
@@ -248,7 +252,7 @@ impl Trial for Living<'_> {
         (promise, calls)
     }
 
-    fn recover(&self, host: &Arc<HostDisk>, promise: &Promise) -> Result<Came, String> {
+    fn recover(&self, host: &Arc<HostDisk>, promise: &Promise) -> Result<RecoveryResult, String> {
         member::recover(host, self.reference, promise)
     }
 
@@ -287,11 +291,11 @@ fn fill<T: Trial>(trial: &T, template: &Machine, effort: Effort) -> Row {
     row
 }
 
-fn take(row: &mut Row, what: &str, came: Result<Came, String>) {
-    match came {
-        Ok(Came::Back) => row.recovered += 1,
-        Ok(Came::Fresh) => row.fresh += 1,
-        Ok(Came::Rejected(error)) => {
+fn take(row: &mut Row, what: &str, recovery: Result<RecoveryResult, String>) {
+    match recovery {
+        Ok(RecoveryResult::Back) => row.recovered += 1,
+        Ok(RecoveryResult::Fresh) => row.fresh += 1,
+        Ok(RecoveryResult::Rejected(error)) => {
             row.rejected += 1;
             row.broken(format!("{what}: refused: {error}"));
         }
@@ -328,8 +332,8 @@ fn crash_again<T: Trial>(
                 row.deeper_images += 1;
                 let what = format!("{what}, then recovery's call {call}, {model:?} {draw}");
                 match trial.recover(&machine.host, promise) {
-                    Ok(Came::Back | Came::Fresh) => {}
-                    Ok(Came::Rejected(error)) => {
+                    Ok(RecoveryResult::Back | RecoveryResult::Fresh) => {}
+                    Ok(RecoveryResult::Rejected(error)) => {
                         row.rejected += 1;
                         row.broken(format!("{what}: refused: {error}"));
                     }

@@ -11,7 +11,7 @@ use mainstay_store::mvcc::CompactionProgress;
 use mainstay_store::storage::{Copied, Storage, StorageOptions, generations};
 use mainstay_types::{Index, NodeId, Term};
 
-use super::member::{Act, FOUNDERS, Stage, close, said};
+use super::member::{Act, INITIAL_MEMBERS, Stage, close, said};
 
 /// One row of the matrix.
 pub struct Operation {
@@ -51,7 +51,7 @@ fn hard(commit: u64) -> Option<HardState> {
 fn logged(stage: &mut Stage<'_>, upto: u64) {
     stage.found().expect("a fresh disk is in order");
     reopen(stage);
-    for index in FOUNDERS + 1..=upto {
+    for index in INITIAL_MEMBERS + 1..=upto {
         let entry = stage.reference.story(index, index).to_vec();
         stage.append(&entry, hard(index - 1)).expect("nothing fails");
     }
@@ -92,7 +92,7 @@ fn nearly_full(stage: &mut Stage<'_>) {
     shut(stage);
 }
 
-/// Fills the segment and continues in the next one, first without a spare segment and then with one.
+/// Fills the segment and continues in the next one, first without a preallocated segment and then with one.
 fn rotate(stage: &mut Stage<'_>) -> Act {
     let first = stage.log().size().0;
     let mut index = 25;
@@ -255,7 +255,7 @@ fn receive(stage: &mut Stage<'_>) -> Act {
     said(stage.disk.remove_dir_all(&dir))
 }
 
-/// A snapshot arrives and replaces the store, step by step as in `server::snapshots`.
+/// A snapshot arrives and replaces the store, step by step as in `driver::snapshots`.
 fn install(stage: &mut Stage<'_>) -> Act {
     let (dir, storage) = receive_into(stage)?;
     let position = storage.applied();
@@ -275,7 +275,7 @@ fn install(stage: &mut Stage<'_>) -> Act {
     stage.mark_installed(position)
 }
 
-/// Replaces the store with a compact copy, piece by piece as in `server::defragment`. The store writes its last entries
+/// Replaces the store with a compact copy, piece by piece as in `driver::defragment`. The store writes its last entries
 /// meanwhile. The very last one comes after the last piece, so the copy gets it only as a change.
 fn defragment(stage: &mut Stage<'_>) -> Act {
     let storage = stage.machine().storage();

@@ -202,7 +202,7 @@ fn revision_key(main: i64, sub: usize, is_tombstone: bool) -> Vec<u8> {
 }
 
 /// Returns the rows of all revisions that etcd still has.
-fn key_rows(state: &State, is_scrubbed: bool) -> Rows {
+fn key_rows(state: &State, is_physically_compacted: bool) -> Rows {
     let (timeline, compacted) = (state.store.timeline(), state.store.compacted());
     let mut rows = Rows::new();
     let mut seen = BTreeSet::new();
@@ -211,7 +211,7 @@ fn key_rows(state: &State, is_scrubbed: bool) -> Rows {
             let (kv, is_tombstone) = (&change.kv, change.kind == EventKind::Delete);
             // A compaction leaves the newest row of each key. Of the deleted keys, it only leaves those that were deleted
             // in the compact revision itself.
-            if is_scrubbed && revision <= compacted {
+            if is_physically_compacted && revision <= compacted {
                 let is_newest = seen.insert(kv.key.clone());
                 if !is_newest || (is_tombstone && revision < compacted) {
                     continue;
@@ -258,7 +258,7 @@ fn database(cluster: &Cluster, member: &Stopped) -> Vec<u8> {
     if compacted > 0 {
         let fact = revision_key(compacted, 0, false);
         meta.insert(b"scheduledCompactRev".to_vec(), fact.clone());
-        if member.is_scrubbed {
+        if member.is_physically_compacted {
             meta.insert(b"finishedCompactRev".to_vec(), fact);
         }
     }
@@ -274,7 +274,7 @@ fn database(cluster: &Cluster, member: &Stopped) -> Vec<u8> {
         (b"authRoles", Rows::new()),
         (b"authUsers", users.collect()),
         (b"cluster", Rows::from([(b"clusterVersion".to_vec(), state.version.into())])),
-        (b"key", key_rows(&state, member.is_scrubbed)),
+        (b"key", key_rows(&state, member.is_physically_compacted)),
         (b"lease", state.store.leases().map(lease).collect()),
         (b"members", members.collect()),
         (b"members_removed", removed.collect()),

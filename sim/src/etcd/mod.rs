@@ -78,7 +78,7 @@ pub struct Stopped {
     /// The last entry whose effect is in the database.
     applied: u64,
     /// Whether the last compaction is finished.
-    is_scrubbed: bool,
+    is_physically_compacted: bool,
     /// Whether old segments of the log were deleted.
     is_purged: bool,
 }
@@ -89,7 +89,7 @@ pub struct Answered {
     pub member: u64,
     /// The operation.
     pub operation: Operation,
-    /// The answer, or the text of the rejection.
+    /// The response, or the message of the rejection.
     pub reply: Result<Reply, String>,
 }
 
@@ -172,13 +172,16 @@ impl Cluster {
         let mut rng = Rng::new(seed, "etcd");
         let rng = &mut rng;
         let names: Vec<String> = (1..=MEMBERS).map(|i| format!("m{i}")).collect();
-        let founders: Vec<_> =
+        let initial_members: Vec<_> =
             names.iter().map(|name| (name.clone(), vec![peer_url(name)])).collect();
-        let (cluster_id, _, entries) = bootstrap_entries(&founders, TOKEN).expect("the ids differ");
+        let (cluster_id, _, entries) =
+            bootstrap_entries(&initial_members, TOKEN).expect("the ids differ");
         let mut ids = BTreeMap::new();
         let mut first = Vec::new();
         for entry in entries {
-            let Payload::ConfChange(change) = entry.payload else { panic!("founders are added") };
+            let Payload::ConfChange(change) = entry.payload else {
+                panic!("a bootstrap entry adds a member")
+            };
             let member = Member::from_json(&change.context).expect("the entry has the member");
             let url = member.peer_urls[0].clone();
             let request = Arc::new(Request::AddVoter(member.id.0, url.clone()));
@@ -230,7 +233,7 @@ impl Cluster {
         State::after(&self.committed)
     }
 
-    /// Returns everything that clients got an answer for, in order.
+    /// Returns everything that clients got a response for, in order.
     pub fn answered(&self) -> Vec<Answered> {
         let mut state = State::default();
         let mut answered = Vec::new();
@@ -301,7 +304,7 @@ fn stop(group: &Group, i: usize, name: &str, frozen: u64, rng: &mut Rng) -> Stop
         hard: peer.hard,
         records: peer.records,
         applied: commit,
-        is_scrubbed: rng.chance(500_000),
+        is_physically_compacted: rng.chance(500_000),
         is_purged: rng.chance(500_000),
     };
     let follows = len(&member.log) < all && commit == len(&member.log);

@@ -120,7 +120,7 @@ pub struct Group {
 }
 
 impl Group {
-    /// Founds a group. Each member begins with the same entries.
+    /// Bootstraps a group. Each member begins with the same entries.
     pub fn new(ids: &[u64], first: &[Entry]) -> Self {
         let peers = ids.iter().map(|id| Peer::new(*id, first)).collect();
         let (committed, matched) = (first.to_vec(), vec![0; ids.len()]);

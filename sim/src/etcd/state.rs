@@ -192,7 +192,7 @@ impl State {
     pub fn after(entries: &[Entry]) -> Self {
         let mut state = Self::default();
         for entry in entries {
-            // The clients got the answers, and the state does not contain them.
+            // The clients got the responses, and the state does not contain them.
             let _ = state.apply(&entry.request);
         }
         state

@@ -1,6 +1,6 @@
-//! Lists all checks: where each one looks, its name, its source, and what it demands.
+//! Lists all checks: where each one looks, its name, its source, and what it requires.
 //!
-//! - *L0*: the bare core in a storm.
+//! - *L0*: the bare Raft core.
 //! - *L1*: whole servers.
 //! - *history*: what clients and watchers recorded. `jepsen/checker` judges it after simulated runs and after real
 //!   ones.
@@ -13,7 +13,7 @@ pub struct Check {
     pub level: &'static str,
     /// Its name in a verdict.
     pub name: &'static str,
-    /// The source that demands it.
+    /// The source that requires it.
     pub source: &'static str,
     /// What must hold.
     pub must: &'static str,
@@ -140,7 +140,7 @@ pub const CHECKS: &[Check] = &[
     check("L0", "progress", "Thesis, §3.9", "a connected majority soon commits and converges"),
     check("L0", "calm", "Thesis, §4.2.3", "without a fault, nobody deposes the leader"),
     check("L0", "converged", RAFT, "without faults, all machines become equal"),
-    check("L0", "does_not_end", "the storm's own", "a storm ends"),
+    check("L0", "does_not_end", "the simulator's own", "a run ends"),
     check("L0, L1", "panic", "the code's assertions", "nothing panics"),
     check("L1", "one-leader-a-term", RAFT, "members name one leader for a term"),
     check(
@@ -270,7 +270,7 @@ pub const CHECKS: &[Check] = &[
         "L1",
         "refusal",
         "etcd's server",
-        "an impossible request is refused with etcd's code and text",
+        "an impossible request is rejected with etcd's code and message",
     ),
     check(
         "history",
@@ -295,7 +295,7 @@ pub const CHECKS: &[Check] = &[
         "history",
         "compaction",
         ETCD,
-        "nobody reads below a compaction, or is refused without one",
+        "nobody reads below a compaction, or is rejected without one",
     ),
     check("history", "lost-write", ETCD, "a read shows every write at or below its revision"),
     check("history", "txn-atomic", ETCD, "a transaction's writes are seen together"),
@@ -309,7 +309,7 @@ pub const CHECKS: &[Check] = &[
     check("history", "delete-count", ETCD, "a delete tells how many it deleted"),
     check("history", "txn-branch", ETCD, "a transaction takes the branch that its compares select"),
     check("history", "txn-results", ETCD, "a transaction's inner replies fit its operations"),
-    check("history", "refused", "etcd's server", "the server refuses what etcd refuses"),
+    check("history", "refused", "etcd's server", "the server rejects what etcd rejects"),
     check("history", "effect", ETCD, "a reply tells whether keys changed"),
     check("history", "gap", ETCD, "every revision has an operation that made it"),
     check("history", "duplicate-apply", ETCD, "no write happens twice"),
@@ -419,7 +419,7 @@ pub const CHECKS: &[Check] = &[
         "each key's entry agrees with its newest row",
     ),
     check("disk", "counts-are-true", "mvcc's counts", "the counts are the numbers of live keys"),
-    check("disk", "compacted-is-gone", ETCD, "compacted and scrubbed rows are gone"),
+    check("disk", "compacted-is-gone", ETCD, "physically compacted rows are gone"),
     check("disk", "lease-keys", "lease's rows", "there is a row for each live key with a lease"),
     check("disk", "leases-exist", ETCD, "the lease of a live key exists"),
     check("disk", "members-are-configured", "Thesis, §4.1", "the members are Raft's configuration"),

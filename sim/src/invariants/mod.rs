@@ -1,9 +1,9 @@
 //! The properties that must always hold, one in each file. The checker of the history has more.
 
-pub mod answers;
 pub mod catalogue;
 pub mod leaders;
 pub mod monotonic;
+pub mod responses;
 pub mod storage;
 
 use std::sync::{Arc, Mutex};
@@ -13,7 +13,7 @@ use crate::runtime::trace::lock;
 /// A violation of a property.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The name of the check that found it. The hunt for planted defects depends on it.
+    /// The name of the check that found it. Mutation testing depends on it.
     pub checker: String,
     /// What is wrong.
     pub message: String,

@@ -1,7 +1,7 @@
 //! The revisions of one member never go back, not even after a restart.
 //!
 //! A member that has answered at revision r answers every later request, serializable ones too, at r
-//! or above. Later means: sent after the answer at r had arrived.
+//! or above. Later means: sent after the response at r had arrived.
 
 use std::collections::BTreeMap;
 

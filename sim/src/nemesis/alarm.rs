@@ -3,14 +3,14 @@
 use mainstay_proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 
-use super::Strike;
+use super::Injection;
 use crate::invariants::Violation;
 
 /// The ids of members that the alarms name. No such members exist, so no member removes these alarms by itself.
-/// Each strike names another id, because a removal without an answer may still take effect during a later alarm.
+/// Each injection names another id, because a removal without a response may still take effect during a later alarm.
 pub const ABOUT: std::ops::Range<u64> = 0xA1A2..0xB1A2;
 
-impl Strike {
+impl Injection {
     /// Raises an alarm for a while. During the alarm, no put may be acknowledged, and the alarm must be listed.
     pub(super) async fn alarm(&mut self) -> Option<()> {
         let nemesis = self.nemesis.clone();
@@ -28,7 +28,7 @@ impl Strike {
             nemesis.hold(self.length).await;
             self.see_it_is_on(on).await;
         }
-        // Continue even without an answer, because the alarm may be on.
+        // Continue even without a response, because the alarm may be on.
         let through = crate::runtime::trace::lock(&nemesis.members).clone();
         self.change(&through, async |admin, member| {
             admin.alarm(member, AlarmAction::Deactivate, on).await
@@ -41,7 +41,7 @@ impl Strike {
         let Some(i) = self.any() else { return };
         let name = self.world().slots[i].name.clone();
         let mut admin = self.nemesis.admin();
-        // A put without an answer may be applied after the alarm. So it must change nothing then.
+        // A put without a response may be applied after the alarm. So it must change nothing then.
         let put = admin.put_again(&name, "none").await;
         if put.is_ok() || put.as_ref().is_err_and(|text| text.contains("key not found")) {
             let text = format!("{name} lets a put in under {on:?}: {put:?}");

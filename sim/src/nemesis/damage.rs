@@ -1,16 +1,16 @@
-//! Strikes by disks that break their contract. Each one hits one member of a healthy cluster, and no other fault
+//! Faults of disks that break their contract. Each one hits one member of a healthy cluster, and no other fault
 //! happens meanwhile. So the other members can replace the damaged one.
 
 use std::time::Duration;
 
-use super::{Nemesis, Strike};
+use super::{Injection, Nemesis};
 use crate::plan::Fault;
 use crate::runtime::disk::WriteDamage;
 use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 use crate::world::Phase;
 
-impl Strike {
+impl Injection {
     /// Reads fail while a process starts. The process must report this, and must start once reads work again.
     pub(super) async fn read_error(&mut self, i: usize) -> bool {
         let disk = self.world().slots[i].disk.clone();
@@ -28,7 +28,7 @@ impl Strike {
     /// The disk damages a member's log without an error. A closed log proves where it ends, so the member must not
     /// start with less. It reports the damage and is replaced.
     ///
-    /// A log that was not closed cannot tell a damaged last write from a torn one. So this strike happens alone,
+    /// A log that was not closed cannot tell a damaged last write from a torn one. So this injection happens alone,
     /// and a member that crashes during it is replaced at once.
     pub(super) async fn damage(&mut self, fault: Fault) -> Option<bool> {
         let nemesis = self.nemesis.clone();
@@ -41,9 +41,9 @@ impl Strike {
         let status = self.nemesis.admin().status(&name).await.ok()?;
         let id = status.header?.member_id;
         let disk = self.world().slots[i].disk.clone();
-        // An earlier planted crash must not happen between the damage and the closing of the log.
+        // An earlier scheduled crash must not happen between the damage and the closing of the log.
         self.world().disarm(i);
-        lock(&self.nemesis.planted).remove(&i);
+        lock(&self.nemesis.scheduled).remove(&i);
         let before = disk.counters().damages;
         let noise = self.rng.next_u64();
         let how = match fault {

@@ -1,10 +1,10 @@
-//! Strikes at the links between members.
+//! Faults of the links between members.
 
-use super::Strike;
+use super::Injection;
 use crate::plan::Fault;
 use crate::runtime::network::Host;
 
-impl Strike {
+impl Injection {
     /// Cuts a member off from the others, in one direction or in both.
     pub(super) async fn isolate(&mut self, i: usize, deaf: bool, mute: bool) -> bool {
         let own = self.world().slots[i].host;

@@ -1,14 +1,14 @@
-//! Strikes at processes, at the power of their machines, and at disks.
+//! Faults of processes, of the power of their machines, and of disks.
 
 use std::time::Duration;
 
-use super::{Nemesis, Strike};
+use super::{Injection, Nemesis};
 use crate::plan::Fault;
 use crate::runtime::disk::Persistence;
 use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 
-impl Strike {
+impl Injection {
     /// Ends processes, or takes the power of their machines, and starts them again later.
     pub(super) async fn down_for_a_while(
         &mut self,
@@ -40,7 +40,7 @@ impl Strike {
     }
 
     /// Chooses a moment in the future at which a process dies or a machine loses its power.
-    pub(super) fn plant(&mut self, fault: Fault) {
+    pub(super) fn schedule_crash(&mut self, fault: Fault) {
         let Some(i) = self.any() else { return };
         let model = match fault {
             Fault::PowerLossInCall => Some(*self.rng.pick(&Persistence::ALL)),
@@ -72,7 +72,7 @@ impl Strike {
             };
             self.world().die_in_call(i, n, model);
         }
-        lock(&self.nemesis.planted).insert(i, fault);
+        lock(&self.nemesis.scheduled).insert(i, fault);
     }
 
     /// Lets the process run for some milliseconds and pauses it for some more, again and again.

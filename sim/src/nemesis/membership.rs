@@ -1,10 +1,10 @@
-//! Strikes that change the membership: a lost disk whose member is replaced, and a cluster that moves.
+//! Faults that change the membership: a lost disk whose member is replaced, and a cluster that moves.
 
 use std::time::Duration;
 
 use mainstay_proto::etcdserverpb as pb;
 
-use super::Strike;
+use super::Injection;
 use crate::invariants::Violation;
 use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
@@ -14,7 +14,7 @@ use crate::world::admin::Admin;
 /// How long a membership change may take from its first step to its last.
 const CHANGE_LIMIT: Duration = Duration::from_secs(120);
 
-impl Strike {
+impl Injection {
     /// Loses a member's disk, checks that the member is not accepted under its old id, and replaces it.
     pub(super) async fn wipe(&mut self) -> Option<()> {
         let nemesis = self.nemesis.clone();
@@ -88,7 +88,7 @@ impl Strike {
     pub(super) async fn leave(&mut self, through: &[String], id: u64) {
         let gone =
             async |admin: &mut Admin, member: &str| match admin.member_remove(member, id).await {
-                // An earlier attempt worked, but its answer was lost.
+                // An earlier attempt worked, but its response was lost.
                 Err(text) if text.contains("member not found") => Ok(()),
                 other => other,
             };
@@ -103,7 +103,7 @@ impl Strike {
         learner: bool,
     ) -> Option<Vec<pb::Member>> {
         let listed = self.change(others, async |admin, member| {
-            // An earlier attempt may have worked although its answer was lost, so look first.
+            // An earlier attempt may have worked although its response was lost, so look first.
             let members = admin.member_list(member).await?;
             if members.iter().any(|m| m.peer_urls.iter().any(|known| known == url)) {
                 return Ok(members);
@@ -140,7 +140,7 @@ impl Strike {
         if listed.iter().any(|m| m.id == id && m.is_learner) && self.rng.below(2) == 0 {
             self.promote_too_soon(others, id, &url).await;
         }
-        // Another strike may have started the process with its old command line. Then it founded a directory,
+        // Another injection may have started the process with its old command line. Then it bootstrapped a directory,
         // which must go.
         self.world().wipe(i).await;
         self.world().prepare_to_join(i, cluster.join(","));
@@ -197,9 +197,9 @@ impl Strike {
     pub(super) async fn grow(&mut self) -> Option<()> {
         let nemesis = self.nemesis.clone();
         let _change = nemesis.membership.try_lock().ok()?;
-        let strangers = self.world().strangers();
+        let foreign_members = self.world().foreign_members();
         let mut places = 0..self.world().slots.len();
-        let spare = places.find(|i| !self.slots().contains(i) && !strangers.contains(i))?;
+        let spare = places.find(|i| !self.slots().contains(i) && !foreign_members.contains(i))?;
         if !self.all_well().await {
             return None;
         }

@@ -1,8 +1,8 @@
-//! The nemesis causes faults: it draws them by the plan, strikes, and undoes faults that last.
+//! The nemesis causes faults: it draws them by the plan, injects them, and undoes faults that last.
 //!
-//! Each strike is a task of its own. The plan says whether strikes overlap, or each one waits for the end of the
-//! one before. Membership changes overlap with everything. A strike counts only if it took effect. A planted crash
-//! that the process never reached does not count, nor does a membership change that was rejected.
+//! Each injection is a task of its own. The plan says whether injections overlap, or each one waits for the end of the
+//! one before. Membership changes overlap with everything. An injection counts only if it took effect. A scheduled
+//! crash that the process never reached does not count, nor does a membership change that was rejected.
 //!
 //! The cluster can always recover from the faults of its disks. A power loss takes only unsynced data, and no
 //! committed entry depends on that, so any number of machines may lose their power. Only one disk is lost or
@@ -23,7 +23,7 @@ use std::time::Duration;
 
 pub(crate) use self::alarm::ABOUT as ALARM_ABOUT;
 use crate::invariants::{Found, Violation};
-use crate::plan::{CLOCK_RATE_CHANGE, Fault, Temper};
+use crate::plan::{CLOCK_RATE_CHANGE, Fault, FaultLevel};
 use crate::runtime::disk::Persistence;
 use crate::runtime::network::{Host, Params};
 use crate::runtime::rng::Rng;
@@ -36,13 +36,13 @@ use crate::world::{End, Phase, World};
 /// How often each fault took effect.
 pub type Fired = BTreeMap<Fault, u64>;
 
-/// The state that all strikes share.
+/// The state that all injections share.
 pub struct Nemesis {
     world: Arc<World>,
     admin: Mutex<Admin>,
     /// The names of the members that clients may call.
     members: Members,
-    /// Violations that the nemesis or its strikes see go here.
+    /// Violations that the nemesis or its injections see go here.
     found: Found,
     fired: Mutex<Fired>,
     /// Until when a slot's process may end by itself, because its disk was made to fail.
@@ -52,12 +52,12 @@ pub struct Nemesis {
     failing: Mutex<BTreeMap<usize, Duration>>,
     /// Slots whose member was removed or is joining. Such a process may end by itself, or refuse to start.
     removed: Mutex<BTreeSet<usize>>,
-    /// Slots whose process only the present strike may start.
+    /// Slots whose process only the present injection may start.
     barred: Mutex<BTreeSet<usize>>,
     /// How often a slot's process refused to start.
     rejections: Mutex<BTreeMap<usize, u64>>,
-    /// Planted crashes that have not happened yet.
-    planted: Mutex<BTreeMap<usize, Fault>>,
+    /// Scheduled crashes that have not happened yet.
+    scheduled: Mutex<BTreeMap<usize, Fault>>,
     /// Held during a membership change.
     membership: tokio::sync::Mutex<()>,
     /// The number of alarms that were raised. Held while an alarm is on.
@@ -69,8 +69,8 @@ pub struct Nemesis {
     over: Mutex<Duration>,
 }
 
-/// How long a run that is not brutal waits for its members to serve before faults strike.
-const FOUNDING_LIMIT: Duration = Duration::from_secs(20);
+/// How long a run that is not brutal waits for its members to serve before the faults begin.
+const BOOTSTRAP_LIMIT: Duration = Duration::from_secs(20);
 
 impl Nemesis {
     /// Prepares the faults of the world's plan.
@@ -87,7 +87,7 @@ impl Nemesis {
             removed: Mutex::default(),
             barred: Mutex::default(),
             rejections: Mutex::default(),
-            planted: Mutex::default(),
+            scheduled: Mutex::default(),
             membership: tokio::sync::Mutex::default(),
             alarms: tokio::sync::Mutex::default(),
             lagging: Mutex::default(),
@@ -125,9 +125,9 @@ impl Nemesis {
 
     /// Waits until all members serve, but not longer than the limit.
     async fn wait_for_members(&self) {
-        let limit = self.world.time.elapsed() + FOUNDING_LIMIT;
-        let founders = 0..self.world.plan.members as usize;
-        while founders.clone().any(|i| self.world.phase(i) != Phase::Serving)
+        let limit = self.world.time.elapsed() + BOOTSTRAP_LIMIT;
+        let initial_members = 0..self.world.plan.members as usize;
+        while initial_members.clone().any(|i| self.world.phase(i) != Phase::Serving)
             && self.world.time.elapsed() < limit
         {
             sleep(Duration::from_millis(20)).await;
@@ -140,30 +140,30 @@ impl Nemesis {
         sleep(length.min(left)).await;
     }
 
-    /// Strikes until the time for faults is over, and then heals. Returns when the last strike has ended, because
-    /// a membership change that has begun must be completed by the healed cluster.
+    /// Injects faults until the time for faults is over, and then heals. Returns when the last injection has ended,
+    /// because a membership change that has begun must be completed by the healed cluster.
     pub async fn run(self: &Arc<Self>) {
         let plan = self.world.plan.clone();
         let mut rng = Rng::new(plan.seed, "nemesis");
-        let mut strikes = Vec::new();
+        let mut injections = Vec::new();
         let mut number = 0;
-        if plan.temper != Temper::Brutal {
+        if plan.fault_level != FaultLevel::Brutal {
             self.wait_for_members().await;
         }
         if plan.rare.undialled {
             self.begin_undialled().await;
         }
-        *lock(&self.over) = self.world.time.elapsed() + plan.rough;
-        if plan.rare.stranger {
-            strikes.push(madsim::task::spawn_local(self.clone().other_cluster()));
+        *lock(&self.over) = self.world.time.elapsed() + plan.fault_duration;
+        if plan.rare.foreign_cluster {
+            injections.push(madsim::task::spawn_local(self.clone().other_cluster()));
         }
         if plan.rare.failed_sync {
             let rng = Rng::new(plan.seed, "failed sync");
-            let strike = Strike { nemesis: self.clone(), rng, length: Duration::ZERO };
-            strikes.push(madsim::task::spawn_local(strike.failed_log_sync()));
+            let injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
+            injections.push(madsim::task::spawn_local(injection.failed_log_sync()));
         }
         for fault in plan.rare.faults(plan.members) {
-            strikes.push(madsim::task::spawn_local(self.clone().strike_once(fault)));
+            injections.push(madsim::task::spawn_local(self.clone().inject_once(fault)));
         }
         while self.world.time.elapsed() < self.over() && !self.found.any() {
             let pause = rng.between(plan.fault_pause.0, plan.fault_pause.1);
@@ -181,35 +181,35 @@ impl Nemesis {
             let fault = fault.expect("the weights add up").0;
             let length =
                 Duration::from_millis(rng.between(plan.fault_length.0, plan.fault_length.1));
-            let strike = Strike {
+            let injection = Injection {
                 nemesis: self.clone(),
                 rng: Rng::new(rng.next_u64(), fault.name()),
                 length,
             };
             number += 1;
             if !plan.mask.deals(number - 1, fault) {
-                // A strike that is left out still takes its time, so that the later ones keep theirs.
+                // An injection that is left out still takes its time, so that the later ones keep theirs.
                 self.hold(if plan.overlap { Duration::ZERO } else { length }).await;
                 continue;
             }
-            let mut strike = madsim::task::spawn_local(strike.run(fault));
+            let mut injection = madsim::task::spawn_local(injection.run(fault));
             // Membership changes take long, and should meet other faults.
             if plan.overlap || matches!(fault, Fault::Wipe | Fault::Grow) {
-                strikes.push(strike);
+                injections.push(injection);
             } else {
                 let left = self.over().saturating_sub(self.world.time.elapsed());
-                // A strike that takes longer, such as the replacement of a member, needs the others to be healed.
-                if within(left + Duration::from_millis(1), &mut strike).await.is_none() {
-                    strikes.push(strike);
+                // An injection that takes longer, such as the replacement of a member, needs the others to be healed.
+                if within(left + Duration::from_millis(1), &mut injection).await.is_none() {
+                    injections.push(injection);
                 }
             }
         }
-        // Strikes that still hold their fault undo it now, in their own order.
+        // Injections that still hold their fault undo it now, in their own order.
         sleep(Duration::from_millis(1)).await;
         self.heal().await;
-        for strike in strikes {
-            // A cancelled strike does nothing more.
-            let _ = strike.await;
+        for injection in injections {
+            // A cancelled injection does nothing more.
+            let _ = injection.await;
         }
     }
 
@@ -239,7 +239,7 @@ impl Nemesis {
         }
         match end {
             End::Crashed => {
-                if let Some(fault) = lock(&self.planted).remove(&i) {
+                if let Some(fault) = lock(&self.scheduled).remove(&i) {
                     self.fired_one(fault);
                 }
             }
@@ -279,14 +279,14 @@ impl Nemesis {
     }
 }
 
-/// One strike.
-struct Strike {
+/// One injection.
+struct Injection {
     nemesis: Arc<Nemesis>,
     rng: Rng,
     length: Duration,
 }
 
-impl Strike {
+impl Injection {
     fn world(&self) -> &Arc<World> {
         &self.nemesis.world
     }
@@ -328,18 +328,18 @@ impl Strike {
         self.fires(fault).await;
     }
 
-    /// Strikes, and returns whether the fault took effect.
+    /// Injects the fault, and returns whether the fault took effect.
     async fn fires(mut self, fault: Fault) -> bool {
-        let band = crate::runtime::recording::strike(fault.name());
+        let band = crate::runtime::recording::injection(fault.name());
         let fired = self.deal(fault).await;
-        crate::runtime::recording::strike_over(band, fired);
+        crate::runtime::recording::injection_over(band, fired);
         if fired {
             self.nemesis.fired_one(fault);
         }
         fired
     }
 
-    /// Deals the fault, and undoes it if it lasts. Returns whether it took effect. Planted crashes are counted
+    /// Injects the fault, and undoes it if it lasts. Returns whether it took effect. Scheduled crashes are counted
     /// later, when they happen.
     async fn deal(&mut self, fault: Fault) -> bool {
         match fault {
@@ -460,7 +460,7 @@ impl Strike {
             | Fault::PowerLossInCall
             | Fault::PowerLossInSync
             | Fault::DieAtPoint => {
-                self.plant(fault);
+                self.schedule_crash(fault);
                 false
             }
             Fault::PowerLoss => {

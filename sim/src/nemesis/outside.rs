@@ -1,4 +1,4 @@
-//! Strikes from outside a member: idle connections, callers that disconnect, a port that nobody can connect to,
+//! Faults from outside a member: idle connections, callers that disconnect, a port that nobody can connect to,
 //! and another program's files in the data directory.
 
 use std::sync::Arc;
@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use mainstay_runtime::{Disk as _, OpenMode};
 
-use super::{Nemesis, Strike};
+use super::{Injection, Nemesis};
 use crate::invariants::Violation;
-use crate::plan::{Fault, Temper};
+use crate::plan::{Fault, FaultLevel};
 use crate::runtime::rng::Rng;
 use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
@@ -34,22 +34,22 @@ impl Nemesis {
     /// and last as long as always.
     pub(super) async fn begin_undialled(self: &Arc<Self>) {
         let rng = Rng::new(self.world.plan.seed, "undialled at first");
-        let strike = Strike { nemesis: self.clone(), rng, length: Duration::ZERO };
+        let injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
         let until = self.world.time.elapsed() + ELECTION_LIMIT;
-        while !strike.all_well().await && self.world.time.elapsed() < until {
+        while !injection.all_well().await && self.world.time.elapsed() < until {
             sleep(Duration::from_millis(100)).await;
         }
         *lock(&self.over) = self.world.time.elapsed() + 2 * UNDIALLED_LIMIT;
-        strike.fires(Fault::Undialled).await;
+        injection.fires(Fault::Undialled).await;
     }
 }
 
-impl Strike {
-    /// Says whether the faults last for so long, and no other strike disturbs this one meanwhile.
+impl Injection {
+    /// Says whether the faults last for so long, and no other injection disturbs this one meanwhile.
     fn has_to_itself(&self, time: Duration) -> bool {
         let plan = &self.world().plan;
         let left = self.nemesis.over().saturating_sub(self.world().time.elapsed());
-        !plan.overlap && plan.temper != Temper::Brutal && left > time
+        !plan.overlap && plan.fault_level != FaultLevel::Brutal && left > time
     }
 
     /// Opens more connections to a member than it may have files, and sends nothing on them. The member must
@@ -66,7 +66,7 @@ impl Strike {
         true
     }
 
-    /// A caller asks a member for a write and disconnects without an answer. The member is cut off and knows no
+    /// A caller asks a member for a write and disconnects without a response. The member is cut off and knows no
     /// leader. The write must never happen.
     ///
     /// The write is not recorded. If it happens all the same, the checker finds a revision that no client claims.
@@ -108,7 +108,7 @@ impl Strike {
         // The leader would have to connect to this member to send it a snapshot. etcd has the same limit.
         let keeps_log = self.world().plan.tuning.catchup >= MISSED_MAX;
         // A read barrier waits for all earlier entries. If they are slow, this may take any time on any member.
-        let applies_fast = self.world().plan.strain.computing == 0;
+        let applies_fast = self.world().plan.background_load.computing == 0;
         let judged = is_steady
             && keeps_log
             && applies_fast

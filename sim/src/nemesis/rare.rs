@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Nemesis, Strike};
+use super::{Injection, Nemesis};
 use crate::invariants::Violation;
 use crate::plan::Fault;
 use crate::runtime::disk::Persistence;
@@ -32,15 +32,15 @@ const SYNC_LIMIT: Duration = Duration::from_secs(4);
 const END_LIMIT: Duration = Duration::from_secs(30);
 
 impl Nemesis {
-    /// Another cluster has one of our members in its configuration, by mistake. Two of its three members run, so it
-    /// has a leader, which calls our member. That must have no effect.
+    /// Another cluster has a member of this cluster in its configuration, by mistake. Two of its three members run, so it
+    /// has a leader, which calls that member. That must have no effect.
     pub(super) async fn other_cluster(self: Arc<Self>) {
         let world = &self.world;
         let mut rng = Rng::new(world.plan.seed, "stranger");
-        self.hold(rng.duration(Duration::ZERO, world.plan.rough / 3)).await;
+        self.hold(rng.duration(Duration::ZERO, world.plan.fault_duration / 3)).await;
         let names = lock(&self.members).clone();
         let called = rng.pick(&names).clone();
-        let places = world.strangers();
+        let places = world.foreign_members();
         let own: Vec<String> = places.clone().map(|i| world.slots[i].name.clone()).collect();
         let all = own.iter().chain([&called]);
         let urls: Vec<String> =
@@ -64,7 +64,7 @@ impl Nemesis {
             if let Some(leader) = admin.leader(&own).await
                 && ids.len() == own.len()
             {
-                // Each new leader has a higher term. Our member would follow a leader of a higher term.
+                // Each new leader has a higher term. The member would follow a leader of a higher term.
                 let target = *rng.pick(&ids.iter().copied().collect::<Vec<u64>>());
                 let _ = admin.move_leader(&leader, target).await;
                 self.happened("other-cluster-calls");
@@ -84,16 +84,16 @@ impl Nemesis {
 }
 
 impl Nemesis {
-    /// Deals the fault that a rare situation needs, as soon as the cluster can take it.
-    pub(super) async fn strike_once(self: Arc<Self>, fault: Fault) {
+    /// Injects the fault that a rare situation needs, as soon as the cluster can take it.
+    pub(super) async fn inject_once(self: Arc<Self>, fault: Fault) {
         let plan = &self.world.plan;
         let mut rng = Rng::new(plan.seed, &format!("once {fault}"));
-        self.hold(rng.duration(Duration::ZERO, plan.rough / 3)).await;
+        self.hold(rng.duration(Duration::ZERO, plan.fault_duration / 3)).await;
         while self.world.time.elapsed() < self.over() && !self.found.any() {
             let length = rng.duration(Duration::from_millis(100), Duration::from_secs(2));
             let rng = Rng::new(rng.next_u64(), fault.name());
-            let fired = Strike { nemesis: self.clone(), rng, length }.fires(fault).await;
-            // A planted crash counts later, when it happens.
+            let fired = Injection { nemesis: self.clone(), rng, length }.fires(fault).await;
+            // A scheduled crash counts later, when it happens.
             if fired || fault == Fault::PowerLossInSync {
                 return;
             }
@@ -102,13 +102,13 @@ impl Nemesis {
     }
 }
 
-impl Strike {
+impl Injection {
     /// A sync of a member's log fails. The member ends, and starts again. Later its machine loses its power. What the
     /// failed sync was to make durable is lost then, unless it was written again. So the member must still start: a
     /// log with a gap shows that it went on after the failure.
     pub(super) async fn failed_log_sync(mut self) {
-        let rough = self.world().plan.rough;
-        let wait = self.rng.duration(rough / 8, rough / 2);
+        let fault_duration = self.world().plan.fault_duration;
+        let wait = self.rng.duration(fault_duration / 8, fault_duration / 2);
         self.nemesis.hold(wait).await;
         let Some(i) = self.any() else { return };
         let world = self.world().clone();

@@ -4,20 +4,20 @@
 //! weights. It first draws which kinds there are, how often they occur, and the ranges of delays and sizes. So
 //! some seeds have only power losses and tiny values, and others only partitions.
 //!
-//! If chance alone decided, most runs would be so rough that no client ever got an answer. Such a run proves
-//! nothing. So the plan first draws the run's [`Temper`]. In most runs, the timeouts fit the delays and the disks,
-//! and the cluster can recover between two strikes of the nemesis. The other runs are rough all the time.
+//! If chance alone decided, most runs would have so many faults that no client ever got a response. Such a run proves
+//! nothing. So the plan first draws the run's [`FaultLevel`]. In most runs, the timeouts fit the delays and the disks,
+//! and the cluster can recover between two injections of the nemesis. The other runs have faults all the time.
 //!
 //! A plan can be printed. The report of a failed run begins with it.
 
+mod background_load;
 mod rare;
-mod strain;
 
 use std::fmt;
 use std::time::Duration;
 
+pub use self::background_load::BackgroundLoad;
 pub use self::rare::Rare;
-pub use self::strain::Strain;
 use crate::runtime::network::Params;
 use crate::runtime::rng::Rng;
 
@@ -26,23 +26,23 @@ use crate::runtime::rng::Rng;
 pub struct Plan {
     /// The seed.
     pub seed: u64,
-    /// How rough it is.
-    pub temper: Temper,
+    /// How severe the faults are.
+    pub fault_level: FaultLevel,
     /// Members at the beginning: 1, 3 or 5.
     pub members: u32,
     /// The settings that the members are started with.
     pub tuning: Tuning,
-    /// How long faults strike.
-    pub rough: Duration,
+    /// How long faults are injected.
+    pub fault_duration: Duration,
     /// The properties of the network during that time.
     pub network: Params,
     /// Each member's clock: offset in milliseconds and rate in millionths.
     pub clocks: Vec<(i64, u32)>,
     /// Each member's disk: the shortest and longest time of a job, in microseconds.
     pub disks: Vec<(u64, u64)>,
-    /// The kinds of faults that strike, with weights.
+    /// The kinds of faults to inject, with weights.
     pub faults: Vec<(Fault, u64)>,
-    /// Whether a fault may strike while others last.
+    /// Whether a fault may be injected while others last.
     pub overlap: bool,
     /// The pause between two faults (from the end of the one before, unless they overlap), in milliseconds.
     pub fault_pause: (u64, u64),
@@ -64,30 +64,30 @@ pub struct Plan {
     /// The rare situations.
     pub rare: Rare,
     /// The load that members must bear.
-    pub strain: Strain,
+    pub background_load: BackgroundLoad,
     /// The parts that are left out, to make a failing seed smaller. Usually empty.
     pub mask: Mask,
 }
 
 /// The parts of a failing seed that are left out (see [`crate::run::shrink`]). The run waits instead of dealing a
-/// strike.
+/// injection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mask {
-    /// Only these kinds of faults strike.
+    /// Only these kinds of faults are injected.
     pub faults: Option<Vec<Fault>>,
-    /// Only these strikes are dealt, by their number in the run, from 0.
-    pub strikes: Option<Vec<u64>>,
-    /// Whether the run ends with its faults, without healing and demands.
-    pub no_demands: bool,
+    /// Only these injections are made, by their number in the run, from 0.
+    pub injections: Option<Vec<u64>>,
+    /// Whether the run ends with its faults, without healing and liveness checks.
+    pub no_liveness_checks: bool,
     /// Whether the code takes no rare paths.
     pub no_buggify: bool,
 }
 
 impl Mask {
-    /// Tells whether a strike is dealt.
+    /// Tells whether an injection is made.
     pub fn deals(&self, number: u64, fault: Fault) -> bool {
         self.faults.as_ref().is_none_or(|kept| kept.contains(&fault))
-            && self.strikes.as_ref().is_none_or(|kept| kept.contains(&number))
+            && self.injections.as_ref().is_none_or(|kept| kept.contains(&number))
     }
 }
 
@@ -127,7 +127,7 @@ pub struct Load {
     pub clients: u32,
     /// Clients that watch.
     pub watchers: u32,
-    /// Clients that only read, almost without a pause. So they see what members answer right after a change of
+    /// Clients that only read, almost without a pause. So they see what members return right after a change of
     /// leader.
     pub readers: u32,
     /// Keys.
@@ -136,7 +136,7 @@ pub struct Load {
     pub value_max: u64,
     /// The pause between two operations, in milliseconds.
     pub think: (u64, u64),
-    /// How long a client waits for an answer, in milliseconds.
+    /// How long a client waits for a response, in milliseconds.
     pub patience: u64,
     /// The kinds of operations, with weights.
     pub mix: Vec<(Kind, u64)>,
@@ -173,11 +173,11 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// How rough a run is.
-    Temper {
+    /// How severe the faults of a run are.
+    FaultLevel {
         /// Nothing goes wrong.
         Calm = "calm",
-        /// Faults strike, and the cluster can recover between them.
+        /// Faults are injected, and the cluster can recover between them.
         Fair = "fair",
         /// Slow links, slow disks, short timeouts and constant faults, all at once.
         Brutal = "brutal",
@@ -359,12 +359,12 @@ impl Plan {
     /// Draws a run's plan.
     pub fn draw(seed: u64) -> Self {
         let rng = &mut Rng::new(seed, "plan");
-        let temper = match rng.below(20) {
-            0 => Temper::Calm,
-            1..=15 => Temper::Fair,
-            _ => Temper::Brutal,
+        let fault_level = match rng.below(20) {
+            0 => FaultLevel::Calm,
+            1..=15 => FaultLevel::Fair,
+            _ => FaultLevel::Brutal,
         };
-        let brutal = temper == Temper::Brutal;
+        let brutal = fault_level == FaultLevel::Brutal;
         let members = *rng.pick(&[1, 3, 3, 3, 3, 3, 3, 3, 5, 5]);
         let density = *rng.pick(&[100_000, 250_000, 500_000, 900_000]);
         let together = &Fault::ALL[..Fault::ALL.len() - DRAWN_APART.len()];
@@ -375,7 +375,7 @@ impl Plan {
                 faults.push((fault, machines.between(4, 16)));
             }
         }
-        if temper == Temper::Calm {
+        if fault_level == FaultLevel::Calm {
             faults.clear();
         }
         // This fault needs five members, so it gets more weight there.
@@ -383,8 +383,8 @@ impl Plan {
             *weight *= 8;
         }
         let network = draw_network(rng, brutal);
-        let buggify = match temper {
-            Temper::Calm => 0,
+        let buggify = match fault_level {
+            FaultLevel::Calm => 0,
             _ => *Rng::new(seed, "buggify").pick(&[0, 50_000, 150_000, 400_000]),
         };
         let disk_longest = if brutal { 20_000 } else { *rng.pick(&[500, 2_000, 2_000, 10_000]) };
@@ -403,13 +403,13 @@ impl Plan {
         let step = 2 * network.delay.1 + 2 * Duration::from_micros(disk_longest);
         let mut plan = Self {
             seed,
-            temper,
+            fault_level,
             members,
             tuning: Tuning {
                 auto_compaction: draw_auto_compaction(seed),
                 ..Tuning::draw(rng, if brutal { Duration::ZERO } else { step })
             },
-            rough: Duration::from_millis(rng.between(6_000, 24_000)),
+            fault_duration: Duration::from_millis(rng.between(6_000, 24_000)),
             network,
             clocks,
             disks,
@@ -425,24 +425,24 @@ impl Plan {
             // A single member is always needed, so it must accept writes whatever the size of its disk.
             disk_size: (machines.below(4) == 0 || members == 1)
                 .then(|| machines.between(76, 95) << 20),
-            rare: Rare::draw(seed, temper),
-            strain: Strain::default(),
+            rare: Rare::draw(seed, fault_level),
+            background_load: BackgroundLoad::default(),
             mask: Mask::default(),
         };
-        plan.strain = Strain::draw(seed, temper, plan.tuning.election);
-        if plan.strain.disk > 0 {
-            let longest = plan.strain.disk * 1_000;
+        plan.background_load = BackgroundLoad::draw(seed, fault_level, plan.tuning.election);
+        if plan.background_load.disk > 0 {
+            let longest = plan.background_load.disk * 1_000;
             plan.disks.iter_mut().for_each(|(_, high)| *high = longest.max(*high));
         }
-        if temper == Temper::Calm {
+        if fault_level == FaultLevel::Calm {
             // No message is late, so there is no reason for another election.
             (plan.network.tail.0, plan.network.loss) = (0, 0);
         }
         plan.rare.restless &= members > 1;
         if plan.rare.restless {
             plan.faults = vec![(Fault::MoveLeader, 1)];
-            plan.strain = Strain::default();
-            plan.load.patience = plan.load.patience.max(plan.answer_limit() + 1_000);
+            plan.background_load = BackgroundLoad::default();
+            plan.load.patience = plan.load.patience.max(plan.response_limit() + 1_000);
         }
         if plan.rare.users {
             plan.make_room_for_users();
@@ -457,19 +457,19 @@ impl Plan {
     fn make_room_for_users(&mut self) {
         (self.load.clients, self.load.readers, self.load.watchers) = (0, 0, 0);
         self.tuning.auto_compaction = None;
-        // This strike demands that a member serves soon, but the operator's token may have ended.
+        // This injection requires that a member serves soon, but the operator's token may have ended.
         self.faults.retain(|(fault, _)| *fault != Fault::Undialled);
     }
 
     /// Returns the longest time in milliseconds that a request may take while leadership moves and nothing else happens.
-    pub fn answer_limit(&self) -> u64 {
+    pub fn response_limit(&self) -> u64 {
         1_000 + 2 * self.tuning.election
     }
 
     /// Tells whether all members and links are always healthy: there are no faults, and no message is late.
     pub fn is_healthy(&self) -> bool {
         self.faults.is_empty()
-            && self.temper == Temper::Calm
+            && self.fault_level == FaultLevel::Calm
             && self.network.tail.0 == 0
             && self.network.loss == 0
     }
@@ -587,12 +587,12 @@ impl fmt::Display for Plan {
         writeln!(
             f,
             "seed {}: {}, {} members, {:?} of faults; heartbeat {heartbeat} ms, election {election} ms, \
-             snapshot every {snapshot_count}, catch-up {catchup}, commit every {} ms, scrub {} rows \
+             snapshot every {snapshot_count}, catch-up {catchup}, commit every {} ms, compact {} rows \
              every {} ms, progress every {} ms, pre-vote {}, log files of {} B",
             self.seed,
-            self.temper,
+            self.fault_level,
             self.members,
-            self.rough,
+            self.fault_duration,
             self.tuning.batch_interval,
             self.tuning.compaction_rows,
             self.tuning.compaction_pause,
@@ -619,7 +619,7 @@ impl fmt::Display for Plan {
         if let Some(size) = self.disk_size {
             write!(f, "; disks of {} MiB", size >> 20)?;
         }
-        write!(f, "{}{}", self.rare, self.strain)?;
+        write!(f, "{}{}", self.rare, self.background_load)?;
         if self.mask != Mask::default() {
             write!(f, "; cuts: {:?}", self.mask)?;
         }

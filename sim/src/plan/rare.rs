@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Fault, Temper};
+use super::{Fault, FaultLevel};
 use crate::runtime::rng::Rng;
 
 /// The rare situations of a run. They are drawn from random streams of their own, so a new one changes nothing else
@@ -12,7 +12,7 @@ pub struct Rare {
     /// How many watches one client opens at once that need compacted history; 0 for none.
     pub crowd: u64,
     /// Members of another cluster call a member of this one.
-    pub stranger: bool,
+    pub foreign_cluster: bool,
     /// A removed member returns with its old disk after the others were started anew.
     pub returning: bool,
     /// One member is cut off while another one is replaced at the same URL.
@@ -20,7 +20,7 @@ pub struct Rare {
     /// Machines lose their power in syncs of the log, and any sectors of the last batch are on the disk.
     pub torn_log: bool,
     /// A client opens watches that it never reads, and announces messages that it never sends.
-    pub careless: bool,
+    pub abusive_client: bool,
     /// A sync of a member's log fails, and the machine loses its power later.
     pub failed_sync: bool,
     /// A member needs a snapshot when the faults are over, and nobody compacts after that.
@@ -37,15 +37,15 @@ pub struct Rare {
 
 impl Rare {
     /// Draws a run's rare situations.
-    pub(super) fn draw(seed: u64, temper: Temper) -> Self {
-        if temper == Temper::Calm {
+    pub(super) fn draw(seed: u64, fault_level: FaultLevel) -> Self {
+        if fault_level == FaultLevel::Calm {
             let restless = Rng::new(seed, "restless").below(3) == 0;
             return Self { restless, ..Self::default() };
         }
         let rng = &mut Rng::new(seed, "rare");
         let mut rare = Self {
             crowd: if rng.below(10) == 0 { rng.between(600, 800) } else { 0 },
-            stranger: rng.below(8) == 0,
+            foreign_cluster: rng.below(8) == 0,
             returning: rng.below(4) == 0,
             lagging: rng.below(2) == 0,
             torn_log: rng.below(2) == 0,
@@ -55,26 +55,26 @@ impl Rare {
         if one_in(10, "second crowd") {
             rare.crowd = rare.crowd.max(700);
         }
-        rare.careless = one_in(4, "careless client");
+        rare.abusive_client = one_in(4, "careless client");
         rare.failed_sync = one_in(5, "failed sync of the log");
         rare.late_snapshot = one_in(3, "late snapshot");
         rare.users = one_in(16, "users and permissions");
         if rare.users {
-            (rare.crowd, rare.careless) = (0, false);
+            (rare.crowd, rare.abusive_client) = (0, false);
             rare.token_ttl = Rng::new(seed, "life of tokens").between(2, 4);
         }
-        rare.undialled = temper == Temper::Fair && one_in(4, "undialled at first");
+        rare.undialled = fault_level == FaultLevel::Fair && one_in(4, "undialled at first");
         rare
     }
 
     /// Returns the name of each situation, whether the run has it, and its description.
     fn situations(&self) -> [(&'static str, bool, &'static str); 10] {
         [
-            ("stranger", self.stranger, "another cluster calls"),
+            ("stranger", self.foreign_cluster, "another cluster calls"),
             ("returning", self.returning, "a removed member returns"),
             ("lagging", self.lagging, "a member misses a replacement"),
             ("torn-log", self.torn_log, "syncs of the log are torn"),
-            ("careless", self.careless, "a client is careless"),
+            ("careless", self.abusive_client, "a client is abusive"),
             ("failed-sync", self.failed_sync, "a sync of the log fails"),
             ("late-snapshot", self.late_snapshot, "a snapshot comes late"),
             ("undialled", self.undialled, "at first, nobody can connect to one member"),
@@ -88,7 +88,7 @@ impl Rare {
         self.situations().into_iter().find(|(known, ..)| *known == name).map(|(_, on, _)| on)
     }
 
-    /// Returns the faults without which nothing comes of these situations. Each of them strikes at least once.
+    /// Returns the faults without which nothing comes of these situations. Each of them is injected at least once.
     pub fn faults(&self, members: u32) -> Vec<Fault> {
         let needed = [
             (self.returning, Fault::Grow),

@@ -1,7 +1,7 @@
-//! One run: a time of faults, then healing, demands and the verdict.
+//! One run: a time of faults, then healing, liveness checks and the verdict.
 //!
-//! A run has its own thread and its own simulation. First, clients work and the nemesis strikes. Then all faults
-//! are healed, and the run demands *liveness* within a bounded simulated time. Every member must acknowledge a
+//! A run has its own thread and its own simulation. First, clients work and the nemesis injects faults. Then all faults
+//! are healed, and the run requires *liveness* within a bounded simulated time. Every member must acknowledge a
 //! put, all members must reach the same applied index, an open membership change must be completed, and every open
 //! watch must have received all its events.
 //!
@@ -24,29 +24,29 @@ use checker::verdict::{FinalState, Options as Judgement};
 use madsim::runtime::Runtime;
 use mainstay_proto::etcdserverpb as pb;
 
-use crate::invariants::answers::late_answer;
 use crate::invariants::leaders::Leaders;
+use crate::invariants::responses::late_response;
 use crate::invariants::{Found, Violation, message_of, monotonic, storage};
 use crate::nemesis::{Fired, Nemesis};
-use crate::plan::{Fault, Kind, Load, Plan, Strain, Temper};
+use crate::plan::{BackgroundLoad, Fault, FaultLevel, Kind, Load, Plan};
 use crate::runtime::logs::Logs;
 use crate::runtime::rng::Rng;
 use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::runtime::{disk, network, work};
-use crate::workload::careless::Careless;
+use crate::workload::abusive_client::AbusiveClient;
 use crate::workload::draw::Draw;
 use crate::workload::flood::Flood;
 use crate::workload::history::History;
 use crate::workload::inspector::Inspector;
 use crate::workload::internal_ops::propose_internal_ops;
 use crate::workload::prober::Prober;
-use crate::workload::users::visitor::Visitor;
-use crate::workload::users::warden::Warden;
+use crate::workload::users::auth_admin::AuthAdmin;
+use crate::workload::users::auth_user::AuthUser;
 use crate::workload::watcher::{Numbers, Watcher};
 use crate::workload::{self, ClientContext, Members, Score, users};
 use crate::world::admin::Admin;
-use crate::world::endpoint::Badge;
+use crate::world::endpoint::RootToken;
 use crate::world::wire;
 use crate::world::{Phase, World};
 
@@ -55,7 +55,7 @@ use crate::world::{Phase, World};
 pub struct Options {
     /// Print log lines as they come.
     pub echo: bool,
-    /// Planted defects to switch on; needs the program that `scripts/hunt` builds.
+    /// Mutants to switch on; needs the program that `scripts/mutation` builds.
     pub mutants: Vec<String>,
     /// Write the history here.
     pub history: Option<std::path::PathBuf>,
@@ -63,7 +63,7 @@ pub struct Options {
     pub scenario: Option<String>,
     /// Records the run for the page that shows it.
     pub timeline: Option<crate::runtime::recording::Recorder>,
-    /// How long the demands may take; without it, the plan's timeouts decide.
+    /// How long the liveness checks may take; without it, the plan's timeouts decide.
     pub patience: Option<Duration>,
     /// How many steps the run may take at most; without it, [`work::STEPS_MAX`].
     pub steps_max: Option<u64>,
@@ -82,11 +82,11 @@ pub struct Report {
     pub steps: u64,
     /// What clients did.
     pub score: Score,
-    /// Strikes that took effect.
+    /// Injections that took effect.
     pub fired: Fired,
     /// How often the run passed and took each rare code path.
     pub buggified: crate::runtime::buggify::Sites,
-    /// Faults that no strike caused: see [`ambient`].
+    /// Faults that no injection caused: see [`ambient`].
     pub ambient: Vec<(&'static str, u64)>,
     /// The network's counts.
     pub network: network::Counters,
@@ -104,8 +104,8 @@ pub struct Report {
     pub undecided: usize,
     /// How much the checker judged.
     pub judged: checker::verdict::Stats,
-    /// How rough the run was.
-    pub temper: Option<Temper>,
+    /// How severe the faults were.
+    pub fault_level: Option<FaultLevel>,
     /// Whether members and clients spoke TLS.
     pub mtls: bool,
 }
@@ -133,7 +133,7 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Box<Failure>> {
 /// Runs a plan on a fresh thread.
 pub fn run_plan(plan: Plan, options: &Options) -> Result<Report, Box<Failure>> {
     on_fresh_thread(plan, options, |world, base, logs, plan| {
-        Box::pin(rough_and_calm(world, base, logs, plan))
+        Box::pin(faults_then_checks(world, base, logs, plan))
     })
 }
 
@@ -197,7 +197,7 @@ where
     if plan.rare.crowd > 0 && !plan.mask.no_buggify {
         // Otherwise, the first watchers of a crowd would be cut off before the last ones are there.
         crate::runtime::buggify::want("watchers_catch_up_late");
-    } else if plan.strain.computing > 0 && !plan.mask.no_buggify {
+    } else if plan.background_load.computing > 0 && !plan.mask.no_buggify {
         // Otherwise, no entry of these small runs takes long.
         crate::runtime::buggify::want("entry_is_applied_apart");
     }
@@ -210,7 +210,7 @@ where
                 Box::pin(propose_internal_ops(member, rng))
             });
             *lock(&inner.world) = Some(world.clone());
-            let limit = SIMULATED_MAX + plan.rough;
+            let limit = SIMULATED_MAX + plan.fault_duration;
             let situation = work::counted(situation(world.clone(), inner, inner_logs, plan));
             let outcome = within(limit, situation).await.unwrap_or_else(|| {
                 let text = format!("the run has not ended after {limit:?} of simulated time");
@@ -240,7 +240,7 @@ where
     });
     if let Some(world) = lock(&base.world).take() {
         if outcome.report.hash == (0, 0) {
-            outcome.report = figures(&world);
+            outcome.report = report_of(&world);
             outcome.states = states_from_logs(&world);
         }
         world.forget();
@@ -302,14 +302,14 @@ fn judge(outcome: &mut Outcome) {
     }
 }
 
-pub(crate) fn figures(world: &World) -> Report {
+pub(crate) fn report_of(world: &World) -> Report {
     let mut disk = disk::Counters::default();
     for slot in &world.slots {
         disk.add(&slot.disk.counters());
     }
     Report {
         seed: world.plan.seed,
-        temper: Some(world.plan.temper),
+        fault_level: Some(world.plan.fault_level),
         mtls: world.plan.mtls,
         hash: world.trace.sum(),
         simulated: world.time.elapsed(),
@@ -320,7 +320,7 @@ pub(crate) fn figures(world: &World) -> Report {
     }
 }
 
-/// Counts permanent faults of machines and links, and the effects of strikes. For each fault, this is how often it
+/// Counts permanent faults of machines and links, and the effects of injections. For each fault, this is how often it
 /// took effect, and for clocks, how many are wrong.
 fn ambient(
     plan: &Plan,
@@ -380,13 +380,13 @@ const READERS_THINK: (u64, u64) = (3, 15);
 /// How long a run may last in simulated time. This is much more than all its limits together.
 const SIMULATED_MAX: Duration = Duration::from_secs(4 * 3600);
 
-/// How long the demands may take.
+/// How long the liveness checks may take.
 pub(crate) fn bound(plan: &Plan) -> Duration {
     Duration::from_millis(plan.tuning.election * 40) + Duration::from_secs(90)
 }
 
 /// Does the whole run.
-async fn rough_and_calm(world: Arc<World>, base: Base, _logs: Logs, plan: Plan) -> Outcome {
+async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Plan) -> Outcome {
     let names: Vec<String> = (1..=plan.members).map(|i| format!("m{i}")).collect();
     let members: Members = Arc::new(Mutex::new(names));
     let history = History::new(world.trace.clone());
@@ -472,21 +472,21 @@ async fn rough_and_calm(world: Arc<World>, base: Base, _logs: Logs, plan: Plan) 
         };
         clients.push(madsim::task::spawn_local(prober.run()));
     }
-    if plan.rare.careless {
-        let careless = Careless {
+    if plan.rare.abusive_client {
+        let abusive_client = AbusiveClient {
             endpoint: world.endpoint("careless").with_small_windows(),
             rng: Rng::new(plan.seed, "careless"),
             shared: shared(&stop_clients),
             found: base.found.clone(),
         };
-        clients.push(madsim::task::spawn_local(careless.run()));
+        clients.push(madsim::task::spawn_local(abusive_client.run()));
     }
-    if plan.strain.flood > 0 {
+    if plan.background_load.flood > 0 {
         let flood = Flood {
             endpoint: world.endpoint("flood"),
             rng: Rng::new(plan.seed, "flood"),
             shared: shared(&stop_clients),
-            requests: plan.strain.flood,
+            requests: plan.background_load.flood,
         };
         clients.push(madsim::task::spawn_local(flood.run()));
     }
@@ -504,7 +504,7 @@ async fn rough_and_calm(world: Arc<World>, base: Base, _logs: Logs, plan: Plan) 
     nemesis.run().await;
 
     stop_clients.store(true, Ordering::SeqCst);
-    // Heals once more, because a long strike, such as a stop, may have left its member down.
+    // Heals once more, because a long injection, such as a stop, may have left its member down.
     nemesis.heal().await;
     for client in clients {
         // A client ends after its last operation. A cancelled client has none.
@@ -512,16 +512,16 @@ async fn rough_and_calm(world: Arc<World>, base: Base, _logs: Logs, plan: Plan) 
     }
     let mut outcome = Outcome::default();
     let mut late_snapshots = 0;
-    if plan.rare.late_snapshot && !base.found.any() && !plan.mask.no_demands {
+    if plan.rare.late_snapshot && !base.found.any() && !plan.mask.no_liveness_checks {
         let names = lock(&members).clone();
         let shared = ClientContext { members: Arc::default(), ..shared(&Arc::default()) };
         late_snapshots = late_snapshot(&world, &names, shared).await;
     }
-    if !base.found.any() && !plan.mask.no_demands {
+    if !base.found.any() && !plan.mask.no_liveness_checks {
         let limit = base.patience.unwrap_or_else(|| bound(&plan));
         let mut admin = Admin::new(world.endpoint("judge"), Duration::from_secs(5).min(limit));
         let names = lock(&members).clone();
-        match demand(&world, &mut admin, &names, &history, limit).await {
+        match check_liveness(&world, &mut admin, &names, &history, limit).await {
             Ok(_) if plan.rare.users => {
                 let notes = std::mem::take(&mut *lock(&book));
                 let windows = u64::try_from(notes.windows.len()).unwrap_or(0);
@@ -540,8 +540,8 @@ async fn rough_and_calm(world: Arc<World>, base: Base, _logs: Logs, plan: Plan) 
     }
     stop_watchers.store(true, Ordering::SeqCst);
     for watcher in watchers {
-        // Without demands, or after a violation, nobody waits until the watchers have received everything.
-        if plan.mask.no_demands || base.found.any() {
+        // Without liveness checks, or after a violation, nobody waits until the watchers have received everything.
+        if plan.mask.no_liveness_checks || base.found.any() {
             watcher.abort();
         }
         let _ = watcher.await;
@@ -554,19 +554,19 @@ async fn rough_and_calm(world: Arc<World>, base: Base, _logs: Logs, plan: Plan) 
     // A leader that hands over rejects its own writes about leases as well.
     let hands_over = plan.faults.iter().any(|(fault, _)| *fault == Fault::MoveLeader);
     // So does one that needs long to apply them, because the end of a lease is an entry as well.
-    let in_time = !hands_over && plan.strain == Strain::default();
+    let in_time = !hands_over && plan.background_load == BackgroundLoad::default();
     outcome.judgement.lease_late = in_time.then_some(drift);
     outcome.records = history.take();
     if plan.rare.restless {
-        let limit = Duration::from_millis(plan.answer_limit());
-        late_answer(&outcome.records, limit).into_iter().for_each(|found| base.found.add(found));
+        let limit = Duration::from_millis(plan.response_limit());
+        late_response(&outcome.records, limit).into_iter().for_each(|found| base.found.add(found));
     }
     if plan.rare.users {
         // The history lacks the writes of the users, so it cannot be judged.
         outcome.records.clear();
     }
     let settled = std::mem::take(&mut outcome.report.ambient);
-    outcome.report = figures(&world);
+    outcome.report = report_of(&world);
     outcome.report.ambient.extend(settled);
     outcome.report.score = lock(&score).clone();
     outcome.report.fired = nemesis.fired();
@@ -586,27 +586,27 @@ fn admit_users(
     found: &Found,
 ) -> Vec<madsim::task::JoinHandle<()>> {
     let seed = world.plan.seed;
-    let warden = Warden::new(
+    let auth_admin = AuthAdmin::new(
         world.endpoint("warden"),
         Rng::new(seed, "warden"),
         shared.clone(),
         book.clone(),
         found.clone(),
     );
-    let visitor = |user: &'static str, machine: &str| Visitor {
+    let auth_user = |user: &'static str, machine: &str| AuthUser {
         user,
         world: world.clone(),
-        endpoint: world.endpoint(machine).with_badge(Badge::default()),
+        endpoint: world.endpoint(machine).with_root_token(RootToken::default()),
         rng: Rng::new(seed, machine),
         shared: shared.clone(),
         book: book.clone(),
         found: found.clone(),
         written: 0,
     };
-    let mut tasks = vec![madsim::task::spawn_local(warden.run())];
+    let mut tasks = vec![madsim::task::spawn_local(auth_admin.run())];
     for user in users::USERS {
-        tasks.push(madsim::task::spawn_local(visitor(user, user).run()));
-        let second = visitor(user, &format!("{user}, who is rarely there"));
+        tasks.push(madsim::task::spawn_local(auth_user(user, user).run()));
+        let second = auth_user(user, &format!("{user}, who is rarely there"));
         tasks.push(madsim::task::spawn_local(second.run_rarely()));
     }
     tasks
@@ -636,7 +636,7 @@ async fn late_snapshot(world: &Arc<World>, names: &[String], shared: ClientConte
             break leader;
         }
         if world.time.elapsed() > until {
-            // The following demands report what is wrong.
+            // The following liveness checks report what is wrong.
             return 0;
         }
         sleep(Duration::from_millis(100)).await;
@@ -693,7 +693,7 @@ async fn snapshots_sent(admin: &Admin, names: &[String]) -> u64 {
     sum
 }
 
-/// Asks every member for its status, again and again, and compares the answers.
+/// Asks every member for its status, again and again, and compares the responses.
 async fn observe(
     mut admin: Admin,
     mut rng: Rng,
@@ -740,7 +740,7 @@ async fn compare_hashes(admin: &mut Admin, rng: &mut Rng, names: &[String]) -> O
     if !alike(&hash, &same) || hash.hash == same.hash {
         return None;
     }
-    // NB: At exactly a compaction's revision, both answers may be right. A member that has applied the compaction
+    // NB: At exactly a compaction's revision, both responses may be right. A member that has applied the compaction
     // returns the hash that it remembers from then, which still belongs to the compaction before (seed 31000194).
     for name in [one, other] {
         let now = admin.hash_kv(name, 0).await.ok()?;
@@ -777,29 +777,29 @@ pub(crate) async fn describe(world: &Arc<World>, members: &[String]) -> Vec<Stri
     lines
 }
 
-/// Demands that a healed cluster works and that its members agree, within `limit`. Returns the members' states.
-pub(crate) async fn demand(
+/// Checks that a healed cluster works and that its members agree, within `limit`. Returns the members' states.
+pub(crate) async fn check_liveness(
     world: &Arc<World>,
     admin: &mut Admin,
     names: &[String],
     history: &History,
     limit: Duration,
 ) -> Result<Vec<FinalState>, Violation> {
-    Demands { world, admin, names, history }.all(limit).await
+    LivenessChecks { world, admin, names, history }.all(limit).await
 }
 
-/// The demands on a healed cluster.
-struct Demands<'a> {
+/// The liveness checks of a healed cluster.
+struct LivenessChecks<'a> {
     world: &'a Arc<World>,
     admin: &'a mut Admin,
     names: &'a [String],
     history: &'a History,
 }
 
-/// The process number of the client that makes the demands.
+/// The process number of the client that runs the liveness checks.
 const JUDGE: u64 = 9_999;
 
-impl Demands<'_> {
+impl LivenessChecks<'_> {
     async fn all(&mut self, limit: Duration) -> Result<Vec<FinalState>, Violation> {
         let until = self.world.time.elapsed() + limit;
         for name in self.names.to_vec() {
@@ -853,7 +853,7 @@ impl Demands<'_> {
                     last = text;
                 }
             }
-            // A request to raise an alarm may take effect late if nobody got its answer.
+            // A request to raise an alarm may take effect late if nobody got its response.
             if last.contains("database space exceeded") || last.contains("corrupt cluster") {
                 self.disarm(name).await;
             }
@@ -941,14 +941,14 @@ impl Demands<'_> {
             for name in self.names {
                 hashes.insert(name.clone(), self.ask_unless_compacted(name, at).await?);
             }
-            let answers: Vec<_> = hashes.values().copied().collect();
-            if answers.iter().all(|answer| *answer == answers[0]) {
+            let responses: Vec<_> = hashes.values().copied().collect();
+            if responses.iter().all(|response| *response == responses[0]) {
                 return Ok(());
             }
             text = format!("(hash, compact revision) at r{at} differ: {hashes:?}");
             let by_compaction: BTreeMap<i64, u32> =
-                answers.iter().flatten().map(|(hash, compact)| (*compact, *hash)).collect();
-            if answers.iter().flatten().any(|(hash, compact)| by_compaction[compact] != *hash) {
+                responses.iter().flatten().map(|(hash, compact)| (*compact, *hash)).collect();
+            if responses.iter().flatten().any(|(hash, compact)| by_compaction[compact] != *hash) {
                 break;
             }
             sleep(Duration::from_millis(200)).await;

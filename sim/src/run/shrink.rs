@@ -1,15 +1,15 @@
 //! Makes a failing seed small: it leaves out more and more of the plan, as long as the same check still fails.
 //!
-//! A seed draws more than a person can read. [`Cuts`] lists what is left out: strikes, kinds of faults, time,
-//! members, clients, watchers, kinds of operations, keys, and the demands at the end. The rest stays as the seed
-//! drew it. The run waits for as long as a strike that is left out would take, and each client has its own random
+//! A seed draws more than a person can read. [`Cuts`] lists what is left out: injections, kinds of faults, time,
+//! members, clients, watchers, kinds of operations, keys, and the final liveness checks. The rest stays as the seed
+//! drew it. The run waits for as long as an injection that is left out would take, and each client has its own random
 //! stream. So the remaining events happen when they happened before, and the failure often stays.
 //!
 //! [`shrink`] is greedy. It tries one cut after the other, the largest ones first, and keeps each one with which
 //! the same check still fails. It ends when no cut helps or the time is up. It measures the number of *events* in
 //! the run's trace. The result is not minimal, but small, and one command replays it.
 //!
-//! If the demands are what fails, most events belong to the long wait for a cluster that never recovers.
+//! If the liveness checks fail, most events belong to the long wait for a cluster that never recovers.
 //! [`Cuts::patience`] ends that wait early. By itself that would be a new failure, of a cluster that only needs
 //! longer. So a cut with it is kept only if the same check also fails within all of the plan's time.
 
@@ -20,15 +20,15 @@ use crate::plan::{Fault, Kind, Plan};
 use crate::run::{self, Failure, Options, Report};
 
 /// The parts of a seed's plan that are left out. The command line has an option for each, such as `--only-faults`
-/// and `--strikes`, and [`Cuts`] prints itself as these options.
+/// and `--injections`, and [`Cuts`] prints itself as these options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cuts {
-    /// Only these kinds of faults strike.
+    /// Only these kinds of faults are injected.
     pub faults: Option<Vec<Fault>>,
-    /// Only these strikes, by their number in the run.
-    pub strikes: Option<Vec<u64>>,
-    /// How long faults strike.
-    pub rough: Option<Duration>,
+    /// Only these injections, by their number in the run.
+    pub injections: Option<Vec<u64>>,
+    /// How long faults are injected.
+    pub fault_duration: Option<Duration>,
     /// Clients that read and write.
     pub clients: Option<u32>,
     /// Clients that watch.
@@ -39,11 +39,12 @@ pub struct Cuts {
     pub keys: Option<u64>,
     /// Members at the beginning.
     pub members: Option<u32>,
-    /// The run ends with its faults. Nothing is healed or demanded, and only the history until then is judged.
-    pub no_demands: bool,
+    /// The run ends with its faults. There is no healing and no liveness check, and only the history until then is
+    /// judged.
+    pub no_liveness_checks: bool,
     /// The code takes no rare paths.
     pub no_buggify: bool,
-    /// The demands must be met within this time.
+    /// The liveness checks must pass within this time.
     pub patience: Option<Duration>,
 }
 
@@ -52,11 +53,11 @@ impl Cuts {
     pub fn apply(&self, seed: u64) -> Plan {
         let mut plan = Plan::draw(seed);
         plan.mask.faults.clone_from(&self.faults);
-        plan.mask.strikes.clone_from(&self.strikes);
-        plan.mask.no_demands = self.no_demands;
+        plan.mask.injections.clone_from(&self.injections);
+        plan.mask.no_liveness_checks = self.no_liveness_checks;
         plan.mask.no_buggify = self.no_buggify;
         plan.members = self.members.unwrap_or(plan.members);
-        plan.rough = self.rough.unwrap_or(plan.rough);
+        plan.fault_duration = self.fault_duration.unwrap_or(plan.fault_duration);
         let load = &mut plan.load;
         load.clients = self.clients.unwrap_or(load.clients);
         load.watchers = self.watchers.unwrap_or(load.watchers);
@@ -77,11 +78,11 @@ impl fmt::Display for Cuts {
         if let Some(faults) = &self.faults {
             write!(f, " --only-faults {}", names(faults))?;
         }
-        if let Some(strikes) = &self.strikes {
-            write!(f, " --strikes {}", names(strikes))?;
+        if let Some(injections) = &self.injections {
+            write!(f, " --injections {}", names(injections))?;
         }
-        if let Some(rough) = &self.rough {
-            write!(f, " --rough {}ms", rough.as_millis())?;
+        if let Some(fault_duration) = &self.fault_duration {
+            write!(f, " --fault-duration {}ms", fault_duration.as_millis())?;
         }
         if let Some(clients) = self.clients {
             write!(f, " --clients {clients}")?;
@@ -98,8 +99,8 @@ impl fmt::Display for Cuts {
         if let Some(members) = self.members {
             write!(f, " --members {members}")?;
         }
-        if self.no_demands {
-            write!(f, " --no-demands")?;
+        if self.no_liveness_checks {
+            write!(f, " --no-liveness-checks")?;
         }
         if self.no_buggify {
             write!(f, " --no-buggify")?;
@@ -113,13 +114,13 @@ impl fmt::Display for Cuts {
 
 /// How a run with cuts failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ill {
+pub struct ShrinkFailure {
     /// The checks that fired, the first one first.
     pub checks: Vec<String>,
     /// Events in its trace.
     pub events: u64,
-    /// Strikes that were dealt or left out.
-    pub strikes: u64,
+    /// Injections that were made or left out.
+    pub injections: u64,
 }
 
 /// The result of shrinking.
@@ -130,9 +131,9 @@ pub struct Shrunk {
     /// The check that fires, before and after.
     pub check: String,
     /// The run without cuts.
-    pub before: Ill,
+    pub before: ShrinkFailure,
     /// The run with the cuts.
-    pub after: Ill,
+    pub after: ShrinkFailure,
     /// Runs that were tried.
     pub tries: u64,
 }
@@ -141,7 +142,7 @@ pub struct Shrunk {
 /// Returns `None` if the whole seed holds.
 pub fn shrink(
     seed: u64,
-    mut run: impl FnMut(&Cuts) -> Option<Ill>,
+    mut run: impl FnMut(&Cuts) -> Option<ShrinkFailure>,
     over: impl Fn() -> bool,
 ) -> Option<Shrunk> {
     let cuts = Cuts::default();
@@ -156,16 +157,16 @@ pub fn shrink(
     };
     loop {
         let events = search.shrunk.after.events;
-        search.cut(|cuts| cuts.no_demands = true);
+        search.cut(|cuts| cuts.no_liveness_checks = true);
         search.cut(|cuts| cuts.no_buggify = true);
         search.patience();
-        search.rough();
+        search.fault_duration();
         search.members();
         search.clients();
         search.faults();
-        search.strikes();
+        search.injections();
         search.operations();
-        search.rough();
+        search.fault_duration();
         // If a round gained little, it is the last one.
         if search.shrunk.after.events * 10 > events * 9 || over() {
             return Some(search.shrunk);
@@ -173,7 +174,7 @@ pub fn shrink(
     }
 }
 
-/// Runs a seed with cuts. The command that replays it names the cuts and the planted defects.
+/// Runs a seed with cuts. The command that replays it names the cuts and the mutants.
 pub fn run(seed: u64, cuts: &Cuts, options: &Options) -> Result<Report, Box<Failure>> {
     let with = Options { patience: cuts.patience.or(options.patience), ..options.clone() };
     run::run_plan(cuts.apply(seed), &with).map_err(|mut failure| {
@@ -186,21 +187,21 @@ pub fn run(seed: u64, cuts: &Cuts, options: &Options) -> Result<Report, Box<Fail
 }
 
 /// Extracts from a failure what [`shrink`] needs.
-pub fn ill(seed: u64, cuts: &Cuts, failure: &Failure) -> Ill {
+pub fn failure_of(seed: u64, cuts: &Cuts, failure: &Failure) -> ShrinkFailure {
     let plan = cuts.apply(seed);
-    let rough = u64::try_from(plan.rough.as_millis()).unwrap_or(u64::MAX);
-    Ill {
+    let fault_duration = u64::try_from(plan.fault_duration.as_millis()).unwrap_or(u64::MAX);
+    ShrinkFailure {
         checks: failure.violations.iter().map(|violation| violation.checker.clone()).collect(),
         events: failure.report.hash.1,
-        // No run has more strikes than pauses fit into its time for faults.
-        strikes: (rough / plan.fault_pause.0.max(50) + 2).min(256),
+        // No run has more injections than pauses fit into its time for faults.
+        injections: (fault_duration / plan.fault_pause.0.max(50) + 2).min(256),
     }
 }
 
 struct Search<'a> {
     seed: u64,
     shrunk: Shrunk,
-    run: &'a mut dyn FnMut(&Cuts) -> Option<Ill>,
+    run: &'a mut dyn FnMut(&Cuts) -> Option<ShrinkFailure>,
     over: &'a dyn Fn() -> bool,
 }
 
@@ -212,8 +213,8 @@ impl Search<'_> {
         if cuts == self.shrunk.cuts || (self.over)() {
             return false;
         }
-        let Some(ill) = self.fails(&cuts) else { return false };
-        if ill.events > self.shrunk.after.events {
+        let Some(failed) = self.fails(&cuts) else { return false };
+        if failed.events > self.shrunk.after.events {
             return false;
         }
         if cuts.patience.is_some() {
@@ -223,19 +224,19 @@ impl Search<'_> {
                 return false;
             }
         }
-        (self.shrunk.cuts, self.shrunk.after) = (cuts, ill);
+        (self.shrunk.cuts, self.shrunk.after) = (cuts, failed);
         true
     }
 
     /// Returns how the seed fails with the cuts, if the same check fails.
-    fn fails(&mut self, cuts: &Cuts) -> Option<Ill> {
+    fn fails(&mut self, cuts: &Cuts) -> Option<ShrinkFailure> {
         self.shrunk.tries += 1;
-        (self.run)(cuts).filter(|ill| ill.checks.contains(&self.shrunk.check))
+        (self.run)(cuts).filter(|failed| failed.checks.contains(&self.shrunk.check))
     }
 
-    /// Shortens the wait for the demands.
+    /// Shortens the wait for the liveness checks.
     fn patience(&mut self) {
-        if self.shrunk.cuts.no_demands {
+        if self.shrunk.cuts.no_liveness_checks {
             return;
         }
         for seconds in [1, 3, 10, 30] {
@@ -279,12 +280,12 @@ impl Search<'_> {
     }
 
     /// Ends the faults earlier, by halves and then by quarters.
-    fn rough(&mut self) {
+    fn fault_duration(&mut self) {
         for (part, of) in [(1, 4), (1, 2), (3, 4), (7, 8)] {
             loop {
-                let shorter = self.plan().rough * part / of;
+                let shorter = self.plan().fault_duration * part / of;
                 if shorter < Duration::from_millis(50)
-                    || !self.cut(|cuts| cuts.rough = Some(shorter))
+                    || !self.cut(|cuts| cuts.fault_duration = Some(shorter))
                 {
                     break;
                 }
@@ -299,10 +300,10 @@ impl Search<'_> {
         self.without(kept, |cuts, faults| cuts.faults = Some(faults));
     }
 
-    fn strikes(&mut self) {
-        let all = (0..self.shrunk.after.strikes).collect();
-        let kept = self.shrunk.cuts.strikes.clone().unwrap_or(all);
-        self.without(kept, |cuts, strikes| cuts.strikes = Some(strikes));
+    fn injections(&mut self) {
+        let all = (0..self.shrunk.after.injections).collect();
+        let kept = self.shrunk.cuts.injections.clone().unwrap_or(all);
+        self.without(kept, |cuts, injections| cuts.injections = Some(injections));
     }
 
     fn operations(&mut self) {
@@ -341,18 +342,19 @@ impl Search<'_> {
 mod tests {
     use super::*;
 
-    /// A seed whose failure needs one kind of fault, a part of the time, and one strike.
-    fn needs(cuts: &Cuts, seed: u64, fault: Fault) -> Option<Ill> {
+    /// A seed whose failure needs one kind of fault, a part of the time, and one injection.
+    fn needs(cuts: &Cuts, seed: u64, fault: Fault) -> Option<ShrinkFailure> {
         let plan = cuts.apply(seed);
-        let rough = plan.rough >= Duration::from_millis(2_000);
-        let struck = plan.mask.deals(3, fault) && plan.faults.iter().any(|(f, _)| *f == fault);
+        let fault_duration = plan.fault_duration >= Duration::from_millis(2_000);
+        let injected = plan.mask.deals(3, fault) && plan.faults.iter().any(|(f, _)| *f == fault);
         let dealt = (0..12).filter(|n| plan.mask.deals(*n, fault)).count() as u64;
         let load = u64::from(plan.load.clients + plan.load.watchers) * 100;
         let kinds = plan.load.mix.len() as u64 * 10;
-        let events = u64::try_from(plan.rough.as_millis()).unwrap() + dealt * 50 + load + kinds;
+        let events =
+            u64::try_from(plan.fault_duration.as_millis()).unwrap() + dealt * 50 + load + kinds;
         let checks = vec!["other".to_owned(), "lost-write".to_owned()];
         let checks = if plan.load.clients == 1 { checks[1..].to_vec() } else { checks };
-        (rough && struck).then_some(Ill { checks, events, strikes: 12 })
+        (fault_duration && injected).then_some(ShrinkFailure { checks, events, injections: 12 })
     }
 
     #[test]
@@ -363,8 +365,12 @@ mod tests {
         let shrunk = shrink(seed, |cuts| needs(cuts, seed, fault), || false).unwrap();
         assert_eq!(shrunk.before, whole);
         assert_eq!(shrunk.cuts.faults, Some(vec![fault]));
-        assert_eq!(shrunk.cuts.strikes, Some(vec![3]));
-        assert!(shrunk.cuts.rough.unwrap() < Duration::from_millis(2_700), "{}", shrunk.cuts);
+        assert_eq!(shrunk.cuts.injections, Some(vec![3]));
+        assert!(
+            shrunk.cuts.fault_duration.unwrap() < Duration::from_millis(2_700),
+            "{}",
+            shrunk.cuts
+        );
         // With one client, another check fails first. That is another failure.
         assert_eq!((shrunk.check.as_str(), shrunk.cuts.apply(seed).load.clients), ("other", 2));
         assert_eq!(shrunk.cuts.operations.map(|kinds| kinds.len()), Some(1));
@@ -386,9 +392,13 @@ mod tests {
             let patience = cuts.patience.unwrap_or(Duration::from_secs(100));
             let alone = cuts.members == Some(1);
             let excused = alone && patience >= Duration::from_secs(2);
-            let fails = !cuts.no_demands && !excused;
+            let fails = !cuts.no_liveness_checks && !excused;
             let events = u64::try_from(patience.as_millis()).unwrap() + u64::from(!alone);
-            fails.then_some(Ill { checks: vec!["liveness".to_owned()], events, strikes: 0 })
+            fails.then_some(ShrinkFailure {
+                checks: vec!["liveness".to_owned()],
+                events,
+                injections: 0,
+            })
         };
         let seed = (0..).find(|seed| Plan::draw(*seed).members == 3).unwrap();
         let shrunk = shrink(seed, run, || false).unwrap();
@@ -400,17 +410,17 @@ mod tests {
     fn cuts_print_as_the_command_line_that_makes_them() {
         let cuts = Cuts {
             faults: Some(vec![Fault::Kill, Fault::Wipe]),
-            strikes: Some(Vec::new()),
-            rough: Some(Duration::from_millis(1_500)),
+            injections: Some(Vec::new()),
+            fault_duration: Some(Duration::from_millis(1_500)),
             clients: Some(2),
             operations: Some(vec![Kind::Put]),
             members: Some(1),
-            no_demands: true,
+            no_liveness_checks: true,
             patience: Some(Duration::from_secs(3)),
             ..Cuts::default()
         };
-        let text = " --only-faults kill,wipe --strikes none --rough 1500ms --clients 2 \
-                    --only-operations put --members 1 --no-demands --patience 3000ms";
+        let text = " --only-faults kill,wipe --injections none --fault-duration 1500ms --clients 2 \
+                    --only-operations put --members 1 --no-liveness-checks --patience 3000ms";
         assert_eq!(cuts.to_string(), text);
     }
 }

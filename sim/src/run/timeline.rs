@@ -33,7 +33,7 @@ impl Recorder {
     }
 }
 
-/// Quotes a text for JSON.
+/// Quotes a string for JSON.
 fn quoted(text: &str) -> String {
     let mut out = String::from("\"");
     for c in text.chars() {
@@ -68,7 +68,7 @@ fn json(
         let text = quoted(&format!("{text} {fields}"));
         format!("[{at:.6},{},{},{text}]", quoted(who), quoted(level))
     });
-    let faults = recording.strikes.iter().map(|band| {
+    let faults = recording.injections.iter().map(|band| {
         let Band { fault, from, to, fired } = band;
         let to = to.unwrap_or(end);
         format!("[{from:.6},{to:.6},{},{fired}]", quoted(fault))
@@ -206,7 +206,7 @@ fn number(fields: &str, name: &str) -> Option<u64> {
     field(fields, name)?.parse().ok()
 }
 
-/// Returns each client's operations, from the request to the answer.
+/// Returns each client's operations, from the request to the response.
 fn clients(history: &[Record], end: f64) -> Vec<String> {
     let mut open: BTreeMap<u64, (&Record, &Operation)> = BTreeMap::new();
     let mut lanes: BTreeMap<u64, Vec<String>> = BTreeMap::new();

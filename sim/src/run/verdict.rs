@@ -1,4 +1,4 @@
-//! The texts about a run that people read.
+//! Formats the report of a run and of a failure.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ impl fmt::Display for Report {
         let faults: u64 = self.fired.values().sum();
         write!(
             f,
-            "seed {}: {:.1} s simulated, {} operations ({} answered, {} refused, {} unknown), \
+            "seed {}: {:.1} s simulated, {} operations ({} answered, {} rejected, {} unknown), \
              r{}, {} watch events, {} terms, {} faults, {} packets, {} disk calls, {} steps; {} events, hash {:016x}",
             self.seed,
             self.simulated.as_secs_f64(),

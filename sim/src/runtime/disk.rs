@@ -189,7 +189,7 @@ struct Owner {
     tracked: Arc<Mutex<Tracked>>,
 }
 
-/// Counts down to a planted crash, and says whether the crash happens now.
+/// Counts down to a scheduled crash, and says whether the crash happens now.
 fn counted_down(left: &mut Option<u64>) -> bool {
     let Some(left) = left else { return false };
     *left = left.saturating_sub(1);
@@ -242,7 +242,7 @@ impl HostDisk {
         self.running.store(false, Ordering::SeqCst);
     }
 
-    /// Sets what else happens in the instant of a planted crash.
+    /// Sets what else happens in the instant of a scheduled crash.
     pub fn on_crash(&self, act: impl Fn() + Send + Sync + 'static) {
         *lock(&self.on_crash) = Some(Box::new(act));
     }
@@ -436,9 +436,9 @@ impl HostDisk {
         let mut state = lock(&self.state);
         // The sync itself follows, and fails there.
         state.fail_sync |= std::mem::take(&mut state.fail_log_sync);
-        let strikes = counted_down(&mut state.crash_in_log_sync);
+        let injections = counted_down(&mut state.crash_in_log_sync);
         drop(state);
-        if strikes {
+        if injections {
             self.crash();
             return Err(gone());
         }

@@ -1,4 +1,4 @@
-//! The simulated implementation of the runtime traits: madsim's tasks and time, with our own network and disk.
+//! The simulated implementation of the runtime traits: madsim's tasks and time, with a simulated network and disk.
 //!
 //! One [`SimRuntime`] is one process on one machine. Its tasks belong to the machine's madsim node, so they all
 //! end when the node is killed. Its clocks follow the simulation's time, changed by the machine's [`ClockParams`].
@@ -114,7 +114,7 @@ pub type Tasks = Arc<Mutex<Vec<AbortHandle>>>;
 const EPOCH: Duration = Duration::from_secs(1_767_225_600);
 
 /// The number of threads that serve clients. All tasks of a run share one thread of the real machine. But each serving thread
-/// gets its answers on a channel of its own, so answers overtake each other as in production.
+/// gets its responses on a channel of its own, so responses overtake each other as in production.
 const SERVING_THREADS: usize = 4;
 
 const RIGHT_RATE: u64 = 1_000_000;
@@ -187,7 +187,7 @@ impl System for SimRuntime {
         if let Some(tasks) = &self.tasks {
             lock(tasks).push(handle.abort_handle());
         }
-        // A dropped madsim handle leaves the task running, as the runtime's contract demands.
+        // A dropped madsim handle leaves the task running, as the runtime's contract requires.
         TaskHandle::new(move || abort.abort())
     }
 

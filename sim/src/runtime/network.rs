@@ -21,8 +21,8 @@
 //! - In each direction, at most [`Params::window`] bytes are on their way or unread. A writer that has more must
 //!   wait.
 //!
-//! Left out: datagrams, which no server here uses; bandwidth; and duplicate packets, which TCP hides. The storm at
-//! level 0 duplicates messages instead.
+//! Left out: datagrams, which no server here uses; bandwidth; and duplicate packets, which TCP hides. The Raft
+//! simulation at level 0 duplicates messages instead.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -303,7 +303,7 @@ impl State {
         crate::runtime::recording::arrived(from.0, to.0, took, kind, len);
         let silence = if mute { Some(*pipe.unanswered.get_or_insert(now)) } else { None };
         pipe.unanswered = silence;
-        let mut answer = false;
+        let mut response = false;
         match (connection.sides[1 - side], what) {
             (Side::Open, What::Data(data)) => {
                 pipe.inbox.push_back(data);
@@ -314,10 +314,10 @@ impl State {
                 wake(&mut pipe.reader);
             }
             (Side::Open, What::Rst) => self.reset_side(id, 1 - side),
-            (_, What::Data(_)) => answer = true,
+            (_, What::Data(_)) => response = true,
             (_, What::Fin | What::Rst) => {}
         }
-        if answer {
+        if response {
             self.send(id, 1 - side, What::Rst);
         }
         if let Some(next) = next {
@@ -620,8 +620,8 @@ impl Port {
             if !self.alive() {
                 std::future::pending::<()>().await;
             }
-            if let Some(answer) = self.handshake(to, port) {
-                return answer;
+            if let Some(response) = self.handshake(to, port) {
+                return response;
             }
             if time.now_instant() - start > give_up {
                 lock(&self.network.state).counters.timed_out += 1;

@@ -25,7 +25,7 @@ impl Recorder {
 pub(crate) struct Recording {
     pub lines: Vec<Line>,
     pub processes: Vec<Process>,
-    pub strikes: Vec<Band>,
+    pub injections: Vec<Band>,
     pub broken: Vec<(f64, String)>,
     pub packets: Vec<Packet>,
 }
@@ -66,7 +66,7 @@ pub(crate) struct Process {
     pub power: bool,
 }
 
-/// A fault, from its strike until it was undone.
+/// A fault, from its injection until it was undone.
 #[derive(Debug)]
 pub(crate) struct Band {
     pub fault: &'static str,
@@ -131,20 +131,20 @@ pub(crate) fn logged(who: &str, level: &str, text: &str, fields: &str) {
     });
 }
 
-/// A fault strikes. Returns its number, for [`strike_over`].
-pub(crate) fn strike(fault: &'static str) -> usize {
+/// A fault is injected. Returns its number, for [`injection_over`].
+pub(crate) fn injection(fault: &'static str) -> usize {
     let mut number = 0;
     with(|recording, from| {
-        number = recording.strikes.len();
-        recording.strikes.push(Band { fault, from, to: None, fired: false });
+        number = recording.injections.len();
+        recording.injections.push(Band { fault, from, to: None, fired: false });
     });
     number
 }
 
-/// The strike is over. `fired` says whether it took effect.
-pub(crate) fn strike_over(number: usize, fired: bool) {
+/// The injection is over. `fired` says whether it took effect.
+pub(crate) fn injection_over(number: usize, fired: bool) {
     with(|recording, at| {
-        if let Some(band) = recording.strikes.get_mut(number) {
+        if let Some(band) = recording.injections.get_mut(number) {
             (band.to, band.fired) = (Some(at), fired);
         }
     });

@@ -49,7 +49,7 @@ pub(super) fn run(options: &Options) -> Held {
                 unfinished += usize::from(!change.is_finished());
                 change.await.expect("nobody ends this task")?;
                 lock(&scene.world.slots[0].machine).computing = (Duration::ZERO, Duration::ZERO);
-                sign_in(&mut client).await?;
+                authenticate(&mut client).await?;
             }
             client.auth("m1").auth_disable(pb::AuthDisableRequest {}).await.map(drop)
         };
@@ -59,7 +59,7 @@ pub(super) fn run(options: &Options) -> Held {
     })
 }
 
-/// Turns authentication on, and signs in.
+/// Turns authentication on, and authenticates.
 async fn require_password(client: &mut Endpoint) -> Result<(), Status> {
     let mut auth = client.auth("m1");
     let (name, password) = (USER.into(), USER.into());
@@ -67,12 +67,12 @@ async fn require_password(client: &mut Endpoint) -> Result<(), Status> {
     auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: USER.into(), role: "root".into() })
         .await?;
     auth.auth_enable(pb::AuthEnableRequest {}).await?;
-    sign_in(client).await
+    authenticate(client).await
 }
 
-async fn sign_in(client: &mut Endpoint) -> Result<(), Status> {
+async fn authenticate(client: &mut Endpoint) -> Result<(), Status> {
     let request = pb::AuthenticateRequest { name: USER.into(), password: USER.into() };
     let token = client.auth("m1").authenticate(request).await?.into_inner().token;
-    client.badge().wear(&token);
+    client.root_token().set(&token);
     Ok(())
 }

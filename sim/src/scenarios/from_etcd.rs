@@ -2,8 +2,8 @@
 //! of its disk calls. Then somebody starts Mainstay on the half import.
 //!
 //! etcd itself does not run. Its members stop before the scenario begins, at states that a history of Raft can have
-//! ([`crate::etcd`]). The history of the clients begins with the answers of etcd. So the usual judgement covers both programs:
-//! no answered write is lost, and revisions continue.
+//! ([`crate::etcd`]). The history of the clients begins with the responses of etcd. So the usual judgement covers both
+//! programs: no answered write is lost, and revisions continue.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::runtime::disk::Persistence;
 use crate::runtime::rng::Rng;
 use crate::runtime::time::sleep;
 use crate::workload::number;
-use crate::world::endpoint::{Answer, Endpoint};
+use crate::world::endpoint::{Endpoint, Response};
 use crate::world::{End, Phase};
 
 /// The process number of the clients of etcd, and of the one that reads everything afterwards.
@@ -224,11 +224,11 @@ async fn ask(
     let node = number(name);
     scene.history.record(AFTER, node, What::Invoke(operation.clone()));
     let text = match endpoint.call(name, &operation, Duration::from_secs(5)).await {
-        Answer::Ok(reply) => {
+        Response::Ok(reply) => {
             scene.history.record(AFTER, node, What::Ok(reply.clone()));
             return Ok(reply);
         }
-        Answer::Rejected(text) | Answer::Unknown(text) => text,
+        Response::Rejected(text) | Response::Unknown(text) => text,
     };
     scene.history.record(AFTER, node, What::Info(text.clone()));
     Err(Violation::new("scenario", format!("{name}: {operation:?}: {text}")))

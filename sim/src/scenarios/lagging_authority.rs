@@ -10,7 +10,7 @@ use tonic::Status;
 use super::{Held, calm, must, play};
 use crate::run::Options;
 use crate::runtime::time::sleep;
-use crate::world::endpoint::{Badge, Endpoint};
+use crate::world::endpoint::{Endpoint, RootToken};
 
 /// The delay from the leader to the follower. It is shorter than the election timeout.
 const LAG: Duration = Duration::from_millis(600);
@@ -26,7 +26,7 @@ pub(super) fn run(options: &Options) -> Held {
         let world = scene.world.clone();
         let [from, to, other] =
             [&leader, slow, &others[1]].map(|name| world.slots[scene.at(name)].host);
-        let client = |name| world.endpoint(name).with_badge(Badge::default());
+        let client = |name| world.endpoint(name).with_root_token(RootToken::default());
         let (mut root, mut former) = (client("operator"), client("former"));
         let played = async {
             add_admin(&mut root, &leader, "root").await?;
@@ -36,8 +36,8 @@ pub(super) fn run(options: &Options) -> Held {
             root.auth(&leader).auth_enable(pb::AuthEnableRequest {}).await?;
             all_are_denied(&mut former, slow, third).await?;
 
-            sign_in(&mut root, &leader, "root").await?;
-            sign_in(&mut former, slow, "former").await?;
+            authenticate(&mut root, &leader, "root").await?;
+            authenticate(&mut former, slow, "former").await?;
             let delete = pb::AuthUserDeleteRequest { name: "former".into() };
             root.auth(&leader).user_delete(delete).await?;
             all_are_denied(&mut former, slow, third).await?;
@@ -100,9 +100,9 @@ async fn add_admin(client: &mut Endpoint, member: &str, user: &str) -> Result<()
     auth.user_grant_role(grant).await.map(drop)
 }
 
-async fn sign_in(client: &mut Endpoint, member: &str, user: &str) -> Result<(), Status> {
+async fn authenticate(client: &mut Endpoint, member: &str, user: &str) -> Result<(), Status> {
     let request = pb::AuthenticateRequest { name: user.into(), password: user.into() };
     let token = client.auth(member).authenticate(request).await?.into_inner().token;
-    client.badge().wear(&token);
+    client.root_token().set(&token);
     Ok(())
 }

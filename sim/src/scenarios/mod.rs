@@ -26,7 +26,7 @@ use checker::op::{Operation, Put};
 use checker::verdict::FinalState;
 
 use crate::invariants::{Found, Violation};
-use crate::plan::{Load, Mask, Plan, Rare, Strain, Temper, Tuning};
+use crate::plan::{BackgroundLoad, FaultLevel, Load, Mask, Plan, Rare, Tuning};
 use crate::run::{self, Base, Failure, Options, Outcome, Report};
 use crate::runtime::disk::Persistence;
 use crate::runtime::network::Params;
@@ -70,11 +70,11 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("from-etcd", from_etcd::run),
     ("lost-writes", lost_writes::run),
     ("disk-full-of-free-pages", disks::full_disk::free_pages),
-    ("upkeep", disks::upkeep::morning),
+    ("upkeep", disks::maintenance::morning),
 ];
 
 /// The scenarios that take too long for `cargo test`.
-pub const LONG: &[(&str, fn(&Options) -> Held)] = &[("upkeep-week", disks::upkeep::week)];
+pub const LONG: &[(&str, fn(&Options) -> Held)] = &[("upkeep-week", disks::maintenance::week)];
 
 /// Plays the scenario with this name, if there is one.
 pub fn run(name: &str, options: &Options) -> Option<Held> {
@@ -86,7 +86,7 @@ pub fn run(name: &str, options: &Options) -> Option<Held> {
 fn calm(members: u32, seed: u64) -> Plan {
     Plan {
         seed,
-        temper: Temper::Calm,
+        fault_level: FaultLevel::Calm,
         members,
         tuning: Tuning {
             heartbeat: 100,
@@ -102,7 +102,7 @@ fn calm(members: u32, seed: u64) -> Plan {
             auto_compaction: None,
             quota: 0,
         },
-        rough: Duration::ZERO,
+        fault_duration: Duration::ZERO,
         network: Params::default(),
         clocks: Vec::new(),
         disks: Vec::new(),
@@ -129,7 +129,7 @@ fn calm(members: u32, seed: u64) -> Plan {
         buggify: 0,
         mtls: false,
         rare: Rare::default(),
-        strain: Strain::default(),
+        background_load: BackgroundLoad::default(),
         mask: Mask::default(),
     }
 }
@@ -187,7 +187,7 @@ async fn finish(scene: Scene, result: Result<Vec<FinalState>, Violation>, base: 
     if scene.unrecorded {
         outcome.records.clear();
     }
-    outcome.report = run::figures(&scene.world);
+    outcome.report = run::report_of(&scene.world);
     outcome.states = run::describe(&scene.world, &scene.names).await;
     outcome
 }
@@ -320,6 +320,6 @@ impl Scene {
     async fn epilogue(&mut self) -> Result<Vec<FinalState>, Violation> {
         let names = self.names.clone();
         let limit = run::bound(&self.world.plan);
-        run::demand(&self.world, &mut self.admin, &names, &self.history, limit).await
+        run::check_liveness(&self.world, &mut self.admin, &names, &self.history, limit).await
     }
 }

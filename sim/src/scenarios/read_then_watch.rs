@@ -1,5 +1,6 @@
-//! A client reads a write whose events are not published yet. Then it starts a watch and asks for its progress. Neither answer may
-//! be older than the read, and the write must not come as an event. The member's status must contain the write too.
+//! A client reads a write whose events are not published yet. Then it starts a watch and asks for its progress. Neither
+//! response may be older than the read, and the write must not come as an event. The member's status must contain the
+//! write too.
 
 use std::time::Duration;
 
@@ -56,7 +57,7 @@ async fn watch_after(client: &mut Endpoint, read: i64) -> Act {
         let _ = send.send(pb::WatchRequest { request_union: Some(request) });
     }
     let Ok(mut replies) = client.watch("m1").watch(requests).await else {
-        return must(false, "the member refuses a watch");
+        return must(false, "the member rejects a watch");
     };
     for what in ["confirmation", "progress notice"] {
         let Some(Ok(Some(reply))) = within(STEP, replies.get_mut().message()).await else {

@@ -9,7 +9,7 @@ use super::{Held, calm, must, play};
 use crate::run::Options;
 use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
-use crate::world::endpoint::Answer;
+use crate::world::endpoint::Response;
 
 /// More operations than a driver applies itself.
 const KEYS: u32 = 1_500;
@@ -29,7 +29,7 @@ pub(super) fn run(options: &Options) -> Held {
         }
         let mut client = scene.world.endpoint("owner");
         let mut call = async |at: &str, op| match client.call(at, &op, PATIENCE).await {
-            Answer::Ok(reply) => Some(reply),
+            Response::Ok(reply) => Some(reply),
             _ => None,
         };
         let (kept, revoked, expired) = (1, 2, 3);

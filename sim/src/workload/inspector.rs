@@ -10,7 +10,7 @@
 //! | `lease-exists` | an existing lease is not granted again |
 //! | `lease-list` | the list has only leases that somebody asked for, and none twice |
 //! | `member-list` | each member has an id and a peer URL that no other member has |
-//! | `rejection` | an impossible request is rejected with etcd's code and text |
+//! | `rejection` | an impossible request is rejected with etcd's code and message |
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,7 +42,7 @@ pub struct Inspector {
     pub shared: ClientContext,
     /// Where violations go.
     pub found: Found,
-    /// How long it waits for an answer.
+    /// How long it waits for a response.
     pub patience: Duration,
 }
 
@@ -156,7 +156,7 @@ impl Inspector {
         Some(Violation::new(checker, text))
     }
 
-    /// Reads a stream to its end. Returns `None` if the stream broke, because then there is no answer.
+    /// Reads a stream to its end. Returns `None` if the stream broke, because then there is no response.
     async fn streamed(&mut self, member: &str, ask: pb::RangeRequest) -> Option<Read> {
         let replies = within(self.patience, self.endpoint.kv(member).range_stream(ask)).await?;
         let mut replies = replies.ok()?.into_inner();
@@ -420,7 +420,7 @@ fn odd_compares() -> Vec<(pb::Compare, bool)> {
     ]
 }
 
-/// Returns impossible requests, and etcd's answers to them.
+/// Returns impossible requests, and etcd's responses to them.
 fn cases() -> Vec<(Bad, Code, &'static str)> {
     use Code::{InvalidArgument, NotFound, OutOfRange};
     const KEY: &str = "etcdserver: key is not provided";

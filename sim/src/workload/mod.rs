@@ -4,7 +4,7 @@
 //! A client has only one operation open at a time. It never repeats a write whose outcome it does not know. Such a
 //! write could happen twice, and that would be the client's fault and not the store's.
 
-pub mod careless;
+pub mod abusive_client;
 pub mod draw;
 pub mod flood;
 pub mod history;
@@ -26,7 +26,7 @@ use self::draw::Draw;
 use self::history::History;
 use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
-use crate::world::endpoint::{Answer, Endpoint, is_unreachable};
+use crate::world::endpoint::{Endpoint, Response, is_unreachable};
 
 /// The names of the members that clients may call, kept by the world.
 pub type Members = Arc<Mutex<Vec<String>>>;
@@ -189,9 +189,9 @@ async fn perform(
     if let Operation::LeaseGrant(grant) = op {
         lock(&shared.leases).insert(grant.id);
     }
-    let answer = endpoint.call(to, op, patience).await;
-    let down = matches!(&answer, Answer::Rejected(text) if is_unreachable(text));
-    let ok = take_in(process, node, answer, op, shared, draw);
+    let response = endpoint.call(to, op, patience).await;
+    let down = matches!(&response, Response::Rejected(text) if is_unreachable(text));
+    let ok = take_in(process, node, response, op, shared, draw);
     if down {
         // The member is not running. Like a client library, this client waits before it tries again.
         let pause = draw.rng().between(20, 300);
@@ -204,15 +204,15 @@ async fn perform(
 fn take_in(
     process: u64,
     node: u64,
-    answer: Answer,
+    response: Response,
     op: &Operation,
     shared: &ClientContext,
     draw: &mut Draw,
 ) -> bool {
     let now = madsim::time::TimeHandle::current().elapsed();
     let mut score = lock(&shared.score);
-    let (what, ok) = match answer {
-        Answer::Ok(reply) => {
+    let (what, ok) = match response {
+        Response::Ok(reply) => {
             score.answered += 1;
             score.mix.entry(kind(op)).or_default().1 += 1;
             if let Reply::LeaseGrant(grant) = &reply {
@@ -231,11 +231,11 @@ fn take_in(
             }
             (What::Ok(reply), true)
         }
-        Answer::Rejected(text) => {
+        Response::Rejected(text) => {
             score.rejected += 1;
             (What::Fail(text), false)
         }
-        Answer::Unknown(text) => {
+        Response::Unknown(text) => {
             score.unknown += 1;
             (What::Info(text), false)
         }

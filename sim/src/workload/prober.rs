@@ -5,7 +5,7 @@
 //!
 //! | checker | rule |
 //! |---|---|
-//! | `probe` | a complete answer has one of the forms that etcd uses for that path |
+//! | `probe` | a complete response has one of the forms that etcd uses for that path |
 
 use std::io;
 use std::time::Duration;
@@ -27,13 +27,13 @@ pub struct Prober {
     pub shared: ClientContext,
     /// Where violations go.
     pub found: Found,
-    /// How long it waits for an answer.
+    /// How long it waits for a response.
     pub patience: Duration,
     /// Whether the clients' port accepts only TLS.
     pub tls: bool,
 }
 
-/// The form of a path's answer.
+/// The form of a path's response.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
     /// One JSON text with a reason.
@@ -88,18 +88,18 @@ impl Prober {
             let member = self.rng.pick(&names).clone();
             let (target, form) = *self.rng.pick(TARGETS);
             let port = if self.tls || self.rng.below(2) == 0 { PROBE_PORT } else { CLIENT_PORT };
-            let answer = match form {
+            let response = match form {
                 Form::Json(_) if self.tls => continue,
                 Form::Json(request) => {
                     within(self.patience, self.endpoint.post(&member, target, request)).await
                 }
                 _ => within(self.patience, self.endpoint.get(&member, port, target)).await,
             };
-            let Some(answer) = answer else { continue };
-            let wrong = match answer {
+            let Some(response) = response else { continue };
+            let wrong = match response {
                 Ok((status, body)) => judge(target, form, status, &body),
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error.to_string()),
-                // The connection was rejected, reset or closed too early, so there is no answer.
+                // The connection was rejected, reset or closed too early, so there is no response.
                 Err(_) => Ok(()),
             };
             if let Err(wrong) = wrong {
@@ -110,7 +110,7 @@ impl Prober {
     }
 }
 
-/// Checks an answer, and returns what is wrong with it.
+/// Checks a response, and returns what is wrong with it.
 fn judge(target: &str, form: Form, status: u16, body: &str) -> Result<(), String> {
     let right = match (form, status) {
         (Form::Health, 200) => body == r#"{"health":"true","reason":""}"#,
@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_that_etcd_does_not_give_are_seen() {
+    fn responses_that_etcd_does_not_give_are_seen() {
         let ready = Form::Checks(READYZ);
         let ill = |reason: &str| format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n");
         let known = |target, form, status, body: &str| judge(target, form, status, body).is_ok();

@@ -5,7 +5,7 @@
 //! that the server has to send it history. Sometimes it starts at an old revision or at a future one.
 //!
 //! At the end, when the cluster is healed, it must receive everything. Each watch that was not canceled stays open
-//! until no more events come, so the checker may demand all its events.
+//! until no more events come, so the checker may require all its events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +24,7 @@ use crate::invariants::{Found, Violation};
 use crate::runtime::rng::Rng;
 use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
-use crate::world::endpoint::{Answer, Endpoint, Requests};
+use crate::world::endpoint::{Endpoint, Requests, Response};
 use crate::world::wire;
 
 /// Numbers for streams and watches that are unique in a run.
@@ -172,12 +172,12 @@ impl Watcher {
         let op = Operation::Compact(compact);
         self.shared.history.record(process, node, What::Invoke(op.clone()));
         let what = match self.endpoint.call(&member, &op, Duration::from_secs(3)).await {
-            Answer::Ok(reply) => {
+            Response::Ok(reply) => {
                 self.shared.compacted.fetch_max(CROWD_COMPACTS_AT, Ordering::SeqCst);
                 What::Ok(reply)
             }
-            Answer::Rejected(text) => What::Fail(text),
-            Answer::Unknown(text) => What::Info(text),
+            Response::Rejected(text) => What::Fail(text),
+            Response::Unknown(text) => What::Info(text),
         };
         self.shared.history.record(process, node, what);
     }
@@ -339,11 +339,11 @@ fn take_in(
     let record = |what| history.record(process, node, What::Watch(what));
     let header = wire::header(reply.header.as_ref());
     if reply.created {
-        // The answers to create requests come in the order of the requests.
+        // The responses to create requests come in the order of the requests.
         let Some(watch) = watches.get_mut(*created) else { return };
         *created += 1;
         if reply.canceled {
-            // A rejected watch has no id of its own. Its answer has -1, which otherwise means the whole stream.
+            // A rejected watch has no id of its own. Its response has -1, which otherwise means the whole stream.
             watch.over = true;
             record(WatchRecord::Canceled {
                 watch: watch.number,

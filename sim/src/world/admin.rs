@@ -1,5 +1,5 @@
-//! The operator. The nemesis and the final demands ask members through it, over the same gRPC API as clients, from
-//! a machine whose links are never cut.
+//! The operator. The nemesis and the final liveness checks ask members through it, over the same gRPC API as clients,
+//! from a machine whose links are never cut.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ pub struct Admin {
     patience: Duration,
 }
 
-/// An answer, or the text of the error. The text is for people, and it tells one rejection from another.
+/// A response, or the message of the error. The message is for people, and it tells one rejection from another.
 pub type Outcome<T> = Result<T, String>;
 
-fn flat<T>(answer: Option<Result<tonic::Response<T>, Status>>) -> Outcome<T> {
-    match answer {
+fn flat<T>(response: Option<Result<tonic::Response<T>, Status>>) -> Outcome<T> {
+    match response {
         Some(Ok(reply)) => Ok(reply.into_inner()),
         Some(Err(status)) => Err(format!("{:?}: {}", status.code(), status.message())),
         None => Err("no answer in time".to_owned()),
@@ -33,7 +33,7 @@ impl Admin {
         Self { endpoint, patience }
     }
 
-    /// Changes how long the operator waits for an answer.
+    /// Changes how long the operator waits for a response.
     pub fn set_patience(&mut self, patience: Duration) {
         self.patience = patience;
     }
@@ -118,10 +118,10 @@ impl Admin {
         flat(within(self.patience, client.move_leader(request)).await).map(drop)
     }
 
-    /// Probes a member over HTTP/1.1; returns the answer's status and body.
+    /// Probes a member over HTTP/1.1; returns the response's status and body.
     pub async fn probe(&self, member: &str, target: &str) -> Outcome<(u16, String)> {
         match within(self.patience, self.endpoint.get(member, PROBE_PORT, target)).await {
-            Some(answer) => answer.map_err(|error| error.to_string()),
+            Some(response) => response.map_err(|error| error.to_string()),
             None => Err("no answer in time".to_owned()),
         }
     }

@@ -57,7 +57,7 @@ impl<T> Stream for Requests<T> {
 }
 
 /// The result of an operation.
-pub enum Answer {
+pub enum Response {
     /// It happened.
     Ok(Reply),
     /// It surely did not.
@@ -69,11 +69,11 @@ pub enum Answer {
 /// The token of the operator. All machines of a run share it, so that everything else works as usual while authentication is
 /// on. There is none in most runs.
 #[derive(Clone, Default)]
-pub struct Badge(Arc<Mutex<Option<http::HeaderValue>>>);
+pub struct RootToken(Arc<Mutex<Option<http::HeaderValue>>>);
 
-impl Badge {
+impl RootToken {
     /// Replaces the token.
-    pub fn wear(&self, token: &str) {
+    pub fn set(&self, token: &str) {
         *lock(&self.0) = http::HeaderValue::from_str(token).ok();
     }
 }
@@ -82,7 +82,7 @@ impl Badge {
 #[derive(Clone)]
 pub struct Line {
     channel: Channel,
-    badge: Badge,
+    root_token: RootToken,
 }
 
 impl Service<http::Request<Body>> for Line {
@@ -95,7 +95,7 @@ impl Service<http::Request<Body>> for Line {
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        if let Some(token) = &*lock(&self.badge.0) {
+        if let Some(token) = &*lock(&self.root_token.0) {
             request.headers_mut().entry("token").or_insert_with(|| token.clone());
         }
         self.channel.call(request)
@@ -110,7 +110,7 @@ pub struct Endpoint {
     channels: BTreeMap<String, Channel>,
     /// The bytes that a stream may receive before the client reads them; `None` for the usual window.
     stream_window: Option<u32>,
-    badge: Badge,
+    root_token: RootToken,
 }
 
 const MESSAGE_MAX: usize = 64 << 20;
@@ -123,19 +123,19 @@ impl Endpoint {
                 .expect("the run's certificates are good")
         };
         let tls = tls.map(load).map(Arc::new);
-        let (channels, badge) = (BTreeMap::new(), Badge::default());
-        Self { runtime, tls, channels, stream_window: None, badge }
+        let (channels, root_token) = (BTreeMap::new(), RootToken::default());
+        Self { runtime, tls, channels, stream_window: None, root_token }
     }
 
     /// Makes the machine send this token with each request.
     #[must_use]
-    pub fn with_badge(self, badge: Badge) -> Self {
-        Self { badge, ..self }
+    pub fn with_root_token(self, root_token: RootToken) -> Self {
+        Self { root_token, ..self }
     }
 
     /// Returns the token that the machine sends.
-    pub fn badge(&self) -> &Badge {
-        &self.badge
+    pub fn root_token(&self) -> &RootToken {
+        &self.root_token
     }
 
     /// Returns the runtime of the machine.
@@ -151,8 +151,8 @@ impl Endpoint {
 
     /// Returns the channel to a member.
     pub(crate) fn channel(&mut self, member: &str) -> Line {
-        let badge = self.badge.clone();
-        Line { channel: self.plain_channel(member), badge }
+        let root_token = self.root_token.clone();
+        Line { channel: self.plain_channel(member), root_token }
     }
 
     fn plain_channel(&mut self, member: &str) -> Channel {
@@ -206,16 +206,16 @@ impl Endpoint {
         MaintenanceClient::new(self.channel(member))
     }
 
-    /// Asks for a path over HTTP/1.1, and returns the answer's status and body.
+    /// Asks for a path over HTTP/1.1, and returns the response's status and body.
     ///
     /// # Errors
-    /// `InvalidData` if the answer has the wrong form, and other errors if it did not arrive completely.
+    /// `InvalidData` if the response has the wrong form, and other errors if it did not arrive completely.
     pub async fn get(&self, member: &str, port: u16, target: &str) -> io::Result<(u16, String)> {
         let head = format!("GET {target} HTTP/1.1\r\nHost: {member}\r\nConnection: close\r\n\r\n");
         self.ask(member, port, &head).await
     }
 
-    /// Sends JSON to the gateway of a member, and returns the answer's status and body.
+    /// Sends JSON to the gateway of a member, and returns the response's status and body.
     ///
     /// # Errors
     /// As for [`Endpoint::get`].
@@ -230,17 +230,17 @@ impl Endpoint {
     async fn ask(&self, member: &str, port: u16, request: &str) -> io::Result<(u16, String)> {
         let mut stream = self.runtime.connect(&Address::tcp(member, port)).await?;
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await?;
-        read_answer(&answer)
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await?;
+        read_response(&response)
     }
 
-    /// Sends an operation to a member, and waits for its answer for a limited time.
-    pub async fn call(&mut self, member: &str, op: &Operation, patience: Duration) -> Answer {
+    /// Sends an operation to a member, and waits for its response for a limited time.
+    pub async fn call(&mut self, member: &str, op: &Operation, patience: Duration) -> Response {
         match within(patience, self.send(member, op)).await {
-            Some(Ok(reply)) => Answer::Ok(reply),
+            Some(Ok(reply)) => Response::Ok(reply),
             Some(Err(status)) => judge(op, &status),
-            None => Answer::Unknown("no answer in time".to_owned()),
+            None => Response::Unknown("no answer in time".to_owned()),
         }
     }
 
@@ -289,8 +289,8 @@ impl Endpoint {
     }
 }
 
-/// Reads an answer over HTTP/1.1. Its body has a length, or it comes in chunks.
-fn read_answer(bytes: &[u8]) -> io::Result<(u16, String)> {
+/// Reads a response over HTTP/1.1. Its body has a length, or it comes in chunks.
+fn read_response(bytes: &[u8]) -> io::Result<(u16, String)> {
     let strange = || {
         let text = String::from_utf8_lossy(bytes);
         io::Error::new(
@@ -346,7 +346,7 @@ pub fn is_unreachable(text: &str) -> bool {
 }
 
 /// Decides from an error whether the operation may have happened.
-fn judge(op: &Operation, status: &Status) -> Answer {
+fn judge(op: &Operation, status: &Status) -> Response {
     let text = format!("{:?}: {}", status.code(), status.message());
     // The state machine rejected the operation, or it was rejected before it was proposed. After any other error, it
     // may have been proposed.
@@ -365,5 +365,5 @@ fn judge(op: &Operation, status: &Status) -> Answer {
         _ => false,
     };
     let has_no_effect = matches!(op, Operation::Range(_) | Operation::LeaseTimeToLive(_));
-    if rejected || has_no_effect { Answer::Rejected(text) } else { Answer::Unknown(text) }
+    if rejected || has_no_effect { Response::Rejected(text) } else { Response::Unknown(text) }
 }

@@ -31,7 +31,7 @@ use mainstay_runtime::Runtime;
 use mainstay_server::{LocalMember, StopReason};
 use tokio::sync::oneshot;
 
-use self::endpoint::{Badge, CLIENT_PORT, Endpoint, PROBE_PORT};
+use self::endpoint::{CLIENT_PORT, Endpoint, PROBE_PORT, RootToken};
 use crate::plan::Plan;
 use crate::runtime::crypto::Files;
 use crate::runtime::disk::{HostDisk, Persistence};
@@ -53,7 +53,7 @@ pub enum End {
     Failed(String),
     /// It refused to start, for this reason.
     Rejected(String),
-    /// A planted crash killed it.
+    /// A scheduled crash killed it.
     Crashed,
 }
 
@@ -96,7 +96,7 @@ struct State {
     initial_cluster: String,
     initial_state: &'static str,
     stop: Option<oneshot::Sender<()>>,
-    /// The fate of unsynced data in a planted crash. `None` means that only the process is killed.
+    /// The fate of unsynced data in a scheduled crash. `None` means that only the process is killed.
     crash_model: Option<Persistence>,
     paused: bool,
 }
@@ -125,7 +125,7 @@ pub struct World {
     tls: Option<Files>,
     clients: Mutex<BTreeMap<String, Host>>,
     /// The operator's token, which all clients share.
-    badge: Badge,
+    root_token: RootToken,
     /// The tasks of the clients, and background tasks.
     tasks: Tasks,
     _dir: tempfile::TempDir,
@@ -137,7 +137,7 @@ const COMPARING: u64 = 4;
 /// The remainder of the seeds of these runs. It is also such a seed itself.
 pub const COMPARING_SEED: u64 = 1;
 /// How many members of another cluster call a member of this one, in runs that have them. Together they are three.
-pub(crate) const STRANGERS: usize = 2;
+pub(crate) const FOREIGN_MEMBERS: usize = 2;
 
 /// The files that LMDB has open for one environment: the data file twice, and the lock file.
 const STORE_DESCRIPTORS: usize = 3;
@@ -148,8 +148,8 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(30);
 impl World {
     /// Creates the machines of a plan, a spare one, and those of another cluster. No process runs yet.
     pub fn new(plan: Plan, logs: Logs, in_process: InProcess) -> Arc<Self> {
-        let strangers = if plan.rare.stranger { STRANGERS } else { 0 };
-        let spares = 1 + u32::try_from(strangers).expect("a handful of members");
+        let foreign_members = if plan.rare.foreign_cluster { FOREIGN_MEMBERS } else { 0 };
+        let spares = 1 + u32::try_from(foreign_members).expect("a handful of members");
         let trace = Trace::new();
         let network =
             Network::new(plan.network.clone(), Rng::new(plan.seed, "network"), trace.clone());
@@ -224,7 +224,7 @@ impl World {
             clients_disk,
             tls,
             clients: Mutex::default(),
-            badge: Badge::default(),
+            root_token: RootToken::default(),
             tasks: Tasks::default(),
             _dir: dir,
         })
@@ -241,7 +241,7 @@ impl World {
         let runtime = SimRuntime::new(port, self.clients_disk.boot(), Arc::default(), rng)
             .noting(self.tasks.clone());
         let tls = self.tls.as_ref().map(Files::client);
-        Endpoint::new(Runtime::new(runtime), tls).with_badge(self.badge.clone())
+        Endpoint::new(Runtime::new(runtime), tls).with_root_token(self.root_token.clone())
     }
 
     /// Returns the URL at which other members reach a member.
@@ -307,12 +307,12 @@ impl World {
     }
 
     /// Returns the places of another cluster's members; none, if this run has no other cluster.
-    pub fn strangers(&self) -> Range<usize> {
-        let count = if self.plan.rare.stranger { STRANGERS } else { 0 };
+    pub fn foreign_members(&self) -> Range<usize> {
+        let count = if self.plan.rare.foreign_cluster { FOREIGN_MEMBERS } else { 0 };
         self.slots.len() - count..self.slots.len()
     }
 
-    /// Sets the cluster that the next process in a slot founds.
+    /// Sets the cluster that the next process in a slot bootstraps.
     pub fn prepare_to_found(&self, i: usize, initial_cluster: String) {
         let mut state = lock(&self.slots[i].state);
         state.initial_cluster = initial_cluster;
@@ -400,27 +400,27 @@ impl World {
         }
     }
 
-    /// Plants a crash: the process dies in its `n`-th disk call from now. With a model, the machine loses its
+    /// Schedules a crash: the process dies in its `n`-th disk call from now. With a model, the machine loses its
     /// power there.
     pub fn die_in_call(&self, i: usize, n: u64, model: Option<Persistence>) {
         lock(&self.slots[i].state).crash_model = model;
         self.slots[i].disk.crash_in(n);
     }
 
-    /// Plants a power loss in the `n`-th sync from now. The data of this sync is written, but not durable.
+    /// Schedules a power loss in the `n`-th sync from now. The data of this sync is written, but not durable.
     pub fn lose_power_in_sync(&self, i: usize, n: u64, model: Persistence) {
         lock(&self.slots[i].state).crash_model = Some(model);
         self.slots[i].disk.crash_in_sync(n);
     }
 
-    /// Plants a power loss in the `n`-th sync of the log from now. Any sectors of the last batch may be on the
+    /// Schedules a power loss in the `n`-th sync of the log from now. Any sectors of the last batch may be on the
     /// disk after it.
     pub fn lose_power_in_log_sync(&self, i: usize, n: u64) {
         lock(&self.slots[i].state).crash_model = Some(Persistence::Torn);
         self.slots[i].disk.crash_in_log_sync(n);
     }
 
-    /// Removes planted crashes and damage that have not happened yet.
+    /// Removes scheduled crashes and damage that have not happened yet.
     pub fn disarm(&self, i: usize) {
         let slot = &self.slots[i];
         slot.disk.spare();
@@ -428,7 +428,7 @@ impl World {
         lock(&slot.machine).crash_at = None;
     }
 
-    /// Plants a crash at a crash point.
+    /// Schedules a crash at a crash point.
     pub fn die_at_point(&self, i: usize, point: &str, passes: u64, model: Option<Persistence>) {
         lock(&self.slots[i].state).crash_model = model;
         lock(&self.slots[i].machine).crash_at = Some((point.to_owned(), passes));
@@ -486,7 +486,7 @@ impl World {
             let serving = serve(config, Runtime::new(runtime), stopped, &state, in_process, chance);
             let end = crate::runtime::work::counted(serving).await;
             let mut state = lock(&state);
-            // A planted crash has already set the phase. A dead process reports nothing.
+            // A scheduled crash has already set the phase. A dead process reports nothing.
             if disk.alive() {
                 state.phase = Phase::Ended(end);
             }
@@ -656,7 +656,7 @@ fn peer_url(plan: &Plan, name: &str) -> String {
     format!("{}://{name}:{PEER_PORT}", scheme(plan))
 }
 
-/// Tokens with which the ids of two founders agree in their low 16 bits, by the number of founders and whether
+/// Tokens with which the ids of two initial members agree in their low 16 bits, by the number of members and whether
 /// they use TLS.
 const COLLIDING_TOKENS: [(u32, bool, &str); 4] =
     [(3, false, "sim11121"), (5, false, "sim953"), (3, true, "sim39741"), (5, true, "sim11196")];
@@ -680,7 +680,7 @@ fn machine_of(plan: &Plan, i: usize) -> Machine {
         machine.clock.rate_ppm = *rate_ppm;
     }
     let longest = *Rng::new(plan.seed, "computing").pick(&[200, 2_000, 50_000]);
-    let longest = longest.max(plan.strain.computing * 1_000);
+    let longest = longest.max(plan.background_load.computing * 1_000);
     machine.computing = (Duration::from_micros(20), Duration::from_micros(longest));
     if let Some((low, high)) = plan.disks.get(i) {
         machine.disk.job = (Duration::from_micros(*low), Duration::from_micros(*high));
@@ -722,8 +722,8 @@ mod tests {
         for (members, mtls, token) in COLLIDING_TOKENS {
             let scheme = if mtls { "https" } else { "http" };
             let urls = |i| (format!("m{i}"), vec![format!("{scheme}://m{i}:{PEER_PORT}")]);
-            let founders: Vec<_> = (1..=members).map(urls).collect();
-            let (_, conf, _) = bootstrap_entries(&founders, token).expect("ids differ");
+            let initial_members: Vec<_> = (1..=members).map(urls).collect();
+            let (_, conf, _) = bootstrap_entries(&initial_members, token).expect("ids differ");
             let low: std::collections::BTreeSet<u64> =
                 conf.voters.iter().map(|id| id.0 & 0xffff).collect();
             assert!(low.len() < conf.voters.len(), "{token}: {:?}", conf.voters);

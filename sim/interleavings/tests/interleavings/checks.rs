@@ -61,7 +61,7 @@ fn every_job_runs_once() {
     assert_eq!(done.load(Ordering::SeqCst), 6);
 }
 
-/// Otherwise, the answer to one of them would go to the client of the other one.
+/// Otherwise, the response to one of them would go to the client of the other one.
 fn no_two_requests_share_an_id() {
     let ids = Arc::new(RequestIds::new(NodeId(1), 1));
     let threads = (0..3).map(|_| {

@@ -1,8 +1,8 @@
 //! The properties that a stopped member's disk must have, one in each file. Each run checks them at its end.
 //!
 //! When a run is over, all members are killed, and their disks hold what their kernels had received. The
-//! production code reads each disk into a [`Picture`]: it opens the log and uses the store's views. All checks
-//! look at that picture.
+//! production code reads each disk into a [`DiskImage`]: it opens the log and uses the store's views. All checks
+//! look at that image.
 //!
 //! After that, the committed entries of the cluster are applied to each store in memory. Members that reach the
 //! same entry are then compared byte by byte. This finds more than a hash of the keys.
@@ -11,7 +11,7 @@
 //! which differences a kill may cause.
 
 mod files;
-pub mod picture;
+pub mod image;
 mod replicas;
 mod tables;
 
@@ -21,12 +21,12 @@ mod tests;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use self::picture::{Opened, Picture};
+use self::image::{DiskImage, Opened};
 use super::Violation;
 use crate::runtime::disk::HostDisk;
 
 /// A property of one disk.
-type Check = fn(&Picture) -> Option<Violation>;
+type Check = fn(&DiskImage) -> Option<Violation>;
 
 /// Properties of the log and of the disk as a whole.
 const OF_DISK: &[Check] = &[
@@ -36,7 +36,7 @@ const OF_DISK: &[Check] = &[
     files::position::check,
     files::gap::check,
     files::leftovers::check,
-    files::seals::check,
+    files::checksums::check,
 ];
 
 /// Properties of the tables. They need everything to be readable.
@@ -71,10 +71,10 @@ pub fn check(disks: &[(&str, &Arc<HostDisk>)]) -> Vec<Violation> {
         }
     }
     for one in &opened {
-        found.extend(broken(&one.picture));
+        found.extend(broken(&one.image));
     }
-    let pictures: Vec<&Picture> = opened.iter().map(|one| &one.picture).collect();
-    found.extend(files::log_matching::check(&pictures));
+    let images: Vec<&DiskImage> = opened.iter().map(|one| &one.image).collect();
+    found.extend(files::log_matching::check(&images));
     // A store that is damaged in itself cannot be compared with others.
     if found.is_empty() {
         let replay = catch_unwind(AssertUnwindSafe(|| replicas::replay(&mut opened)));
@@ -92,7 +92,7 @@ pub fn check(disks: &[(&str, &Arc<HostDisk>)]) -> Vec<Violation> {
 }
 
 /// Returns the violations on one disk.
-fn broken(picture: &Picture) -> Vec<Violation> {
-    let checks = if picture.tables.unread.is_empty() { OF_TABLES } else { &[] };
-    OF_DISK.iter().chain(checks).filter_map(|check| check(picture)).collect()
+fn broken(image: &DiskImage) -> Vec<Violation> {
+    let checks = if image.tables.unread.is_empty() { OF_TABLES } else { &[] };
+    OF_DISK.iter().chain(checks).filter_map(|check| check(image)).collect()
 }

@@ -15,7 +15,7 @@ use mainstay_store::command::RowId;
 use mainstay_store::storage::Table;
 use mainstay_types::{Index, LogPosition, Revision, Term};
 
-use super::picture::{Opened, Tables};
+use super::image::{Opened, Tables};
 use crate::invariants::Violation;
 
 /// A member's state at an entry.
@@ -32,8 +32,8 @@ pub fn replay(opened: &mut [Opened]) -> Vec<Replica> {
     // The committed entries of each cluster, from one member's log.
     let mut committed: BTreeMap<(u64, Index), Term> = BTreeMap::new();
     for one in opened.iter() {
-        let (cluster, log) = (one.picture.log.metadata.cluster, &one.picture.log);
-        let upto = log.hard_state.commit.max(one.picture.applied.index);
+        let (cluster, log) = (one.image.log.metadata.cluster, &one.image.log);
+        let upto = log.hard_state.commit.max(one.image.applied.index);
         let known = log.entries.iter().filter(|entry| entry.index <= upto);
         committed.extend(known.map(|entry| ((cluster, entry.index), entry.term)));
     }
@@ -41,9 +41,9 @@ pub fn replay(opened: &mut [Opened]) -> Vec<Replica> {
 }
 
 fn bring_forward(one: &mut Opened, committed: &BTreeMap<(u64, Index), Term>) -> Replica {
-    let cluster = one.picture.log.metadata.cluster;
+    let cluster = one.image.log.metadata.cluster;
     let applied = one.machine.applied().index;
-    let log = one.picture.log.entries.iter().filter(|entry| entry.index > applied);
+    let log = one.image.log.entries.iter().filter(|entry| entry.index > applied);
     let sure = log.take_while(|entry| committed.get(&(cluster, entry.index)) == Some(&entry.term));
     let entries: Vec<Entry> = sure
         .map(|entry| {
@@ -53,12 +53,12 @@ fn bring_forward(one: &mut Opened, committed: &BTreeMap<(u64, Index), Term>) -> 
         })
         .collect();
     let tables = if entries.is_empty() {
-        one.picture.tables.clone()
+        one.image.tables.clone()
     } else {
         one.machine.apply(&entries);
         Tables::read(&one.machine.storage())
     };
-    Replica { name: one.picture.name.clone(), cluster, at: one.machine.applied(), tables }
+    Replica { name: one.image.name.clone(), cluster, at: one.machine.applied(), tables }
 }
 
 /// The data that is equal on all members.
@@ -132,7 +132,7 @@ pub fn check(replicas: &[Replica]) -> Option<Violation> {
 mod tests {
     use mainstay_types::LeaseId;
 
-    use super::super::tests::{member, opened, picture};
+    use super::super::tests::{image, member, opened};
     use super::*;
 
     fn replica(name: &str, at: LogPosition, tables: Tables) -> Replica {
@@ -141,7 +141,7 @@ mod tests {
 
     #[test]
     fn members_that_differ_at_one_entry_are_seen() {
-        let one = picture();
+        let one = image();
         let at = one.applied;
         let with = |at: LogPosition, change: fn(&mut Tables)| {
             let mut tables = one.tables.clone();
@@ -169,11 +169,11 @@ mod tests {
     fn a_member_is_brought_forward_by_its_log() {
         member(|host| {
             let mut all = vec![opened(host)];
-            let (stored, commit) = (all[0].picture.applied, all[0].picture.log.hard_state.commit);
+            let (stored, commit) = (all[0].image.applied, all[0].image.log.hard_state.commit);
             assert!(stored.index < commit, "the store lags behind");
             let replicas = replay(&mut all);
             assert_eq!(replicas[0].at.index, commit);
-            assert!(replicas[0].tables.facts.revision > all[0].picture.tables.facts.revision);
+            assert!(replicas[0].tables.facts.revision > all[0].image.tables.facts.revision);
             assert!(replicas[0].tables.leases.get(LeaseId(7)).is_some());
             assert!(check(&replicas).is_none());
             all.into_iter().for_each(Opened::close);

@@ -1,4 +1,4 @@
-//! A small member in which the tests plant mistakes. Its store has the founders' entries, keys, a lease, a learner
+//! A small member in which the tests make mistakes. Its store has the bootstrap entries, keys, a lease, a learner
 //! and a compaction, and its log has some more entries.
 
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use mainstay_store::storage::{Storage, StorageOptions, WriteTxn, generations};
 use mainstay_store::wal::{HardState, Wal, WalBatch, WalOptions, WalRecord};
 use mainstay_types::{LeaseId, NodeId, Term};
 
-use super::picture::{Opened, Picture};
+use super::image::{DiskImage, Opened};
 use super::{broken, check};
 use crate::runtime::disk::HostDisk;
 use crate::runtime::trace::Trace;
@@ -34,10 +34,10 @@ impl Story {
     fn new() -> Self {
         let names = (1..=3).map(|n| (format!("m{n}"), vec![format!("http://m{n}:2380")]));
         let names: Vec<_> = names.collect();
-        let (cluster_id, conf, founders) =
+        let (cluster_id, conf, initial_members) =
             bootstrap_entries(&names, "small").expect("the members differ");
-        let id = *conf.voters.first().expect("there are founders");
-        let mut index = founders.last().expect("there are founders").index;
+        let id = *conf.voters.first().expect("there are initial members");
+        let mut index = initial_members.last().expect("there are initial members").index;
         let mut entries = Vec::new();
         let mut add = |payload| {
             index = index.next();
@@ -69,7 +69,7 @@ impl Story {
         (18..22).for_each(|n| command(put(n, 0)));
         let stored = entries.len() - 4;
         let committed = entries.len() - 1;
-        let new_member = NewMember { id, cluster_id, entries: founders };
+        let new_member = NewMember { id, cluster_id, entries: initial_members };
         Self { new_member, entries, stored, committed }
     }
 
@@ -77,7 +77,8 @@ impl Story {
     fn happen(&self, host: &Arc<HostDisk>) {
         let (disk, paths) = (host.boot(), paths(host));
         let lock = datadir::take(&disk, &paths).expect("nobody has it");
-        datadir::create(&disk, &paths, &self.new_member, LOG, || 0x5eed, |_| ()).expect("founded");
+        datadir::create(&disk, &paths, &self.new_member, LOG, || 0x5eed, |_| ())
+            .expect("bootstrapped");
         let (mut log, _) = Wal::open(&disk, &paths.log, LOG).expect("opened");
         let records: Vec<WalRecord> = self.entries.iter().map(record).collect();
         let commit = self.entries[self.committed - 1].index;
@@ -133,20 +134,20 @@ pub(super) fn opened(host: &Arc<HostDisk>) -> Opened {
 }
 
 /// Returns what is on the member's disk.
-pub(super) fn picture() -> Picture {
+pub(super) fn image() -> DiskImage {
     member(|host| {
         let opened = opened(host);
-        let picture = opened.picture.clone();
+        let image = opened.image.clone();
         opened.close();
-        picture
+        image
     })
 }
 
 /// Returns the checks that fail on a changed copy of the disk's content.
-pub(super) fn fires(change: impl FnOnce(&mut Picture)) -> Vec<String> {
-    let mut picture = picture();
-    change(&mut picture);
-    broken(&picture).into_iter().map(|violation| violation.checker).collect()
+pub(super) fn fires(change: impl FnOnce(&mut DiskImage)) -> Vec<String> {
+    let mut image = image();
+    change(&mut image);
+    broken(&image).into_iter().map(|violation| violation.checker).collect()
 }
 
 /// Returns the checks that fail on a disk whose store was changed without the member.

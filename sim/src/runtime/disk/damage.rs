@@ -130,8 +130,8 @@ impl HostDisk {
     }
 }
 
-/// Says whether a file belongs to the log, or will do so. The log opens each new segment under the name of a spare
-/// one.
+/// Says whether a file belongs to the log, or will do so. The log opens each new segment under the name of a
+/// preallocated one.
 pub(super) fn is_log(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     name.ends_with(".raft") || name.starts_with("spare.") || name.starts_with("new.")

@@ -64,7 +64,7 @@ fn status(result: io::Result<()>) -> c_int {
 /// As `pwrite(2)`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn pwrite(fd: c_int, buf: *const c_void, n: size_t, at: off_t) -> ssize_t {
-    // SAFETY: the caller promises `n` readable bytes at `buf`, as pwrite(2) demands.
+    // SAFETY: the caller promises `n` readable bytes at `buf`, as pwrite(2) requires.
     let data = unsafe { std::slice::from_raw_parts(buf.cast::<u8>(), n) };
     match caught_write(fd, data, u64::try_from(at).unwrap_or(0)) {
         Caught::Done(result) => outcome(result, n),
@@ -76,7 +76,7 @@ pub unsafe extern "C" fn pwrite(fd: c_int, buf: *const c_void, n: size_t, at: of
 unsafe fn gather(iov: *const iovec, count: c_int) -> Vec<u8> {
     let mut data = Vec::new();
     for i in 0..usize::try_from(count).unwrap_or(0) {
-        // SAFETY: the caller promises `count` vectors of readable bytes, as writev(2) demands.
+        // SAFETY: the caller promises `count` vectors of readable bytes, as writev(2) requires.
         let part = unsafe { &*iov.add(i) };
         // SAFETY: as above.
         data.extend_from_slice(unsafe {

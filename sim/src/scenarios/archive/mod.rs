@@ -76,7 +76,7 @@ pub fn run(seed: u64, options: &Options) -> Held {
             notes: BTreeMap::new(),
             rng,
         };
-        run.rough_time(scene).await?;
+        run.inject_faults(scene).await?;
         let summary = run.judge().await?;
         println!("archive, seed {seed}: {KILLS} kills, {summary}");
         if run.compacts { Ok(()) } else { run.another_history(scene).await }
@@ -105,7 +105,7 @@ impl Run {
         madsim::task::spawn_local(async move { archiver.run(pin!(std::future::pending())).await })
     }
 
-    async fn rough_time(&mut self, scene: &mut Scene) -> Act {
+    async fn inject_faults(&mut self, scene: &mut Scene) -> Act {
         let mut archivers: Vec<_> =
             (0..=self.rng.index(3)).map(|at| self.start_archiver(scene, at)).collect();
         for _ in 0..KILLS {

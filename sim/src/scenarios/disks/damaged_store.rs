@@ -1,5 +1,5 @@
 //! A bit of a value flips in a member's store. The member rejects a read of this value and stops, because nobody
-//! can trust its other answers any more. The other members continue.
+//! can trust its other responses any more. The other members continue.
 
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use crate::scenarios::{Act, Held, Scene, calm, must, play};
 use crate::world::{End, Phase};
 
 pub(crate) fn run(options: &Options) -> Held {
-    play(calm(3, 12), options, async |scene| rot(scene).await)
+    play(calm(3, 12), options, async |scene| bit_rot(scene).await)
 }
 
 /// No other place in a store has so many equal bytes.
 const RUN: usize = 200;
 
-async fn rot(scene: &mut Scene) -> Act {
+async fn bit_rot(scene: &mut Scene) -> Act {
     scene.raise().await?;
     let leader = scene.leader().await?;
     let victim = scene.names.iter().find(|name| **name != leader).cloned();
@@ -37,7 +37,7 @@ async fn rot(scene: &mut Scene) -> Act {
     scene.all_serve(Duration::from_secs(30)).await?;
     let read = scene.admin.all_keys(&victim, 0).await;
     let rejected = read.as_ref().is_err_and(|text| text.contains("etcdserver: corrupt cluster"));
-    must(rejected, format!("a damaged value was not refused: {read:?}"))?;
+    must(rejected, format!("a damaged value was not rejected: {read:?}"))?;
 
     let phase = scene.end_of(i, Duration::from_secs(5)).await;
     let stopped =

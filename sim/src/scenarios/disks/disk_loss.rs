@@ -48,7 +48,7 @@ async fn lose(scene: &mut Scene, of_leader: bool) -> Act {
         }
     }
     let rejected = matches!(end, Some(End::Rejected(_)));
-    must(rejected, format!("a wiped voter was not refused under its old id: {end:?}"))?;
+    must(rejected, format!("a wiped voter was not rejected under its old id: {end:?}"))?;
     scene.world.wipe(i).await;
 
     let removed = scene.admin.member_remove(&others[0], id).await;

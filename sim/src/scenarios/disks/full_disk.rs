@@ -63,7 +63,7 @@ impl Scene {
             }
             Err(text) => {
                 self.history.record(1, node, What::Info(text.clone()));
-                must(false, format!("a delete is refused: {text}"))
+                must(false, format!("a delete is rejected: {text}"))
             }
         }
     }
@@ -91,7 +91,7 @@ pub(crate) fn filling(options: &Options) -> Held {
         must(
             rejected.as_deref() == Some(NO_SPACE),
             format!(
-                "a member with a filling disk refuses a put with the wrong error: {rejected:?}"
+                "a member with a filling disk rejects a put with the wrong error: {rejected:?}"
             ),
         )?;
         must(disk.counters().full == 0, "a write to the disk has failed")?;
@@ -103,7 +103,7 @@ pub(crate) fn filling(options: &Options) -> Held {
         let rejected = scene.put_padded(&only, "k", 0).await;
         must(
             rejected == Err(NO_SPACE.to_owned()),
-            format!("a put without free space was not refused: {rejected:?}"),
+            format!("a put without free space was not rejected: {rejected:?}"),
         )?;
         must(scene.world.phase(i) == Phase::Serving, "the member has stopped")?;
         // The same holds after a restart.
@@ -117,7 +117,7 @@ pub(crate) fn filling(options: &Options) -> Held {
         let rejected = scene.put_padded(&only, "k", 0).await;
         must(
             rejected == Err(NO_SPACE.to_owned()),
-            format!("after a restart, a put without free space was not refused: {rejected:?}"),
+            format!("after a restart, a put without free space was not rejected: {rejected:?}"),
         )?;
         disk.set_room(None);
         scene.put_until_done(&only, "k", Duration::from_secs(5)).await?;
@@ -145,7 +145,7 @@ pub(crate) fn free_pages(options: &Options) -> Held {
         }
         sleep(Duration::from_secs(5)).await;
         must(scene.alarmed(&only).await, "the full disk raises no alarm")?;
-        must(scene.admin.compact(&only, revision).await.is_ok(), "the compaction is refused")?;
+        must(scene.admin.compact(&only, revision).await.is_ok(), "the compaction is rejected")?;
         scene.put_until_done(&only, "k", Duration::from_secs(10)).await?;
         // The member uses the pages, and rejects writes again before one fails.
         let mut puts = 0;
@@ -176,7 +176,7 @@ pub(crate) fn filling_one_of_three(options: &Options) -> Held {
             must(
                 done.is_ok(),
                 format!(
-                    "the cluster refuses a put, although it does not need the full member: {done:?}"
+                    "the cluster rejects a put, although it does not need the full member: {done:?}"
                 ),
             )?;
             sleep(Duration::from_millis(50)).await;
@@ -197,7 +197,7 @@ pub(crate) fn filling_one_of_three(options: &Options) -> Held {
         let rejected = scene.put_padded(&leader, "k", 0).await;
         must(
             rejected == Err(NO_SPACE.to_owned()),
-            format!("a put was not refused, although the full member is needed: {rejected:?}"),
+            format!("a put was not rejected, although the full member is needed: {rejected:?}"),
         )?;
         scene.world.start(at_other).await;
         scene.all_serve(Duration::from_secs(60)).await?;

@@ -5,5 +5,5 @@ pub(super) mod disk_loss;
 pub(super) mod durability;
 pub(super) mod forgotten_write;
 pub(super) mod full_disk;
-pub(super) mod upkeep;
+pub(super) mod maintenance;
 pub(super) mod wrong_value;

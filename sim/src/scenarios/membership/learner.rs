@@ -1,4 +1,4 @@
-//! A learner is promoted right after it was added. It is not in sync yet, and the answer must say so.
+//! A learner is promoted right after it was added. It is not in sync yet, and the response must say so.
 
 use crate::run::Options;
 use crate::scenarios::{Held, calm, must, play};
@@ -13,7 +13,7 @@ pub(crate) fn promoted_too_soon(options: &Options) -> Held {
         must(id != 0, format!("a learner was not added: {added:?}"))?;
         let promoted = scene.admin.member_promote(&leader, id).await;
         let too_soon = promoted.as_ref().is_err_and(|text| text.contains("in sync with leader"));
-        must(too_soon, format!("the early promotion was not refused as too early: {promoted:?}"))?;
+        must(too_soon, format!("the early promotion was not rejected as too early: {promoted:?}"))?;
         let unknown = scene.admin.member_promote(&leader, 1234).await;
         let unknown_is = unknown.as_ref().is_err_and(|text| text.contains("member not found"));
         must(unknown_is, format!("promoting nobody: {unknown:?}"))?;

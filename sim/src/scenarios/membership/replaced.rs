@@ -46,7 +46,7 @@ pub(crate) fn run(options: &Options) -> Held {
         let is = scene.id("m4").await;
         must(is == id, format!("the new member has the id {is:x}, and was added as {id:x}"))?;
         scene.world.network.heal_all();
-        // A learner accepts no puts, so the last demands are not for it.
+        // A learner accepts no puts, so the final liveness checks are not for it.
         scene.names.pop();
         Ok(())
     })

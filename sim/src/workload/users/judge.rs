@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use mainstay_proto::etcdserverpb as pb;
 
-use super::{AREAS, Act, Areas, Deed, Notes, Window, warden};
+use super::{AREAS, Act, ActionKind, Areas, Notes, Window, auth_admin};
 use crate::invariants::Violation;
 use crate::runtime::time::{sleep, within};
 use crate::world::endpoint::Endpoint;
 
-/// How long a healed member may take for an answer.
+/// How long a healed member may take for a response.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// How often a healed member is asked.
@@ -27,11 +27,11 @@ pub fn judge(notes: &Notes, written: &BTreeMap<String, i64>) -> Option<Violation
 /// Tells whether an act surely took effect with the permissions of a window.
 fn takes_effect_in(act: &Act, window: &Window, written: &BTreeMap<String, i64>) -> bool {
     let (begin, end) = window.revisions;
-    match &act.deed {
-        Deed::Write(key) => written.get(key).is_some_and(|at| (begin..end).contains(at)),
-        Deed::Read(revision) => (begin..end).contains(revision),
+    match &act.kind {
+        ActionKind::Write(key) => written.get(key).is_some_and(|at| (begin..end).contains(at)),
+        ActionKind::Read(revision) => (begin..end).contains(revision),
         // The member had applied the first marker, and nobody had asked for another change yet.
-        Deed::Event(revision, arrived) => *revision > begin && *arrived < window.until,
+        ActionKind::Event(revision, arrived) => *revision > begin && *arrived < window.until,
     }
 }
 
@@ -43,13 +43,13 @@ fn judge_act(act: &Act, window: &Window) -> Option<Violation> {
         Some(Violation::new(checker, text))
     };
     let within = |permitted: Areas| act.areas & !permitted == 0;
-    match act.deed {
-        Deed::Event(..) if !within(rights.read) => broken("permitted-watch"),
+    match act.kind {
+        ActionKind::Event(..) if !within(rights.read) => broken("permitted-watch"),
         // A watch stays open after its token has ended.
-        Deed::Event(..) => None,
-        Deed::Write(_) if !within(rights.write) => broken("permitted-write"),
-        Deed::Read(_) if !within(rights.read) => broken("permitted-read"),
-        _ if signed_out.is_some_and(|at| act.signed_in < *at) => broken("token-ends"),
+        ActionKind::Event(..) => None,
+        ActionKind::Write(_) if !within(rights.write) => broken("permitted-write"),
+        ActionKind::Read(_) if !within(rights.read) => broken("permitted-read"),
+        _ if signed_out.is_some_and(|at| act.authenticated < *at) => broken("token-ends"),
         _ if act.expired => broken("token-expires"),
         _ => None,
     }
@@ -65,7 +65,7 @@ pub async fn verdict(
     let mut texts = BTreeMap::new();
     for member in members {
         let text = repeat(
-            async |endpoint: &mut Endpoint| warden::describe(endpoint, member).await,
+            async |endpoint: &mut Endpoint| auth_admin::describe(endpoint, member).await,
             endpoint,
         );
         match text.await {
@@ -86,9 +86,9 @@ pub async fn verdict(
             let [first, .., end] = AREAS;
             let range =
                 pb::RangeRequest { key: first.into(), range_end: end.into(), ..Default::default() };
-            let answer = endpoint.kv(member).range(range).await;
-            answer
-                .map(|answer| answer.into_inner().kvs)
+            let response = endpoint.kv(member).range(range).await;
+            response
+                .map(|response| response.into_inner().kvs)
                 .map_err(|status| status.message().to_owned())
         },
         endpoint,
@@ -112,7 +112,7 @@ async fn repeat<T>(
     let mut last = String::new();
     for _ in 0..ATTEMPTS {
         match within(PATIENCE, ask(endpoint)).await {
-            Some(Ok(answer)) => return Ok(answer),
+            Some(Ok(response)) => return Ok(response),
             Some(Err(text)) => last = text,
             None => "no answer in time".clone_into(&mut last),
         }
@@ -128,8 +128,8 @@ mod tests {
 
     const AT: fn(u64) -> Duration = Duration::from_secs;
 
-    fn found(signed_in: u64, areas: u8, deed: Deed) -> Option<String> {
-        judged(Act { user: "ann", signed_in: AT(signed_in), expired: false, areas, deed })
+    fn found(authenticated: u64, areas: u8, kind: ActionKind) -> Option<String> {
+        judged(Act { user: "ann", authenticated: AT(authenticated), expired: false, areas, kind })
     }
 
     fn judged(act: Act) -> Option<String> {
@@ -146,28 +146,28 @@ mod tests {
 
     #[test]
     fn acts_are_judged_by_the_window_in_which_they_took_effect() {
-        let write = |key: &str| Deed::Write(key.to_owned());
+        let write = |key: &str| ActionKind::Write(key.to_owned());
         let broken = |checker: &str| Some(checker.to_owned());
         assert_eq!(found(6, 0b10, write("in")), None);
         assert_eq!(found(6, 0b01, write("in")), broken("permitted-write"));
         assert_eq!(found(6, 0b01, write("after")), None);
         assert_eq!(found(6, 0b01, write("never")), None);
         assert_eq!(found(4, 0b10, write("in")), broken("token-ends"));
-        assert_eq!(found(6, 0b01, Deed::Read(10)), None);
-        assert_eq!(found(6, 0b11, Deed::Read(10)), broken("permitted-read"));
-        assert_eq!(found(6, 0b11, Deed::Read(9)), None);
-        assert_eq!(found(4, 0b01, Deed::Read(19)), broken("token-ends"));
-        assert_eq!(found(4, 0b01, Deed::Event(11, AT(8))), None);
-        assert_eq!(found(6, 0b10, Deed::Event(11, AT(8))), broken("permitted-watch"));
-        assert_eq!(found(6, 0b10, Deed::Event(11, AT(9))), None);
-        assert_eq!(found(6, 0b10, Deed::Event(10, AT(8))), None);
+        assert_eq!(found(6, 0b01, ActionKind::Read(10)), None);
+        assert_eq!(found(6, 0b11, ActionKind::Read(10)), broken("permitted-read"));
+        assert_eq!(found(6, 0b11, ActionKind::Read(9)), None);
+        assert_eq!(found(4, 0b01, ActionKind::Read(19)), broken("token-ends"));
+        assert_eq!(found(4, 0b01, ActionKind::Event(11, AT(8))), None);
+        assert_eq!(found(6, 0b10, ActionKind::Event(11, AT(8))), broken("permitted-watch"));
+        assert_eq!(found(6, 0b10, ActionKind::Event(11, AT(9))), None);
+        assert_eq!(found(6, 0b10, ActionKind::Event(10, AT(8))), None);
     }
 
     #[test]
     fn an_expired_token_that_works_is_seen_while_authentication_is_surely_on() {
         let read = |revision| {
-            let deed = Deed::Read(revision);
-            judged(Act { user: "ann", signed_in: AT(6), expired: true, areas: 0b01, deed })
+            let kind = ActionKind::Read(revision);
+            judged(Act { user: "ann", authenticated: AT(6), expired: true, areas: 0b01, kind })
         };
         assert_eq!(read(15), Some("token-expires".to_owned()));
         assert_eq!(read(20), None);

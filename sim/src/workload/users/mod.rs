@@ -1,29 +1,29 @@
 //! Users with passwords and roles, and an operator who changes them while faults happen.
 //!
-//! The keys are in four *areas*. The operator ([`warden`]) grants and revokes ranges of areas, gives and takes roles, changes
-//! passwords, deletes users, and switches authentication off and on. The users ([`visitor`]) read, write and watch all
+//! The keys are in four *areas*. The operator ([`auth_admin`]) grants and revokes ranges of areas, gives and takes roles, changes
+//! passwords, deletes users, and switches authentication off and on. The users ([`auth_user`]) read, write and watch all
 //! areas, whether they may or not. They also use old tokens and old passwords, and stay away until their token has expired.
 //! [`judge`] compares what worked with what was permitted.
 //!
-//! Each answer has a revision of the store, but no auth revision. So the operator puts a marker when the permissions are
-//! settled, and another one before it changes them again. Between these two revisions, every member has the same permissions,
-//! because a member applies the log in order. This time is a [`Window`]. If the auth revision has changed in the meantime, a
-//! change without an answer has taken effect late, and there is no window.
+//! Each response has a revision of the store, but no auth revision. So the operator puts a marker when the permissions
+//! are settled, and another one before it changes them again. Between these two revisions, every member has the same
+//! permissions, because a member applies the log in order. This time is a [`Window`]. If the auth revision has changed
+//! in the meantime, a change without a response has taken effect late, and there is no window.
 //!
 //! | checker | rule |
 //! |---|---|
 //! | `permitted-write` | a write takes effect only if its user may write the key at that point of the log |
-//! | `permitted-read` | a read returns keys only if its user may read the range at the revision of the answer |
+//! | `permitted-read` | a read returns keys only if its user may read the range at the revision of the response |
 //! | `permitted-watch` | a watch delivers an event only if its user may read the range at that moment |
 //! | `token-ends` | a token has no effect after another password, a deleted user, or authentication that was off |
 //! | `token-expires` | a token has no effect after nobody has used it for its time to live |
-//! | `password-ends` | nobody signs in with a password after it was replaced |
+//! | `password-ends` | nobody authenticates with a password after it was replaced |
 //! | `change-visible` | after an acknowledged change of users and roles, all members show it |
 //! | `equal-users` | the members of a healed cluster have the same users, roles and auth revision |
 
+pub mod auth_admin;
+pub mod auth_user;
 pub mod judge;
-pub mod visitor;
-pub mod warden;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -71,21 +71,21 @@ pub struct Act {
     /// The user.
     pub user: &'static str,
     /// When the user got the token.
-    pub signed_in: Duration,
+    pub authenticated: Duration,
     /// Whether the token had not been used for so long that it must have expired.
     pub expired: bool,
     /// The areas that the request needs.
     pub areas: Areas,
     /// What it was.
-    pub deed: Deed,
+    pub kind: ActionKind,
 }
 
 /// The kinds of acts.
 #[derive(Clone, Debug)]
-pub enum Deed {
+pub enum ActionKind {
     /// A write of a key that nobody else writes. It may have failed.
     Write(String),
-    /// A read, with the revision of the answer.
+    /// A read, with the revision of the response.
     Read(i64),
     /// An event of a watch, with its revision and the moment of its arrival.
     Event(i64, Duration),

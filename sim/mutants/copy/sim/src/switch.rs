@@ -1,6 +1,6 @@
-//! Switches planted defects on, in the copy of the source that `scripts/hunt` builds.
+//! Switches mutants on, in the copy of the source that `scripts/mutation` builds.
 
-/// Whether this build has planted defects.
+/// Whether this build has mutants.
 pub const PLANTED: bool = true;
 
 /// Returns the command that runs this program again.
@@ -8,7 +8,7 @@ pub fn program() -> String {
     std::env::current_exe().map_or("sim".to_owned(), |path| path.display().to_string())
 }
 
-/// Switches on exactly these defects for this thread.
+/// Switches on exactly these mutants for this thread.
 pub fn activate(ids: &[String]) {
     mainstay_types::mutants::activate(ids);
 }

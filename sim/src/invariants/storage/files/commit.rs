@@ -2,14 +2,14 @@
 //! (Raft, §5.3). The start itself checks only the log's end (`WalError::TooShort`).
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let (commit, last) = (picture.log.hard_state.commit, picture.log.last());
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let (commit, last) = (image.log.hard_state.commit, image.log.last());
     (commit > last.index).then(|| {
         let text =
-            format!("{}: the commit index {commit} is beyond the log's end, {last}", picture.name);
+            format!("{}: the commit index {commit} is beyond the log's end, {last}", image.name);
         Violation::new("commit-in-log", text)
     })
 }
@@ -23,9 +23,9 @@ mod tests {
     #[test]
     fn a_commit_index_beyond_the_log_is_seen() {
         let end = |beyond: u64| {
-            fires(move |picture| {
-                let last = picture.log.last().index;
-                picture.log.hard_state.commit = Index(last.0 + beyond);
+            fires(move |image| {
+                let last = image.log.last().index;
+                image.log.hard_state.commit = Index(last.0 + beyond);
             })
         };
         assert!(end(0).is_empty());

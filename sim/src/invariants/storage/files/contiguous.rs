@@ -2,15 +2,15 @@
 //! the one that it names).
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let log = &picture.log;
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let log = &image.log;
     let mut before = log.mark.as_ref().map(|mark| mark.position).unwrap_or_default();
     for entry in &log.entries {
         if entry.index != before.index.next() || entry.term < before.term {
-            let (name, index, term) = (&picture.name, entry.index, entry.term);
+            let (name, index, term) = (&image.name, entry.index, entry.term);
             let text = format!("{name}: {index}@{term} follows {before} in the log");
             return Some(Violation::new("log-contiguous", text));
         }
@@ -27,9 +27,9 @@ mod tests {
 
     #[test]
     fn a_gap_and_a_falling_term_are_seen() {
-        let gap = fires(|picture| drop(picture.log.entries.remove(2)));
+        let gap = fires(|image| drop(image.log.entries.remove(2)));
         assert_eq!(gap, ["log-contiguous"]);
-        let falls = fires(|picture| picture.log.entries[2].term = Term(1));
+        let falls = fires(|image| image.log.entries[2].term = Term(1));
         assert_eq!(falls, ["log-contiguous"]);
     }
 }

@@ -2,17 +2,15 @@
 //! was trimmed before the store had made the entries durable.
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let begin = picture.log.mark.as_ref().map(|mark| mark.position).unwrap_or_default();
-    let applied = picture.applied;
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let begin = image.log.mark.as_ref().map(|mark| mark.position).unwrap_or_default();
+    let applied = image.applied;
     (begin.index > applied.index).then(|| {
-        let text = format!(
-            "{}: the store is at {applied}, but the log begins after {begin}",
-            picture.name
-        );
+        let text =
+            format!("{}: the store is at {applied}, but the log begins after {begin}", image.name);
         Violation::new("log-reaches-store", text)
     })
 }
@@ -28,9 +26,9 @@ mod tests {
     #[test]
     fn a_log_that_was_trimmed_too_far_is_seen() {
         let trimmed = |beyond: usize| {
-            fires(move |picture| {
-                let log = &mut picture.log;
-                let at = log.entries.iter().position(|e| e.index == picture.applied.index);
+            fires(move |image| {
+                let log = &mut image.log;
+                let at = log.entries.iter().position(|e| e.index == image.applied.index);
                 let at = at.expect("the log has the store's entry") + beyond;
                 let last = log.entries[at].clone();
                 log.entries.drain(..=at);

@@ -1,15 +1,15 @@
 //! A member's directory holds only files with known names, and few unfinished ones. After a start, there are no
 //! unfinished files at all, because the next opening removes what a crash has left (`storage::generations`,
-//! `storage::log`).
+//! `wal`).
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// How many generations of the store may exist at once: the active one, two old ones that are being removed, a snapshot
 /// that arrives, and the copy of a defragmentation.
 const GENERATIONS_MAX: usize = 5;
 
-/// How many spare segments of the log may exist. The log keeps two ready.
+/// How many preallocated segments of the log may exist. The log keeps two ready.
 const SPARES_MAX: usize = 2;
 
 /// The files in a member's directory.
@@ -68,13 +68,13 @@ impl Inventory {
 }
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let looks = [(false, &picture.files), (true, &picture.files_opened)];
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let looks = [(false, &image.files), (true, &image.files_opened)];
     for (opened, files) in looks {
         let found = Inventory::of(files);
         if !found.is_tidy(opened) {
             let when = if opened { "after an opening" } else { "as it was left" };
-            let text = format!("{}, {when}: {found:?}", picture.name);
+            let text = format!("{}, {when}: {found:?}", image.name);
             return Some(Violation::new("leftovers", text));
         }
     }
@@ -88,8 +88,8 @@ mod tests {
     #[test]
     fn what_nobody_clears_away_is_seen() {
         let with = |opened: bool, more: &'static [&'static str]| {
-            fires(move |picture| {
-                let files = if opened { &mut picture.files_opened } else { &mut picture.files };
+            fires(move |image| {
+                let files = if opened { &mut image.files_opened } else { &mut image.files };
                 files.extend(more.iter().map(|file| (*file).to_owned()));
             })
         };

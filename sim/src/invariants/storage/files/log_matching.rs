@@ -5,26 +5,26 @@
 use std::collections::BTreeMap;
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks the disks of a run.
-pub fn check(pictures: &[&Picture]) -> Option<Violation> {
+pub fn check(images: &[&DiskImage]) -> Option<Violation> {
     let mut known = BTreeMap::new();
     let mut committed = BTreeMap::new();
-    for picture in pictures {
-        let (owner, commit) = (picture.log.metadata, picture.log.hard_state.commit);
-        for entry in &picture.log.entries {
+    for image in images {
+        let (owner, commit) = (image.log.metadata, image.log.hard_state.commit);
+        for entry in &image.log.entries {
             let place = (owner.cluster, entry.index);
             let named = (place, entry.term);
-            let (first, by) = *known.entry(named).or_insert((entry, &picture.name));
+            let (first, by) = *known.entry(named).or_insert((entry, &image.name));
             let differ = (first.kind, &first.data) != (entry.kind, &entry.data);
             let (term, told) = if entry.index <= commit {
-                *committed.entry(place).or_insert((entry.term, &picture.name))
+                *committed.entry(place).or_insert((entry.term, &image.name))
             } else {
                 (entry.term, by)
             };
             if differ || term != entry.term {
-                let (name, by) = (&picture.name, if differ { by } else { told });
+                let (name, by) = (&image.name, if differ { by } else { told });
                 let text = format!("{}@{} differs on {name} and {by}", entry.index, entry.term);
                 return Some(Violation::new("logs-match", text));
             }
@@ -39,12 +39,12 @@ mod tests {
     use mainstay_types::Term;
 
     use super::*;
-    use crate::invariants::storage::tests::picture;
+    use crate::invariants::storage::tests::image;
 
     #[test]
     fn logs_that_differ_are_seen() {
-        let one = picture();
-        let other = |change: fn(&mut Picture)| {
+        let one = image();
+        let other = |change: fn(&mut DiskImage)| {
             let mut other = one.clone();
             change(&mut other);
             check(&[&one, &other]).map(|violation| violation.checker)
@@ -52,10 +52,11 @@ mod tests {
         let broken = Some("logs-match".to_owned());
         assert_eq!(other(|_| ()), None);
         assert_eq!(other(|two| two.log.entries[3].data = Bytes::from("other")), broken);
-        let term = |two: &mut Picture| two.log.entries[3].term = Term(9);
+        let term = |two: &mut DiskImage| two.log.entries[3].term = Term(9);
         assert_eq!(other(term), broken);
         // An uncommitted entry may still be replaced.
-        let loses = |two: &mut Picture| two.log.entries.last_mut().expect("it has").term = Term(9);
+        let loses =
+            |two: &mut DiskImage| two.log.entries.last_mut().expect("it has").term = Term(9);
         assert_eq!(other(loses), None);
     }
 }

@@ -1,17 +1,17 @@
 //! The store's position is an entry of the log, or the place directly before the log's first entry. If the store
-//! is ahead, the log has lost its end, and promises with it (`server::bootstrap`).
+//! is ahead, the log has lost its end, and promises with it (`datadir::boot`).
 //!
 //! Only one crash may leave the store ahead: the one between the two halves of a snapshot's installation. Then the
 //! store is still exactly at the snapshot's position.
 //! still stands exactly where the snapshot left it.
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let (log, applied) = (&picture.log, picture.applied);
-    if picture.loaded == Some(applied) {
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let (log, applied) = (&image.log, image.applied);
+    if image.loaded == Some(applied) {
         return None;
     }
     let begin = log.mark.as_ref().map(|mark| mark.position).unwrap_or_default();
@@ -22,7 +22,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
         None => applied.index < begin.index || applied == begin,
     };
     (!agrees).then(|| {
-        let (name, last) = (&picture.name, log.last());
+        let (name, last) = (&image.name, log.last());
         let text = format!("{name}: the store is at {applied}, but the log has {begin} to {last}");
         Violation::new("store-in-log", text)
     })
@@ -36,23 +36,23 @@ mod tests {
 
     #[test]
     fn a_log_without_the_stores_entry_is_seen() {
-        let ahead = fires(|picture| {
-            let end = picture.log.entries.iter().position(|e| e.index == picture.applied.index);
-            picture.log.entries.truncate(end.expect("the log has the entry"));
-            picture.log.hard_state.commit = Index(0);
+        let ahead = fires(|image| {
+            let end = image.log.entries.iter().position(|e| e.index == image.applied.index);
+            image.log.entries.truncate(end.expect("the log has the entry"));
+            image.log.hard_state.commit = Index(0);
         });
         assert_eq!(ahead, ["store-in-log"]);
-        let other = fires(|picture| picture.applied.term = Term(1));
+        let other = fires(|image| image.applied.term = Term(1));
         assert_eq!(other, ["store-in-log"]);
     }
 
     #[test]
     fn a_snapshot_that_the_log_has_not_heard_of_is_no_loss() {
         let installed = |ahead: u64| {
-            fires(move |picture| {
+            fires(move |image| {
                 let at = LogPosition::new(Index(10_000), Term(2));
-                picture.loaded = Some(at);
-                picture.applied = LogPosition::new(Index(at.index.0 + ahead), at.term);
+                image.loaded = Some(at);
+                image.applied = LogPosition::new(Index(at.index.0 + ahead), at.term);
             })
         };
         assert!(installed(0).is_empty());

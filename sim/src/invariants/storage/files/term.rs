@@ -2,14 +2,14 @@
 //! entry's term, and stores both together (Raft, §5.1).
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let (term, last) = (picture.log.hard_state.term, picture.log.last());
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let (term, last) = (image.log.hard_state.term, image.log.last());
     (term < last.term).then(|| {
         let text =
-            format!("{}: the log ends at {last}, but the term on disk is {term}", picture.name);
+            format!("{}: the log ends at {last}, but the term on disk is {term}", image.name);
         Violation::new("term-of-log", text)
     })
 }
@@ -22,9 +22,9 @@ mod tests {
 
     #[test]
     fn a_term_that_was_forgotten_is_seen() {
-        let forgets = fires(|picture| {
-            let last = picture.log.last().term;
-            picture.log.hard_state.term = Term(last.0 - 1);
+        let forgets = fires(|image| {
+            let last = image.log.last().term;
+            image.log.hard_state.term = Term(last.0 - 1);
         });
         assert_eq!(forgets, ["term-of-log"]);
     }

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use mainstay_types::Revision;
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let compact = picture.tables.facts.compact.unwrap_or(Revision(0));
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let compact = image.tables.facts.compact.unwrap_or(Revision(0));
     let mut newest = BTreeMap::new();
-    for row in &picture.tables.rows {
+    for row in &image.tables.rows {
         let before = newest.insert(&row.key, row);
         let linked = match (before, row.prev) {
             (Some(before), Some(prev)) => prev == before.id && row.depth == before.depth + 1,
@@ -21,7 +21,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
             (Some(_), None) => false,
         };
         if !linked {
-            let (name, id, before) = (&picture.name, row.id, before.map(|before| before.id));
+            let (name, id, before) = (&image.name, row.id, before.map(|before| before.id));
             let (prev, depth) = (row.prev, row.depth);
             let text = format!(
                 "{name}: row {id} at depth {depth} names {prev:?}, but the previous row is {before:?}"
@@ -38,14 +38,14 @@ mod tests {
 
     #[test]
     fn a_chain_that_leads_elsewhere_is_seen() {
-        let cut = fires(|picture| {
-            let row = picture.tables.rows.iter_mut().rfind(|row| row.prev.is_some());
+        let cut = fires(|image| {
+            let row = image.tables.rows.iter_mut().rfind(|row| row.prev.is_some());
             row.expect("some key was written twice").prev = None;
         });
         assert_eq!(cut, ["row-chains"]);
-        let elsewhere = fires(|picture| {
-            let other = picture.tables.rows[0].id;
-            let row = picture.tables.rows.last_mut().expect("there are rows");
+        let elsewhere = fires(|image| {
+            let other = image.tables.rows[0].id;
+            let row = image.tables.rows.last_mut().expect("there are rows");
             assert!(row.prev.is_some_and(|prev| prev != other), "it follows another row");
             row.prev = Some(other);
         });

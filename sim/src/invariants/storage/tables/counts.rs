@@ -2,11 +2,11 @@
 //! without looking at the keys, so they must be exact (`mvcc::counts`).
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let (name, tables) = (&picture.name, &picture.tables);
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let (name, tables) = (&image.name, &image.tables);
     let mut live = tables.keys.iter().filter(|key| !key.tombstone).peekable();
     let mut stretches = tables.counts.iter().peekable();
     while let Some((begin, counted)) = stretches.next() {
@@ -32,7 +32,7 @@ mod tests {
 
     #[test]
     fn a_count_that_is_wrong_or_missing_is_seen() {
-        assert_eq!(fires(|picture| picture.tables.counts[0].1 += 1), ["counts-are-true"]);
+        assert_eq!(fires(|image| image.tables.counts[0].1 += 1), ["counts-are-true"]);
         let missing = fires_on(|txn| txn.delete(Table::Counts, &[0]));
         assert_eq!(missing, ["counts-are-true"]);
     }

@@ -4,28 +4,28 @@
 use std::collections::BTreeMap;
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let tables = &picture.tables;
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let tables = &image.tables;
     let broken = |text| Some(Violation::new("index-names-newest", text));
     let mut newest: BTreeMap<_, _> = tables.rows.iter().map(|row| (&row.key, row)).collect();
     for key in &tables.keys {
         let Some(row) = newest.remove(&key.key) else {
-            return broken(format!("{}: the index has {key:?}, but there is no row", picture.name));
+            return broken(format!("{}: the index has {key:?}, but there is no row", image.name));
         };
         let said = (key.id, key.tombstone, key.create, key.version, key.lease, key.depth);
         let is = (row.id, row.tombstone, row.create, row.version, row.lease, row.depth);
         if said != is {
             return broken(format!(
                 "{}: the index has {key:?}, but the row has {row:?}",
-                picture.name
+                image.name
             ));
         }
     }
     let (key, row) = newest.pop_first()?;
-    broken(format!("{}: {key:?} has row {}, but no entry in the index", picture.name, row.id))
+    broken(format!("{}: {key:?} has row {}, but no entry in the index", image.name, row.id))
 }
 
 #[cfg(test)]
@@ -36,8 +36,8 @@ mod tests {
 
     #[test]
     fn an_entry_that_lies_or_is_missing_is_seen() {
-        let lies = fires(|picture| {
-            let key = picture.tables.keys.iter_mut().find(|key| key.version > 1);
+        let lies = fires(|image| {
+            let key = image.tables.keys.iter_mut().find(|key| key.version > 1);
             key.expect("some key was written twice").version -= 1;
         });
         assert_eq!(lies, ["index-names-newest"]);

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use mainstay_types::LeaseId;
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let tables = &picture.tables;
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let tables = &image.tables;
     let live = tables.keys.iter().filter(|key| !key.tombstone && key.lease.0 != 0);
     let mut hanging: Vec<_> = live.map(|key| (key.lease, key.key.clone())).collect();
     // The rows are sorted by their bytes.
@@ -21,7 +21,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
         a.iter().filter(|row| !b.contains(row)).take(3).cloned().collect()
     };
     let lost = differs(&hanging, &tables.lease_keys);
-    let (name, more) = (&picture.name, differs(&tables.lease_keys, &hanging));
+    let (name, more) = (&image.name, differs(&tables.lease_keys, &hanging));
     let text =
         format!("{name}: rows are missing for {lost:?}, and exist without a key for {more:?}");
     Some(Violation::new("lease-keys", text))

@@ -1,14 +1,14 @@
 //! The lease of each live key exists, because a lease and its keys end in the same revision (etcd's API).
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let tables = &picture.tables;
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let tables = &image.tables;
     let mut live = tables.keys.iter().filter(|key| !key.tombstone && key.lease.0 != 0);
     let orphan = live.find(|key| tables.leases.get(key.lease).is_none())?;
-    let (name, key, lease) = (&picture.name, &orphan.key, orphan.lease);
+    let (name, key, lease) = (&image.name, &orphan.key, orphan.lease);
     Some(Violation::new(
         "leases-exist",
         format!("{name}: {key:?} has lease {lease}, which does not exist"),

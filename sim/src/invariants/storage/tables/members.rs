@@ -4,17 +4,17 @@
 use std::collections::BTreeSet;
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let (conf, members) = (&picture.conf, &picture.tables.membership);
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let (conf, members) = (&image.conf, &image.tables.membership);
     let voters: BTreeSet<_> = members.voters().collect();
     let learners: BTreeSet<_> = members.learners().collect();
     let removed = members.removed().find(|id| members.member(*id).is_some());
     let held = voters == conf.voters && learners == conf.learners && removed.is_none();
     (!held).then(|| {
-        let text = format!("{}: {members:?}, and Raft has {conf:?}", picture.name);
+        let text = format!("{}: {members:?}, and Raft has {conf:?}", image.name);
         Violation::new("members-are-configured", text)
     })
 }
@@ -28,8 +28,8 @@ mod tests {
 
     #[test]
     fn a_member_that_raft_does_not_know_is_seen() {
-        let known = fires(|picture| {
-            picture.conf.learners.insert(NodeId(77));
+        let known = fires(|image| {
+            image.conf.learners.insert(NodeId(77));
         });
         assert_eq!(known, ["members-are-configured"]);
         let lost = fires_on(|txn| txn.delete(Table::Members, b"63"));

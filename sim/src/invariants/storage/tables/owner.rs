@@ -1,5 +1,5 @@
 //! Log and store belong to the same cluster and the same data directory, because a vote counts only together with
-//! the directory that remembers it (`server::bootstrap`).
+//! the directory that remembers it (`datadir::boot`).
 //!
 //! The store names the cluster in its first entry. It names the directory of each member once that member has
 //! published itself. Before that, there is nothing to compare.
@@ -8,12 +8,12 @@
 use mainstay_types::NodeId;
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let (name, owner) = (&picture.name, picture.log.metadata);
-    let membership = &picture.tables.membership;
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let (name, owner) = (&image.name, image.log.metadata);
+    let membership = &image.tables.membership;
     let cluster = membership.cluster_id().0;
     let broken = |text| Some(Violation::new("log-and-store-of-one", text));
     if cluster != 0 && cluster != owner.cluster {
@@ -24,8 +24,8 @@ pub fn check(picture: &Picture) -> Option<Violation> {
     }
     let own = NodeId(owner.member);
     let published = membership.store_of(own).filter(|_| membership.member(own).is_some());
-    let other = published.filter(|id| *id != picture.store_id)?;
-    let here = picture.store_id;
+    let other = published.filter(|id| *id != image.store_id)?;
+    let here = image.store_id;
     broken(format!(
         "{name}: the directory's id is {here:x}, but the member has published {other:x}"
     ))
@@ -39,11 +39,11 @@ mod tests {
 
     #[test]
     fn a_log_or_a_directory_of_another_member_is_seen() {
-        let log = fires(|picture| picture.log.metadata.cluster += 1);
+        let log = fires(|image| image.log.metadata.cluster += 1);
         assert_eq!(log, ["log-and-store-of-one"]);
-        let directory = fires(|picture| {
-            let (own, elsewhere) = (NodeId(picture.log.metadata.member), picture.store_id + 1);
-            let membership = &mut picture.tables.membership;
+        let directory = fires(|image| {
+            let (own, elsewhere) = (NodeId(image.log.metadata.member), image.store_id + 1);
+            let membership = &mut image.tables.membership;
             membership.tie_store(own, elsewhere, &mut Vec::new()).expect("it is not tied yet");
         });
         assert_eq!(directory, ["log-and-store-of-one"]);

@@ -5,11 +5,11 @@
 use mainstay_types::Revision;
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
-    let tables = &picture.tables;
+pub fn check(image: &DiskImage) -> Option<Violation> {
+    let tables = &image.tables;
     let current = tables.facts.revision.unwrap_or(Revision(1));
     // The first write makes revision 2.
     let solid = tables.facts.compact.unwrap_or(Revision(1)).max(Revision(1));
@@ -26,7 +26,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
             row.id.main == main.next() && row.id.sub == 0
         };
         if !follows {
-            return broken(format!("{}: row {} comes after {main}", picture.name, row.id));
+            return broken(format!("{}: row {} comes after {main}", image.name, row.id));
         }
         (main, next_sub) = (row.id.main, row.id.sub + 1);
     }
@@ -35,7 +35,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
     }
     broken(format!(
         "{}: the last row has revision {main}, but the current revision is {current}",
-        picture.name
+        image.name
     ))
 }
 
@@ -47,18 +47,18 @@ mod tests {
 
     #[test]
     fn a_revision_without_rows_is_seen() {
-        let lost = fires(|picture| picture.tables.facts.revision = Some(Revision(1_000)));
+        let lost = fires(|image| image.tables.facts.revision = Some(Revision(1_000)));
         assert_eq!(lost, ["revisions-unbroken"]);
-        let beyond = fires(|picture| {
-            let revision = picture.tables.facts.revision.expect("there were writes");
-            picture.tables.facts.revision = revision.prev();
+        let beyond = fires(|image| {
+            let revision = image.tables.facts.revision.expect("there were writes");
+            image.tables.facts.revision = revision.prev();
         });
         assert_eq!(beyond, ["revisions-unbroken"]);
-        let sub = fires(|picture| {
+        let sub = fires(|image| {
             // Only the key's entry in the index names the position of the last row.
-            let row = picture.tables.rows.last_mut().expect("there are rows");
+            let row = image.tables.rows.last_mut().expect("there are rows");
             row.id.sub = 1;
-            let key = picture.tables.keys.iter_mut().find(|key| key.key == row.key);
+            let key = image.tables.keys.iter_mut().find(|key| key.key == row.key);
             key.expect("it has an entry").id = row.id;
         });
         assert_eq!(sub, ["revisions-unbroken"]);

@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 
 use crate::invariants::Violation;
-use crate::invariants::storage::picture::Picture;
+use crate::invariants::storage::image::DiskImage;
 
 /// Checks a disk.
-pub fn check(picture: &Picture) -> Option<Violation> {
+pub fn check(image: &DiskImage) -> Option<Violation> {
     let mut newest = BTreeMap::new();
-    for row in &picture.tables.rows {
+    for row in &image.tables.rows {
         let before = newest.insert(&row.key, row);
         let held = match before {
             _ if row.tombstone => row.version == 0 && row.create.0 == 0 && row.lease.0 == 0,
@@ -22,7 +22,7 @@ pub fn check(picture: &Picture) -> Option<Violation> {
             None => (row.version == 1) == (row.create == row.id.main) && row.version > 0,
         };
         if !held {
-            let (name, id, create, version) = (&picture.name, row.id, row.create, row.version);
+            let (name, id, create, version) = (&image.name, row.id, row.create, row.version);
             let text =
                 format!("{name}: row {id} has version {version} and create revision {create}");
             return Some(Violation::new("row-versions", text));
@@ -37,10 +37,10 @@ mod tests {
 
     #[test]
     fn a_version_that_was_skipped_is_seen() {
-        let skipped = fires(|picture| {
-            let row = picture.tables.rows.last_mut().expect("there are rows");
+        let skipped = fires(|image| {
+            let row = image.tables.rows.last_mut().expect("there are rows");
             row.version += 1;
-            let key = picture.tables.keys.iter_mut().find(|key| key.key == row.key);
+            let key = image.tables.keys.iter_mut().find(|key| key.key == row.key);
             key.expect("it has an entry").version += 1;
         });
         assert_eq!(skipped, ["row-versions"]);

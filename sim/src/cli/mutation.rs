@@ -1,0 +1,164 @@
+//! `sim mutation`: tests the mutants and keeps the table of what killed each.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use sim::mutation::{Effort, Level, Mutant, Tests, catalogue, table};
+use sim::raft_sim::Interrupt;
+
+/// What to test.
+#[derive(Args)]
+pub struct Mutation {
+    /// Only these mutants, by id, in this order.
+    #[arg(long, value_delimiter = ',')]
+    mutant: Vec<String>,
+    /// Only this level: L0 (the bare Raft core), L1 (whole servers), unit (tests beside the code).
+    #[arg(long, value_delimiter = ',', value_parser = ["L0", "L1", "unit"])]
+    level: Vec<String>,
+    /// Independent trials for each mutant and level.
+    #[arg(long, default_value_t = 5)]
+    trials: u64,
+    /// The maximum number of seeds per trial.
+    #[arg(long, default_value_t = 20_000)]
+    seeds: u64,
+    /// Seconds of a core for each mutant and level, shared equally by its trials.
+    #[arg(long, default_value_t = 60)]
+    seconds: u64,
+    /// Threads.
+    #[arg(long, default_value_t = 2)]
+    threads: usize,
+    /// Put each result into this table at once. Rows of what is not tested now stay.
+    #[arg(long)]
+    write: Option<PathBuf>,
+    /// Remove all rows from the table first.
+    #[arg(long, requires = "write")]
+    anew: bool,
+}
+
+/// Tests the mutants, and prints the table.
+pub fn run(args: &Mutation) -> ExitCode {
+    if !sim::switch::PLANTED {
+        eprintln!("this program has no mutants; scripts/mutation builds one that has, and runs it");
+        return ExitCode::FAILURE;
+    }
+    let mut mutants: Vec<&'static Mutant> = Vec::new();
+    for id in &args.mutant {
+        let Some(mutant) = catalogue().iter().find(|mutant| mutant.id == *id) else {
+            eprintln!("no mutant is called {id}");
+            return ExitCode::FAILURE;
+        };
+        mutants.push(mutant);
+    }
+    if mutants.is_empty() {
+        mutants.extend(catalogue());
+    }
+    let table = args.write.as_deref();
+    if let Some(path) = table.filter(|_| args.anew)
+        && let Err(error) = table::empty(path)
+    {
+        eprintln!("the table cannot be written: {error}");
+        return ExitCode::FAILURE;
+    }
+    let wanted =
+        |level: Level| args.level.is_empty() || args.level.iter().any(|name| name == level.name());
+    let all = mutants.iter().flat_map(|mutant| mutant.levels.iter().map(|level| (*mutant, *level)));
+    let (tests, seeds): (Vec<_>, Vec<_>) =
+        all.filter(|(_, level)| wanted(*level)).partition(|(_, level)| *level == Level::Unit);
+    let found = Found { table, sums: Mutex::default() };
+    if let Err(error) = run_tests(&tests, &found) {
+        eprintln!("{error}");
+        return ExitCode::FAILURE;
+    }
+    // A panic counts as a kill here, so its text is not printed.
+    std::panic::set_hook(Box::new(|_| {}));
+    run_trials(args, seeds, &found);
+    let _ = std::panic::take_hook();
+    let (killed, all) = *found.lock();
+    println!("{killed} of {all} killed");
+    ExitCode::SUCCESS
+}
+
+/// Takes the rows of the trials as they end, so that an interrupted campaign keeps them.
+struct Found<'a> {
+    table: Option<&'a Path>,
+    /// The number of rows with a kill, and of all rows.
+    sums: Mutex<(usize, usize)>,
+}
+
+impl Found<'_> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, (usize, usize)> {
+        self.sums.lock().expect("nobody panics with it")
+    }
+
+    fn take(&self, row: table::Row, began: Instant) {
+        let mut sums = self.lock();
+        *sums = (sums.0 + usize::from(row.killed), sums.1 + 1);
+        println!("{} {} s", row.text, began.elapsed().as_secs());
+        if let Some(path) = self.table
+            && let Err(error) = table::write(path, vec![row])
+        {
+            eprintln!("the table cannot be written: {error}");
+        }
+    }
+}
+
+/// Runs the tests that must fail with a mutant.
+fn run_tests(tested: &[(&'static Mutant, Level)], found: &Found<'_>) -> Result<(), String> {
+    if tested.is_empty() {
+        return Ok(());
+    }
+    let tests = Tests::build()?;
+    for (mutant, _) in tested {
+        let began = Instant::now();
+        let mut failed = Vec::new();
+        for test in &mutant.tests {
+            match tests.see(test, &mutant.id) {
+                Ok(true) => failed.push(test.as_str()),
+                Ok(false) => {}
+                Err(error) => eprintln!("{}: {error}", mutant.id),
+            }
+        }
+        found.take(table::unit_row(mutant, &failed), began);
+    }
+    Ok(())
+}
+
+fn run_trials(args: &Mutation, tasks: Vec<(&'static Mutant, Level)>, found: &Found<'_>) {
+    let effort = Effort { trials: args.trials.max(1), seeds: args.seeds, seconds: args.seconds };
+    // CPU time bounds a trial, so that a busy machine makes it no shorter; what a seed does is
+    // decided by the seed alone.
+    let threads = args.threads.max(1);
+    let share = effort.seconds as f64 * threads as f64 / effort.trials as f64;
+    let begin = || {
+        let flag = Arc::<AtomicBool>::default();
+        let raised = Arc::clone(&flag);
+        let until = super::cpu_seconds() + share;
+        drop(std::thread::spawn(move || {
+            // Whoever holds the other end may have been quicker: then nobody is left to tell.
+            while super::cpu_seconds() < until && Arc::strong_count(&raised) > 1 {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            raised.store(true, Ordering::Relaxed);
+        }));
+        Interrupt::new(flag)
+    };
+    let next = Mutex::new(tasks.into_iter());
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                loop {
+                    let task = next.lock().expect("nobody panics with it").next();
+                    let Some((mutant, level)) = task else { return };
+                    let began = Instant::now();
+                    let result = sim::mutation::test_mutant(mutant, level, effort, &begin);
+                    found.take(table::row(&result), began);
+                    result.replays().iter().for_each(|replay| println!("  {replay}"));
+                }
+            });
+        }
+    });
+}

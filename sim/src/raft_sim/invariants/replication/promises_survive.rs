@@ -1,0 +1,26 @@
+//! The acceptances and votes that a node has sent to others survive a crash (Raft, §5.1).
+
+use mainstay_types::{LogPosition, NodeId, Term};
+
+use crate::raft_sim::disk::Disk;
+use crate::raft_sim::invariants::{Broken, Verdict};
+
+/// Checks a disk after a power loss, by what its node had promised before.
+pub(in crate::raft_sim) fn promises_survive(
+    id: NodeId,
+    disk: &Disk,
+    accepted: LogPosition,
+    voted: (Term, Option<NodeId>),
+) -> Verdict {
+    let (base, last) = (disk.base, disk.last());
+    must!(
+        "promises_survive",
+        disk.holds(accepted),
+        "{id} accepted {accepted}, holds {base}..{last}"
+    );
+    let (term, vote) = voted;
+    let hard = disk.hard;
+    let kept = vote.is_none() || hard.term > term || (hard.term == term && hard.vote == vote);
+    must!("promises_survive", kept, "{id} voted {vote:?} in {term} and forgot it: {hard:?}");
+    Ok(())
+}

@@ -1,0 +1,142 @@
+//! A client that tries to cost a member more than it should. It does two things again and again:
+//!
+//! - It opens a stream with many watches, and reads nothing until the member's queue for the stream is full. Then
+//!   it disconnects. The hub asserts that it goes through the queue only once to close the stream.
+//! - It announces large messages and never sends them. The member must not allocate memory for them.
+//!
+//! Nothing is recorded, because none of this may change a key.
+//!
+//! | checker | rule |
+//! |---|---|
+//! | `unsent-costs-nothing` | a member allocates nothing of the size that a client only announced |
+
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use checker::history::WatchRequest;
+use http_body::Frame;
+use tonic::Status;
+use tonic::codegen::{Service as _, http};
+
+use super::{ClientContext, watcher};
+use crate::invariants::{Found, Violation};
+use crate::runtime::memory;
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::runtime::trace::lock;
+use crate::world::endpoint::{Endpoint, Requests};
+
+/// How many requests announce a large message at once.
+const ANNOUNCED: usize = 12;
+
+/// More allocations of the announced size than this are no coincidence.
+const COINCIDENCES_MAX: u64 = 2;
+
+/// The allocation for a message may be larger than the message by this much.
+const SLACK_BYTES: usize = 16 << 10;
+
+/// The abusive client.
+pub struct AbusiveClient {
+    /// Its machine.
+    pub endpoint: Endpoint,
+    /// Its random numbers.
+    pub rng: Rng,
+    /// What it shares with other clients.
+    pub shared: ClientContext,
+    /// Where violations go.
+    pub found: Found,
+}
+
+impl AbusiveClient {
+    /// Runs until told to stop.
+    pub async fn run(mut self) {
+        while !self.shared.stopped() {
+            let pause = self.rng.between(200, 2_500);
+            sleep(Duration::from_millis(pause)).await;
+            let names = lock(&self.shared.members).clone();
+            if names.is_empty() {
+                continue;
+            }
+            let member = self.rng.pick(&names).clone();
+            if self.rng.below(3) == 0 {
+                self.announce(&member).await;
+            } else {
+                self.abandon_watches(&member).await;
+            }
+        }
+    }
+
+    /// Opens many watches that begin in the past, reads none of their events, and closes the stream.
+    async fn abandon_watches(&mut self, member: &str) {
+        let (send, requests) = Requests::new();
+        let compacted = self.shared.compacted.load(Ordering::SeqCst);
+        let watch = WatchRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            start_revision: compacted + 1,
+            ..WatchRequest::default()
+        };
+        for _ in 0..self.rng.between(20, 200) {
+            // The receiver is still here.
+            let _ = send.send(watcher::create(&watch));
+        }
+        let mut client = self.endpoint.watch(member);
+        let opened = within(Duration::from_secs(1), client.watch(requests)).await;
+        let length = self.rng.between(200, 2_000);
+        sleep(Duration::from_millis(length)).await;
+        drop(opened);
+    }
+
+    /// Announces large messages, sends only their first bytes, and looks at what the members allocated.
+    async fn announce(&mut self, member: &str) {
+        let len = self.rng.between(1_100_000, 1_500_000);
+        let bytes = usize::try_from(len).expect("a small number");
+        memory::count(bytes..bytes + SLACK_BYTES);
+        let calls: Vec<_> = (0..ANNOUNCED)
+            .map(|_| {
+                let head = u32::try_from(len).expect("a small number").to_be_bytes();
+                let start = [&[0][..], &head, &[0; 200]].concat();
+                let body = tonic::body::Body::new(Announced(Some(start.into())));
+                let request = http::Request::post("/etcdserverpb.KV/Put")
+                    .header("content-type", "application/grpc")
+                    .header("te", "trailers")
+                    .body(body)
+                    .expect("the parts are well formed");
+                madsim::task::spawn_local(self.endpoint.channel(member).call(request))
+            })
+            .collect();
+        let length = self.rng.between(300, 1_500);
+        sleep(Duration::from_millis(length)).await;
+        let allocated = memory::counted();
+        memory::count(0..0);
+        calls.into_iter().for_each(|call| call.abort());
+        if allocated > COINCIDENCES_MAX {
+            let text = format!(
+                "{ANNOUNCED} requests to {member} announced {len} bytes each and sent only 200, but \
+                 the member allocated that much memory {allocated} times"
+            );
+            self.found.add(Violation::new("unsent-costs-nothing", text));
+        }
+    }
+}
+
+/// The body of a request whose end never comes.
+struct Announced(Option<Bytes>);
+
+impl http_body::Body for Announced {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        match self.0.take() {
+            Some(start) => Poll::Ready(Some(Ok(Frame::data(start)))),
+            None => Poll::Pending,
+        }
+    }
+}
