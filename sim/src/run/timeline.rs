@@ -291,6 +291,7 @@ fn watch_name(watch: &WatchRecord) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::recording::Process;
 
     #[test]
     fn texts_are_quoted_so_that_no_script_ends_early() {

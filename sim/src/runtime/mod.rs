@@ -35,12 +35,11 @@ use mainstay_runtime::{
 };
 use tokio::sync::mpsc;
 
-use crate::runtime::disk::SimDisk;
-use crate::runtime::network::Port;
-use crate::runtime::rng::Rng;
-use crate::runtime::time::Sleep;
-use crate::runtime::trace::lock;
-use crate::runtime::work;
+use self::disk::SimDisk;
+use self::network::Port;
+use self::rng::Rng;
+use self::time::Sleep;
+use self::trace::lock;
 
 /// The properties of a machine's clocks.
 #[derive(Clone, Copy, Debug)]
