@@ -43,9 +43,11 @@ pub const KNOWN: &[Known] = &[
                 ours.kvs.iter_mut().filter(|kv| bare.contains(&kv.key)).for_each(|kv| kv.lease = 0);
             };
             match (request, ours, theirs) {
-                (Request::Range(range), Response::Range(ours), Response::Range(theirs)) => {
-                    mask(range, ours, theirs)
-                }
+                (
+                    Request::Range(range) | Request::RangeStream(range),
+                    Response::Range(ours),
+                    Response::Range(theirs),
+                ) => mask(range, ours, theirs),
                 (Request::Txn(txn), Response::Txn(ours), Response::Txn(theirs)) => {
                     each_inner_range(txn, ours, theirs, &mut |range, ours, theirs| {
                         mask(range, ours, theirs)
