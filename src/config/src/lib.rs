@@ -54,7 +54,7 @@ pub use features::Feature;
 pub use flags::described;
 use goflag::{Flags, Stop, quote};
 use logline::Logging;
-pub use logline::{LogFormat, LogLevel, LogLine, LogOutput, LogRotation, spaced};
+pub use logline::{LogFormat, LogLevel, LogLine, LogOutput, LogRotation, caller, spaced};
 use raw::Raw;
 pub use secrets::without_secrets;
 pub use settings::{

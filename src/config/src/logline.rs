@@ -130,7 +130,7 @@ impl LogLine {
     /// Makes a line that the configured level can hide.
     #[track_caller]
     pub fn new(level: LogLevel, message: &str, fields: Vec<(&'static str, Value)>) -> LogLine {
-        let caller = caller_text(Location::caller());
+        let caller = caller(Location::caller().file(), Location::caller().line());
         LogLine { level, message: message.to_owned(), fields, caller, early: false }
     }
 
@@ -195,12 +195,11 @@ impl serde_json::ser::Formatter for Spaced {
     }
 }
 
-/// Formats a place in the source as its directory, file and line.
-fn caller_text(location: &Location<'_>) -> String {
-    let file = location.file();
-    let mut slashes = file.rmatch_indices(['/', '\\']).map(|(at, _)| at);
-    let start = slashes.nth(1).map_or(0, |at| at + 1);
-    format!("{}:{}", &file[start..], location.line())
+/// Formats a place in the source like etcd: folder, file and line. At the top of a crate, the crate's name is the folder.
+pub fn caller(file: &str, line: u32) -> String {
+    let mut names = file.rsplit('/').filter(|name| *name != "src");
+    let (file, folder) = (names.next().unwrap_or_default(), names.next().unwrap_or_default());
+    format!("{folder}/{file}:{line}")
 }
 
 #[cfg(test)]

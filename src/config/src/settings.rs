@@ -50,7 +50,7 @@ pub struct Config {
     pub initial_cluster: Vec<(String, Vec<Url>)>,
     /// The reason why `--initial-cluster` cannot be parsed. A restarted member ignores that flag, so a bad value is an
     /// error only at bootstrap.
-    pub initial_cluster_error: Option<String>,
+    pub(crate) initial_cluster_error: Option<String>,
     /// Whether `initial_cluster` was derived from the name and the advertised peer URLs of this member.
     pub initial_cluster_follows: bool,
     /// Whether a member without a WAL creates a cluster or joins one.
@@ -82,9 +82,9 @@ pub struct Config {
     /// The time without a leader after which a member campaigns. [`Config::election_ticks`] rounds it to ticks.
     pub election_timeout: Duration,
     /// The time limit for reads on connections between members.
-    pub raft_read_timeout: Duration,
+    pub(crate) raft_read_timeout: Duration,
     /// The time limit for writes on these connections.
-    pub raft_write_timeout: Duration,
+    pub(crate) raft_write_timeout: Duration,
     /// The address from which connections to other members start. `None` leaves the choice to the kernel.
     pub peer_source_address: Option<IpAddr>,
     /// Whether the wait for the first election is shortened.

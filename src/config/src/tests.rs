@@ -907,7 +907,7 @@ fn a_rejection_is_rendered_where_and_how_the_log_flags_say() {
     let (stdout, stderr) = exit.render("T");
     assert_eq!(stderr, "");
     let last = stdout.lines().last().expect("there is a line");
-    assert!(last.starts_with("T\twarn\tconfig/mod.rs:"), "{last}");
+    assert!(last.starts_with("T\twarn\tconfig/lib.rs:"), "{last}");
     assert!(
         last.ends_with("{\"error\": \"--heartbeat-interval must be >0 (set to 0ms)\"}"),
         "{last}"

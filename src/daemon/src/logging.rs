@@ -236,11 +236,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Lines {
         if !self.sampler.lets_pass(&fields.message, since_epoch()) {
             return;
         }
-        let file = meta.file().unwrap_or_default();
-        let short = file.rsplitn(3, '/').take(2).collect::<Vec<_>>();
-        let short = short.into_iter().rev().collect::<Vec<_>>().join("/");
         let mut line = LogLine::new(level(*meta.level()), &fields.message, fields.rest);
-        line.caller = format!("{short}:{}", meta.line().unwrap_or(0));
+        line.caller =
+            mainstay_config::caller(meta.file().unwrap_or_default(), meta.line().unwrap_or(0));
         self.sink.print(&line);
     }
 }
