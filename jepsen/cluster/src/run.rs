@@ -20,28 +20,28 @@ use super::{failover_time, fill, replace, results, rollback};
 pub struct Options {
     /// The servers under test. A program whose name begins with etcd, kine or t4 is started as that store.
     #[arg(long, value_delimiter = ',', default_value = "target/release/mainstay")]
-    server: Vec<PathBuf>,
+    pub server: Vec<PathBuf>,
     /// The size of each cluster. All clusters of all servers run side by side.
     #[arg(long, value_delimiter = ',', default_value = "3,5", value_parser = clap::value_parser!(u8).range(1..=7))]
-    members: Vec<u8>,
+    pub members: Vec<u8>,
     /// The faults to draw from. By default, these are all that are possible.
     #[arg(long, value_delimiter = ',')]
-    faults: Vec<Fault>,
+    pub faults: Vec<Fault>,
     /// How long the faults last; 0 for no faults. A replacement takes as long as it needs.
     #[arg(long, default_value_t = 120)]
-    seconds: u64,
+    pub seconds: u64,
     /// The mean time between two requests of a client during faults.
     #[arg(long, default_value_t = 100)]
-    pace_ms: u64,
+    pub pace_ms: u64,
     /// The seed of requests and faults. It does not decide the timing of the processes.
     #[arg(long, default_value_t = 1)]
-    seed: u64,
+    pub seed: u64,
     /// An older Mainstay. The clusters begin with it, and their first fault is the upgrade.
     #[arg(long)]
-    upgrade_from: Option<PathBuf>,
+    pub upgrade_from: Option<PathBuf>,
     /// Mutants of sim/mutants that are built into the server. Each one gets its own clusters, and must be found.
     #[arg(long, value_delimiter = ',')]
-    planted: Vec<String>,
+    pub planted: Vec<String>,
     /// How often to kill the leader afterwards, to measure the write gap precisely.
     #[arg(long, default_value_t = 0)]
     gaps: usize,
@@ -59,13 +59,13 @@ pub struct Options {
     clients: usize,
     /// The directory for histories, outcomes and logs.
     #[arg(long, default_value = "target/jepsen")]
-    output: PathBuf,
+    pub output: PathBuf,
     /// The job that this process runs for its parent.
     #[arg(long, hide = true)]
     job: Option<usize>,
     /// This process runs in a sandbox. Without a job, it only tries to create a host.
     #[arg(long, hide = true)]
-    in_sandbox: bool,
+    pub in_sandbox: bool,
 }
 
 /// Runs the test. Returns true if nothing was wrong.

@@ -38,7 +38,7 @@ pub struct Parts {
 
 impl Parts {
     /// Returns a buffer for the bytes that come next.
-    pub fn next(&mut self) -> &mut Vec<u8> {
+    pub fn buffer(&mut self) -> &mut Vec<u8> {
         &mut self.small
     }
 
@@ -186,9 +186,9 @@ mod tests {
             prost::encoding::encode_key(
                 1,
                 prost::encoding::WireType::LengthDelimited,
-                parts.next(),
+                parts.buffer(),
             );
-            prost::encoding::encode_varint(self.text.len() as u64, parts.next());
+            prost::encoding::encode_varint(self.text.len() as u64, parts.buffer());
             parts.push(self.text);
         }
     }

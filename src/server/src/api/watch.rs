@@ -99,10 +99,10 @@ impl Watch for Api {
 fn write_in_parts(mut response: EncodedWatchResponse, parts: &mut Parts) {
     let events = std::mem::take(&mut response.events);
     let fields = std::mem::take(&mut response.fields);
-    response.encode(parts.next()).expect("the buffer grows as needed");
+    response.encode(parts.buffer()).expect("the buffer grows as needed");
     for event in events {
-        encode_key(EVENTS_FIELD, WireType::LengthDelimited, parts.next());
-        encode_varint(event.len() as u64, parts.next());
+        encode_key(EVENTS_FIELD, WireType::LengthDelimited, parts.buffer());
+        encode_varint(event.len() as u64, parts.buffer());
         parts.push(event);
     }
     parts.push(fields);
