@@ -30,7 +30,7 @@
 //! # What holds
 //!
 //! - There is one leader per term. A leader has every committed entry. All machines apply the same entries in
-//!   the same order. (`sim/src/storm` checks this and more after every step of every seed.)
+//!   the same order. (`sim/src/raft_sim` checks this and more after every step of every seed.)
 //! - An entry that is appended but not durable never counts for a commit, an apply or a response. This also
 //!   holds in a cluster with one member.
 //! - Two nodes with the same inputs have the same effects, byte for byte.

@@ -48,7 +48,7 @@ use super::rng::Random;
 ///
 ///   A node that only used the stored commit index after a restart could be elected in an older configuration.
 ///   A majority of that configuration may have no member in common with a majority of the current one (script
-///   `changes_in_the_log`, storm seed 3065309).
+///   `changes_in_the_log`, `raft-sim` seed 3065309).
 /// - The base of the log is at most `applied`, and the term of the last entry is at most `term`.
 /// - Only a leader has `peers`, with exactly one element for each other member. A leader is its own `leader`.
 ///   It is a voter in its configuration, or it is transferring leadership.

@@ -25,7 +25,7 @@
 //! A candidate that has voted for itself may receive a request from another candidate with a longer log. It
 //! then waits one more timeout, so that the other one can campaign first. Random timeouts alone are not enough.
 //! If one node's clock is faster, this node could always campaign first and keep the other one from winning
-//! (storm seed 240018913, without pre-votes).
+//! (`raft-sim` seed 240018913, without pre-votes).
 //!
 //! A candidate asks for votes only when its own term, vote and log are durable. A vote is granted to the log
 //! that the request describes. If the candidate crashed and lost the end of its log, a vote that is still on

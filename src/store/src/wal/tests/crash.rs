@@ -62,7 +62,7 @@ fn recover(disk: &MemDisk, may_be: &[&Model], what: &str) -> Model {
     found
 }
 
-fn storm(seed: u64, steps: u32, samples: u64) -> u64 {
+fn random_crashes(seed: u64, steps: u32, samples: u64) -> u64 {
     let whole = MemDisk::default();
     play(&whole, seed, steps).expect("nothing fails without a fuse");
     let mut dice = Dice(seed ^ 0xdead);
@@ -105,9 +105,9 @@ fn acknowledged_records_survive_every_power_loss() {
     let seeds = std::env::var("MAINSTAY_LOG_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(6);
     let mut count = 0;
     for seed in 0..seeds {
-        count += storm(seed, 100, 15);
+        count += random_crashes(seed, 100, 15);
     }
-    assert!(count > seeds * 500, "the storm was a breeze: {count} power losses");
+    assert!(count > seeds * 500, "only {count} power losses");
 }
 
 /// The unsynced batch of a killed process is still in the page cache, and the next process finds it. The new
