@@ -114,23 +114,6 @@ pub(super) fn bytes(text: &str) -> Bytes {
 }
 
 #[test]
-fn a_transaction_that_only_reads_begins_one_large_range_at_most() {
-    use crate::command::{KeyRange, Put, Range, Txn, TxnOp};
-    const VALUE: usize = 600_000;
-    let mut world = World::new();
-    for key in ["a", "b", "c", "d"] {
-        let value = Bytes::from(vec![7; VALUE]);
-        world.apply_op(Op::Put(Put { key: bytes(key), value, ..Put::default() }));
-    }
-    let success =
-        [KeyRange::all(), KeyRange::One(bytes("a"))].map(|it| TxnOp::Range(Range::newest(it)));
-    let txn = Txn { success: success.to_vec(), ..Txn::default() };
-    let txn = world.machine().reader().store().txn_read_only(&txn).expect("it is valid");
-    assert_eq!(txn.data_bytes(), 0, "the first batch has used the allowance");
-    assert_eq!(txn.settled().expect("nothing is damaged").data_bytes() / VALUE, 5);
-}
-
-#[test]
 fn only_the_member_with_the_client_reads_for_a_response_and_little_of_it_at_once() {
     use crate::command::{DeleteRange, KeyRange, Outcome, Put, Range, Txn, TxnOp};
     const VALUE: usize = 300_000;

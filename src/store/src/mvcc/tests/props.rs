@@ -574,7 +574,7 @@ fn a_transaction_that_only_reads_holds_little_of_a_large_response() {
         [KeyRange::all(), KeyRange::One(bytes("a"))].map(|it| TxnOp::Range(Range::newest(it)));
     let txn = Txn { success: reads.into_iter().cycle().take(10).collect(), ..Txn::default() };
     let outcome = member.store().txn_read_only(&txn).expect("it can be read");
-    assert_eq!(outcome.data_bytes() >> 20, 1);
+    assert_eq!(outcome.data_bytes(), 0, "the first batch of the span has used the allowance");
     assert_eq!(outcome.settled().expect("nothing is damaged").data_bytes() >> 20, 20);
 }
 
