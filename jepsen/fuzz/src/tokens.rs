@@ -65,7 +65,7 @@ pub fn read(input: &[u8]) -> Result<(), String> {
     let Ok(text) = std::str::from_utf8(input) else { return Ok(()) };
     let known = VALID.get(text);
     for jwt in SIGNERS.iter() {
-        let who = jwt.verify(text, NOW);
+        let who = jwt.verify(text, NOW).map(|(who, _)| who);
         if who.is_some() && who.as_ref() != known {
             return Err(format!("a forged token signs in {who:?}"));
         }
@@ -90,7 +90,7 @@ pub fn read_key(input: &[u8]) -> Result<(), String> {
         let Some(jwt) = jwt(method, None, Some(input)) else { continue };
         let token =
             jwt.sign(&who, 0, NOW).map_err(|error| format!("{method} does not sign: {error}"))?;
-        if jwt.verify(&token, NOW).as_ref() != Some(&who) {
+        if jwt.verify(&token, NOW).is_none_or(|(known, _)| known != who) {
             return Err(format!("{method} refuses its own token"));
         }
     }

@@ -104,14 +104,8 @@ impl Authentication {
         credentials: &Credentials,
         revision: impl FnOnce() -> u64,
     ) -> bool {
-        self.binding(credentials).is_some_and(|(_, issued)| issued > revision())
-    }
-
-    fn binding(&self, credentials: &Credentials) -> Option<(u32, u64)> {
-        match (&self.tokens, credentials) {
-            (TokenKind::Signed(_), Credentials::Token(token)) => Jwt::binding(&token.0),
-            _ => None,
-        }
+        matches!((&self.tokens, credentials), (TokenKind::Signed(_), Credentials::Token(token))
+            if Jwt::issued_at(&token.0).is_some_and(|issued| issued > revision()))
     }
 
     /// Returns the identity that belongs to credentials. It normally has the current revision of the permissions. For
@@ -131,17 +125,16 @@ impl Authentication {
             (Credentials::Certificate(name), _) => return Ok(now(name.clone())),
             (Credentials::Known(known), _) => return Ok(auth.renewed(known)),
             (Credentials::Token(token), TokenKind::Simple(tokens)) => {
-                lock(tokens).user(&token.0, auth, runtime.now().0).map(now)
+                lock(tokens).user(&token.0, auth, runtime.now().0).map(|user| (now(user), None))
             }
             (Credentials::Token(token), TokenKind::Signed(jwt)) => {
                 std::str::from_utf8(&token.0).ok().and_then(|text| jwt.verify(text, runtime.wall()))
             }
             (Credentials::Token(_), TokenKind::Disabled) => None,
         };
-        let who = known.ok_or(ServeError::InvalidToken)?;
+        let (who, credential) = known.ok_or(ServeError::InvalidToken)?;
         // A restore lowers the auth revision, so the revision alone does not show that the password has changed.
-        let binding = self.binding(credentials);
-        let has_changed = binding.is_some_and(|(bound, _)| bound != auth.credential(&who.user));
+        let has_changed = credential.is_some_and(|bound| bound != auth.credential(&who.user));
         if has_changed || auth.has_revoked(&who) {
             return Err(ServeError::Rejected(Rejection::AuthOldRevision, Revision(0)));
         }

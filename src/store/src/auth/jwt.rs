@@ -166,16 +166,17 @@ impl Jwt {
         Ok(format!("{signed}.{}", BASE64.encode(signature)))
     }
 
-    /// Returns the [`Auth::credential`](super::Auth::credential) that a token is bound to, and its auth revision. This does
-    /// not verify the token. Tokens that other programs have signed are bound to none.
-    pub fn binding(token: &[u8]) -> Option<(u32, u64)> {
+    /// Returns the auth revision at which a member issued a token. This does not verify the token. Returns `None` for
+    /// tokens that other programs have signed.
+    pub fn issued_at(token: &[u8]) -> Option<u64> {
         let claims = BASE64.decode(token.split(|byte| *byte == b'.').nth(1)?).ok()?;
         let claims: Claims = serde_json::from_slice(&claims).ok()?;
-        Some((claims.credential?, claims.revision()))
+        claims.credential.map(|_| claims.revision())
     }
 
-    /// Returns the user and the auth revision of a token. Returns `None` if the token is not valid or has expired.
-    pub fn verify(&self, token: &str, wall: Duration) -> Option<Identity> {
+    /// Returns the identity in a token, and the [`Auth::credential`](super::Auth::credential) that it is bound to. Tokens
+    /// that other programs have signed are bound to none. Returns `None` if the token is not valid or has expired.
+    pub fn verify(&self, token: &str, wall: Duration) -> Option<(Identity, Option<u32>)> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         let header: Header = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
@@ -188,7 +189,8 @@ impl Jwt {
         let is_valid = claims.exp.is_none_or(|end| now < end)
             && claims.nbf.is_none_or(|start| now >= start)
             && claims.revision >= 0.0;
-        is_valid.then_some(Identity { revision: claims.revision(), user: claims.username })
+        let who = Identity { revision: claims.revision(), user: claims.username };
+        is_valid.then_some((who, claims.credential))
     }
 
     fn signature(&self, message: &[u8]) -> Result<Vec<u8>, JwtError> {
