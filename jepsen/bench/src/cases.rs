@@ -33,7 +33,7 @@ impl Bench {
                     let written = subject.revision().await? - before;
                     let told = i64::try_from(done.count)?;
                     // Puts in flight at the end were written, but their responses do not count.
-                    ensure!(written >= told, "{told} puts were answered and {written} written");
+                    ensure!(written >= told, "{told} puts were acknowledged and {written} written");
                     Ok(done)
                 })
                 .await?;

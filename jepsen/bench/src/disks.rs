@@ -1,12 +1,13 @@
-//! Measures a small client while the disk of one member is slow, and while it hangs.
+//! Measures puts on a disk with the limits of a cloud volume, and a small client while one member's disk is slow or hangs.
 //!
 //! Each member has a file system of its own, in an image file. `FIFREEZE` stops all writes to it until `FITHAW`. A disk
 //! that freezes again and again is slow, and one that stays frozen hangs. This needs the permission to mount.
 //!
-//! The small client uses a member whose disk is healthy.
+//! The small client uses a member whose disk is healthy. The limits of the cloud volume need the `blkio` controller of cgroup v1.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -16,12 +17,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
+use super::load::closed_loop;
 use super::neighbours::beside;
-use super::subject::Subject;
+use super::subject::{Subject, list_key, put};
 use super::{Bench, NAMES};
 
 /// The common part of these cases' names, for `--only`.
 pub(super) const DISK_CASE: &str = "disk";
+
+/// The same for the cases with a cloud volume.
+pub(super) const CLOUD_CASE: &str = "cloud volume";
+
+/// The default limits of an AWS gp3 volume, by their files in the cgroup.
+const CLOUD_LIMITS: [(&str, u64); 2] =
+    [("write_iops_device", 3_000), ("write_bps_device", 125_000_000)];
 
 /// A write to a slow disk waits up to this long. A write to the healthy one takes less than a hundredth.
 const SLOW: Duration = Duration::from_millis(50);
@@ -97,6 +106,29 @@ impl Drop for Disturbance {
     }
 }
 
+/// A cgroup that limits the writes of its processes to one disk. Drop it after they have ended.
+struct Throttle(PathBuf);
+
+impl Throttle {
+    fn new(disk: &Disk, name: &str) -> Result<Self> {
+        let group =
+            Self(format!("/sys/fs/cgroup/blkio/bench-{}-{name}", std::process::id()).into());
+        std::fs::create_dir(&group.0).context("no cgroup can be created")?;
+        let device = disk.root.metadata()?.dev();
+        for (file, limit) in CLOUD_LIMITS {
+            let line = format!("{}:{} {limit}", libc::major(device), libc::minor(device));
+            std::fs::write(group.0.join(format!("blkio.throttle.{file}")), line)?;
+        }
+        Ok(group)
+    }
+}
+
+impl Drop for Throttle {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir(&self.0);
+    }
+}
+
 fn run(command: &mut Command) -> Result<()> {
     let output = command.output().with_context(|| format!("{command:?}"))?;
     ensure!(
@@ -108,6 +140,54 @@ fn run(command: &mut Command) -> Result<()> {
 }
 
 impl Bench {
+    /// Measures random updates with values of 500 bytes, with each server on a cloud volume of its own.
+    pub(super) async fn cloud_volumes(&mut self, directory: &Path) -> Result<()> {
+        let update = |key| mainstay_proto::etcdserverpb::PutRequest {
+            value: vec![b'v'; 500].into(),
+            ..put(key)
+        };
+        for keys in [5_000, self.options.list_keys] {
+            let case = format!("updates of {keys} keys, {CLOUD_CASE}, 200 in flight");
+            if !self.wants(&case) {
+                continue;
+            }
+            let own = NAMES.map(|who| directory.join(format!("cloud-{keys}-{who}")));
+            let volume = |who: usize| {
+                let disk = Disk::mount(&own[who].join("disk.img"), &own[who].join("data"))?;
+                anyhow::Ok((Throttle::new(&disk, NAMES[who])?, disk))
+            };
+            let volumes = match volume(0).and_then(|first| Ok([first, volume(1)?])) {
+                Ok(volumes) => volumes,
+                Err(error) => {
+                    self.notes.push(format!("skipped: {case}, because {error:#}"));
+                    continue;
+                }
+            };
+            let both = [
+                Subject::single(&self.options.server, &own[0]).await?,
+                Subject::single(&self.options.reference, &own[1]).await?,
+            ];
+            for (subject, (throttle, _)) in both.iter().zip(&volumes) {
+                subject.fill("cloud", keys, update).await?;
+                std::fs::write(
+                    throttle.0.join("cgroup.procs"),
+                    subject.processes[0].id().to_string(),
+                )?;
+            }
+            // A server may absorb a short load in memory, and write it while the other server is measured.
+            let time = Duration::from_secs(5 * self.options.seconds);
+            self.measure(case, &both, |who| {
+                let kv = both[who].kv();
+                closed_loop(200, time, move |number| {
+                    let mut kv = kv.clone();
+                    async move { kv.put(update(list_key("cloud", number % keys))).await.map(drop) }
+                })
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
     /// Measures the small client while one member's disk is slow or hangs, on both servers alternately.
     pub(super) async fn disks(&mut self, directory: &Path) -> Result<()> {
         for (role, place) in [("a follower", 1), ("the leader", 0)] {

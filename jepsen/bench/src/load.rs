@@ -149,13 +149,13 @@ pub async fn light<M: Message>(
         let mut columns = line.split('\t').map(|column| column.parse::<u64>().unwrap_or(0));
         let mut next = || columns.next().unwrap_or(0);
         let (start, status, micros) = (next(), next(), next());
-        ensure!(status == 200, "an answer with HTTP status {status}");
+        ensure!(status == 200, "a response with HTTP status {status}");
         (first, last) = (first.min(start), last.max(start + micros));
         latencies.push(u32::try_from(micros).unwrap_or(u32::MAX));
     }
     ensure!(
         !latencies.is_empty(),
-        "h2load had no answer:\n{}",
+        "h2load had no response:\n{}",
         String::from_utf8_lossy(&output.stdout)
     );
     latencies.sort_unstable();

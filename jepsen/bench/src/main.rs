@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use disks::DISK_CASE;
+use disks::{CLOUD_CASE, DISK_CASE};
 use load::{Done, has_light_client};
 use neighbours::{NEIGHBOUR_CASE, Noise};
 use nodes::{Capacity, NODE_CASE};
@@ -53,7 +53,7 @@ struct Options {
     /// How often each case is measured on each server.
     #[arg(long, default_value_t = 2)]
     rounds: usize,
-    /// Keys for the lists.
+    /// Keys for the lists and the cloud volume.
     #[arg(long, default_value_t = 200_000)]
     list_keys: u64,
     /// Keys for memory and cold start.
@@ -192,7 +192,8 @@ impl Bench {
     async fn all(&mut self, directory: &Path) -> Result<()> {
         self.neighbours(directory).await?;
         self.disks(directory).await?;
-        let others = [STORE_CASE, NEIGHBOUR_CASE, DISK_CASE, PAUSE_CASE, NODE_CASE, THREAD_CASE];
+        let others =
+            [STORE_CASE, NEIGHBOUR_CASE, DISK_CASE, CLOUD_CASE, PAUSE_CASE, NODE_CASE, THREAD_CASE];
         if !self.is_only_of(&["3 members"]) && !self.is_only_of(&others) {
             let ours =
                 Subject::single(&self.options.server, &directory.join("single-server")).await?;
@@ -213,6 +214,7 @@ impl Bench {
                     .await?;
             self.puts(&[ours, theirs], "3 members").await?;
         }
+        self.cloud_volumes(directory).await?;
         if self.wants(STORE_CASE) {
             self.store(directory).await?;
         }
@@ -279,7 +281,7 @@ impl Bench {
         println!("reference: {}", self.options.reference.display());
         println!("load average (1, 5, 15 min) at the start: {}", load_average());
         println!(
-            "{cores} cores, shared by server and client; both sync to disk; {} s × {} rounds a case, in turns",
+            "{cores} cores, shared by server and client; both sync to disk; {} s × {} rounds a case, alternately",
             self.options.seconds, self.options.rounds
         );
     }
@@ -315,7 +317,7 @@ impl Bench {
             self.costs.iter().for_each(|cost| println!("{}", cost.row()));
         }
         println!(
-            "\n× above 1: Mainstay is faster, smaller, or takes less processor time for one operation."
+            "\n× above 1: Mainstay is faster, smaller, or takes less CPU time for one operation."
         );
         println!("load average (1, 5, 15 min) at the end: {}", load_average());
         for note in &self.notes {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use harness::{Channel, Endpoint, Process};
+use harness::{Channel, Endpoint};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
@@ -78,7 +78,7 @@ impl Neighbour {
     fn name(self, keys: u64) -> String {
         match self {
             Self::None => "nobody".into(),
-            Self::BusyCpus => "another program that keeps all processors busy".into(),
+            Self::BusyCpus => "another program that keeps all CPUs busy".into(),
             Self::Lists(1) => format!("a client that lists {keys} keys"),
             Self::Lists(clients) => format!("{clients} clients that list {keys} keys"),
             Self::Transaction => format!("a transaction of eight sorted ranges over {keys} keys"),
@@ -109,11 +109,10 @@ pub(super) struct Noise {
     server: &'static str,
     waits: Waits,
     elections: u64,
-    resident_mb: f64,
 }
 
 impl Noise {
-    pub(super) const HEADING: &'static str = "| beside | server | put p50 ms | p99 | worst | get p50 ms | p99 | worst | errors | elections | resident MB |\n|---|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|";
+    pub(super) const HEADING: &'static str = "| beside | server | put p50 ms | p99 | worst | get p50 ms | p99 | worst | errors | elections |\n|---|---|--:|--:|--:|--:|--:|--:|--:|--:|";
 
     pub(super) fn row(&self) -> String {
         let summary = |waits: &[u64]| {
@@ -125,14 +124,13 @@ impl Noise {
         };
         let (puts, gets) = (summary(&self.waits.puts), summary(&self.waits.gets));
         format!(
-            "| {} | {} | {} | {} | {} | {} | {:.0} |",
+            "| {} | {} | {} | {} | {} | {} |",
             self.case,
             self.server,
             puts.join(" | "),
             gets.join(" | "),
             self.waits.errors,
             self.elections,
-            self.resident_mb,
         )
     }
 }
@@ -210,7 +208,6 @@ pub(super) async fn beside(
     server: &'static str,
 ) -> Result<Noise> {
     let term = term(subject, member).await?;
-    subject.processes.iter().for_each(Process::forget_peak);
     let endpoint = subject.plans[member].endpoint.clone();
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let small = std::thread::spawn(move || small_client(&endpoint, &stopped));
@@ -219,15 +216,14 @@ pub(super) async fn beside(
     let begun = Instant::now();
     if let Err(error) = noise.await {
         // The small client shows what that meant for others.
-        println!("{server} refused the neighbour of this case: {error:#}");
+        println!("{server} rejected the neighbour of this case: {error:#}");
     }
     tokio::time::sleep(time.saturating_sub(begun.elapsed())).await;
-    let resident_mb = subject.processes.iter().map(Process::peak).max().unwrap_or(0) as f64 / 1e6;
     let _ = stop.send(true);
     let waits = tokio::task::spawn_blocking(move || small.join()).await?;
     let waits = waits.map_err(|_| anyhow::anyhow!("the small client panicked"))??;
     let elections = self::term(subject, member).await?.saturating_sub(term);
-    Ok(Noise { case, server, waits, elections, resident_mb })
+    Ok(Noise { case, server, waits, elections })
 }
 
 async fn term(subject: &Subject, member: usize) -> Result<u64> {

@@ -183,7 +183,7 @@ async fn beside(subject: &Subject, work: Work, time: Duration) -> Result<Seen> {
         seen.longest = seen.longest.max(longest);
     }
     done?;
-    ensure!(seen.responses > 0, "no put was answered");
+    ensure!(seen.responses > 0, "no put was acknowledged");
     Ok(seen)
 }
 

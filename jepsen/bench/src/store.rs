@@ -75,16 +75,14 @@ impl Bench {
             println!("{}", fact.row());
             self.facts.push(fact);
         };
-        fact("start to first linearizable answer, median, ms", |seen| {
+        fact("start to first linearizable response, median, ms", |seen| {
             seen.starts[seen.starts.len() / 2].as_secs_f64() * 1e3
         });
         fact("resident after the writes, MB", |seen| megabytes(seen.filled.0));
         fact("of that anonymous (not the mapped file), MB", |seen| megabytes(seen.filled.1));
         fact("resident after a start, MB", |seen| megabytes(seen.started.0));
         fact("of that anonymous (not the mapped file), MB", |seen| megabytes(seen.started.1));
-        fact("written in txns of 100, server's processor time, s", |seen| {
-            seen.fill_cpu.as_secs_f64()
-        });
+        fact("written in txns of 100, server's CPU time, s", |seen| seen.fill_cpu.as_secs_f64());
         fact("written in txns of 100, s for all", |seen| seen.fill.as_secs_f64());
         Ok(())
     }

@@ -169,7 +169,7 @@ async fn measure(
     wait(&mut clients, time).await?;
     let (took, after) = (begun.elapsed(), process.threads());
     let count = (done.load(Ordering::Relaxed) - count) as f64;
-    ensure!(count > 0.0, "{case}: no answer in {time:?}");
+    ensure!(count > 0.0, "{case}: no response in {time:?}");
     let mut cost = Cost {
         case,
         rate: count / took.as_secs_f64(),
@@ -236,7 +236,7 @@ async fn client(
         })
         .await?;
         for (key, revision) in responses.drain(..) {
-            let revision = revision.with_context(|| format!("a refused {operation:?}"))?;
+            let revision = revision.with_context(|| format!("a rejected {operation:?}"))?;
             done.fetch_add(1, Ordering::Relaxed);
             let (same, value) = (key.clone(), value.clone());
             let (stream, is_txn) = match operation {

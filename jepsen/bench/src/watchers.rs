@@ -52,7 +52,7 @@ async fn fan_out(subject: &Subject, watchers: usize, time: Duration) -> Result<D
             client.watch(UnboundedReceiverStream::new(receiver)).await?.into_inner();
         for _ in 0..10 {
             let created = responses.message().await?.context("the stream ended")?;
-            ensure!(created.created && !created.canceled, "a watcher was refused");
+            ensure!(created.created && !created.canceled, "a watcher was rejected");
         }
         streams.push(requests);
         let (received, latencies) = (received.clone(), latencies.clone());

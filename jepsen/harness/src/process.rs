@@ -134,21 +134,6 @@ impl Process {
         (kib("VmRSS:") << 10, kib("RssAnon:") << 10)
     }
 
-    /// Resets the peak of the resident memory.
-    pub fn forget_peak(&self) {
-        // Without the permission to reset it, the peak counts from the start of the process.
-        let _ = std::fs::write(format!("/proc/{}/clear_refs", self.child.id()), "5");
-    }
-
-    /// The most resident memory since then, in bytes.
-    pub fn peak(&self) -> u64 {
-        let path = format!("/proc/{}/status", self.child.id());
-        let status = std::fs::read_to_string(path).unwrap_or_default();
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        let kilobytes = peak.and_then(|text| text.split_whitespace().next()?.parse::<u64>().ok());
-        kilobytes.unwrap_or(0) * 1024
-    }
-
     /// Whether the process still runs.
     pub fn runs(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))

@@ -109,7 +109,7 @@ impl Step {
 }
 
 impl Capacity {
-    pub(super) const HEADING: &'static str = "| case | server | most nodes | writes/s | renewal p50 ms | p99 | event p50 ms | p99 | processors of the servers | of the client | of other programs | nodes with pods | an apiserver starts in s | renewal p99 ms meanwhile | event p99 | failed with |\n|---|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|---|";
+    pub(super) const HEADING: &'static str = "| case | server | most nodes | writes/s | renewal p50 ms | p99 | event p50 ms | p99 | CPUs of the servers | of the client | of other programs | nodes with pods | an apiserver starts in s | renewal p99 ms meanwhile | event p99 | failed with |\n|---|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|---|";
 
     pub(super) fn row(&self) -> String {
         let beyond = self.beyond.as_ref().map_or("–".to_owned(), |step| {
@@ -382,7 +382,7 @@ fn report(search: &Capacity, step: &Step) {
         format!(", beside the start of an apiserver in {:.1} s", step.listed.as_secs_f64())
     };
     eprintln!(
-        "{}, {}: {} nodes{start}: {} writes, {} errors, p99 of renewals {} ms, of events {} ms, {:.2} processors for the servers, {:.2} for the client and {:.2} for other programs, sent {} ms late: {}",
+        "{}, {}: {} nodes{start}: {} writes, {} errors, p99 of renewals {} ms, of events {} ms, {:.2} CPUs for the servers, {:.2} for the client and {:.2} for other programs, sent {} ms late: {}",
         search.case,
         search.server,
         step.nodes,

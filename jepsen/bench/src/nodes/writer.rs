@@ -132,7 +132,7 @@ impl Writer {
             self.responses(begun, None, &mut seen).await?;
             if !seen.errors.is_empty() {
                 errors += seen.errors.len();
-                ensure!(errors < ERRORS_MAX, "the server refused {errors} objects");
+                ensure!(errors < ERRORS_MAX, "the server rejected {errors} objects");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 seen.errors.drain(..).for_each(|write| self.send(write));
             }
