@@ -31,7 +31,8 @@ writes() {
     local i large
     large=$(printf '%05000d' 0)
     for i in {1..1000}; do
-        lines "" "put /registry/pods/wild/"{a,b,c,d}" $i" "put /registry/configmaps/large/m $large" "put /<b>/k v" "" "" | c txn
+        lines "" "put /registry/pods/wild/"{a,b,c,d}" $i" "put /registry/configmaps/large/m $large" "put /<b>/k v" "" "" |
+            timeout 10 "$mainstayctl" --endpoints="$(endpoint)" "${access[@]}" txn
         c get /registry/pods/wild/a
         sleep 0.2
     done >/dev/null 2>&1
