@@ -254,12 +254,11 @@ pub(super) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> BootError + '_ {
 /// Rejects a directory with the data of an etcd member, before anything is written there.
 ///
 /// Without this check, the directory would count as fresh, and the member would serve an empty store under the
-/// cluster id that the clients know.
+/// cluster id that the clients know. The remains of a Mainstay member are rejected too, because an import would replace them.
 pub fn reject_foreign(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     if exists(disk, paths) {
         return Ok(());
     }
-    // The remains of a member come first, because an import would replace them.
     check_fresh(disk, paths)?;
     let holds = |dir: &Path, end: &str| {
         let names = disk.list(dir).unwrap_or_default();
