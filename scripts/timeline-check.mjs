@@ -59,9 +59,9 @@ async function check(page) {
     await done;
   };
   const value = async expression => {
-    const answer = await ask("Runtime.evaluate", { expression, returnByValue: true });
-    if (answer.exceptionDetails) throw new Error(`${expression}: ${answer.exceptionDetails.text}`);
-    return answer.result.value;
+    const response = await ask("Runtime.evaluate", { expression, returnByValue: true });
+    if (response.exceptionDetails) throw new Error(`${expression}: ${response.exceptionDetails.text}`);
+    return response.result.value;
   };
   const must = (holds, what) => { if (!holds) wrong.push(what); };
   const shot = async name => {
@@ -199,7 +199,7 @@ async function check(page) {
 try {
   for (const page of pages) await check(page);
 } catch (error) {
-  console.log(`the browser does not answer as expected: ${error.message}`);
+  console.log(`the browser does not respond as expected: ${error.message}`);
   broken += 1;
 }
 browser.kill();

@@ -44,7 +44,7 @@ pub mod extension {
     }
 }
 /// Identifies a proposal of a member, even after restarts. Without the number of the start, an entry that is
-/// replayed after a restart could answer a new caller.
+/// replayed after a restart could complete the request of a new caller.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestOrigin {
     #[prost(uint64, tag = "1")]
@@ -101,7 +101,7 @@ pub struct LeaseRemaining {
     pub remaining_millis: u64,
 }
 /// Connects the id of a member with its data directory. If a voter comes back with an empty directory, it has
-/// another store id. It has lost its votes and is refused.
+/// another store id. It has lost its votes and is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberStoreSet {
     #[prost(uint64, tag = "1")]
@@ -201,7 +201,7 @@ pub mod raft_envelope {
         #[prost(message, tag = "19")]
         Propose(super::Propose),
         #[prost(message, tag = "20")]
-        ProposeRefused(super::ProposeRefused),
+        ProposeRejected(super::ProposeRejected),
         #[prost(message, tag = "21")]
         ReadIndex(super::ReadIndex),
         #[prost(message, tag = "22")]
@@ -220,7 +220,7 @@ pub struct Position {
     #[prost(uint64, tag = "2")]
     pub term: u64,
 }
-/// Asks whether the receiver would vote for the sender in `next_term`. The answer is not binding.
+/// Asks whether the receiver would vote for the sender in `next_term`. The response is not binding.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PreVote {
     #[prost(uint64, tag = "1")]
@@ -336,19 +336,19 @@ pub struct Proposal {
     #[prost(uint64, tag = "3")]
     pub boot: u64,
 }
-/// The leader refused a proposal. It is certainly in no log.
+/// The leader rejected a proposal. It is certainly in no log.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ProposeRefused {
+pub struct ProposeRejected {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    #[prost(enumeration = "propose_refused::Reason", tag = "2")]
+    #[prost(enumeration = "propose_rejected::Reason", tag = "2")]
     pub reason: i32,
     /// The number of the start of the proposer, as in the proposal.
     #[prost(uint64, tag = "3")]
     pub boot: u64,
 }
-/// Nested message and enum types in `ProposeRefused`.
-pub mod propose_refused {
+/// Nested message and enum types in `ProposeRejected`.
+pub mod propose_rejected {
     #[derive(
         Clone,
         Copy,
@@ -532,7 +532,7 @@ pub mod snapshot_result {
         /// The receiver already had a newer state.
         Stale = 2,
         /// The receiver could not use the snapshot. `reason` says why.
-        Refused = 3,
+        Rejected = 3,
     }
     impl Outcome {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -544,7 +544,7 @@ pub mod snapshot_result {
                 Self::Unknown => "UNKNOWN",
                 Self::Installed => "INSTALLED",
                 Self::Stale => "STALE",
-                Self::Refused => "REFUSED",
+                Self::Rejected => "REJECTED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -553,7 +553,7 @@ pub mod snapshot_result {
                 "UNKNOWN" => Some(Self::Unknown),
                 "INSTALLED" => Some(Self::Installed),
                 "STALE" => Some(Self::Stale),
-                "REFUSED" => Some(Self::Refused),
+                "REJECTED" => Some(Self::Rejected),
                 _ => None,
             }
         }
@@ -633,7 +633,7 @@ pub struct CopyStateRequest {
     /// The log of that member begins after this index, so the copy must not end before it.
     #[prost(uint64, tag = "3")]
     pub least_index: u64,
-    /// Refuse unless this member leads.
+    /// Reject unless this member leads.
     #[prost(bool, tag = "4")]
     pub from_leader: bool,
 }
@@ -684,7 +684,7 @@ pub struct ForwardMemberPromoteRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardMemberPromoteResponse {
-    /// The sender may answer its client when it has applied this index itself.
+    /// The sender may respond to its client when it has applied this index itself.
     #[prost(uint64, tag = "1")]
     pub applied_index: u64,
 }

@@ -5,7 +5,7 @@ pub struct ExportRequest {
     #[prost(message, repeated, tag = "1")]
     pub resource_spans: ::prost::alloc::vec::Vec<ResourceSpans>,
 }
-/// The collector may refuse some of the spans.
+/// The collector may reject some of the spans.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportResponse {
     #[prost(message, optional, tag = "1")]
@@ -56,7 +56,7 @@ pub struct Span {
     pub parent_span_id: ::prost::bytes::Bytes,
     #[prost(string, tag = "5")]
     pub name: ::prost::alloc::string::String,
-    /// 2 is a server that answers a request.
+    /// 2 is a server that handles a request.
     #[prost(int32, tag = "6")]
     pub kind: i32,
     #[prost(fixed64, tag = "7")]

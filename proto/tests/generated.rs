@@ -130,5 +130,5 @@ fn the_generated_code_is_current() {
     let (fresh, committed) = (below(fresh.path()), below(&committed));
     let names = fresh.keys().chain(committed.keys());
     let old: Vec<_> = names.filter(|name| fresh.get(*name) != committed.get(*name)).collect();
-    assert!(old.is_empty(), "the .proto files have changed, see the text above: {old:?}");
+    assert!(old.is_empty(), "the .proto files have changed, see the docs above: {old:?}");
 }

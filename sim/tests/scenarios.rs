@@ -40,7 +40,7 @@ scenarios! {
     a_filling_disk_rejects_writes_before_one_fails = "filling-disk",
     a_filling_disk_alarms_only_where_it_is_needed = "filling-disk-of-one",
     a_member_that_was_removed_while_it_was_away_ends = "removed-while-away",
-    a_leader_that_removed_itself_answers_once_it_is_not_needed = "removed-leader-thrown-away",
+    a_leader_that_removed_itself_responds_once_it_is_not_needed = "removed-leader-thrown-away",
     a_learner_is_not_in_sync_at_once = "promoted-too-soon",
     a_member_with_a_damaged_store_stops = "damaged-store",
     a_member_that_lost_what_it_acknowledged_says_so = "forgotten-write",

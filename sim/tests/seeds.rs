@@ -71,8 +71,8 @@ fn the_fixed_seeds_hold() {
     reports.iter().for_each(ran_on_the_real_thing);
 
     let half = reports.len() / 2;
-    let answered = median(reports.iter().map(|report| report.score.answered).collect());
-    assert!(answered >= 300, "half of the seeds have less than {answered} answered operations");
+    let completed = median(reports.iter().map(|report| report.score.completed).collect());
+    assert!(completed >= 300, "half of the seeds have less than {completed} completed operations");
     let share = |what: fn(&Report) -> bool| reports.iter().filter(|report| what(report)).count();
     assert!(share(|report| report.events > 0) > half, "most seeds are to watch");
     assert!(share(|report| report.terms > 1) > half, "most seeds are to change their leader");

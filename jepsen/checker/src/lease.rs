@@ -243,7 +243,7 @@ impl Judge<'_, '_, '_> {
             (_, Some(Reply::LeaseTimeToLive(reply))) => {
                 if reply.ttl < 0 {
                     if born {
-                        self.gone(op.ret_time, end, "a TTL answer said it was gone");
+                        self.gone(op.ret_time, end, "a TTL response said it was gone");
                     }
                     return;
                 }

@@ -182,7 +182,7 @@ impl<'h> Replay<'_, 'h> {
         self.claimed_twice();
         let early = self.observers.partition_point(|(revision, _)| *revision < self.base);
         for &(revision, number) in &self.observers[..early] {
-            let message = format!("answered at r{revision}, before the history began");
+            let message = format!("responded at r{revision}, before the history began");
             let violation = Violation::new("stale-read", message, self.ops.all[number].evidence());
             self.condemned.insert(Subject::Op(number), (violation, false));
         }
@@ -246,7 +246,7 @@ impl<'h> Replay<'_, 'h> {
         let reply = op.reply().expect("writes are acknowledged");
         let found = match self.store.step(op.operation) {
             Err(rejection) => {
-                Some(("refused", format!("acknowledged, the model refuses with «{rejection}»")))
+                Some(("rejected", format!("acknowledged, the model rejects it: {rejection}")))
             }
             Ok(expected) => {
                 let context =
@@ -409,14 +409,11 @@ impl<'h> Replay<'_, 'h> {
                 ("lease-revoke", format!("lease {} is revoked and {left} keys remain", revoke.id))
             });
         }
-        let reply = op.reply().expect("observers were answered");
+        let reply = op.reply().expect("observers have a response");
         let expected = match self.store.step(op.operation) {
             Ok(expected) => expected,
             Err(rejection) => {
-                return Some((
-                    "refused",
-                    format!("answered, the model refuses with «{rejection}»"),
-                ));
+                return Some(("rejected", format!("succeeded, the model rejects it: {rejection}")));
             }
         };
         let serializable = op.operation.serializable();
@@ -425,8 +422,7 @@ impl<'h> Replay<'_, 'h> {
         let changed = self.store.revision() != revision;
         self.store.undo_to(revision);
         found.map(|found| (found.checker, found.message)).or_else(|| {
-            changed
-                .then(|| ("effect", "the model changes keys, the answer says none changed".into()))
+            changed.then(|| ("effect", "the model changes keys, the response says none did".into()))
         })
     }
 

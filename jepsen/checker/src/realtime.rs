@@ -33,7 +33,7 @@ pub(crate) fn real_time(ops: &Ops<'_>, violations: &mut Vec<Violation>) {
             }
         } else if reads_keys(op.operation) && !op.operation.serializable() && revision < op.floor {
             let message = format!(
-                "a linearizable answer at r{revision}, and r{} had been shown before it was asked for",
+                "a linearizable response at r{revision}, and r{} had been shown before it was asked for",
                 op.floor
             );
             violations.push(Violation::new("stale-read", message, evidence()));
@@ -128,7 +128,7 @@ pub(crate) fn reads_below_compaction(
                 let compacted = before(&asked, end).unwrap_or(-1);
                 if !options.auto_compaction && compacted <= range.revision {
                     let message = format!(
-                        "read at r{} refused as compacted, and only r{compacted} can be",
+                        "read at r{} rejected as compacted, and only r{compacted} can be",
                         range.revision
                     );
                     violations.push(Violation::new("compaction", message, op.evidence()));

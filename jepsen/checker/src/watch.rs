@@ -203,7 +203,7 @@ impl<'h> Run<'_, '_, 'h> {
             }
             What::Watch(WatchRecord::Events { header, fragment, events, .. }) => {
                 if !watcher.created {
-                    self.report("watch-ordered", created, record, "events before «created»".into());
+                    self.report("watch-ordered", created, record, "events before creation".into());
                     watcher.created = true;
                     self.expect(watcher);
                 }

@@ -244,5 +244,5 @@ pub async fn within<T>(
 ) -> Result<T, Status> {
     let response = tokio::time::timeout(limit, call).await;
     response
-        .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no answer within {limit:?}"))))
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {limit:?}"))))
 }

@@ -139,7 +139,7 @@ fn gap(acknowledged: &[(Instant, Bytes)], killed: Instant) -> Result<Duration> {
     let pairs = times.clone().zip(times.skip(1));
     let gap = pairs.filter(|(_, later)| *later > killed).map(|(one, other)| other - one).max();
     let resumed = acknowledged.last().is_some_and(|(last, _)| *last > killed + DEADLINE);
-    gap.filter(|_| resumed).context("no write was answered in the 6 s after the leader's death")
+    gap.filter(|_| resumed).context("no write was acknowledged in the 6 s after the leader's death")
 }
 
 /// The keys of a round that a member holds.

@@ -22,7 +22,7 @@ pub async fn ask(channel: Channel, operation: &Operation) -> Result<Reply, Statu
         let message = body["message"].as_str().unwrap_or_default();
         return Err(Status::new(code.map_or(Code::Unknown, Code::from), message));
     }
-    Ok(reply(kind, &body).unwrap_or_else(|error| panic!("the gateway answers {body}: {error}")))
+    Ok(reply(kind, &body).unwrap_or_else(|error| panic!("the gateway returns {body}: {error}")))
 }
 
 async fn post(mut channel: Channel, kind: &str, body: &Value) -> Result<(bool, Value)> {

@@ -111,7 +111,7 @@ like "nothing is timed unless asked for" '^0$' "$(grep -c handling_seconds "$dir
 like "syncs of the log are timed" '^[1-9]' "$(value "$dir/ours" etcd_disk_wal_fsync_duration_seconds_count)"
 stop
 start extensive --metrics extensive --enable-pprof
-like "/debug/pprof/threads" "processor time of each thread" "$(curl -s "$client/debug/pprof/threads")"
+like "/debug/pprof/threads" "CPU time of each thread" "$(curl -s "$client/debug/pprof/threads")"
 like "/debug/pprof/heap" "no Go runtime" "$(curl -s "$client/debug/pprof/heap")"
 e put a b >/dev/null
 page >"$dir/extensive"

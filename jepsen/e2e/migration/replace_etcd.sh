@@ -28,7 +28,7 @@ version=$(curl -s "${clients[1]}/version" | sed 's/.*"etcdcluster":"\([0-9.]*\)"
 
 echo "== what must be rejected"
 stop 3
-like "a step while a member is down" 'm3 does not answer' "$(next)"
+like "a step while a member is down" 'm3 does not respond' "$(next)"
 like "unless the operator knows that it runs Mainstay" 'Replace m[12] next' "$(next --replaced=m3)"
 is_rejected "an empty directory beside etcd" 'has already been bootstrapped'
 is_rejected "also as a member that joins" 'has already been bootstrapped' --initial-cluster-state existing

@@ -39,7 +39,7 @@ else
     same "a delete goes through" 1 "$(e del a/0000)"
     like "a put does not" "$full" "$(e put a/0000 x 2>&1)"
     like "nor does a lease" "$full" "$(e lease grant 60 2>&1)"
-    like "the log says so" 'the disk is nearly full; writes are refused until there is room' "$(cat "$dir/filling.log")"
+    like "the log says so" 'the disk is nearly full; writes are rejected until there is room' "$(cat "$dir/filling.log")"
     crash
     start filling --data-dir "$small/etcd"
     same "after kill -9 everything is there" $((filled - 1)) "$(holds a/)"
@@ -129,8 +129,8 @@ until_true 20 grep -q 'serving peer traffic' "$dir/m3.log"
 launch 2
 start 1
 until_true 20 grep -q 'request cluster ID mismatch' "$dir/m1.log" || fail "a member of another cluster" "request cluster ID mismatch" "$(tail -1 "$dir/m1.log")"
-until_true 5 grep -q 'peer refused the stream' "$dir/m3.log"
-like "it is told why it is rejected" 'peer refused the stream.*cluster ID mismatch' "$(cat "$dir/m3.log")"
+until_true 5 grep -q 'peer rejected the stream' "$dir/m3.log"
+like "it is told why it is rejected" 'peer rejected the stream.*cluster ID mismatch' "$(cat "$dir/m3.log")"
 crash 3
 same "two of three serve" OK "$(e put who m1)"
 stop
@@ -186,7 +186,7 @@ same "put" OK "$(e put kept yes)"
 stop
 cp -a "$dir/copied.etcd" "$dir/copy.etcd"
 start copied
-rejects "a copy beside the running original" 1 'runs already: another process answers at' --data-dir "$dir/copy.etcd"
+rejects "a copy beside the running original" 1 'runs already: another process responds at' --data-dir "$dir/copy.etcd"
 stop
 start copied --data-dir "$dir/copy.etcd"
 same "without the original, it starts" "$(lines kept yes)" "$(e get kept)"

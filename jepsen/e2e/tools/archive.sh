@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Archives of real clusters: the loss of all machines, random moments, damage, retention, and the history of keys.
+# Archives of real clusters: the loss of all machines, random restore points, damage, retention, and the history of keys.
 # The lost cluster has its archive in an S3 server, which needs `minio` on the PATH. SERVER may be an etcd.
 # ONLY=cost measures what an archiver costs the cluster, and ONLY=kills kills real archivers a thousand times.
 set -uo pipefail
@@ -28,13 +28,13 @@ restore() { "$mainstayctl" archive restore --from "$archive" "$@"; }
 steady() { exec python3 "$here/steady.py" "${clients[1]}" "$@"; }
 hash_at() { c endpoint hashkv --rev "$1" -w json | jq '.[0].HashKV.hash'; }
 revision() { c get x -w json | jq .header.revision; }
-# equals FLAG: the moment, as a backup, must have the hash that the cluster has for its revision, $restored.
+# equals FLAG: the restore point, as a backup, must have the hash that the cluster has for its revision, $restored.
 equals() {
-    rm -f "$dir/moment.db"
-    restored=$(restore "$1" --format etcd --output "$dir/moment.db" -w json 2>"$dir/error" | jq .revision)
+    rm -f "$dir/restored.db"
+    restored=$(restore "$1" --format etcd --output "$dir/restored.db" -w json 2>"$dir/error" | jq .revision)
     # On a busy machine, the archiver may not have seen the cluster for a second. Then it rejects that time.
     ! grep -q 'no exact time' "$dir/error" || return 1
-    same "the hash of $1$(cat "$dir/error")" "$(hash_at "${restored:-0}")" "$("$mainstayutl" hashkv "$dir/moment.db" -w json | jq .hash)"
+    same "the hash of $1$(cat "$dir/error")" "$(hash_at "${restored:-0}")" "$("$mainstayutl" hashkv "$dir/restored.db" -w json | jq .hash)"
 }
 
 lost_cluster() {
@@ -73,7 +73,7 @@ lost_cluster() {
     soon "the old archive takes no new history" 'needs an archive of its own' timeout 20 "$mainstayctl" --endpoints="${clients[1]}" archive run --to "$archive"
 }
 
-moments() {
+restore_points() {
     local number time known=0
     use_files
     cluster 1
@@ -92,7 +92,7 @@ moments() {
     soon "the future" 'the archive ends with revision.*restorable: revisions 1 to' restore --at 2200-01-01T00:00:00Z --data-dir "$dir/never"
     soon "the archiver's metrics" $'\nmainstay_archive_is_writer 1\n.*restorable_timestamp_seconds [1-9]' curl -s "$net.1:$spare_port/metrics"
     crash 11
-    soon "old moments go" 'Bases +1,.*revisions [0-9]{2,} to.*exit 0' eval 'archiver 1 --keep 3s --base-bytes 1; sleep 2; crash 11; status --verify'
+    soon "old restore points go" 'Bases +1,.*revisions [0-9]{2,} to.*exit 0' eval 'archiver 1 --keep 3s --base-bytes 1; sleep 2; crash 11; status --verify'
     equals --revision="$(revision)"
     soon "an archive that has stopped" 'ERROR +the archive has not grown.*exit 2' status --max-lag 1s
     soon "the same for Prometheus" $'\nmainstay_archive_status 2' status --max-lag 1s --prometheus
@@ -149,7 +149,7 @@ key_history() {
         same "get --at $flags_of_get" "$(c get --prefix / --rev 5 $flags_of_get)" "$(c get --prefix / --at "$before" --archive "$archive" $flags_of_get)"
     done
     { c compaction 8; c lease revoke "$lease"; } >/dev/null
-    soon "a compacted past" 'add --archive' c undelete /a/1 --at 5
+    soon "compacted history" 'add --archive' c undelete /a/1 --at 5
     soon "one command puts keys back" 'put back /a/1.*left out /a/2.*lease has ended' c undelete --prefix /a/ --archive "$archive"
     c undelete --prefix / --at "$before" --archive "$archive" --without-lease >/dev/null 2>&1
     same "nothing is overwritten" "$(lines second two yy z)" "$(c get --prefix / --print-value-only)"
@@ -161,7 +161,7 @@ key_history() {
     initial_cluster 2
     fork() { server=$bin/mainstay launch 2 --from-archive "$archive" --at "$1"; }
     fork "$before"; await 2
-    same "a fork has the moment" "$(lines 5 second)" "$(at=2 revision; at=2 c get /a/1 --print-value-only)"
+    same "a fork has the restore point" "$(lines 5 second)" "$(at=2 revision; at=2 c get /a/1 --print-value-only)"
     same "and another cluster id" 2 "$(for at in 1 2; do c get x -w fields | grep ClusterID; done | sort -u | wc -l)"
     at=2 c put tried it >/dev/null; crash 2
     fork 3; soon "a fork takes no used directory" 'already has a member' cat "$dir/m2.log"
@@ -246,4 +246,4 @@ cost() {
     done
 }
 
-cases lost_cluster moments damage key_history wrong_clocks mistakes
+cases lost_cluster restore_points damage key_history wrong_clocks mistakes

@@ -33,7 +33,7 @@ restored() {
 }
 restored plain "$dir/backup"
 same "snapshot restore" "$(lines key1 again key2 value2 key3 value3)" "$(e get --prefix key)"
-same "the past is there, too" "$(lines key1 value1)" "$(e get key1 --rev 2)"
+same "the history is there, too" "$(lines key1 value1)" "$(e get key1 --rev 2)"
 like "the member has the name of the flag" ', started, plain, http' "$(e member list)"
 stop
 restored later "$dir/backup" --bump-revision 1000 --mark-compacted --initial-memory-map-size 100000000

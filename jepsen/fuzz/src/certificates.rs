@@ -106,6 +106,6 @@ pub fn read_chain(input: &[u8]) -> Result<(), String> {
     if CHAINS.iter().any(|chain| der(chain[0]) == shown[0]) {
         Ok(())
     } else {
-        Err(format!("a changed certificate signs in {:?}", identity.common_name()))
+        Err(format!("a changed certificate authenticates {:?}", identity.common_name()))
     }
 }

@@ -127,7 +127,7 @@ pub fn urls() -> Vec<Vec<u8>> {
 pub fn read_url(input: &[u8]) -> Result<(), String> {
     let Ok(url) = Url::parse(&String::from_utf8_lossy(input)) else { return Ok(()) };
     let again = Url::parse(url.as_str())
-        .map_err(|error| format!("it refuses its own text {:?}: {error}", url.as_str()))?;
+        .map_err(|error| format!("it rejects its own string {:?}: {error}", url.as_str()))?;
     let parts = |url: &Url| {
         let (address, host) = (url.address().to_owned(), url.host().to_owned());
         (url.as_str().to_owned(), url.scheme(), address, host, url.port(), url.socket_path())

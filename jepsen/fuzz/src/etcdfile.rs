@@ -570,7 +570,7 @@ mod tests {
                     Err(wrong) => panic!("case {case}: {wrong}"),
                 }
             }
-            assert!(rejected > cases / 4 && rejected < cases, "{rejected} of {cases} were refused");
+            assert!(rejected > cases / 4 && rejected < cases, "{rejected} of {cases} rejected");
         }
     }
 }

@@ -71,7 +71,7 @@ pub fn read(input: &[u8]) -> Result<(), String> {
         let json = TRANSLATOR.write(path, message.clone()).map_err(|error| error.to_string())?;
         let text = String::from_utf8_lossy(&json).into_owned();
         let again = TRANSLATOR.read(path, vec![json.into()]);
-        let again = again.map_err(|error| format!("it refuses its own JSON: {error}: {text}"))?;
+        let again = again.map_err(|error| format!("it rejects its own JSON: {error}: {text}"))?;
         if again != [message] {
             return Err(format!("another round changes the message: {text}"));
         }

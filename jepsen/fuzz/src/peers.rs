@@ -55,7 +55,7 @@ pub fn messages() -> Vec<Vec<u8>> {
         Kind::Vote(wire::Vote { last: position(6, 3), commit: position(5, 2), transfer: true }),
         Kind::Append(wire::Append { prev: position(6, 3), commit: 6, entries }),
         Kind::Propose(wire::Propose { proposals }),
-        Kind::ProposeRefused(wire::ProposeRefused { id: 5, reason: 3, boot: 2 }),
+        Kind::ProposeRejected(wire::ProposeRejected { id: 5, reason: 3, boot: 2 }),
         Kind::Heartbeat(wire::Heartbeat { commit: 6, round: 9 }),
         Kind::ReadIndexResponse(wire::ReadIndexResponse { forward: 8, index: Some(0) }),
         Kind::InstallSnapshot(wire::InstallSnapshot {

@@ -127,7 +127,7 @@ fn read(port: u16, input: &[u8]) -> Result<(), String> {
     let _ = converse(port, input);
     let asked = Instant::now();
     let response =
-        page(port, "/version").map_err(|error| format!("it answers nobody after that: {error}"))?;
+        page(port, "/version").map_err(|error| format!("it serves nobody after that: {error}"))?;
     if !response.starts_with("HTTP/1.1 200") {
         return Err(format!("/version is {response:?} after {:?}", asked.elapsed()));
     }

@@ -67,7 +67,7 @@ pub fn read(input: &[u8]) -> Result<(), String> {
     for jwt in SIGNERS.iter() {
         let who = jwt.verify(text, NOW).map(|(who, _)| who);
         if who.is_some() && who.as_ref() != known {
-            return Err(format!("a forged token signs in {who:?}"));
+            return Err(format!("a forged token authenticates {who:?}"));
         }
         if jwt.verify(text, NOW + TTL).is_some() {
             return Err("a token is accepted after its end".to_owned());
@@ -91,7 +91,7 @@ pub fn read_key(input: &[u8]) -> Result<(), String> {
         let token =
             jwt.sign(&who, 0, NOW).map_err(|error| format!("{method} does not sign: {error}"))?;
         if jwt.verify(&token, NOW).is_none_or(|(known, _)| known != who) {
-            return Err(format!("{method} refuses its own token"));
+            return Err(format!("{method} rejects its own token"));
         }
     }
     Ok(())

@@ -45,7 +45,7 @@ impl Endpoint {
     pub async fn connect(&self, limit: Duration) -> Result<Channel> {
         tokio::time::timeout(limit, self.connect_without_timeout())
             .await
-            .map_err(|_| anyhow::anyhow!("{} did not answer within {limit:?}", self.address))?
+            .map_err(|_| anyhow::anyhow!("{} did not respond within {limit:?}", self.address))?
     }
 
     /// Returns the host of the address.

@@ -70,7 +70,7 @@ fn power(args: &CrashMatrix) -> bool {
         "losses",
         "images",
         "fresh",
-        "refused",
+        "rejected",
         "recovered",
         "crashed again",
         "deeper images"
@@ -108,7 +108,7 @@ fn power(args: &CrashMatrix) -> bool {
         broken: Vec::new(),
     });
     println!(
-        "\n«fresh» is a disk that holds no member yet; images count once a call; the recovery of {} of {} \
+        "\n\"fresh\" is a disk that holds no member yet; images count once a call; the recovery of {} of {} \
          images was crashed in each of its calls",
         sum(|r| r.crashed_again),
         sum(|r| r.images)

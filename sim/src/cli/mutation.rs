@@ -73,7 +73,7 @@ pub fn run(args: &Mutation) -> ExitCode {
         eprintln!("{error}");
         return ExitCode::FAILURE;
     }
-    // A panic counts as a kill here, so its text is not printed.
+    // A panic counts as a kill here, so its message is not printed.
     std::panic::set_hook(Box::new(|_| {}));
     run_trials(args, seeds, &found);
     let _ = std::panic::take_hook();

@@ -76,7 +76,7 @@ struct SiteSums {
 struct Work {
     fault_level: Option<FaultLevel>,
     sent: u64,
-    answered: u64,
+    completed: u64,
     events: u64,
     terms: u64,
     faults: u64,
@@ -90,9 +90,9 @@ impl Sums {
         self.operations += report.score.sent;
         self.packets += report.network.packets;
         self.undecided += u64::from(report.undecided > 0);
-        for (kind, (sent, answered)) in &report.score.mix {
+        for (kind, (sent, completed)) in &report.score.mix {
             let sums = self.mix.entry(kind).or_default();
-            *sums = (sums.0 + sent, sums.1 + answered);
+            *sums = (sums.0 + sent, sums.1 + completed);
         }
         for (site, passes) in &report.buggified {
             let sums = self.sites.entry(site).or_default();
@@ -104,7 +104,7 @@ impl Sums {
         self.work.push(Work {
             fault_level: report.fault_level,
             sent: report.score.sent,
-            answered: report.score.answered,
+            completed: report.score.completed,
             events: report.events as u64,
             terms: report.terms as u64,
             faults: report.fired.values().sum(),
@@ -403,12 +403,12 @@ fn print_faults(sums: &Sums) {
         let (with, times) = sums.faults.get(name).copied().unwrap_or_default();
         println!("{name:<20} {times:>8} {with:>8} {:>7.1}%", share(with, sums.seeds));
     }
-    println!("\n{:<20} {:>8} {:>8} {:>8}", "operation", "sent", "answered", "share");
-    for (kind, (sent, answered)) in &sums.mix {
-        println!("{kind:<20} {sent:>8} {answered:>8} {:>7.1}%", share(*answered, *sent));
+    println!("\n{:<20} {:>8} {:>8} {:>8}", "operation", "sent", "completed", "share");
+    for (kind, (sent, completed)) in &sums.mix {
+        println!("{kind:<20} {sent:>8} {completed:>8} {:>7.1}%", share(*completed, *sent));
     }
     println!("\na seed's tenth percentile, median and ninetieth percentile:");
-    let header = ["level", "seeds", "answered", "share of sent", "events", "terms", "faults"];
+    let header = ["level", "seeds", "completed", "share of sent", "events", "terms", "faults"];
     let [fault_level, seeds, rest @ ..] = header;
     print!("{fault_level:<8} {seeds:>6}");
     rest.iter().for_each(|name| print!(" {name:>17}"));
@@ -423,8 +423,8 @@ fn print_faults(sums: &Sums) {
             .collect();
         print!("{:<8} {:>6}", fault_level.map_or("all", FaultLevel::name), of.len());
         let columns: [fn(&Work) -> u64; 5] = [
-            |work| work.answered,
-            |work| work.answered * 100 / work.sent.max(1),
+            |work| work.completed,
+            |work| work.completed * 100 / work.sent.max(1),
             |work| work.events,
             |work| work.terms,
             |work| work.faults,

@@ -58,7 +58,7 @@ impl Verdict {
     pub fn name(self) -> &'static str {
         match self {
             Self::Harmless => "harmless",
-            Self::Rejected => "refused",
+            Self::Rejected => "rejected",
             Self::Noticed => "noticed",
             Self::NoticedLater => "noticed later",
             Self::Died => "died",
@@ -275,7 +275,7 @@ fn asked(machine: &Machine, reference: &Reference) -> Seen {
         .find(|(seen, wanted)| seen != wanted && !seen.contains("Err(Damaged)"));
     match wrong {
         Some((seen, wanted)) => Seen::Wrong(format!("{seen} instead of {wanted}")),
-        None if seen.len() != wanted.len() => Seen::Wrong("answers are missing".to_owned()),
+        None if seen.len() != wanted.len() => Seen::Wrong("responses are missing".to_owned()),
         None => Seen::Noticed,
     }
 }

@@ -191,7 +191,7 @@ pub(super) struct Stage<'a> {
 
 pub(super) type Act = Result<(), String>;
 
-/// Turns any error into its text.
+/// Turns any error into its message.
 pub(super) fn said<T, E: std::fmt::Display>(result: Result<T, E>) -> Result<T, String> {
     result.map_err(|error| error.to_string())
 }
@@ -381,7 +381,7 @@ pub(super) fn recover(
             Err(format!("the second start finds {seen:?}, but the first one found {first:?}"))
         }
         Err(RecoveryResult::Rejected(error)) => {
-            Err(format!("the first start succeeded, but the second one refused: {error}"))
+            Err(format!("the first start succeeded, but the second one failed: {error}"))
         }
         Err(_) => Err("the second start finds no member".to_owned()),
     }
@@ -474,7 +474,7 @@ fn compare(reference: &Reference, at: Index, machine: &Machine) -> Result<(), St
         return Ok(());
     }
     let differs = seen.iter().zip(wanted).find(|(a, b)| a != b);
-    Err(format!("the store at {at} returns wrong answers: (actual, expected) {differs:?}"))
+    Err(format!("the store at {at} returns wrong results: (actual, expected) {differs:?}"))
 }
 
 fn brief(content: &Content) -> String {

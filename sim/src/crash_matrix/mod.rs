@@ -297,7 +297,7 @@ fn take(row: &mut Row, what: &str, recovery: Result<RecoveryResult, String>) {
         Ok(RecoveryResult::Fresh) => row.fresh += 1,
         Ok(RecoveryResult::Rejected(error)) => {
             row.rejected += 1;
-            row.broken(format!("{what}: refused: {error}"));
+            row.broken(format!("{what}: rejected: {error}"));
         }
         Err(wrong) => row.broken(format!("{what}: {wrong}")),
     }
@@ -335,7 +335,7 @@ fn crash_again<T: Trial>(
                     Ok(RecoveryResult::Back | RecoveryResult::Fresh) => {}
                     Ok(RecoveryResult::Rejected(error)) => {
                         row.rejected += 1;
-                        row.broken(format!("{what}: refused: {error}"));
+                        row.broken(format!("{what}: rejected: {error}"));
                     }
                     Err(wrong) => row.broken(format!("{what}: {wrong}")),
                 }

@@ -13,7 +13,7 @@
 //! - A compaction was not finished.
 //!
 //! [`Stopped::compare`] says what an import must keep of the log. For the data, the history of the clients begins in etcd
-//! ([`Cluster::answered`]), so the usual checks cover both programs.
+//! ([`Cluster::completed`]), so the usual checks cover both programs.
 //!
 //! Left out, because the import rejects it: a change of the members that etcd has not applied, and damaged files. Also left
 //! out are snapshots that one member of etcd sends to another.
@@ -83,9 +83,9 @@ pub struct Stopped {
     is_purged: bool,
 }
 
-/// An operation of a client that etcd has answered.
-pub struct Answered {
-    /// The member that answered.
+/// An operation of a client that etcd has completed.
+pub struct Completed {
+    /// The member that responded.
     pub member: u64,
     /// The operation.
     pub operation: Operation,
@@ -234,9 +234,9 @@ impl Cluster {
     }
 
     /// Returns everything that clients got a response for, in order.
-    pub fn answered(&self) -> Vec<Answered> {
+    pub fn completed(&self) -> Vec<Completed> {
         let mut state = State::default();
-        let mut answered = Vec::new();
+        let mut completed = Vec::new();
         for entry in &self.committed {
             let reply = state.apply(&entry.request);
             if let (Request::Client(_, operation), Some(mut reply)) = (&*entry.request, reply) {
@@ -245,14 +245,14 @@ impl Cluster {
                     let revision = reply.header().revision;
                     *reply.header_mut() = Header { revision, member, term: entry.term };
                 }
-                answered.push(Answered { member, operation: operation.clone(), reply });
+                completed.push(Completed { member, operation: operation.clone(), reply });
             }
         }
-        answered
+        completed
     }
 
     /// Returns the operations that are in the logs and were never committed. Mainstay may still commit them.
-    pub fn unanswered(&self) -> Vec<Operation> {
+    pub fn pending(&self) -> Vec<Operation> {
         let mut found = BTreeMap::new();
         for entry in self.stopped.iter().flat_map(|member| &member.log) {
             if let Request::Client(number, operation) = &*entry.request {
@@ -405,7 +405,7 @@ mod tests {
             note("compacted", state.store.compacted() > 1);
             note("alarm", !state.full.is_empty());
             note("learner", state.members.len() > MEMBERS);
-            note("unanswered", !cluster.unanswered().is_empty());
+            note("pending", !cluster.pending().is_empty());
         }
         assert!(seen.values().all(|times| *times > 0), "{seen:?}");
     }

@@ -80,7 +80,7 @@ mod tests {
             leaders.end_healthy_round(3)
         };
         assert_eq!(round(&[(1, 0), (1, 0), (1, 0)]), None, "the first election is not over");
-        assert_eq!(round(&[(2, 3), (2, 3)]), None, "one member has not answered");
+        assert_eq!(round(&[(2, 3), (2, 3)]), None, "one member has not responded");
         assert_eq!(round(&[(3, 1), (3, 1), (3, 1)]), None);
         assert_eq!(round(&[(3, 1), (3, 1), (3, 1)]), None);
         assert!(round(&[(3, 1), (4, 0), (3, 1)]).is_some());

@@ -1,6 +1,6 @@
 //! The revisions of one member never go back, not even after a restart.
 //!
-//! A member that has answered at revision r answers every later request, serializable ones too, at r
+//! A member that has responded at revision r serves every later request, serializable ones too, at r
 //! or above. Later means: sent after the response at r had arrived.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ pub fn check(records: &[Record]) -> Option<Violation> {
                 let floor = floors.get(&record.process).and_then(|f| f.get(&header.member));
                 if let Some(floor) = floor.filter(|floor| header.revision < **floor) {
                     let text = format!(
-                        "member {:x} answered at r{} a request sent after its answer at r{floor} \
+                        "member {:x} responded at r{} a request sent after its response at r{floor} \
                          (process {}, {} ns)",
                         header.member, header.revision, record.process, record.time
                     );

@@ -22,7 +22,7 @@ pub fn late_response(records: &[Record], limit: Duration) -> Option<Violation> {
         let took = Duration::from_nanos(record.time - began);
         (took > limit).then(|| {
             let text = format!("client {} waited {took:?} for {operation:?}", record.process);
-            Violation::new("prompt-answer", text)
+            Violation::new("prompt-response", text)
         })
     })
 }

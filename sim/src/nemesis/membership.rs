@@ -52,7 +52,7 @@ impl Injection {
             if self.world().phase(i) == Phase::Serving {
                 let name = &self.world().slots[i].name;
                 let text = format!("{name} lost its disk and serves under its old id");
-                self.nemesis.found.add(Violation::new("wiped-voter-refused", text));
+                self.nemesis.found.add(Violation::new("wiped-voter-rejected", text));
                 break;
             }
         }
@@ -188,7 +188,7 @@ impl Injection {
         let listed = admin.member_list(&through).await.unwrap_or_default();
         if listed.iter().any(|m| m.id == id && !m.is_learner) {
             let text =
-                format!("{id:x} became a voter although it never ran; the answer was {asked:?}");
+                format!("{id:x} became a voter although it never ran; the response was {asked:?}");
             self.nemesis.found.add(Violation::new("promotion", text));
         }
     }

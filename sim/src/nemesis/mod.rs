@@ -218,7 +218,7 @@ impl Nemesis {
         loop {
             sleep(Duration::from_millis(100)).await;
             for i in 0..self.world.slots.len() {
-                // One unexplained end is enough. A process that refuses to start would reject for ever.
+                // One unexplained end is enough. A process that refuses to start would do so for ever.
                 if self.found.any() {
                     return;
                 }

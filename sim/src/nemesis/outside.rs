@@ -169,7 +169,7 @@ impl Injection {
         if !rejected {
             let text =
                 format!("{} starts on a directory with etcd's data", world.slots[spare].name);
-            nemesis.found.add(Violation::new("foreign-data-refused", text));
+            nemesis.found.add(Violation::new("foreign-data-rejected", text));
         }
         Some(())
     }

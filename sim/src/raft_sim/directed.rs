@@ -150,7 +150,7 @@ impl World<'_> {
         self.net.cut(&ids, |a, b| a == id || b == id);
     }
 
-    /// Delays a message if it answers the heartbeat of a leader whose responses are late.
+    /// Delays a message if it is a response to the heartbeat of a leader whose responses are late.
     pub(super) fn hold_back(&mut self, envelope: &Envelope, delays: &mut [u64]) {
         let is_response = matches!(envelope.message, Message::HeartbeatResponse { .. });
         if !self.calm && is_response && self.director.late_to == Some(envelope.to) {

@@ -94,7 +94,7 @@ pub struct Counts {
     pub elections: u64,
     /// Entries applied, on all nodes together.
     pub applied: u64,
-    /// Reads answered.
+    /// Reads served.
     pub reads: u64,
     /// Reads given up.
     pub failed_reads: u64,

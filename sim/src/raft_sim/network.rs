@@ -16,7 +16,7 @@ pub(super) struct Network {
     muted: Option<(NodeId, &'static str)>,
     /// The network repeats everything that this node sends, after this delay.
     echo: Option<(NodeId, u64)>,
-    /// Whether loss, repetition and lateness are over.
+    /// Whether loss, duplication and delay are over.
     pub(super) calm: bool,
 }
 

@@ -240,7 +240,7 @@ fn clients(history: &[Record], end: f64) -> Vec<String> {
         add(record.process, from, at, outcome, record.node, name(operation), &shorten(&text));
     }
     for (process, (begun, operation)) in open {
-        let text = shorten(&format!("{operation:?}\nnever answered"));
+        let text = shorten(&format!("{operation:?}\nno response"));
         let from = begun.time as f64 / 1e9;
         add(process, from, end, "unknown", begun.node, name(operation), &text);
     }

@@ -9,12 +9,12 @@ impl fmt::Display for Report {
         let faults: u64 = self.fired.values().sum();
         write!(
             f,
-            "seed {}: {:.1} s simulated, {} operations ({} answered, {} rejected, {} unknown), \
+            "seed {}: {:.1} s simulated, {} operations ({} completed, {} rejected, {} unknown), \
              r{}, {} watch events, {} terms, {} faults, {} packets, {} disk calls, {} steps; {} events, hash {:016x}",
             self.seed,
             self.simulated.as_secs_f64(),
             self.score.sent,
-            self.score.answered,
+            self.score.completed,
             self.score.rejected,
             self.score.unknown,
             self.revision,

@@ -172,7 +172,7 @@ struct Pipe {
     bytes: usize,
     last_arrival: Option<Instant>,
     /// Since when nothing has come back for the delivered packets.
-    unanswered: Option<Instant>,
+    unacknowledged: Option<Instant>,
     sent: bool,
     fin_sent: bool,
     fin_received: bool,
@@ -301,8 +301,8 @@ impl State {
         };
         self.trace.note(kind, [id, side as u64, len as u64]);
         crate::runtime::recording::arrived(from.0, to.0, took, kind, len);
-        let silence = if mute { Some(*pipe.unanswered.get_or_insert(now)) } else { None };
-        pipe.unanswered = silence;
+        let silence = if mute { Some(*pipe.unacknowledged.get_or_insert(now)) } else { None };
+        pipe.unacknowledged = silence;
         let mut response = false;
         match (connection.sides[1 - side], what) {
             (Side::Open, What::Data(data)) => {
@@ -517,7 +517,7 @@ impl Network {
         }
     }
 
-    /// The power is back. The machine answers packets of earlier connections with a reset.
+    /// The power is back. The machine responds to packets of earlier connections with a reset.
     pub fn power_on(&self, host: Host) {
         lock(&self.state).silent.remove(&host);
     }

@@ -3,7 +3,7 @@
 //!
 //! etcd itself does not run. Its members stop before the scenario begins, at states that a history of Raft can have
 //! ([`crate::etcd`]). The history of the clients begins with the responses of etcd. So the usual judgement covers both
-//! programs: no answered write is lost, and revisions continue.
+//! programs: no acknowledged write is lost, and revisions continue.
 
 use std::time::Duration;
 
@@ -82,19 +82,19 @@ pub fn replace(seed: u64, options: &Options) -> Held {
 /// Writes down what the clients of etcd did.
 fn begin_history(scene: &Scene, cluster: &Cluster) {
     let record = |node, what| scene.history.record(BEFORE, node, what);
-    for answered in cluster.answered() {
-        let member = cluster.stopped.iter().find(|member| member.id == answered.member);
+    for completed in cluster.completed() {
+        let member = cluster.stopped.iter().find(|member| member.id == completed.member);
         let node = member.map_or(0, |member| number(&member.name));
-        record(node, What::Invoke(answered.operation));
+        record(node, What::Invoke(completed.operation));
         record(
             node,
-            match answered.reply {
+            match completed.reply {
                 Ok(reply) => What::Ok(reply),
                 Err(text) => What::Fail(text),
             },
         );
     }
-    for operation in cluster.unanswered() {
+    for operation in cluster.pending() {
         record(0, What::Invoke(operation));
         record(0, What::Info("the member was stopped".to_owned()));
     }
@@ -181,7 +181,7 @@ async fn compare(scene: &mut Scene, cluster: &Cluster, name: &str, endpoint: &mu
             ..Range::default()
         };
         let Reply::Range(found) = ask(scene, endpoint, name, Operation::Range(all)).await? else {
-            unreachable!("a range is answered by a range")
+            unreachable!("a range request has a range response")
         };
         let wanted: Vec<KeyValue> = timeline.range(OPEN_END, OPEN_END, revision).cloned().collect();
         if found.kvs != wanted {
@@ -191,7 +191,7 @@ async fn compare(scene: &mut Scene, cluster: &Cluster, name: &str, endpoint: &mu
         }
     }
     let revoked = |id: i64| {
-        let mut unsure = cluster.unanswered().into_iter();
+        let mut unsure = cluster.pending().into_iter();
         unsure
             .any(|operation| matches!(operation, Operation::LeaseRevoke(revoke) if revoke.id == id))
     };

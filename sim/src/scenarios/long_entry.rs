@@ -1,5 +1,5 @@
 //! Every member needs five election timeouts to apply one entry. All members and links are healthy. So nobody may
-//! start an election, and members must still answer requests that do not need this entry.
+//! start an election, and members must still serve requests that do not need this entry.
 
 use std::time::Duration;
 

@@ -250,7 +250,7 @@ impl Scene {
         Err(Violation::new("scenario", "no leader in 10 s"))
     }
 
-    /// Asks a member for its id; 0 if it does not answer.
+    /// Asks a member for its id; 0 if it does not respond.
     async fn id(&mut self, name: &str) -> u64 {
         let status = self.admin.status(name).await;
         status.ok().and_then(|status| status.header).map_or(0, |header| header.member_id)

@@ -1,6 +1,6 @@
 //! A client with requests that nobody else makes: one read in several forms, compares that make no sense, lists of
 //! leases and members, and requests that must be rejected. It changes only a lease of its own, and checks each
-//! answer at once.
+//! respond at once.
 //!
 //! | checker | rule |
 //! |---|---|
@@ -276,11 +276,11 @@ impl Inspector {
         let status = match said {
             Ok(reply) => {
                 let text = format!("{member} accepts an impossible request ({text}): {reply}");
-                return Some(Violation::new("refusal", text));
+                return Some(Violation::new("rejection", text));
             }
             Err(status) => status,
         };
-        // A member that can take no requests at all answers with other errors.
+        // A member that can take no requests at all responds with other errors.
         let busy = [
             "etcdserver: too many requests",
             "etcdserver: rpc not supported for learner",
@@ -306,7 +306,7 @@ impl Inspector {
             return None;
         }
         let text = format!("{member} says {status:?} where {code:?}, {text:?} is due");
-        Some(Violation::new("refusal", text))
+        Some(Violation::new("rejection", text))
     }
 
     async fn ask(&mut self, member: &str, bad: &Bad) -> std::result::Result<String, Status> {

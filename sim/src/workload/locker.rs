@@ -79,7 +79,7 @@ impl Locker {
             sleep(Duration::from_millis(work)).await;
             lock(&self.uses.0).0 = None;
             let key = owned.into_inner().key;
-            // If nobody answers, the key remains until its lease ends.
+            // If nobody responds, the key remains until its lease ends.
             for member in self.members.clone() {
                 let unlock = UnlockRequest { key: key.clone() };
                 let mut service = self.endpoint.lock(&member);

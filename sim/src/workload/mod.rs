@@ -36,13 +36,13 @@ pub type Members = Arc<Mutex<Vec<String>>>;
 pub struct Score {
     /// Operations sent.
     pub sent: u64,
-    /// Operations answered.
-    pub answered: u64,
+    /// Operations completed.
+    pub completed: u64,
     /// Operations rejected.
     pub rejected: u64,
     /// Operations of unknown outcome.
     pub unknown: u64,
-    /// Operations sent and answered, by kind.
+    /// Operations sent and completed, by kind.
     pub mix: BTreeMap<&'static str, (u64, u64)>,
 }
 
@@ -213,7 +213,7 @@ fn take_in(
     let mut score = lock(&shared.score);
     let (what, ok) = match response {
         Response::Ok(reply) => {
-            score.answered += 1;
+            score.completed += 1;
             score.mix.entry(kind(op)).or_default().1 += 1;
             if let Reply::LeaseGrant(grant) = &reply {
                 draw.granted(grant.id);

@@ -36,7 +36,7 @@ pub struct Prober {
 /// The form of a path's response.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
-    /// One JSON text with a reason.
+    /// One JSON document with a reason.
     Health,
     /// A line for each of these checks, or only "ok".
     Checks(&'static [&'static str]),
@@ -103,7 +103,7 @@ impl Prober {
                 Err(_) => Ok(()),
             };
             if let Err(wrong) = wrong {
-                let text = format!("{member}:{port} answers {target} with {wrong}");
+                let text = format!("{member}:{port} responds to {target} with {wrong}");
                 self.found.add(Violation::new("probe", text));
             }
         }

@@ -23,7 +23,7 @@ fn flat<T>(response: Option<Result<tonic::Response<T>, Status>>) -> Outcome<T> {
     match response {
         Some(Ok(reply)) => Ok(reply.into_inner()),
         Some(Err(status)) => Err(format!("{:?}: {}", status.code(), status.message())),
-        None => Err("no answer in time".to_owned()),
+        None => Err("no response in time".to_owned()),
     }
 }
 
@@ -122,7 +122,7 @@ impl Admin {
     pub async fn probe(&self, member: &str, target: &str) -> Outcome<(u16, String)> {
         match within(self.patience, self.endpoint.get(member, PROBE_PORT, target)).await {
             Some(response) => response.map_err(|error| error.to_string()),
-            None => Err("no answer in time".to_owned()),
+            None => Err("no response in time".to_owned()),
         }
     }
 

@@ -31,7 +31,7 @@ use crate::runtime::trace::lock;
 
 /// The port that members serve clients on.
 pub const CLIENT_PORT: u16 = 2379;
-/// The port on which members answer probes without TLS.
+/// The port on which members serve probes without TLS.
 pub const PROBE_PORT: u16 = 2381;
 
 /// A stream of requests from a queue.
@@ -240,7 +240,7 @@ impl Endpoint {
         match within(patience, self.send(member, op)).await {
             Some(Ok(reply)) => Response::Ok(reply),
             Some(Err(status)) => judge(op, &status),
-            None => Response::Unknown("no answer in time".to_owned()),
+            None => Response::Unknown("no response in time".to_owned()),
         }
     }
 
@@ -295,7 +295,7 @@ fn read_response(bytes: &[u8]) -> io::Result<(u16, String)> {
         let text = String::from_utf8_lossy(bytes);
         io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("the answer has the wrong form: {text:?}"),
+            format!("the response has the wrong form: {text:?}"),
         )
     };
     let cut = || io::Error::from(io::ErrorKind::UnexpectedEof);
@@ -334,7 +334,7 @@ fn read_response(bytes: &[u8]) -> io::Result<(u16, String)> {
     if rest.is_empty() { Ok((status, body)) } else { Err(strange()) }
 }
 
-/// Splits bytes around the first occurrence of a text.
+/// Splits bytes around the first occurrence of a string.
 fn split_at_text<'a>(bytes: &'a [u8], text: &str) -> Option<(&'a [u8], &'a [u8])> {
     let at = bytes.windows(text.len()).position(|window| window == text.as_bytes())?;
     Some((&bytes[..at], &bytes[at + text.len()..]))

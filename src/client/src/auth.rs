@@ -154,6 +154,6 @@ fn is_off(status: &Status) -> bool {
 
 fn ascii(token: &str) -> Result<AsciiMetadataValue, Error> {
     token.parse().map_err(|_| {
-        Error::Authenticate(Status::invalid_argument("the token has bytes that are no text"))
+        Error::Authenticate(Status::invalid_argument("the token has bytes that are not text"))
     })
 }

@@ -260,7 +260,7 @@ impl Client {
         tokio::select! {
             biased;
             response = response => response,
-            () = channel.silent() => Err(Status::unavailable("the server does not answer pings")),
+            () = channel.silent() => Err(Status::unavailable("the server does not respond to pings")),
         }
     }
 

@@ -128,7 +128,7 @@ fn a_read_is_sent_again_and_a_write_is_not() {
         let kv = Moody { rejections: 1, ..Moody::default() };
         let serving = server(&rt, &kv).await;
         let client = self::client(&rt, &[serving.address().to_string()]);
-        let error = client.put(PutRequest::default(), LIMIT).await.expect_err("refused once");
+        let error = client.put(PutRequest::default(), LIMIT).await.expect_err("rejected once");
         assert_eq!(error.to_string(), "etcdserver: leader changed");
         assert_eq!((error.code(), kv.calls()), (Code::Unavailable, 1));
         let error = client.txn(TxnRequest::default(), LIMIT).await;

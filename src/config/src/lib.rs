@@ -144,7 +144,7 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
     if let Some(file) = env.get("ETCD_CONFIG_FILE").filter(|file| !file.is_empty())
         && raw.config_file.is_empty()
     {
-        raw.set("config-file", file).expect("the flag takes any text");
+        raw.set("config-file", file).expect("the flag takes any string");
     }
     if raw.config_file.is_empty() {
         match environment::apply(&mut raw, env, &mut log) {

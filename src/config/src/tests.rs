@@ -83,7 +83,7 @@ fn short(line: &LogLine) -> String {
 fn reason(exit: &Exit) -> String {
     let why = |line: &LogLine| {
         let (_, error) = line.fields.iter().find(|(key, _)| *key == "error")?;
-        let error = error.as_str().expect("an error is text");
+        let error = error.as_str().expect("an error is a string");
         Some(format!("{} {}: {error}", line.level.as_str(), line.message))
     };
     exit.log.iter().find_map(why).unwrap_or_default()

@@ -154,7 +154,7 @@ async fn proven(
     match changes.recv().await {
         Some(Change::Connected) => Ok(()),
         Some(Change::Failed(why) | Change::Lost(why)) => Err(why),
-        None => Err("it did not answer".to_owned()),
+        None => Err("it did not respond".to_owned()),
     }
 }
 

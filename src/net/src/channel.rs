@@ -187,7 +187,7 @@ impl Channel {
         *request.uri_mut() = Uri::from_static(path);
         let response = self.clone().call(request).await.map_err(io::Error::other)?;
         if response.status() != http::StatusCode::OK {
-            return Err(io::Error::other(format!("the server answered {}", response.status())));
+            return Err(io::Error::other(format!("the server returned {}", response.status())));
         }
         let date = response.headers().get("date").and_then(|date| parse_date(date.to_str().ok()?));
         let page = Limited::new(response.into_body(), PAGE_BYTES_MAX).collect().await;
@@ -378,7 +378,7 @@ impl Connector {
                 // alert, for example because of the name in the certificate.
                 let shown = self.options.tls.as_ref().is_some_and(|tls| tls.presents_certificate());
                 let hint = match end {
-                    End::Closed if shown => ", perhaps because it refuses the certificate of this client",
+                    End::Closed if shown => ", perhaps because it rejects the certificate of this client",
                     _ => "",
                 };
                 return Err(io::Error::other(format!("error reading server preface: {end}{hint}")));

@@ -384,7 +384,7 @@ fn messages_larger_than_every_buffer_pass_both_ways() {
         let body = tonic::body::Body::new(http_body_util::Full::new(big.clone()));
         let request = Request::post("/hello").body(body).expect("request");
         // HTTP/2 without gRPC's content type gets an error at once. The server does not wait for the body.
-        let response = channel.call(request).await.expect("answer");
+        let response = channel.call(request).await.expect("response");
         assert_eq!(response.status(), 415);
         assert_eq!(response.headers()["grpc-status"], "3");
         assert_eq!(
@@ -477,7 +477,7 @@ fn a_deadline_ends_a_call_and_a_stream() {
         request.set_timeout(Duration::from_millis(50));
         let path = http::uri::PathAndQuery::from_static("/test.Echo/Endless");
         let codec = Codec::<Bytes, Bytes>::default();
-        let response = grpc.server_streaming(request, path, codec).await.expect("answer");
+        let response = grpc.server_streaming(request, path, codec).await.expect("response");
         let mut stream = response.into_inner();
         assert_eq!(stream.message().await.expect("first").expect("some"), "once");
         let late = stream.message().await.expect_err("late");
@@ -516,8 +516,8 @@ fn tls_clients_are_known_by_their_certificate() {
         let (same_name, other_name) = (foreign("ca"), foreign("other"));
         let unauthenticated = [
             (None, "the server requires a certificate of the client"),
-            (Some(&same_name), "refused the certificate of this client: its signature is wrong"),
-            (Some(&other_name), "refused the certificate of this client: it does not trust the CA"),
+            (Some(&same_name), "rejected the certificate of this client: its signature is wrong"),
+            (Some(&other_name), "the certificate of this client: it does not trust the CA"),
         ];
         let mut rejections = 0;
         // With TLS 1.3, the client finishes the handshake before the server has its certificate.
@@ -526,7 +526,7 @@ fn tls_clients_are_known_by_their_certificate() {
                 let own = client_files.map(|(_, cert, key)| (cert.clone(), key.clone()));
                 let mut options = with(own);
                 options.protocol.version_max = version_max;
-                let rejected = who(&secure_channel(&rt, to, options)).await.expect_err("refused");
+                let rejected = who(&secure_channel(&rt, to, options)).await.expect_err("rejected");
                 assert_eq!(rejected.code(), Code::Unavailable, "{rejected}");
                 assert!(rejected.message().contains(reason), "{rejected}");
                 rejections += 1;
@@ -584,8 +584,8 @@ fn a_server_of_a_foreign_ca_or_with_another_name_is_not_trusted() {
         who(&secure_channel(&rt, to, options(&ca, Some("elsewhere")))).await.expect_err("name");
         let foreign = Authority::new("ca");
         who(&secure_channel(&rt, to, options(&foreign, None))).await.expect_err("foreign");
-        let careless = ClientTlsOptions { insecure_skip_verify: true, ..options(&foreign, None) };
-        who(&secure_channel(&rt, to, careless)).await.expect("anybody");
+        let insecure = ClientTlsOptions { insecure_skip_verify: true, ..options(&foreign, None) };
+        who(&secure_channel(&rt, to, insecure)).await.expect("anybody");
     });
 }
 
@@ -614,7 +614,7 @@ fn rejections_after_the_handshake_go_by_revocation_names_and_address() {
             };
             let response = who(&secure_channel(&rt, server.serving.address(), client)).await;
             if let Err(rejected) = &response {
-                let hint = "perhaps because it refuses the certificate of this client";
+                let hint = "perhaps because it rejects the certificate of this client";
                 assert!(rejected.message().contains(hint), "{rejected}");
             }
             response.is_ok()
@@ -953,7 +953,7 @@ fn over_tls_http2_without_grpc_is_for_the_pages() {
         let client = ClientTlsOptions { trusted_ca_file: Some(ca.ca_file()), ..Default::default() };
         let mut channel = secure_channel(&rt, server.serving.address(), client);
         let request = Request::get("/hello").body(tonic::body::Body::empty()).expect("request");
-        let response = channel.call(request).await.expect("answer");
+        let response = channel.call(request).await.expect("response");
         assert_eq!(response.status(), 200);
         assert_eq!(response.into_body().collect().await.expect("body").to_bytes(), "hello 0");
     });

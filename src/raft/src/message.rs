@@ -158,7 +158,7 @@ impl Message {
             Message::HeartbeatResponse { .. } => "HeartbeatResponse",
             Message::InstallSnapshot { .. } => "InstallSnapshot",
             Message::Propose { .. } => "Propose",
-            Message::ProposeRejected { .. } => "ProposeRefused",
+            Message::ProposeRejected { .. } => "ProposeRejected",
             Message::ReadIndex { .. } => "ReadIndex",
             Message::ReadIndexResponse { .. } => "ReadIndexResponse",
             Message::TimeoutNow => "TimeoutNow",

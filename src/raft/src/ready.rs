@@ -99,7 +99,7 @@ pub enum ReadFailure {
     #[error("the leader changed")]
     LeaderChanged,
     /// The leader did not respond within an election timeout.
-    #[error("the leader did not answer")]
+    #[error("the leader did not respond")]
     Timeout,
 }
 

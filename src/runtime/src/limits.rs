@@ -69,7 +69,7 @@ fn current(resource: Resource) -> usize {
 /// Explains why the kernel may have rejected a thread.
 pub(super) fn no_thread(name: &str, error: &io::Error) -> io::Error {
     io::Error::other(format!(
-        "the kernel refuses the thread {name:?}: {error}; lower the server's --serving-threads, or raise the limit on \
+        "the kernel cannot create the thread {name:?}: {error}; lower the server's --serving-threads, or raise the limit on \
          tasks (ulimit -u, TasksMax=, pids.max) or on addresses (ulimit -v, LimitAS=)"
     ))
 }

@@ -746,9 +746,9 @@ mod tests {
         });
         let mut stream = runtime.connect(&bound).await.expect("connect");
         stream.write_all(b"hello").await.expect("write");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.expect("read");
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.expect("read");
+        response
     }
 
     #[test]
@@ -792,7 +792,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_never_answers_delays_the_next_one_only_a_little() {
+    fn an_address_that_never_responds_delays_the_next_one_only_a_little() {
         run(|rt| async move {
             // The kernel completes no further connection when the queue of a listener is full.
             let any = SocketAddr::from(([127, 0, 0, 1], 0));

@@ -25,7 +25,7 @@
 //! | `peers` | connections between members | messages to the driver |
 //! | `engine` | the `driver`: Raft, short entries, deadlines | long entries, with the machine, to `applying` |
 //! | `apply` | one long entry at a time | the machine back to the driver |
-//! | `slices`, `jobs` | chunks of long reads, round-robin; work that cannot be split | responses to the serving threads |
+//! | `chunks`, `jobs` | chunks of long reads, round-robin; work that cannot be split | responses to the serving threads |
 //! | `history` | reads of old events for watchers | events to the watch hub |
 //! | `log`, `store` | the two disks' writes, in order | reports to the driver |
 //!

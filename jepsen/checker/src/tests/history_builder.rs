@@ -37,7 +37,7 @@ impl HistoryBuilder {
 
     /// Invokes an operation, applies it and responds to it. Returns the number of the response.
     pub fn run(&mut self, process: u64, operation: Operation) -> usize {
-        let reply = self.store.step(&operation).expect("a story is right until it is spoilt");
+        let reply = self.store.step(&operation).expect("a history is valid until it is mutated");
         self.add(process, What::Invoke(operation));
         self.add(process, What::Ok(reply))
     }
@@ -45,7 +45,7 @@ impl HistoryBuilder {
     /// Invokes an operation that never gets a response. It is applied now or never.
     pub fn lose(&mut self, process: u64, operation: Operation, applied: bool) {
         if applied {
-            self.store.step(&operation).expect("a story is right until it is spoilt");
+            self.store.step(&operation).expect("a history is valid until it is mutated");
         }
         self.add(process, What::Invoke(operation));
         self.add(process, What::Info("lost".into()));

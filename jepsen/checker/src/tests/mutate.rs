@@ -134,9 +134,9 @@ fn mutated_histories_are_rejected_by_the_right_checker() {
             let options = Options { watch_complete_to: Some(run.revision), ..Options::default() };
             let verdict = check(&run.records, &options);
             let found = mutation.checkers.iter().any(|checker| verdict.found(checker));
-            assert!(found, "«{}», seed {seed}\n{verdict}", mutation.name);
+            assert!(found, "{:?}, seed {seed}\n{verdict}", mutation.name);
         }
-        assert!(done >= 20, "«{}» could be done in only {done} of 80 histories", mutation.name);
+        assert!(done >= 20, "{:?} could be done in only {done} of 80 histories", mutation.name);
     }
 }
 
@@ -159,7 +159,7 @@ fn asked(records: &[Record], at: usize) -> &Operation {
         What::Invoke(operation) if record.process == process => Some(operation),
         _ => None,
     });
-    invoke.expect("an answer follows a question")
+    invoke.expect("a response follows a request")
 }
 
 fn range_reply(records: &mut [Record], at: usize) -> &mut RangeReply {

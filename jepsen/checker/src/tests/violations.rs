@@ -460,7 +460,7 @@ fn acknowledged_write_that_had_to_be_rejected_is_found() {
     let header = s.header(3);
     s.add(1, What::Invoke(Operation::Put(bad)));
     s.add(1, What::Ok(Reply::Put(PutReply { header, prev_kv: None })));
-    s.assert_only("refused");
+    s.assert_only("rejected");
 }
 
 #[test]

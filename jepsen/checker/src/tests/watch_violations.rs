@@ -50,7 +50,7 @@ fn a_gap_that_is_explained_otherwise_still_has_to_fit_its_events() {
     s.add(2, What::Invoke(put("k", "1")));
     s.add(3, What::Invoke(put("k", "2")));
     for (process, operation) in [(1, put("j", "1")), (2, put("k", "1")), (3, put("k", "2"))] {
-        s.store.step(&operation).expect("a right story");
+        s.store.step(&operation).expect("a valid history");
         s.add(process, What::Info("lost".into()));
     }
     s.watch(1, WatchRequest { no_put: true, start_revision: 0, ..watch_all() });

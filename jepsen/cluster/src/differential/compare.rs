@@ -101,7 +101,7 @@ pub const KNOWN: &[Known] = &[
     },
     Known {
         before: (3, 5, 0),
-        reason: "older ones answer about alarms without a header",
+        reason: "older ones send alarm responses without a header",
         mask: |_, ours, theirs| {
             if let (Response::Alarms(ours), Response::Alarms(theirs)) = (ours, theirs)
                 && theirs.header.is_none()
@@ -112,7 +112,7 @@ pub const KNOWN: &[Known] = &[
     },
     Known {
         before: (3, 6, 0),
-        reason: "older ones check all puts of a txn before all its ranges, so of two refusals they name another",
+        reason: "older ones check all puts of a txn before all its ranges, so of two rejections they name another",
         mask: |request, ours, theirs| {
             if let (Request::Txn(_), Response::Error(range), Response::Error(put)) =
                 (request, &*ours, &*theirs)

@@ -215,7 +215,7 @@ impl Run {
             if early != late {
                 self.differences += 1;
                 println!(
-                    "\nDIFFERENCE {} at operation {}: {request:?} before and after the scrub of {}:\n  {early:?}\n  \
+                    "\nDIFFERENCE {} at operation {}: {request:?} before and after the physical compaction of {}:\n  {early:?}\n  \
                      {late:?}",
                     self.differences, self.sent, self.generator.compacted
                 );
@@ -331,7 +331,7 @@ impl Run {
             println!("last words of the server:\n{}", self.ours.log_tail());
         }
         println!(
-            "{} operations (seed {}) at {:.0} requests/s, {} of them refused alike, {} watch events, {} hashes up to \
+            "{} operations (seed {}) at {:.0} requests/s, {} of them rejected alike, {} watch events, {} hashes up to \
              revision {}, {} restarts: {}",
             self.sent,
             self.options.seed,

@@ -65,7 +65,7 @@ pub async fn run(ours: &mut Side, theirs: &mut Side) -> Result<usize> {
             let said = said(side.ask(&request).await);
             if said != wanted {
                 wrong += 1;
-                println!("REFUSAL of {what} by {}:\n    - {wanted:?}\n    + {said:?}", side.name);
+                println!("REJECTION of {what} by {}:\n    - {wanted:?}\n    + {said:?}", side.name);
             }
         }
     }
@@ -111,11 +111,11 @@ const MISSING: i64 = 770_002;
 const COMPACT: i64 = 4;
 
 fn set_up() -> Vec<Request> {
-    let mut requests: Vec<_> = (0..5).map(|_| Request::Put(put("refusals/there"))).collect();
+    let mut requests: Vec<_> = (0..5).map(|_| Request::Put(put("rejections/there"))).collect();
     requests.push(Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 50_000 }));
     let (revision, physical) = (COMPACT, true);
     requests.push(Request::Compact(pb::CompactionRequest { revision, physical }));
-    let key = "refusals/there".into();
+    let key = "rejections/there".into();
     let request = pb::WatchCreateRequest { key, watch_id: 771, ..Default::default() };
     requests.push(Request::WatchCreate { stream: 0, compacted: false, request });
     requests
@@ -141,7 +141,7 @@ fn then(success: Vec<request_op::Request>) -> pb::TxnRequest {
 /// Returns a put that is nested this deep in txns.
 fn nested(levels: usize) -> Request {
     use request_op::Request::{RequestPut, RequestTxn};
-    let mut txn = then(vec![RequestPut(put("refusals/deep"))]);
+    let mut txn = then(vec![RequestPut(put("rejections/deep"))]);
     for _ in 1..levels {
         txn = then(vec![RequestTxn(txn)]);
     }
@@ -149,7 +149,7 @@ fn nested(levels: usize) -> Request {
 }
 
 fn watch(start_revision: i64, end: &'static str, watch_id: i64) -> Request {
-    let key = "refusals/there".into();
+    let key = "rejections/there".into();
     let range_end = end.into();
     let request =
         pb::WatchCreateRequest { key, range_end, start_revision, watch_id, ..Default::default() };
@@ -158,7 +158,7 @@ fn watch(start_revision: i64, end: &'static str, watch_id: i64) -> Request {
 }
 
 fn sized(bytes: usize) -> pb::PutRequest {
-    pb::PutRequest { value: vec![b'v'; bytes].into(), ..put("refusals/big") }
+    pb::PutRequest { value: vec![b'v'; bytes].into(), ..put("rejections/big") }
 }
 
 fn case(what: &'static str, request: Request, code: Code, text: &str) -> Case {
@@ -206,7 +206,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "an unknown lease",
-            Request::Put(pb::PutRequest { lease: MISSING, ..put("refusals/there") }),
+            Request::Put(pb::PutRequest { lease: MISSING, ..put("rejections/there") }),
             NotFound,
             NO_LEASE,
         ),
@@ -310,12 +310,12 @@ fn txns() -> Vec<Case> {
     use request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
     let txn = |ops| Request::Txn(then(ops));
     let puts = |count: usize| -> Vec<_> {
-        let key = |place| bytes::Bytes::from(format!("refusals/many/{place}"));
+        let key = |place| bytes::Bytes::from(format!("rejections/many/{place}"));
         (0..count)
             .map(|place| RequestPut(pb::PutRequest { key: key(place), ..Default::default() }))
             .collect()
     };
-    let no_lease = || RequestPut(pb::PutRequest { lease: MISSING, ..put("refusals/txn") });
+    let no_lease = || RequestPut(pb::PutRequest { lease: MISSING, ..put("rejections/txn") });
     let at = |revision| RequestRange(pb::RangeRequest { revision, ..range("a") });
     vec![
         case("too many operations", txn(puts(129)), InvalidArgument, TOO_MANY),
@@ -409,7 +409,7 @@ fn watches() -> Vec<Case> {
     vec![
         case("a watch with an id in use", watch(0, "", 771), WATCH_DUPLICATE, 0),
         case("a watch of nothing", watch(0, "a", 772), WATCH_EMPTY, 0),
-        case("a watch of an empty span", watch(0, "refusals/there", 772), WATCH_EMPTY, 0),
+        case("a watch of an empty span", watch(0, "rejections/there", 772), WATCH_EMPTY, 0),
         case("a watch from below the compaction", watch(COMPACT - 1, "", 773), "", COMPACT),
         Case {
             older: Some((

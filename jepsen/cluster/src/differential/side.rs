@@ -128,7 +128,7 @@ impl Side {
             Ok(Err(error)) => Response::Error(error),
             Err(_) => Response::Error(Error {
                 code: Code::DeadlineExceeded,
-                message: format!("no answer within {TIMEOUT:?}"),
+                message: format!("no response within {TIMEOUT:?}"),
             }),
         }
     }
@@ -269,7 +269,7 @@ impl Stream {
             }
         });
         let mut stream = Self { requests, heard };
-        stream.control(Duration::from_secs(5)).await.context("no answer to a first watch")?;
+        stream.control(Duration::from_secs(5)).await.context("no response to a first watch")?;
         Ok(stream)
     }
 

@@ -54,7 +54,7 @@ impl Tally {
                     },
                 );
             }
-            Response::Range(range) => self.feature("range answers with more to come", range.more),
+            Response::Range(range) => self.feature("range responses with more to come", range.more),
             Response::Txn(txn) => self.feature("txns that succeeded", txn.succeeded),
             _ => {}
         }
@@ -144,7 +144,7 @@ impl Tally {
         self.kinds.iter().for_each(|(kind, count)| println!("  {count:>8} {kind}"));
         println!("of what they asked for and were told, those inside txns included:");
         self.features.iter().for_each(|(feature, count)| println!("  {count:>8} {feature}"));
-        println!("refusals:");
+        println!("rejections:");
         self.rejections.iter().for_each(|(text, count)| println!("  {count:>8} {text}"));
     }
 }

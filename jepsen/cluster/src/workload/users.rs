@@ -46,7 +46,7 @@ pub async fn round(client: &mut Client) -> Option<()> {
     within(DEADLINE, admin(client).await?.user_change_password(change)).await.ok()?;
     access(client, &token, false, "got a new password").await?;
     if authenticate(client.connection().await?, &user, "old").await.is_ok() {
-        report(client, format!("{user} signs in with its old password"));
+        report(client, format!("{user} authenticates with its old password"));
     }
 
     let delete = pb::AuthUserDeleteRequest { name: name() };

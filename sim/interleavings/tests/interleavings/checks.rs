@@ -51,13 +51,13 @@ fn every_job_runs_once() {
             for number in 0..2 {
                 let done = done.clone();
                 let job = move || (done.fetch_add(1, Ordering::SeqCst), number).1;
-                let answer = block_on(pool.run(Origin::Client(ConnectionId(of)), job));
-                assert_eq!(answer.ok(), Some(number), "the answer to another request");
+                let response = block_on(pool.run(Origin::Client(ConnectionId(of)), job));
+                assert_eq!(response.ok(), Some(number), "the response to another request");
             }
         })
     });
     let clients: Vec<_> = clients.collect();
-    clients.into_iter().for_each(|client| client.join().expect("the client got its answers"));
+    clients.into_iter().for_each(|client| client.join().expect("the client got its responses"));
     assert_eq!(done.load(Ordering::SeqCst), 6);
 }
 

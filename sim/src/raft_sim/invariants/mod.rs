@@ -63,9 +63,9 @@ pub(super) struct Oracle {
     committed: Vec<Committed>,
     /// The configuration after each index that changed it.
     confs: BTreeMap<Index, ConfState>,
-    /// What each leader has sent to each peer.
+    /// The appends that each leader has sent to each peer.
     flows: replication::appends_are_earned::Flows,
-    /// What was committed when a node first asked for pre-votes for a term.
+    /// The committed state when a node first asked for pre-votes for a term.
     asked: election::campaigns_can_win::Asked,
 }
 
@@ -83,7 +83,7 @@ struct Committed {
 pub struct Broken {
     /// The function's name.
     pub name: &'static str,
-    /// What was seen.
+    /// The values that were observed.
     pub detail: String,
 }
 

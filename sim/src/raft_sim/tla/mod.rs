@@ -16,7 +16,7 @@
 //! | commits, as leader | `Commit` |
 //! | one [`Ready`](mainstay_raft::Ready) | `Send…` for each message, then `Ready`, with which all of it is durable and on its way |
 //! | steps a message | `Receive…`, with the state *before* it; term, truncation, append, commit and response are its doing |
-//! | says that its term is newer | a rejection of what it answers: `MsgAppResp` or `MsgVoteResp` |
+//! | says that its term is newer | a rejection of the request: `MsgAppResp` or `MsgVoteResp` |
 //! | takes an append that begins below what is committed here | `Receive…` of the part above, which the leader is said to have sent as well: the spec, like etcd, would take nothing of the whole |
 //!
 //! The bootstrap position `i1@t1` is the spec's first entry, the one with the initial configuration.
@@ -38,7 +38,7 @@
 //!   response to a pre-vote that goes with a rejected vote.
 //! - A request for a vote in a term whose leader the receiver knows, if the receiver has not voted in that term.
 //!   The spec would grant it.
-//! - An append that ends below the receiver's commit index, which the spec answers with that index.
+//! - An append that ends below the receiver's commit index, to which the spec responds with that index.
 //! - An acceptance for which the spec's bag has no message.
 //!
 //! Reads, transfers, the quorum check, the protection of a leader from candidates and forwarded proposals need no

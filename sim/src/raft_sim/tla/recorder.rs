@@ -39,7 +39,7 @@ struct Seen {
     vote: (Term, Option<NodeId>),
     /// Hand-overs that are being written to the disk.
     pending: VecDeque<HandOver>,
-    /// The kind of message that the node answers in this step. The response itself tells only of a newer term.
+    /// The kind of message that the node responds to in this step. The response itself tells only of a newer term.
     responding_to: Option<Kind>,
 }
 
@@ -104,7 +104,7 @@ impl Recorder {
                 let has_voted = self.view(node).vote.is_some();
                 !(settled && !has_voted && last >= node.last())
             }
-            // If an append begins below the receiver's commit index, the spec answers with the commit index and
+            // If an append begins below the receiver's commit index, the spec responds with the commit index and
             // takes no entry. See `behind_commit`.
             Kind::Append { prev, count, .. } => {
                 let end = Index(prev.index.get() + count);
@@ -329,8 +329,8 @@ fn is_news(node: &Node, commit: LogPosition) -> bool {
 }
 
 /// Returns the spec's response to a message of an older term.
-fn rejection(envelope: &Envelope, answered: Kind) -> Option<Wire> {
-    let kind = match answered {
+fn rejection(envelope: &Envelope, request: Kind) -> Option<Wire> {
+    let kind = match request {
         Kind::Vote { .. } => Kind::VoteResponse { granted: false },
         Kind::Append { .. } | Kind::Heartbeat { .. } => Kind::AppendResponse { matched: None },
         _ => return None,

@@ -106,7 +106,7 @@ fn a_killed_process_says_goodbye_and_a_dead_machine_does_not() {
         near.write_all(b"x").await.unwrap();
         assert!(near.read(&mut buf).await.is_ok(), "it was the end already");
         crate::runtime::time::sleep(Duration::from_millis(20)).await;
-        assert!(near.write_all(b"y").await.is_err(), "the write was answered by a reset");
+        assert!(near.write_all(b"y").await.is_err(), "the write caused a reset");
         drop(far);
         assert_eq!(
             a.connect("b", 80).await.err().map(|e| e.kind()),

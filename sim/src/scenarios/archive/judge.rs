@@ -1,4 +1,4 @@
-//! Compares an archive with what the cluster held. Then it damages objects: a reader may reject a moment, but never change one.
+//! Compares an archive with what the cluster held. Then it damages objects: a reader may reject a restore point, but never change one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::runtime::trace::lock;
 use crate::scenarios::{Act, must};
 
 /// The number of random revisions, and of random times, that are restored.
-const MOMENTS: usize = 20;
+const RESTORE_POINTS: usize = 20;
 
 impl Run {
     /// Returns a summary if the archive is right.
@@ -25,14 +25,17 @@ impl Run {
         must(archive.problems().is_empty(), format!("unusable objects: {:?}", archive.problems()))?;
         must(
             archive.inventory(false).await.map_err(broken)?.windows == *windows,
-            "the listings promise other moments",
+            "the listings promise other restore points",
         )?;
         must(
             inventory.has_latest && (self.compacts || windows.len() == 1),
             format!("the archive has a gap: {windows:?}"),
         )?;
         if let Some(keep) = self.options.keep.filter(|_| !self.compacts) {
-            must(windows[0].times_ms.0 <= now_ms - millis(keep), "a moment was deleted too early")?;
+            must(
+                windows[0].times_ms.0 <= now_ms - millis(keep),
+                "a restore point expired too early",
+            )?;
         }
         let latest = archive.state(RestorePoint::Latest, &scratch()).await.map_err(broken)?;
         must(
@@ -44,9 +47,9 @@ impl Run {
             self.leases.iter().all(|id| leases.get(id).is_none_or(|ttl| *ttl == TTL_MIN + id)),
             format!("wrong TTLs: {leases:?}"),
         )?;
-        self.restore_revisions(&archive, &inventory, MOMENTS).await?;
+        self.restore_revisions(&archive, &inventory, RESTORE_POINTS).await?;
         let mut exact = 0;
-        for _ in 0..MOMENTS {
+        for _ in 0..RESTORE_POINTS {
             let time_ms = self.rng.between(windows[0].times_ms.0, now_ms);
             exact += usize::from(self.restore_time(&archive, time_ms).await?);
         }
@@ -54,7 +57,7 @@ impl Run {
             self.damage().await?;
         }
         Ok(format!(
-            "{} revisions in {} segments and {} bases, {} gaps, {exact} of {MOMENTS} times were known",
+            "{} revisions in {} segments and {} bases, {} gaps, {exact} of {RESTORE_POINTS} times were known",
             latest.revision,
             inventory.segments,
             inventory.bases,

@@ -11,7 +11,7 @@ use crate::world::Phase;
 const MODELS: [Persistence; 4] =
     [Persistence::Nothing, Persistence::Prefix, Persistence::Subset, Persistence::Torn];
 
-/// One member answers a put, and loses its power in the same instant.
+/// One member acknowledges a put, and loses its power in the same instant.
 pub(crate) fn single_member(options: &Options) -> Held {
     play(calm(1, 4), options, async |scene| {
         scene.raise().await?;

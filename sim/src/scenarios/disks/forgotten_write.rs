@@ -23,7 +23,7 @@ async fn forget(scene: &mut Scene) -> Act {
     must(scene.put(&leader, "kept").await, "a put fails in a cluster without faults")?;
     sleep(Duration::from_secs(1)).await;
 
-    // Now both other members must acknowledge each put that is answered.
+    // Now both other members must acknowledge each put that succeeds.
     scene.world.stop(third, Duration::from_secs(30)).await;
     let disk = scene.world.slots[i].disk.clone();
     let before = disk.counters().damages;

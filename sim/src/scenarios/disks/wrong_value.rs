@@ -54,9 +54,9 @@ async fn compare(scene: &mut Scene, leads: bool) -> Act {
     let read = scene.admin.all_keys(&victim, 0).await;
     let rejected =
         read.as_ref().is_err_and(|text| text.contains("the data of this member is corrupt"));
-    must(rejected, format!("a member with a wrong value answers: {read:?}"))?;
+    must(rejected, format!("a member with a wrong value responds: {read:?}"))?;
     let read = scene.admin.all_keys(&leader, 0).await;
-    must(read.is_ok(), format!("a sound member does not answer: {read:?}"))?;
+    must(read.is_ok(), format!("a sound member does not respond: {read:?}"))?;
     must(scene.leader().await? != victim, "a member with a wrong value leads")?;
 
     scene.world.stop(i, Duration::from_secs(30)).await;

@@ -144,7 +144,7 @@ impl AuthAdmin {
         self.state.member.clone()
     }
 
-    /// Asks members one after the other until one of them answers.
+    /// Asks members one after the other until one of them responds.
     async fn read<T>(
         &mut self,
         call: impl AsyncFn(AuthClient<Line>) -> Result<Response<T>, Status>,
@@ -183,7 +183,7 @@ impl AuthAdmin {
             let status = match within(PATIENCE, call(client)).await {
                 Some(Ok(response)) => return Ok(response.into_inner()),
                 Some(Err(status)) => status,
-                None => return Err("no answer in time".to_owned()),
+                None => return Err("no response in time".to_owned()),
             };
             status.message().clone_into(&mut text);
             if !UNKNOWN_CALLER.iter().any(|known| text.contains(known)) {
@@ -360,7 +360,7 @@ impl AuthAdmin {
         if names.is_empty() || password.is_empty() {
             return;
         }
-        // The member that has answered knows the change, so this may be another one.
+        // The member that has responded knows the change, so this may be another one.
         let member = self.rng.pick(&names).clone();
         let request = pb::AuthenticateRequest { name: user.to_owned(), password };
         let response = within(PATIENCE, self.endpoint.auth(&member).authenticate(request)).await;
@@ -419,7 +419,7 @@ impl AuthAdmin {
         let status = self.read(async |mut it| it.auth_status(pb::AuthStatusRequest {}).await).await;
         let status = status.ok()?;
         if !status.enabled {
-            // An unanswered request may have switched it off late.
+            // A request without a response may have switched it off late.
             self.enable().await;
             return None;
         }
@@ -538,7 +538,7 @@ impl AuthAdmin {
     }
 }
 
-/// Returns a text with all users, roles and the auth revision, as one member shows them without authentication.
+/// Returns a string with all users, roles and the auth revision, as one member shows them without authentication.
 pub async fn describe(endpoint: &mut Endpoint, member: &str) -> Result<String, String> {
     let said = |status: Status| status.message().to_owned();
     let mut client = endpoint.auth(member);

@@ -83,12 +83,12 @@ impl AuthUser {
             let from = self.rng.index(AREAS.len() - 1);
             let to = from + 1 + self.rng.index(AREAS.len() - 1 - from);
             lock(&self.shared.score).sent += 1;
-            let answered = match self.rng.below(20) {
+            let completed = match self.rng.below(20) {
                 0..9 => self.put(session, &member, from).await,
                 9..18 => self.range(session, &member, from, to).await,
                 _ => self.watch(session, &member, from, to).await,
             };
-            lock(&self.shared.score).answered += u64::from(answered);
+            lock(&self.shared.score).completed += u64::from(completed);
         }
     }
 
@@ -117,7 +117,7 @@ impl AuthUser {
 
     /// Authenticates, and uses the token when it must have expired.
     ///
-    /// Each member measures the time since it learned of the token or saw it last. The member that has answered the
+    /// Each member measures the time since it learned of the token or saw it last. The member that has served the
     /// authentication knew the token then. After a restart, it may learn of the token once more from its log, so a
     /// restart excuses it.
     async fn return_late(&mut self, member: &str) {
@@ -153,7 +153,7 @@ impl AuthUser {
         let token = response?.ok()?.into_inner().token;
         if let Some((_, replaced)) = old {
             let text = format!(
-                "{} signed in at {asked:?} with a password that was replaced at {replaced:?}",
+                "{} authenticated at {asked:?} with a password that was replaced at {replaced:?}",
                 self.user
             );
             self.found.add(Violation::new("password-ends", text));

@@ -114,7 +114,7 @@ async fn repeat<T>(
         match within(PATIENCE, ask(endpoint)).await {
             Some(Ok(response)) => return Ok(response),
             Some(Err(text)) => last = text,
-            None => "no answer in time".clone_into(&mut last),
+            None => "no response in time".clone_into(&mut last),
         }
         sleep(Duration::from_millis(200)).await;
     }

@@ -59,10 +59,10 @@ pub(crate) fn flags() -> Vec<Arg> {
         duration("command-timeout", "the time limit for a short command").default_value("5s"),
         duration("keepalive-time", "the time without data after which the server gets a ping")
             .default_value("2s"),
-        duration("keepalive-timeout", "the time limit for the answer to that ping")
+        duration("keepalive-timeout", "the time limit for the response to that ping")
             .default_value("6s"),
         integer("max-request-bytes", "the largest request; 0 for 2 MiB").default_value("0"),
-        integer("max-recv-bytes", "the largest answer; 0 for any").default_value("0"),
+        integer("max-recv-bytes", "the largest response; 0 for any").default_value("0"),
         switch("insecure-transport", "no TLS unless an endpoint or a certificate asks for it")
             .default_value("true"),
         switch("insecure-discovery", "use endpoints without TLS from SRV records as well")

@@ -168,7 +168,7 @@ fn new_member(matches: &ArgMatches, overrides: &Overrides) -> Outcome<(Config, N
         config.initial_cluster.iter().map(|(name, urls)| (name.clone(), texts(urls))).collect();
     let (ids, _) = config.initial_ids();
     let own = config.initial_cluster.iter().position(|(name, _)| *name == config.name);
-    let id = ids[own.expect("the check found this member among the founders")];
+    let id = ids[own.expect("the check found this member among the initial members")];
     let (cluster_id, _, entries) =
         bootstrap_entries(&named, &config.initial_cluster_token).map_err(failed)?;
     Ok((config, NewMember { id, cluster_id, entries }))

@@ -129,7 +129,7 @@ mod tests {
     fn a_target_version_has_two_numbers() {
         assert_eq!(minor_of("3.6").ok(), Some(6));
         for wrong in ["", "3", "3.6.0", "v3.6", "4.0"] {
-            let text = minor_of(wrong).expect_err("refused").text;
+            let text = minor_of(wrong).expect_err("rejected").text;
             assert!(text.starts_with("wrong target version format"), "{text}");
         }
     }

@@ -62,7 +62,7 @@ pub fn definition() -> Command {
                 .global(true),
         )
         .arg(
-            duration("timeout", "accepted for scripts; a directory in use is refused at once")
+            duration("timeout", "accepted for scripts; a directory in use is rejected at once")
                 .default_value("10s")
                 .global(true),
         )

@@ -23,7 +23,7 @@ pub(super) fn definition() -> Command {
     Command::new("snapshot")
         .about("Looks at backups, and makes data directories of them")
         .infer_subcommands(true)
-        .subcommand(Command::new("status").about("Prints the figures of a backup").arg(file()))
+        .subcommand(Command::new("status").about("Prints the statistics of a backup").arg(file()))
         .subcommand(
             with_flags(Command::new("restore"))
                 .about("Makes the data directory of a new cluster's member of a backup")

@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_the_two_lookups_is_enough_even_if_the_other_one_gets_no_answer() {
+    fn one_of_the_two_lookups_is_enough_even_if_the_other_one_gets_no_response() {
         let base = || Dns {
             addresses: BTreeMap::from([("a.test", "10.0.0.1")]),
             names: BTreeMap::from([("10.0.0.2", &["a.test"][..]), ("10.0.0.3", &["b.test"])]),

@@ -450,7 +450,7 @@ pub(super) fn rejection(error: &io::Error) -> Option<String> {
         | AlertDescription::AccessDenied => "the log of the server has the reason",
         _ => return None,
     };
-    Some(format!("the server refused the certificate of this client: {reason} ({alert:?})"))
+    Some(format!("the server rejected the certificate of this client: {reason} ({alert:?})"))
 }
 
 fn read_own_pair(options: &ClientTlsOptions) -> Result<Option<Pair>, TlsError> {

@@ -236,7 +236,7 @@ impl Api {
         let (tell, told) = oneshot::channel();
         let api = self.clone();
         let task = async move { api.stand_in(caller, queue, lease, value, gone, tell).await };
-        self.handle.runtime().spawn(Executor::Serve, "queue", task);
+        self.handle.runtime().spawn(Executor::Serve, "concurrency", task);
         let owned = told.await.unwrap_or_else(|_| Err(fail(ServeError::Stopped)));
         let (place, revision, confirm) = owned?;
         // The task waits for this.

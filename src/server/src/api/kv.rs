@@ -26,7 +26,7 @@ const READ_ONLY_RANGE: &str = "read-only range ";
 const READ_ONLY_TXN: &str = "read-only txn ";
 
 fn unexpected(outcome: &Outcome) -> Status {
-    Status::internal(format!("mainstay: the machine answered with {outcome:?}"))
+    Status::internal(format!("mainstay: the machine responded with {outcome:?}"))
 }
 
 /// Tells whether the client has asked for a serializable read. Only a range can say so. So the transaction must have

@@ -198,7 +198,7 @@ impl Api {
         }
         let (pieces, stream) = mpsc::channel(1);
         let (api, caller) = (self.clone(), caller.clone());
-        self.handle.runtime().spawn(Executor::Serve, "long answer", async move {
+        self.handle.runtime().spawn(Executor::Serve, "large response", async move {
             if let Err(Some(status)) = api.stream(&caller, parts, &pieces).await {
                 // The client may be gone.
                 let _ = pieces.send(Err(status)).await;

@@ -18,7 +18,7 @@ const BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
 /// The error for a client that was too slow.
 pub(super) fn too_slow() -> Status {
-    Status::deadline_exceeded("mainstay: the client takes the response too slowly")
+    Status::deadline_exceeded("mainstay: the client reads the response too slowly")
 }
 
 /// The time that one client has left to read one response.

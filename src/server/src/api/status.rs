@@ -48,7 +48,7 @@ pub fn status(error: &ServeError) -> Status {
         // writes.
         ServeError::CorruptMember => (
             Code::Unavailable,
-            "mainstay: the data of this member is corrupt, so another member has to answer",
+            "mainstay: the data of this member is corrupt, so another member has to respond",
         ),
         ServeError::NotForLearner => {
             (Code::FailedPrecondition, "etcdserver: rpc not supported for learner")

@@ -62,6 +62,6 @@ mod tests {
             }
         }
         let late = RequestIds::proposal(makers[0].next());
-        assert_eq!(makers[2].rejected(late), None, "a refusal of an earlier start is no refusal");
+        assert_eq!(makers[2].rejected(late), None, "the rejection is for an earlier start");
     }
 }

@@ -79,7 +79,7 @@ impl WorkerPool {
         };
         lock(&self.waiting).push(of, Box::new(job));
         let free = self.members.iter().min_by_key(|member| member.told.load(Ordering::Relaxed));
-        free.expect("a crew has a member").tell(self.waiting.clone());
+        free.expect("a pool has a worker").tell(self.waiting.clone());
         result.await.map_err(|_| ServeError::Stopped)
     }
 }

@@ -533,7 +533,7 @@ impl Driver {
             };
             let long = ready.committed.len() >= ENTRIES_PER_PAGE_MAX;
             self.carry_out(ready);
-            if buggify!("driver_answers_early") {
+            if buggify!("driver_responds_early") {
                 self.send_responses();
             }
             if enough(long) {

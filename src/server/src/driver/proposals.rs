@@ -270,7 +270,7 @@ mod tests {
         assert!(again(&mut p, 3).is_empty(), "its term still lasts");
         p.term_began(Term(4));
         p.rejected(id(2), None);
-        assert_eq!(again(&mut p, 5), [2], "a late refusal changes nothing");
+        assert_eq!(again(&mut p, 5), [2], "a late rejection changes nothing");
         p.term_began(Term(5));
         assert!(again(&mut p, 5).is_empty());
         p.term_began(Term(6));
@@ -294,7 +294,7 @@ mod tests {
         assert!(p.has_room(client(1), 11));
         assert!(!p.has_room(client(1), 10));
         assert!(p.has_room(client(2), 10), "another client has its share");
-        assert!(p.has_room(Origin::Internal, 5), "the member itself is never refused");
+        assert!(p.has_room(Origin::Internal, 5), "the member itself is never rejected");
         assert!(!p.has_room(client(2), 5), "there is a limit for all together");
         p.expire(at(7), |_| ServeError::Timeout);
         assert!(p.has_room(client(1), 1) && p.by_connection.is_empty());

@@ -109,7 +109,7 @@ impl Replies {
 
 impl Batch {
     fn send(&mut self) {
-        if mainstay_runtime::buggify!("answers_go_one_by_one") {
+        if mainstay_runtime::buggify!("responses_go_one_by_one") {
             self.turn.drain(..).for_each(|result| drop(self.post.send(vec![result])));
         }
         if !self.turn.is_empty() {

@@ -153,7 +153,7 @@ impl Snapshots {
             let began = runtime.now();
             let ok = timeout(&runtime, limit, both).await.unwrap_or(false);
             metrics.backup.observe(runtime.now() - began);
-            let ok = ok && !buggify!("snapshot_answer_is_lost");
+            let ok = ok && !buggify!("snapshot_response_is_lost");
             // An error means that the driver has ended, so nobody needs the report.
             let _ = events.send(Event::SnapshotSent { to, ok, at });
         };
@@ -290,7 +290,7 @@ impl Incoming {
         cluster_id: ClusterId,
         events: mpsc::UnboundedSender<Event>,
     ) -> Result<Self, IncomingError> {
-        if buggify!("snapshot_is_refused") {
+        if buggify!("snapshot_is_rejected") {
             return Err(IncomingError::Stopped);
         }
         let worker = runtime.worker("receive snapshot");

@@ -91,7 +91,7 @@ impl WalWriter {
             queue: Mutex::new(Queue::default()),
             report: Box::new(report),
             runtime: runtime.clone(),
-            preallocator: runtime.worker("log spares"),
+            preallocator: runtime.worker("preallocate"),
             disk_space,
             metrics,
         });

@@ -6,7 +6,7 @@
 //! ```text
 //!   request → serving thread ── first batch of a read ──→ done: served at once
 //!                  │
-//!                  ├─ chunk → "slices" → chunk → … → response   round-robin over reads
+//!                  ├─ chunk → "chunks" → chunk → … → response   round-robin over reads
 //!                  └─ job   → "jobs"   → response               one after the other
 //! ```
 //!
@@ -37,7 +37,7 @@ impl Background {
             let count = (runtime.cpus() / cpus_each).max(1);
             WorkerPool::new((0..count).map(|_| runtime.computer(name, false)).collect())
         };
-        Self { chunks: pool("slices", 2), jobs: pool("jobs", 4) }
+        Self { chunks: pool("chunks", 2), jobs: pool("jobs", 4) }
     }
 
     /// Runs a few milliseconds of work for a connection. It may be one piece of a longer task.

@@ -1,4 +1,4 @@
-//! What the frontend reads about its member: identity, limits, state and metrics. Nothing here waits.
+//! The member's data that the frontend reads: identity, limits, state and metrics. Nothing here waits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub struct Limits {
     pub txn_ops_max: usize,
     /// The maximum number of learners.
     pub learners_max: u32,
-    /// Whether membership changes that endanger the quorum are rejected.
+    /// True if membership changes that endanger the quorum are rejected.
     pub strict_reconfig: bool,
     /// The store's quota in bytes; `None` for no limit.
     pub quota_bytes: Option<u64>,

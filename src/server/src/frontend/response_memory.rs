@@ -47,7 +47,8 @@ impl UnfinishedResponse {
     pub fn add(&mut self, bytes: usize) -> bool {
         self.bytes += bytes;
         let before = self.memory.used.fetch_add(bytes, Ordering::Relaxed);
-        before + bytes < mainstay_runtime::buggify!("answers_do_not_fit", 1, self.memory.bytes_max)
+        before + bytes
+            < mainstay_runtime::buggify!("responses_do_not_fit", 1, self.memory.bytes_max)
     }
 }
 

@@ -20,7 +20,7 @@ pub fn redirect(routes: Router) -> Router {
             return next.run(request).await;
         }
         if let Some(query) = request.uri().query() {
-            write!(right, "?{query}").expect("a text grows as needed");
+            write!(right, "?{query}").expect("a string grows as needed");
         }
         moved(request.method(), right)
     }))

@@ -98,7 +98,7 @@ async fn calls(State(local): State<LocalMember>) -> Response {
 
 async fn index() -> Response {
     let page = "/debug/pprof/\n\ncmdline  the command line\n\
-                threads  the processor time of each thread, for ?seconds=N\n";
+                threads  the CPU time of each thread, for ?seconds=N\n";
     text(StatusCode::OK, page.to_owned())
 }
 
@@ -114,7 +114,7 @@ async fn threads(State(local): State<LocalMember>, RawQuery(query): RawQuery) ->
     let read = || local.runtime().program().map(|program| program.threads).unwrap_or_default();
     let before = read();
     local.runtime().sleep(Duration::from_secs(seconds)).await;
-    let mut page = format!("processor time of each thread in {seconds} s\n\n");
+    let mut page = format!("CPU time of each thread in {seconds} s\n\n");
     for (id, name, now) in read() {
         let earlier = before.iter().find(|(other, _, _)| *other == id);
         let used = now.saturating_sub(earlier.map_or(Duration::ZERO, |(_, _, cpu)| *cpu));

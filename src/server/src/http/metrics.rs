@@ -141,7 +141,7 @@ fn server(page: &mut Page, local: &LocalMember, status: &NodeStatus) {
     );
     page.counter(
         "etcd_server_slow_read_indexes_total",
-        "Questions for a read index without an answer in time.",
+        "Read index requests without a response in time.",
         metrics.reads_late.get(),
     );
     page.counter(
@@ -161,7 +161,7 @@ fn server(page: &mut Page, local: &LocalMember, status: &NodeStatus) {
         (
             "etcd_server_learner_promote_failures",
             "counter",
-            "Promotions refused while this member led.",
+            "Promotions rejected while this member led.",
         ),
         rejected.iter().map(|(reason, n)| ([("Reason", reason.as_str())], n.get())),
     );
@@ -437,7 +437,7 @@ fn process(page: &mut Page, local: &LocalMember) {
     page.gauge("os_fd_used", "Open descriptors.", open);
     page.gauge("os_fd_limit", "The most descriptors that may be open.", most);
     let cpu = seconds(process.cpu);
-    page.counter("process_cpu_seconds_total", "Processor time used, in seconds.", cpu);
+    page.counter("process_cpu_seconds_total", "CPU time used, in seconds.", cpu);
     page.gauge("process_max_fds", "The most descriptors that may be open.", most);
     let received = process.received_bytes;
     page.counter("process_network_receive_bytes_total", "Bytes received over IP.", received);

@@ -102,7 +102,7 @@ impl Watched {
         disk_space.set_rejects(rejects);
         match (turned, disk_space.is_short()) {
             (true, true) if needed => {
-                error!(free, "the disk is nearly full; writes are refused until there is room");
+                error!(free, "the disk is nearly full; writes are rejected until there is room");
             }
             (true, true) => error!(
                 free,

@@ -104,7 +104,7 @@ fn slow_disk(problem: &'static str, waits: &Waits, limit: Duration, now: Instant
 
 fn full_disk(local: &LocalMember) -> Option<Found> {
     let reason = match local.disk_space() {
-        space if space.rejects() => "the reserve is reached, so this member refuses writes",
+        space if space.rejects() => "the reserve is reached, so this member rejects writes",
         space if space.is_short() => {
             "the reserve is reached, and this member stops when nothing is left"
         }
@@ -121,7 +121,7 @@ fn alarm(local: &LocalMember, kind: i32, problem: &'static str, meaning: &str) -
         .map(|alarm| NodeId(alarm.member))
         .collect();
     (!named.is_empty()).then(|| {
-        let reason = format!("writes are refused, because {meaning} at {}", names(local, &named));
+        let reason = format!("writes are rejected, because {meaning} at {}", names(local, &named));
         Found { problem, reason, ..Found::default() }
     })
 }

@@ -177,7 +177,7 @@ fn start_catching_up(
                 let Some(hub) = hub.upgrade() else { return };
                 let (reader, (done, more)) = (reader.clone(), oneshot::channel());
                 worker.run(move || {
-                    let more = catch_up(&hub, |from| read_past(&reader, from));
+                    let more = catch_up(&hub, |from| read_history(&reader, from));
                     // An error means that the member has stopped.
                     let _ = done.send(more);
                 });
@@ -203,7 +203,7 @@ fn start_expiring_guards(runtime: &Runtime, hub: &Arc<Mutex<Hub>>) {
     drop(runtime.spawn(Executor::Serve, "watch guards", task));
 }
 
-fn read_past(reader: &Reader, from: Revision) -> Result<CatchUpBatch, Revision> {
+fn read_history(reader: &Reader, from: Revision) -> Result<CatchUpBatch, Revision> {
     let store = reader.store();
     match store.retained_history(from, mainstay_store::mvcc::Budget::default()) {
         Ok(batch) => {

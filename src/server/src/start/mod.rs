@@ -126,7 +126,7 @@ pub enum StartError {
     Removed(u64),
     /// Another process runs as this member.
     #[error(
-        "member {id:x} runs already: another process answers at {url}. Is {} a copy of its data directory? Two processes \
+        "member {id:x} runs already: another process responds at {url}. Is {} a copy of its data directory? Two processes \
          must not be one member. To look into a copy, start it alone with --force-new-cluster", data_dir.display()
     )]
     DuplicateMember {
@@ -444,7 +444,7 @@ fn start_maintenance(
     if config.auto_defrag {
         drop(runtime.spawn(Executor::Serve, "auto-defrag", auto_defrag::run(Periodic::new(local))));
     }
-    drop(runtime.spawn(Executor::Serve, "problems", health_monitor::run(Periodic::new(local))));
+    drop(runtime.spawn(Executor::Serve, "monitor", health_monitor::run(Periodic::new(local))));
 }
 
 /// Starts the tasks that compare the members with each other.

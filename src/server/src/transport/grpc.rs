@@ -479,7 +479,7 @@ impl Transport {
                 Err(status) => {
                     let (peer, error) = (hex(envelope.to), status.message());
                     inner.problems.log(&peer, error, |since, left_out| {
-                        warn!(peer, error, since, left_out, "snapshot refused");
+                        warn!(peer, error, since, left_out, "snapshot rejected");
                     });
                     false
                 }
@@ -554,7 +554,7 @@ impl Dialer {
                     url, error, since, left_out, "prober detected unhealthy status"
                 );
             }
-            _ => warn!(remote_peer_id, url, error, since, left_out, "peer refused the stream"),
+            _ => warn!(remote_peer_id, url, error, since, left_out, "peer rejected the stream"),
         });
     }
 

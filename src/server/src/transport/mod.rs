@@ -50,7 +50,7 @@ pub trait Inbox: Send + Sync + 'static {
     /// Decides whether a peer may send messages to this member.
     ///
     /// # Errors
-    /// The reason as a string. The peer gets this text.
+    /// The reason as a string. The peer gets this message.
     fn admit(&self, hello: &Hello) -> Result<(), &'static str>;
 
     /// Messages have arrived.

@@ -91,7 +91,7 @@ fn users_reach_their_ranges_and_nothing_else() {
         let list = alice.user_list(pb::AuthUserListRequest {}, None).await;
         assert_eq!(list.map_err(told).err(), Some(denied()));
         let wrong = Credentials::Password { user: "alice".into(), password: "bob".into() };
-        let rejected = get(&client_of(&rt, &server, wrong), "a", "").await.expect_err("refused");
+        let rejected = get(&client_of(&rt, &server, wrong), "a", "").await.expect_err("rejected");
         assert_eq!(rejected.1, "etcdserver: authentication failed, invalid user ID or password");
         let root = user(&rt, &server, "root");
         assert_eq!(get(&root, "\0", "\0").await, Ok(1));

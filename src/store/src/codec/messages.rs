@@ -225,7 +225,7 @@ pub fn encode(envelope: &Envelope) -> wire::RaftEnvelope {
         }),
         Message::ProposeRejected { id, reason } => {
             let reason = REJECTIONS.iter().find(|(r, _)| r == reason).map_or(0, |(_, n)| *n);
-            Kind::ProposeRefused(wire::ProposeRefused { id: id.sequence, reason, boot: id.boot })
+            Kind::ProposeRejected(wire::ProposeRejected { id: id.sequence, reason, boot: id.boot })
         }
         Message::ReadIndex { forward } => Kind::ReadIndex(wire::ReadIndex { forward: *forward }),
         Message::ReadIndexResponse { forward, index } => {
@@ -300,9 +300,9 @@ pub fn decode(envelope: wire::RaftEnvelope) -> Result<Envelope, CodecError> {
         Kind::Propose(m) => Message::Propose {
             proposals: m.proposals.into_iter().map(decode_proposal).collect::<Result<_, _>>()?,
         },
-        Kind::ProposeRefused(m) => {
+        Kind::ProposeRejected(m) => {
             let reason = REJECTIONS.iter().find(|(_, n)| *n == m.reason);
-            let (reason, _) = reason.ok_or(CodecError::Unknown("refusal"))?;
+            let (reason, _) = reason.ok_or(CodecError::Unknown("rejection"))?;
             Message::ProposeRejected {
                 id: ProposalId { boot: m.boot, sequence: m.id },
                 reason: *reason,
@@ -412,8 +412,8 @@ mod tests {
         assert_eq!(decode(with(None)), Err(CodecError::Missing("kind")));
         let vote = Kind::Vote(wire::Vote { last: None, transfer: false, commit: None });
         assert_eq!(decode(with(Some(vote))), Err(CodecError::Missing("position")));
-        let rejected = Kind::ProposeRefused(wire::ProposeRefused { id: 1, reason: 99, boot: 1 });
-        assert_eq!(decode(with(Some(rejected))), Err(CodecError::Unknown("refusal")));
+        let rejected = Kind::ProposeRejected(wire::ProposeRejected { id: 1, reason: 99, boot: 1 });
+        assert_eq!(decode(with(Some(rejected))), Err(CodecError::Unknown("rejection")));
         assert_eq!(decode_payload(77, Bytes::new()), Err(CodecError::Unknown("entry type")));
     }
 }

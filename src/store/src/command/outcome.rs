@@ -322,7 +322,7 @@ impl Outcome {
 
 /// Why a request is rejected. `api` adds codes and messages.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("refused: {self:?}")]
+#[error("rejected: {self:?}")]
 pub enum Rejection {
     /// The revision was compacted. This is the compact revision.
     Compacted(Revision),

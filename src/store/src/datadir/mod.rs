@@ -822,7 +822,7 @@ mod tests {
                     break;
                 }
             }
-            assert!(rejected > 10 && complete > 0, "{rejected} refused, {complete} complete");
+            assert!(rejected > 10 && complete > 0, "{rejected} rejected, {complete} complete");
         }
     }
 

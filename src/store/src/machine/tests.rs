@@ -131,7 +131,7 @@ fn only_the_member_with_the_client_reads_for_a_response_and_little_of_it_at_once
         world.apply_op(Op::Put(put("b")));
         let txn = Op::Txn(Txn { success: success.clone(), ..Txn::default() });
         let Some((_, Outcome::Txn(txn))) = world.apply_op(txn).outcomes.pop() else {
-            panic!("it is refused")
+            panic!("it is rejected")
         };
         (txn.data_bytes() / VALUE, txn.settled().expect("nothing is damaged").data_bytes() / VALUE)
     };

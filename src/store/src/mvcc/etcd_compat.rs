@@ -96,7 +96,7 @@ pub struct RowImporter {
 }
 
 impl RowImporter {
-    /// Creates an adopter for the rows of a store with this compact revision.
+    /// Creates an importer for the rows of a store with this compact revision.
     pub fn new(compact: Option<Revision>) -> Self {
         Self { buffer: BytesMut::new(), compact: compact.unwrap_or_default() }
     }

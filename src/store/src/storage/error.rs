@@ -96,6 +96,6 @@ pub enum StorageError {
     Engine(String),
     /// An earlier write failed. Only a restart can find out what is on disk, so the store rejects all writes
     /// until then.
-    #[error("the store refuses all writes after an earlier failure: {0}")]
+    #[error("the store rejects all writes after an earlier failure: {0}")]
     Poisoned(String),
 }

@@ -259,7 +259,7 @@ mod tests {
         let mut file = std::fs::read(&path).expect("a file");
         file[HEADER + 24..HEADER + 28].fill(0);
         std::fs::write(&path, file).expect("written");
-        let error = Storage::open(dir.path(), options()).map(drop).expect_err("refused");
+        let error = Storage::open(dir.path(), options()).map(drop).expect_err("rejected");
         assert!(matches!(error, StorageError::Unreadable { .. }), "{error}");
     }
 }

@@ -167,7 +167,7 @@ mod tests {
         let path = match current(disk, dir()) {
             Ok(path) => path,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
-            Err(error) => panic!("refused after a crash: {error}"),
+            Err(error) => panic!("rejected after a crash: {error}"),
         };
         let bytes = disk.read(&path.join("data.mdb"));
         assert_eq!(list(disk, dir()).expect("listed").len(), 1, "leftovers are deleted");
@@ -220,11 +220,11 @@ mod tests {
         for at in 0..disk.read(&name).len() {
             let damaged = disk.copy();
             damaged.flip(&name, at, 2);
-            let error = current(&damaged, dir()).expect_err("refused");
+            let error = current(&damaged, dir()).expect_err("rejected");
             assert!(error.to_string().contains("damaged"), "byte {at}: {error}");
         }
         disk.lose(&current(&disk, dir()).expect("in force"));
-        let error = current(&disk, dir()).expect_err("refused");
+        let error = current(&disk, dir()).expect_err("rejected");
         assert!(error.to_string().contains("missing"), "{error}");
         assert!(switch(&disk, dir(), Path::new("/elsewhere")).is_err());
     }

@@ -83,7 +83,7 @@ pub enum WalError {
     },
     /// An earlier write or sync failed. Only a restart can find out what is on disk, so the log rejects all
     /// writes until then.
-    #[error("the log refuses all writes after an earlier failure: {0}")]
+    #[error("the log rejects all writes after an earlier failure: {0}")]
     Poisoned(String),
 }
 

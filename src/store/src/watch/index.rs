@@ -61,7 +61,7 @@ struct Node {
 impl Index {
     /// Adds a watcher.
     pub fn insert(&mut self, range: &KeyRange, watcher: WatcherKey) {
-        debug_assert!(!range.is_empty(), "an empty range is refused before");
+        debug_assert!(!range.is_empty(), "an empty range is rejected before");
         self.len += 1;
         match range {
             KeyRange::One(key) => file(self.keys.entry(key.clone()).or_default(), watcher),

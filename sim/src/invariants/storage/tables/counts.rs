@@ -1,4 +1,4 @@
-//! The number of live keys between two fences is the stored count. The store answers `count` from these numbers
+//! The number of live keys between two fences is the stored count. The store computes `count` from these numbers
 //! without looking at the keys, so they must be exact (`mvcc::counts`).
 
 use crate::invariants::Violation;

@@ -12,7 +12,7 @@ pub(in crate::raft_sim) fn config_chain(
     machine: &Machine,
 ) -> Verdict {
     let index = machine.position.index;
-    let (at, previous) = oracle.confs.range(..index).next_back().expect("there is a founding one");
+    let (at, previous) = oracle.confs.range(..index).next_back().expect("there is an initial one");
     let meets = previous.voters.symmetric_difference(&machine.conf.voters).count() <= 1;
     must!("config_chain", meets, "{previous:?} at {at} and {:?} at {index}", machine.conf);
     let known = oracle.confs.entry(index).or_insert_with(|| machine.conf.clone());

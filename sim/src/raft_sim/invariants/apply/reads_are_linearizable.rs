@@ -5,7 +5,7 @@ use mainstay_types::{Index, NodeId};
 
 use crate::raft_sim::invariants::{Broken, Verdict};
 
-/// Checks a read that was answered at `index`. When the client asked, `floor` was known to be committed.
+/// Checks a read that was served at `index`. When the client asked, `floor` was known to be committed.
 pub(in crate::raft_sim) fn reads_are_linearizable(
     id: NodeId,
     floor: Index,

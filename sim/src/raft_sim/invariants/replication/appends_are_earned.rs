@@ -36,7 +36,7 @@ pub(in crate::raft_sim) fn appends_are_earned(oracle: &mut Oracle, envelope: &En
     let Message::Append { commit, .. } = message else { return Ok(()) };
     let flow = oracle.flows.entry((*term, *from, *to)).or_default();
     flow.appends += 1;
-    // A leader reports a commit at once, whether or not the peer has answered.
+    // A leader reports a commit at once, whether or not the peer has responded.
     if *commit > flow.commit {
         flow.commit = *commit;
         flow.earned += 1;

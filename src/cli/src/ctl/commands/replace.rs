@@ -87,7 +87,7 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
         }
         (Some(old), _) if old.is_learner && Some(old.id) != id => {
             return Err(format!(
-                "member {:x} ({}) is a learner that does not answer yet: wait until it serves. If it is dead, \
+                "member {:x} ({}) is a learner that does not respond yet: wait until it serves. If it is dead, \
                  replace it by its ID",
                 old.id, old.name
             ));
@@ -114,7 +114,7 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
     let shown = format!("{:x} ({})", old.id, old.name);
     if alive.contains(&old.id) {
         return Err(format!(
-            "member {shown} answers, so it is not dead: stop it first, or use member remove"
+            "member {shown} responds, so it is not dead: stop it first, or use member remove"
         ));
     }
     let others: Vec<&Member> = members.iter().filter(|member| member.id != old.id).collect();
@@ -123,7 +123,7 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
         (voters.clone().count(), voters.filter(|member| alive.contains(&member.id)).count());
     if healthy < all / 2 + 1 {
         return Err(format!(
-            "without member {shown}, {} of {all} voters must answer, and only {healthy} do: bring others \
+            "without member {shown}, {} of {all} voters must respond, and only {healthy} do: bring others \
              back first",
             all / 2 + 1
         ));
@@ -320,11 +320,11 @@ mod tests {
     fn a_step_that_could_cost_the_quorum_is_rejected() {
         let members: Vec<Member> = (1..=5).map(|id| member(id, false)).collect();
         let rejected = |members: &[Member], alive: &[u64], old, urls: &[&str], why: &str| {
-            let said = step(members, alive, old, urls).expect_err("refused");
+            let said = step(members, alive, old, urls).expect_err("rejected");
             assert!(said.contains(why), "{said}");
         };
         rejected(&members, &[1, 2, 3, 4, 5], "5", &[], "it is not dead");
-        rejected(&members, &[1, 2], "5", &[], "3 of 4 voters must answer, and only 2 do");
+        rejected(&members, &[1, 2], "5", &[], "3 of 4 voters must respond, and only 2 do");
         assert!(step(&members, &[1, 2, 3], "5", &[]).is_ok());
         rejected(&members, &[1, 2, 3, 4], "5", &["http://m1:2380"], "has one of these peer URLs");
         rejected(&members, &[1, 2, 3, 4], "77", &[], "there is no member 77");

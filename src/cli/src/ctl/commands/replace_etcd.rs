@@ -85,7 +85,7 @@ impl Seen {
 
     /// Returns why this member does not serve as it should. `newest` is the last index of the cluster's log.
     fn problem(&self, newest: u64) -> Option<String> {
-        let Some(status) = &self.status else { return Some("it does not answer".to_owned()) };
+        let Some(status) = &self.status else { return Some("it does not respond".to_owned()) };
         let lag = newest.saturating_sub(status.raft_applied_index);
         if !status.errors.is_empty() {
             Some(status.errors.join(", "))
@@ -131,7 +131,7 @@ fn next_step(seen: &[Seen], wanted: &str) -> Result<Step, String> {
     let (etcds, replaced) = (of(Program::Etcd), of(Program::Mainstay));
     if let Some(lost) = of(Program::Unknown).first().map(|place| seen[*place].name()) {
         return Err(format!(
-            "{lost} does not answer. If it runs Mainstay and waits for the others, use --replaced={lost}. Otherwise, start it \
+            "{lost} does not respond. If it runs Mainstay and waits for the others, use --replaced={lost}. Otherwise, start it \
              again first: without it, the next step could cost the majority"
         ));
     }
@@ -425,7 +425,7 @@ impl Plan {
         };
         format!(
             "\nOn the machine of {} ({}):\n    systemctl stop etcd\n    mainstayutl import --data-dir={}{wal_dir}\n    systemctl \
-             start mainstay\n`mainstay` needs the flags and variables that etcd had. If the import refuses, start etcd \
+             start mainstay\n`mainstay` needs the flags and variables that etcd had. If the import fails, start etcd \
              again: nothing has changed.\nWith the Debian package, the data also needs another place and owner: see \
              /usr/share/doc/mainstay/README.md.\n",
             member.name,
@@ -500,14 +500,14 @@ mod tests {
     #[test]
     fn a_step_that_could_cost_the_majority_is_rejected() {
         let rejected = |seen: &[Seen], why: &str| {
-            let said = next_step(seen, "").expect_err("refused");
+            let said = next_step(seen, "").expect_err("rejected");
             assert!(said.contains(why), "{said}");
         };
-        rejected(&cluster("le?"), "m3 does not answer");
-        rejected(&cluster("lw?"), "m3 does not answer");
+        rejected(&cluster("le?"), "m3 does not respond");
+        rejected(&cluster("lw?"), "m3 does not respond");
         rejected(&cluster("lex"), "m3 is not healthy: it knows no leader");
         let mut seen = cluster("lee");
-        let status = |seen: &[Seen]| seen[2].status.clone().expect("it answers");
+        let status = |seen: &[Seen]| seen[2].status.clone().expect("it responds");
         seen[2].status = Some(StatusResponse { raft_applied_index: 7, ..status(&seen) });
         rejected(&seen, "89993 log entries behind");
         let errors = vec!["memberID:1 alarm:NOSPACE".to_owned()];

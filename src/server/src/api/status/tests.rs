@@ -106,7 +106,7 @@ serve_errors! {
     TooManyRequests => Unknown, "etcdserver: too many requests";
     TooLarge => InvalidArgument, "etcdserver: request is too large";
     Stopped => Unavailable, "etcdserver: server stopped";
-    CorruptMember => Unavailable, "mainstay: the data of this member is corrupt, so another member has to answer";
+    CorruptMember => Unavailable, "mainstay: the data of this member is corrupt, so another member has to respond";
     NotForLearner => FailedPrecondition, "etcdserver: rpc not supported for learner";
     GarbledVersion => InvalidArgument, "etcdserver: invalid client api version";
     InvalidToken => Unauthenticated, "etcdserver: invalid auth token";
@@ -123,7 +123,7 @@ serve_errors! {
 }
 
 #[test]
-fn every_error_leaves_with_the_code_and_the_text_of_etcd() {
+fn every_error_leaves_with_the_code_and_the_message_of_etcd() {
     let rejections =
         rejections().into_iter().map(|(rejection, code, text)| (rejected(&rejection), code, text));
     let unsafe_changes = reconfigurations().into_iter();

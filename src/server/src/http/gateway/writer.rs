@@ -1,6 +1,6 @@
 //! Writes an encoded message as JSON, while its bytes arrive.
 //!
-//! A list can have many megabytes, and a watcher may not take its events. If the gateway translated a message as a whole, it would
+//! A list can have many megabytes, and a watcher may not read its events. If the gateway translated a message as a whole, it would
 //! delay all other requests, and the text would stay in memory until the client reads it. A [`Writer`] keeps only its place in
 //! the message. So the gateway translates as much as the client reads.
 //!

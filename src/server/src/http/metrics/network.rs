@@ -136,7 +136,7 @@ fn messages(page: &mut Page, peers: &Peers<'_>) {
         &peer.received_failures
     });
     page.histograms(
-        ("etcd_network_peer_round_trip_time_seconds", "How long members take to answer."),
+        ("etcd_network_peer_round_trip_time_seconds", "How long members take to respond."),
         peers.iter().map(|(id, peer)| ([("To", id.as_str())], &peer.round_trip)),
     );
 }

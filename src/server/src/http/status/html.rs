@@ -25,7 +25,7 @@ pub(super) fn page(local: &LocalMember, stats: &Stats, busiest: Option<Vec<Busy>
         timestamp(local.runtime().wall())[..19].replace('T', " "),
     );
     let footer = format!(
-        "The figures are those of {name}. Rates and latencies cover the last {} seconds. \
+        "The metrics are those of {name}. Rates and latencies cover the last {} seconds. \
          For all members, run “mainstayctl top”. For advice, run “mainstayctl doctor”.",
         WINDOW.as_secs()
     );
@@ -50,7 +50,7 @@ fn notices(local: &LocalMember, stats: &Stats) -> String {
     }
     for alarm in local.reader().alarms() {
         let (kind, member) = (alarm_name(alarm.kind), name_of(local, NodeId(alarm.member)));
-        say("notice bad", &format!("Alarm {kind} at {member}. The cluster refuses writes."));
+        say("notice bad", &format!("Alarm {kind} at {member}. The cluster rejects writes."));
     }
     if let Some(seconds) = stats.disk_hangs {
         say(

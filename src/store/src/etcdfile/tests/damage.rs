@@ -90,7 +90,7 @@ fn a_flipped_bit_in_the_tree_is_found_or_changes_one_row() {
             }
         }
     }
-    assert!(rejected > 500 && changed > 100, "{rejected} refused, {changed} changed");
+    assert!(rejected > 500 && changed > 100, "{rejected} rejected, {changed} changed");
 }
 
 #[test]

@@ -55,7 +55,7 @@ pub enum ReceiveError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// An earlier part was rejected.
-    #[error("an earlier part of the snapshot was refused")]
+    #[error("an earlier part of the snapshot was rejected")]
     Rejected,
 }
 

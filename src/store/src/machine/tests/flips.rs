@@ -180,7 +180,7 @@ impl Sample {
         let mut verdict = "harmless";
         for ((name, trial), right) in TRIALS.into_iter().zip(&self.right) {
             let (_dir, machine) = self.open(flip(!is_late), flip(is_late));
-            let Some(mut machine) = machine else { return "refused at the start".to_owned() };
+            let Some(mut machine) = machine else { return "rejected at the start".to_owned() };
             // After damage to its newer meta page, a store is one commit behind. A member then replays its log.
             if machine.applied().index.next() != self.later[0].index {
                 return "one commit behind".to_owned();

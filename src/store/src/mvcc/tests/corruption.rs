@@ -73,7 +73,7 @@ fn a_missing_row_is_noticed() {
 }
 
 #[test]
-fn a_missing_row_in_the_past_of_a_key_is_noticed() {
+fn a_missing_row_in_the_history_of_a_key_is_noticed() {
     let member = harmed(Table::Rows, 0, Vec::clear);
     let store = member.store();
     assert!(store.range(&everything()).is_ok(), "nothing of the present is missing");

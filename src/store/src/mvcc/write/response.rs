@@ -6,7 +6,7 @@
 //! Invariants:
 //! - A member without the waiting client reads nothing for the response.
 //! - The member with the client reads only single keys while it applies the entry, up to an [`Allowance`]. It reads all
-//!   others after the commit, while the client takes the response ([`Later`]).
+//!   others after the commit, while the client reads the response ([`Later`]).
 //! - A read sees exactly the earlier writes of its transaction, whenever it runs.
 
 use mainstay_types::Revision;
@@ -18,7 +18,7 @@ use crate::mvcc::read_view::{ALL_ROWS, ReadView};
 use crate::mvcc::scan::{BATCH_BYTES, BATCH_KEYS, Scan};
 
 /// A state between two operations of an entry: a revision, and the number of its rows so far.
-type Moment = (Revision, u32);
+type Position = (Revision, u32);
 
 impl Writer<'_> {
     /// Says whether a client of this member waits for the outcome of the current entry. Otherwise, the outcome has no keys.
@@ -35,21 +35,21 @@ impl Writer<'_> {
         if self.allowance.is_none() {
             return Ok(OpOutcome::Range(RangeOutcome::default()));
         }
-        let moment = match request.revision {
+        let position = match request.revision {
             1.. => (Revision(request.revision), ALL_ROWS),
-            _ if rest.changes(&request.range) => self.moment(),
+            _ if rest.changes(&request.range) => self.position(),
             // With a whole revision, the read can use the counts.
             _ => (self.revision(), ALL_ROWS),
         };
         if self.reads_later(&request.range) {
-            return Ok(self.later(request.clone(), moment, LaterOf::Range));
+            return Ok(self.later(request.clone(), position, LaterOf::Range));
         }
-        self.read_key(request, moment.0).map(OpOutcome::Range)
+        self.read_key(request, position.0).map(OpOutcome::Range)
     }
 
     /// Runs a put of a transaction.
     pub(super) fn put_op(&mut self, put: &Put) -> Result<OpOutcome, Failure> {
-        let before = self.moment();
+        let before = self.position();
         let is_later = put.prev_kv && self.allowance.is_some_and(Allowance::is_spent);
         let prev = self.do_put(put, !is_later)?;
         if is_later {
@@ -71,7 +71,7 @@ impl Writer<'_> {
         delete: &DeleteRange,
         is_last: bool,
     ) -> Result<OpOutcome, Failure> {
-        let before = self.moment();
+        let before = self.position();
         let wanted = delete.prev_kv && self.allowance.is_some();
         let is_later = wanted && self.reads_later(&delete.range);
         let request = || Range::newest(delete.range.clone());
@@ -84,7 +84,7 @@ impl Writer<'_> {
         Ok(OpOutcome::DeleteRange { revision: self.revision(), deleted, prevs })
     }
 
-    fn moment(&self) -> Moment {
+    fn position(&self) -> Position {
         match self.own_rows().len() {
             0 => (self.base, ALL_ROWS),
             rows => (self.base.next(), u32::try_from(rows).expect("an entry has fewer changes")),
@@ -95,7 +95,7 @@ impl Writer<'_> {
         matches!(range, KeyRange::Span { .. }) || self.allowance.is_some_and(Allowance::is_spent)
     }
 
-    fn later(&self, request: Range, (at, rows): Moment, of: LaterOf) -> OpOutcome {
+    fn later(&self, request: Range, (at, rows): Position, of: LaterOf) -> OpOutcome {
         // A compaction at the new revision would remove the rows that this entry replaces.
         let reading = self.store.reading(at.min(self.base));
         let read = LongRead::new(self.store.clone(), request, at, self.revision(), reading);

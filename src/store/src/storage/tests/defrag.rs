@@ -121,7 +121,7 @@ fn a_copy_that_fails_leaves_the_store_and_no_directory() {
     let full = MemDisk::default();
     full.create_dir_all(&stores).expect("made");
     full.set_room(10, 10);
-    let rejected = storage.defragment(&full, &stores).expect_err("refused");
+    let rejected = storage.defragment(&full, &stores).expect_err("rejected");
     assert!(rejected.to_string().contains("bytes of disk space, and 10 are free"), "{rejected}");
     assert_eq!(storage.poisoned(), None);
     let copy = |name| {

@@ -52,11 +52,11 @@ fn losses(disk: &MemDisk, dice: &mut Dice, samples: u64, mut check: impl FnMut(M
 /// Opens the log twice and compares it with the allowed states. The second time, everything is synced. Returns
 /// the state that it found.
 fn recover(disk: &MemDisk, may_be: &[&Model], what: &str) -> Model {
-    let first = reopen(disk).unwrap_or_else(|e| panic!("{what}: refused: {e}"));
+    let first = reopen(disk).unwrap_or_else(|e| panic!("{what}: rejected: {e}"));
     let found = Model::of(&first);
     assert!(may_be.contains(&&found), "{what}: found {found:?}, not one of {may_be:?}");
     let none = disk.power_loss(Survives::Sectors { sector: &mut || false, names: 0 });
-    let again = reopen(&none).unwrap_or_else(|e| panic!("{what}: refused later: {e}"));
+    let again = reopen(&none).unwrap_or_else(|e| panic!("{what}: rejected later: {e}"));
     assert_eq!(Model::of(&again), found, "{what}: what was returned was not durable");
     assert!(again.metadata.boot > first.metadata.boot, "{what}: a boot was not counted");
     found

@@ -12,7 +12,7 @@ pub(super) use self::status::status;
 use crate::ctl::cli::{group, text};
 
 pub(super) fn definition() -> Command {
-    group("archive", "Continuous backup in an object store, from which any moment can be restored")
+    group("archive", "Continuous backup in an object store, for point-in-time recovery")
         .subcommands([restore::definition(), run::definition(), status::definition()])
 }
 

@@ -23,7 +23,7 @@ pub(super) fn definition() -> Command {
     with_flags(
         command(
             "restore",
-            "Makes data directories or a backup file from one moment, by default the latest",
+            "Makes data directories or a backup file from one restore point, by default the latest",
         )
         .arg(url("from"))
         .arg(text("at", RESTORE_POINT_HELP))

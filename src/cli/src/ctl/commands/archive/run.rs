@@ -22,7 +22,7 @@ use crate::ctl::{Shell, archives, buckets};
 pub(super) fn definition() -> Command {
     command("run", "Follows the cluster and writes its archive; if several run, one writes and the others stand by")
         .arg(url("to"))
-        .arg(period("keep", "how long each moment stays restorable, such as 30d (default: for ever)"))
+        .arg(period("keep", "how long each restore point is kept, such as 30d (default: for ever)"))
         .arg(period("interval", "the time between two segments; a disaster loses this much, and one upload").default_value("800ms"))
         .arg(period("base-interval", "the longest time between two whole backups").default_value("6h"))
         .arg(integer("base-bytes", "changes of this size cause a base, if they also exceed the last one").default_value("268435456"))
@@ -95,7 +95,7 @@ async fn serve_metrics(
             ("is_writer", "1 while this archiver writes.", metrics.is_writer.get()),
             (
                 "restorable_timestamp_seconds",
-                "The latest moment that this archiver has made restorable.",
+                "The latest restore point that this archiver has written.",
                 metrics.restorable.get(),
             ),
             ("base_timestamp_seconds", "The time of the newest base.", metrics.last_base.get()),

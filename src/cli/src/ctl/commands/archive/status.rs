@@ -22,7 +22,7 @@ pub(super) fn definition() -> Command {
     command("status", "Tells how far the archive is behind, what it can restore, and what is damaged")
         .arg(url("from"))
         .arg(switch("verify", "read and check every object, and not only the listings"))
-        .arg(period("max-lag", "it is an error if the latest restorable moment is older").default_value("1m"))
+        .arg(period("max-lag", "it is an error if the latest restore point is older").default_value("1m"))
         .arg(switch("prometheus", "print metrics, for a textfile collector"))
         .after_help(format!(
             "The exit code is 0 if all is well, 1 if some objects are not usable, and 2 if the archive\n\
@@ -186,12 +186,12 @@ impl Status {
             ("status", "0 if all is well, 1 with warnings, 2 with errors.", self.code().into()),
             (
                 "restorable_timestamp_seconds",
-                "The latest restorable moment.",
+                "The latest restore point.",
                 it.windows.last().map_or(0, |it| it.times_ms.1 / 1000),
             ),
             (
                 "oldest_timestamp_seconds",
-                "The oldest restorable moment.",
+                "The oldest restore point.",
                 it.windows.first().map_or(0, |it| it.times_ms.0 / 1000),
             ),
             ("size_bytes", "The stored size.", it.base_bytes + it.segment_bytes),

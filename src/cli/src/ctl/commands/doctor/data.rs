@@ -17,11 +17,11 @@ pub(super) fn alarms(facts: &Facts, report: &mut Report) {
             make_room(
                 facts,
                 finding.why(
-                    "A quota or a disk was full. The cluster refuses all writes except deletes.",
+                    "A quota or a disk was full. The cluster rejects all writes except deletes.",
                 ),
             );
         } else {
-            finding.why("The keys of the members differ. The cluster refuses all writes.");
+            finding.why("The keys of the members differ. The cluster rejects all writes.");
             match named {
                 Some(_) if service == "mainstay" => finding.step(
                     format!("At {name}, fetch the keys of the majority"),
@@ -51,7 +51,7 @@ pub(super) fn quota(facts: &Facts, report: &mut Report) {
                     units::percent(store.share())
                 ),
             )
-            .why("At the quota, the cluster refuses all writes except deletes.");
+            .why("At the quota, the cluster rejects all writes except deletes.");
         if !has_alarm {
             make_room(facts, finding);
         }

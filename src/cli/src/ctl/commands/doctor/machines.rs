@@ -114,7 +114,7 @@ pub(super) fn clocks(facts: &Facts, report: &mut Report) {
                 (units::time(ahead.abs()), if ahead > 0.0 { "ahead of" } else { "behind" });
             report
                 .add(Warning, format!("The clock of {name} is {by} {side} that of {reference}."))
-                .why("A wrong clock refuses valid certificates and tokens, and the logs no longer line up.")
+                .why("A wrong clock rejects valid certificates and tokens, and the logs no longer line up.")
                 .step(format!("Switch time synchronisation on at {name}"), "timedatectl set-ntp true");
         }
     }
@@ -128,7 +128,7 @@ pub(super) fn disk(facts: &Facts, report: &mut Report) {
         if is_short || seen.metric("etcd_mvcc_db_total_size_in_use_in_bytes") > Some(free) {
             report
                 .add(Severity::error_if(is_short), format!("The disk of {name} has only {} free.", units::bytes(free)))
-                .why("A snapshot needs space for a second store. With a full disk, the member refuses writes or stops.")
+                .why("A snapshot needs space for a second store. With a full disk, the member rejects writes or stops.")
                 .step(format!("Enlarge the disk of {name}, or delete files outside the data directory. This lists the largest"), "du -xh \"$(findmnt -no TARGET -T DATA_DIR)\" | sort -h | tail");
         }
     }
@@ -159,7 +159,7 @@ fn latency(facts: &Facts, report: &mut Report, seen: &Seen) {
     };
     let finding = report
         .add(severity, format!("The disk of {name} {state}. The election timeout is {}.", units::time(timeout)))
-        .why("Every write waits for the syncs of a quorum, and a leader with a slow disk can lose its office.");
+        .why("Every write waits for the syncs of a quorum, and a leader with a slow disk can lose its leadership.");
     move_leader(facts, finding, seen);
     finding.step(format!("Find out what else uses the disk of {name}"), "pidstat -d 1 5").step(
         "Give the member priority. If that is not enough, it needs an SSD of its own",

@@ -75,7 +75,7 @@ fn no_leader(facts: &Facts, report: &mut Report) {
         .why("All writes and consistent reads fail.");
     if up > all / 2 {
         finding.step(
-            "Mend the network or the disks. The members' logs name the reason",
+            "Fix the network or the disks. The members' logs name the reason",
             format!("journalctl -u {service} -n 50"),
         );
         return;
@@ -92,7 +92,7 @@ fn silent(facts: &Facts, report: &mut Report, seen: &Seen, silence: &Silence) {
     if seen.runs_without_leader() {
         report
             .add(Error, format!("{name} runs, but has no leader."))
-            .why("Without a quorum, all requests fail, and nobody can sign in.")
+            .why("Without a quorum, all requests fail, and nobody can authenticate.")
             .step("Start the missing members with their data. Then nothing is lost", format!("systemctl start {service}"))
             .step("Only if they are gone for good, restart this member once as a cluster of one. It may lack the last writes", format!("{service} ITS_FLAGS --force-new-cluster"));
         return;
@@ -102,7 +102,7 @@ fn silent(facts: &Facts, report: &mut Report, seen: &Seen, silence: &Silence) {
             .add(Error, format!("{name} does not accept this user: {reason}."))
             .why("The member runs, but it was not examined.")
             .step(
-                "Sign in as an administrator",
+                "Authenticate as an administrator",
                 facts.command_at(
                     url,
                     if facts.access_flags.contains("--user=") {

@@ -24,7 +24,7 @@ use crate::ctl::text::{base64, size};
 use crate::ctl::{Shell, print};
 
 fn archive() -> Arg {
-    text("archive", "read the past from this archive, which also knows times").value_name("URL")
+    text("archive", "read the history from this archive, which also knows times").value_name("URL")
 }
 
 /// Adds the flags that choose a restore point and its source.
@@ -44,10 +44,10 @@ pub(super) fn history() -> Command {
 }
 
 pub(super) fn diff() -> Command {
-    command("diff", "Lists the keys that were created, changed and deleted between two moments")
+    command("diff", "Lists the keys that were created, changed and deleted between two times")
         .arg(arguments("prefix"))
         .arg(text("from", RESTORE_POINT_HELP))
-        .arg(text("to", "the second moment (default: the latest)"))
+        .arg(text("to", "the second time (default: the latest)"))
         .arg(archive())
 }
 

@@ -24,7 +24,7 @@ use crate::ctl::{Shell, print};
 pub(in crate::ctl) fn definition() -> Command {
     with_restore_point(command(
         "undelete",
-        "Puts back the keys of the last deletion, or with --at, all missing keys of a moment",
+        "Puts back the keys of the last deletion, or with --at, all missing keys of that time",
     ))
     .arg(arguments("key"))
     .arg(switch("prefix", "put back keys with this prefix"))
@@ -49,7 +49,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
                     .await?)
         {
             return Err(failed(
-                "the archive lacks this cluster's latest changes, so it may not know the last deletion: name a moment with --at",
+                "the archive lacks this cluster's latest changes, so it may not know the last deletion: name a point in time with --at",
             ));
         } else if !is_own {
             eprintln!("Note: the archive is that of another cluster");
@@ -60,7 +60,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         None => last_deleted(shell, &source, &range).await?,
     };
     if old.is_empty() {
-        return Err(failed("no such key existed at that moment"));
+        return Err(failed("no such key existed at that point in time"));
     }
     let present =
         Source::Server(client.clone()).keys(shell, &range, RestorePoint::Latest).await?.kvs;
@@ -104,7 +104,7 @@ async fn last_deleted(shell: &Shell, source: &Source, range: &KeyRange) -> Outco
     deletions.retain(|change| change.version == 0);
     let revision = deletions
         .last()
-        .ok_or_else(|| failed("no recent deletion was found: name a moment with --at"))?
+        .ok_or_else(|| failed("no recent deletion was found: name a point in time with --at"))?
         .revision;
     let last = deletions.split_off(deletions.partition_point(|it| it.revision < revision));
     let keys: BTreeSet<_> = last.into_iter().map(|it| it.key).collect();

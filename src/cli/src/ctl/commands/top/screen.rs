@@ -126,7 +126,7 @@ fn notices(view: &View) -> Vec<Line<'static>> {
         bad.push("NO LEADER  writes and consistent reads fail".to_owned());
     }
     for (kind, name) in probe.alarms() {
-        bad.push(format!("ALARM  {kind} at {name}: the cluster refuses writes"));
+        bad.push(format!("ALARM  {kind} at {name}: the cluster rejects writes"));
     }
     bad.extend(probe.foreign_endpoints.iter().map(|url| format!("OTHER CLUSTER  at {url}")));
     for (seen, stats) in probe.members.iter().zip(&view.stats) {
