@@ -57,7 +57,7 @@ scenarios! {
     the_members_of_an_etcd_cluster_are_replaced_one_by_one = "from-etcd",
     a_write_outlives_the_leader_that_it_was_sent_to = "lost-writes",
     deleted_keys_end_the_alarm_of_a_full_disk = "disk-full-of-free-pages",
-    a_cluster_recovers_from_a_runaway_writer_without_an_operator = "upkeep",
+    a_cluster_recovers_from_a_runaway_writer_without_an_operator = "maintenance",
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn a_power_loss_in_any_call_breaks_no_promise() {
 fn a_power_loss_during_bootstrap_leaves_a_member_or_nothing() {
     let rows = crash_matrix::run(
         Effort { draws: 3, deeper_each: 8, deeper_draws: 1 },
-        &["founding".into()],
+        &["bootstrap".into()],
         |_| (),
     );
     let [row] = &rows[..] else { panic!("one row") };

@@ -235,16 +235,16 @@ data=$(find "$dir/hurt.etcd/member/store" -name data.mdb)
 damaged middle
 like "the log has several batches" '^[0-9]{1,3}$' "$((${#batches[@]} - 3))"
 scribble $((batches[1] + 50)) 8
-rejects "rot in the middle of the log" 1 'the log is damaged in .*\.raft at byte [0-9]+' --data-dir "$dir/middle.etcd"
+rejects "corruption in the middle of the log" 1 'the log is damaged in .*\.raft at byte [0-9]+' --data-dir "$dir/middle.etcd"
 damaged half
 truncate -s "${batches[1]}" "$segment"
 rejects "half of the log cut off" 1 'the log is damaged in .*the file ends here, and once was longer' --data-dir "$dir/half.etcd"
 damaged header
 scribble 8 8
-rejects "rot in the log's header" 1 'the log is damaged in .*\.raft at byte 0' --data-dir "$dir/header.etcd"
+rejects "corruption in the log's header" 1 'the log is damaged in .*\.raft at byte 0' --data-dir "$dir/header.etcd"
 damaged store
 dd if=/dev/urandom of="${data/hurt.etcd/store.etcd}" bs=8192 count=1 conv=notrunc status=none
-rejects "rot in the store's header" 1 'is not a readable LMDB environment' --data-dir "$dir/store.etcd"
+rejects "corruption in the store's header" 1 'is not a readable LMDB environment' --data-dir "$dir/store.etcd"
 damaged short
 truncate -s 12288 "${data/hurt.etcd/short.etcd}"
 rejects "the end of the store cut off" 1 'data.mdb is cut off: the file has 12288 bytes instead of [0-9]+' --data-dir "$dir/short.etcd"

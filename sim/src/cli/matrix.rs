@@ -23,10 +23,10 @@ pub struct CrashMatrix {
     deeper_each: Option<u64>,
     /// Flip a bit in every n-th byte of a small member's files; 0 for none.
     #[arg(long, default_value_t = 1)]
-    rot_step: u64,
+    flip_step: u64,
     /// Leave out the power losses.
     #[arg(long)]
-    rot_only: bool,
+    flips_only: bool,
     /// Switch on a mutant (needs the program that `scripts/mutation` builds).
     #[arg(long)]
     mutant: Vec<String>,
@@ -34,7 +34,7 @@ pub struct CrashMatrix {
 
 /// The options of the hidden command that starts on flipped bits.
 #[derive(Args)]
-pub struct RotProbe {
+pub struct FlipProbe {
     #[arg(long)]
     template: PathBuf,
     #[arg(long)]
@@ -52,8 +52,8 @@ pub fn run(args: &CrashMatrix) -> bool {
         println!("there is no operation {name:?}; choose from: {}", names.join(", "));
         return false;
     }
-    let held = args.rot_only || power(args);
-    let sound = args.rot_step == 0 || !args.only.is_empty() || rotten(args.rot_step);
+    let held = args.flips_only || power(args);
+    let sound = args.flip_step == 0 || !args.only.is_empty() || flips(args.flip_step);
     held && sound
 }
 
@@ -119,7 +119,7 @@ fn power(args: &CrashMatrix) -> bool {
     rows.iter().all(|row| row.broken.is_empty())
 }
 
-fn rotten(step: u64) -> bool {
+fn flips(step: u64) -> bool {
     let Ok(program) = std::env::current_exe() else {
         println!("the program cannot find its own file");
         return false;
@@ -146,7 +146,7 @@ fn rotten(step: u64) -> bool {
 }
 
 /// Starts on flipped bits. The process may crash before the end.
-pub fn probe(args: &RotProbe) -> bool {
+pub fn probe(args: &FlipProbe) -> bool {
     bit_rot::probe(&args.template, &args.file, args.from, args.step);
     true
 }

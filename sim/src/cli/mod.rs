@@ -55,7 +55,7 @@ enum What {
     CrashMatrix(matrix::CrashMatrix),
     /// For the sweep's own use: starts on flipped bits, and may crash.
     #[command(hide = true)]
-    RotProbe(matrix::RotProbe),
+    FlipProbe(matrix::FlipProbe),
 }
 
 #[derive(Args)]
@@ -189,7 +189,7 @@ pub fn main() -> ExitCode {
         What::Invariants => list_checks(),
         What::Mutation(args) => return mutation::run(&args),
         What::CrashMatrix(args) => matrix::run(&args),
-        What::RotProbe(args) => matrix::probe(&args),
+        What::FlipProbe(args) => matrix::probe(&args),
     };
     if held { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

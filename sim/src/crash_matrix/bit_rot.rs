@@ -98,7 +98,7 @@ pub fn sweep(program: &Path, step: u64) -> Vec<Sweep> {
     files(&template).into_iter().map(|file| sweep_file(program, &template, &file, step)).collect()
 }
 
-/// Creates the member to be damaged. The store holds most of the story, the log holds all of it, and the member
+/// Creates the member to be damaged. The store holds most of the history, the log holds all of it, and the member
 /// was closed in an orderly way.
 fn prepare(root: &Path) {
     super::in_simulation(|| {
@@ -144,7 +144,7 @@ fn sweep_file(program: &Path, template: &Path, file: &str, step: u64) -> Sweep {
     let mut next = 0;
     while next < bytes {
         let mut child = Command::new(program)
-            .args(["rot-probe", "--template"])
+            .args(["flip-probe", "--template"])
             .arg(template)
             .args(["--file", file, "--from", &next.to_string(), "--step", &step.to_string()])
             .stdout(Stdio::piped())
@@ -238,7 +238,7 @@ enum Seen {
     Wrong(String),
 }
 
-/// Starts the member and asks it everything. With `goes_on`, it then applies the rest of the story and writes it
+/// Starts the member and asks it everything. With `goes_on`, it then applies the rest of the history and writes it
 /// to the file. `Err` is a panic, which means that the member stops.
 fn look(computer: &Computer, reference: &Reference, goes_on: bool) -> std::thread::Result<Seen> {
     let disk = computer.host.boot();

@@ -1,4 +1,4 @@
-//! A member for the crash matrix: the real log, the real store and the real start. It lives through a story, which
+//! A member for the crash matrix: the real log, the real store and the real start. It lives through a history, which
 //! is a fixed list of entries, and records what it has promised.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,7 +22,7 @@ use crate::runtime::disk::{HostDisk, SimDisk};
 /// The segments are small, so that the log soon begins another one.
 pub(super) const LOG: WalOptions = WalOptions { segment_bytes: 3_072, unsynced: false };
 
-/// The story: all entries, and the state that clients must see after each of them.
+/// The history: all entries, and the state that clients must see after each of them.
 pub(super) struct Reference {
     pub(super) cluster: ClusterId,
     pub(super) own: NodeId,
@@ -31,11 +31,11 @@ pub(super) struct Reference {
     images: Vec<Vec<String>>,
 }
 
-/// How many bootstrap entries the story begins with.
+/// How many bootstrap entries the history begins with.
 pub(super) const INITIAL_MEMBERS: u64 = 3;
 
 impl Reference {
-    /// Writes the story, and applies it once without a crash in a store of its own.
+    /// Writes the history, and applies it once without a crash in a store of its own.
     pub(super) fn new() -> Self {
         let names =
             (1..=INITIAL_MEMBERS).map(|n| (format!("m{n}"), vec![format!("http://m{n}:2380")]));
@@ -106,7 +106,7 @@ impl Reference {
     }
 
     /// Returns the entries from one index to another, both included.
-    pub(super) fn story(&self, from: u64, to: u64) -> &[Entry] {
+    pub(super) fn entries(&self, from: u64, to: u64) -> &[Entry] {
         let place = |index: u64| usize::try_from(index).expect("a small number");
         &self.entries[place(from) - 1..place(to)]
     }
@@ -241,10 +241,10 @@ impl<'a> Stage<'a> {
     }
 
     /// Creates the member, with the bootstrap entries.
-    pub(super) fn found(&mut self) -> Act {
+    pub(super) fn bootstrap(&mut self) -> Act {
         let lock = said(datadir::take(&self.disk, &self.paths))?;
         self.lock = Some(lock);
-        let entries = self.reference.story(1, INITIAL_MEMBERS).to_vec();
+        let entries = self.reference.entries(1, INITIAL_MEMBERS).to_vec();
         let last = entries.last().expect("there are initial members").position();
         let (id, cluster_id) = (self.reference.own, self.reference.cluster);
         let hard = HardState { term: last.term, vote: None, commit: last.index };
@@ -298,7 +298,7 @@ impl<'a> Stage<'a> {
     /// Applies entries of the log in memory.
     pub(super) fn apply(&mut self, upto: u64) {
         let from = self.machine().applied().index.0 + 1;
-        let entries = self.reference.story(from, upto).to_vec();
+        let entries = self.reference.entries(from, upto).to_vec();
         self.machine().apply(&entries);
     }
 
@@ -451,7 +451,7 @@ fn judge(
         return Err(format!("the store is at {applied}, which is not between {from} and {to}"));
     }
     compare(reference, applied.index, machine)?;
-    // Only committed entries are replayed. The story does not contain the entries that lost a conflict.
+    // Only committed entries are replayed. The history does not contain the entries that lost a conflict.
     let entries: Vec<Entry> = found
         .entries
         .iter()

@@ -27,7 +27,7 @@ pub struct Operation {
 
 /// All operations.
 pub const ALL: &[Operation] = &[
-    Operation { name: "founding", begins_fresh: true, prepare: |_| (), act: |stage| stage.found() },
+    Operation { name: "bootstrap", begins_fresh: true, prepare: |_| (), act: |it| it.bootstrap() },
     Operation { name: "log append", begins_fresh: false, prepare: ten_entries, act: append },
     Operation { name: "log rotation", begins_fresh: false, prepare: nearly_full, act: rotate },
     Operation { name: "hard state", begins_fresh: false, prepare: ten_entries, act: vote },
@@ -47,12 +47,12 @@ fn hard(commit: u64) -> Option<HardState> {
     Some(HardState { term: TERM, vote: Some(NodeId(5)), commit: Index(commit) })
 }
 
-/// Creates a member whose log holds the story up to an entry.
+/// Creates a member whose log holds the history up to an entry.
 fn logged(stage: &mut Stage<'_>, upto: u64) {
-    stage.found().expect("a fresh disk is in order");
+    stage.bootstrap().expect("a fresh disk is in order");
     reopen(stage);
     for index in INITIAL_MEMBERS + 1..=upto {
-        let entry = stage.reference.story(index, index).to_vec();
+        let entry = stage.reference.entries(index, index).to_vec();
         stage.append(&entry, hard(index - 1)).expect("nothing fails");
     }
 }
@@ -80,7 +80,7 @@ fn ten_entries(stage: &mut Stage<'_>) {
 
 fn append(stage: &mut Stage<'_>) -> Act {
     for (from, to) in [(11, 11), (12, 14), (15, 15)] {
-        let entries = stage.reference.story(from, to).to_vec();
+        let entries = stage.reference.entries(from, to).to_vec();
         stage.append(&entries, hard(from - 1))?;
         said(stage.log().seal())?;
     }
@@ -98,11 +98,11 @@ fn rotate(stage: &mut Stage<'_>) -> Act {
     let mut index = 25;
     for segments in [first + 1, first + 2] {
         while stage.log().size().0 < segments {
-            let entries = stage.reference.story(index, index).to_vec();
-            // Several hard states fill the segment too, so the story can be shorter.
+            let entries = stage.reference.entries(index, index).to_vec();
+            // Several hard states fill the segment too, so the history can be shorter.
             stage.append(&entries, hard(index - 1))?;
             index += 1;
-            assert!(index < 40, "the segments are too large for the story");
+            assert!(index < 40, "the segments are too large for the history");
         }
         if let Some(job) = stage.log().preallocate_job() {
             said(job.run())?;
@@ -133,9 +133,9 @@ fn losers(stage: &mut Stage<'_>) {
 }
 
 fn truncate(stage: &mut Stage<'_>) -> Act {
-    let winners = stage.reference.story(9, 11).to_vec();
+    let winners = stage.reference.entries(9, 11).to_vec();
     stage.append(&winners, hard(9))?;
-    let more = stage.reference.story(12, 12).to_vec();
+    let more = stage.reference.entries(12, 12).to_vec();
     stage.append(&more, hard(11))
 }
 
@@ -161,7 +161,7 @@ fn trim(stage: &mut Stage<'_>) -> Act {
 }
 
 fn close_log(stage: &mut Stage<'_>) -> Act {
-    let entries = stage.reference.story(11, 11).to_vec();
+    let entries = stage.reference.entries(11, 11).to_vec();
     stage.pend(&entries, hard(10))?;
     let log = stage.log.take().expect("the member is open");
     said(log.close())?;
@@ -169,7 +169,7 @@ fn close_log(stage: &mut Stage<'_>) -> Act {
     Ok(())
 }
 
-/// A member whose log holds the whole story, and whose store the first part.
+/// A member whose log holds the whole history, and whose store the first part.
 fn all_logged(stage: &mut Stage<'_>) {
     let end = u64::try_from(stage.reference.entries.len()).expect("few");
     logged(stage, end);
@@ -178,7 +178,7 @@ fn all_logged(stage: &mut Stage<'_>) {
     shut(stage);
 }
 
-/// A member whose log holds the whole story, and whose store holds most of it. It was closed in an orderly way.
+/// A member whose log holds the whole history, and whose store holds most of it. It was closed in an orderly way.
 pub(super) fn mostly_stored(stage: &mut Stage<'_>) {
     let end = u64::try_from(stage.reference.entries.len()).expect("few");
     logged(stage, end);
@@ -204,7 +204,7 @@ fn compact(stage: &mut Stage<'_>) -> Act {
     stage.apply(33);
     stage.flush()?;
     let (storage, store) = (stage.machine().storage(), stage.machine().reader().store());
-    assert!(store.compaction_pending(), "the story has compacted by then");
+    assert!(store.compaction_pending(), "the history has compacted by then");
     loop {
         let stepped = said(storage.maintenance(|txn| store.compaction_step(txn, 5)))?;
         if said(stepped)? == CompactionProgress::Idle {
@@ -213,7 +213,7 @@ fn compact(stage: &mut Stage<'_>) -> Act {
     }
 }
 
-/// A member that lacks most of the story, in log and store alike.
+/// A member that lacks most of the history, in log and store alike.
 fn behind(stage: &mut Stage<'_>) {
     logged(stage, 12);
     stage.apply(10);
@@ -221,7 +221,7 @@ fn behind(stage: &mut Stage<'_>) {
     shut(stage);
 }
 
-/// A peer that has the whole story in memory. Reading it does not touch this disk.
+/// A peer that has the whole history in memory. Reading it does not touch this disk.
 fn peer(stage: &Stage<'_>) -> (tempfile::TempDir, Machine) {
     let dir = crate::temporary_dir();
     let storage = Storage::create(dir.path(), StorageOptions::default()).expect("created");
@@ -290,7 +290,7 @@ fn defragment(stage: &mut Stage<'_>) -> Act {
             stage.flush()?;
         }
     }
-    assert!(applied == end - 1, "the pieces are too large for the story");
+    assert!(applied == end - 1, "the pieces are too large for the history");
     stage.apply(end);
     stage.flush()?;
     let prepare = |dir: &Path| generations::prepare(&stage.disk, &stage.paths.stores, dir);

@@ -377,7 +377,7 @@ pub const CHECKS: &[Check] = &[
     ),
     check("history", "watch-canceled", ETCD, "nothing comes after a watch's end"),
     check("disk", "crash-matrix", "the disk's contract", "synced data survives any power loss"),
-    check("disk", "rot", "the formats' checksums", "a flipped bit is noticed or harmless"),
+    check("disk", "bit-rot", "the formats' checksums", "a flipped bit is noticed or harmless"),
     check("disk", "disk-read", "the start's own rules", "a killed member's data can be read"),
     check(
         "disk",
@@ -404,7 +404,7 @@ pub const CHECKS: &[Check] = &[
     ),
     check("disk", "stored-forms", "the formats' checksums", "everything in the store can be read"),
     check("disk", "compact-in-history", ETCD, "no compaction is in the future"),
-    check("disk", "revisions-unbroken", ETCD, "each revision above the compact one has its rows"),
+    check("disk", "revisions-contiguous", ETCD, "each revision above the compact one has its rows"),
     check(
         "disk",
         "row-chains",

@@ -47,7 +47,7 @@ impl Injection {
         let before = disk.counters().damages;
         let noise = self.rng.next_u64();
         let how = match fault {
-            Fault::RotOnWrite => Some(WriteDamage::Corruption),
+            Fault::CorruptWrite => Some(WriteDamage::Corruption),
             Fault::MisdirectedWrite => Some(WriteDamage::Misdirected),
             Fault::LostWrite => Some(WriteDamage::Lost),
             _ => None,
@@ -60,16 +60,16 @@ impl Injection {
         }
         let (_, whole) = self.world().stop(i, Duration::from_secs(30)).await;
         match fault {
-            Fault::RotOnRead => disk.damage_read(self.rng.below(8), noise),
-            Fault::RotAtRest => disk.rot_log(noise),
+            Fault::CorruptRead => disk.damage_read(self.rng.below(8), noise),
+            Fault::CorruptAtRest => disk.corrupt_log(noise),
             Fault::TruncatedFile => disk.cut_log(noise),
             _ => {}
         }
-        let harmed = disk.counters().damages > before || fault == Fault::RotOnRead;
+        let harmed = disk.counters().damages > before || fault == Fault::CorruptRead;
         let rejected = !whole || (harmed && self.refuses_to_start(i).await);
-        let rot_on_read = fault == Fault::RotOnRead;
+        let corrupt_read = fault == Fault::CorruptRead;
         disk.spare();
-        let replaced = rejected && !(whole && rot_on_read);
+        let replaced = rejected && !(whole && corrupt_read);
         if replaced {
             lock(&self.nemesis.members).retain(|other| *other != name);
         }

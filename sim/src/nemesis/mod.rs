@@ -510,9 +510,9 @@ impl Injection {
                 let Some(i) = self.any() else { return false };
                 self.read_error(i).await
             }
-            Fault::RotOnRead
-            | Fault::RotAtRest
-            | Fault::RotOnWrite
+            Fault::CorruptRead
+            | Fault::CorruptAtRest
+            | Fault::CorruptWrite
             | Fault::MisdirectedWrite
             | Fault::LostWrite
             | Fault::TruncatedFile => self.damage(fault).await.unwrap_or(false),

@@ -155,7 +155,7 @@ impl Injection {
         drop(disk.open(&dir.join(file), OpenMode::CreateNew).ok()?);
         // With these flags alone, the member could found a cluster of its own.
         let name = &world.slots[spare].name;
-        world.prepare_to_found(spare, format!("{name}={}", world.peer_url(name)));
+        world.prepare_bootstrap(spare, format!("{name}={}", world.peer_url(name)));
         let rejections = || lock(&nemesis.rejections).get(&spare).copied().unwrap_or(0);
         let before = rejections();
         world.start(spare).await;

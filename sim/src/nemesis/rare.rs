@@ -36,7 +36,7 @@ impl Nemesis {
     /// has a leader, which calls that member. That must have no effect.
     pub(super) async fn other_cluster(self: Arc<Self>) {
         let world = &self.world;
-        let mut rng = Rng::new(world.plan.seed, "stranger");
+        let mut rng = Rng::new(world.plan.seed, "foreign cluster");
         self.hold(rng.duration(Duration::ZERO, world.plan.fault_duration / 3)).await;
         let names = lock(&self.members).clone();
         let called = rng.pick(&names).clone();
@@ -48,7 +48,7 @@ impl Nemesis {
         for i in places.clone() {
             // Its process may end as it likes.
             lock(&self.removed).insert(i);
-            world.prepare_to_found(i, urls.join(","));
+            world.prepare_bootstrap(i, urls.join(","));
             world.start(i).await;
         }
         let length = rng.duration(Duration::from_secs(3), Duration::from_secs(12));

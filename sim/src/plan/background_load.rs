@@ -22,7 +22,7 @@ pub struct BackgroundLoad {
 impl BackgroundLoad {
     /// Draws the load of a run with this election timeout, in milliseconds. A run without faults always has some.
     pub(super) fn draw(seed: u64, fault_level: FaultLevel, election: u64) -> Self {
-        let rng = &mut Rng::new(seed, "strain");
+        let rng = &mut Rng::new(seed, "background load");
         let mut background_load = Self::default();
         if fault_level != FaultLevel::Calm && rng.below(4) != 0 {
             return background_load;

@@ -298,11 +298,11 @@ kinds! {
         /// Reads fail while a process starts.
         ReadError = "read-error",
         /// A bit is flipped in the data that a process reads while it starts.
-        RotOnRead = "rot-on-read",
+        CorruptRead = "corrupt-read",
         /// A bit of the stored log is flipped.
-        RotAtRest = "rot-at-rest",
+        CorruptAtRest = "corrupt-at-rest",
         /// A bit is flipped in the data that is written to the log.
-        RotOnWrite = "rot-on-write",
+        CorruptWrite = "corrupt-write",
         /// A write to the log lands elsewhere in its file.
         MisdirectedWrite = "misdirected-write",
         /// A write to the log is lost without an error.

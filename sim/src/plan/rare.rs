@@ -55,7 +55,7 @@ impl Rare {
         if one_in(10, "second crowd") {
             rare.crowd = rare.crowd.max(700);
         }
-        rare.abusive_client = one_in(4, "careless client");
+        rare.abusive_client = one_in(4, "abusive client");
         rare.failed_sync = one_in(5, "failed sync of the log");
         rare.late_snapshot = one_in(3, "late snapshot");
         rare.users = one_in(16, "users and permissions");
@@ -70,11 +70,11 @@ impl Rare {
     /// Returns the name of each situation, whether the run has it, and its description.
     fn situations(&self) -> [(&'static str, bool, &'static str); 10] {
         [
-            ("stranger", self.foreign_cluster, "another cluster calls"),
+            ("foreign-cluster", self.foreign_cluster, "another cluster calls"),
             ("returning", self.returning, "a removed member returns"),
             ("lagging", self.lagging, "a member misses a replacement"),
             ("torn-log", self.torn_log, "syncs of the log are torn"),
-            ("careless", self.abusive_client, "a client is abusive"),
+            ("abusive-client", self.abusive_client, "a client is abusive"),
             ("failed-sync", self.failed_sync, "a sync of the log fails"),
             ("late-snapshot", self.late_snapshot, "a snapshot comes late"),
             ("undialled", self.undialled, "at first, nobody can connect to one member"),

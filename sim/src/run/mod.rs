@@ -199,7 +199,7 @@ where
         crate::runtime::buggify::want("watchers_catch_up_late");
     } else if plan.background_load.computing > 0 && !plan.mask.no_buggify {
         // Otherwise, no entry of these small runs takes long.
-        crate::runtime::buggify::want("entry_is_applied_apart");
+        crate::runtime::buggify::want("entry_is_offloaded");
     }
     work::begin(options.steps_max.unwrap_or(work::STEPS_MAX));
     let (inner, inner_logs) = (base.clone(), logs.clone());
@@ -474,8 +474,8 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
     }
     if plan.rare.abusive_client {
         let abusive_client = AbusiveClient {
-            endpoint: world.endpoint("careless").with_small_windows(),
-            rng: Rng::new(plan.seed, "careless"),
+            endpoint: world.endpoint("abusive").with_small_windows(),
+            rng: Rng::new(plan.seed, "abusive"),
             shared: shared(&stop_clients),
             found: base.found.clone(),
         };
@@ -587,8 +587,8 @@ fn admit_users(
 ) -> Vec<madsim::task::JoinHandle<()>> {
     let seed = world.plan.seed;
     let auth_admin = AuthAdmin::new(
-        world.endpoint("warden"),
-        Rng::new(seed, "warden"),
+        world.endpoint("auth admin"),
+        Rng::new(seed, "auth admin"),
         shared.clone(),
         book.clone(),
         found.clone(),

@@ -70,11 +70,11 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("from-etcd", from_etcd::run),
     ("lost-writes", lost_writes::run),
     ("disk-full-of-free-pages", disks::full_disk::free_pages),
-    ("upkeep", disks::maintenance::morning),
+    ("maintenance", disks::maintenance::morning),
 ];
 
 /// The scenarios that take too long for `cargo test`.
-pub const LONG: &[(&str, fn(&Options) -> Held)] = &[("upkeep-week", disks::maintenance::week)];
+pub const LONG: &[(&str, fn(&Options) -> Held)] = &[("maintenance-week", disks::maintenance::week)];
 
 /// Plays the scenario with this name, if there is one.
 pub fn run(name: &str, options: &Options) -> Option<Held> {

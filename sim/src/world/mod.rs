@@ -313,7 +313,7 @@ impl World {
     }
 
     /// Sets the cluster that the next process in a slot bootstraps.
-    pub fn prepare_to_found(&self, i: usize, initial_cluster: String) {
+    pub fn prepare_bootstrap(&self, i: usize, initial_cluster: String) {
         let mut state = lock(&self.slots[i].state);
         state.initial_cluster = initial_cluster;
         state.initial_state = "new";

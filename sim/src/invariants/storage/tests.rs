@@ -23,14 +23,14 @@ use crate::runtime::trace::Trace;
 const LOG: WalOptions = WalOptions { segment_bytes: 16_384, unsynced: false };
 
 /// The state of the member: how much its store has, and how much is known to be committed.
-struct Story {
+struct History {
     new_member: NewMember,
     entries: Vec<Entry>,
     stored: usize,
     committed: usize,
 }
 
-impl Story {
+impl History {
     fn new() -> Self {
         let names = (1..=3).map(|n| (format!("m{n}"), vec![format!("http://m{n}:2380")]));
         let names: Vec<_> = names.collect();
@@ -73,7 +73,7 @@ impl Story {
         Self { new_member, entries, stored, committed }
     }
 
-    /// Runs the member's story on a disk, and stops.
+    /// Runs the member's history on a disk, and stops.
     fn happen(&self, host: &Arc<HostDisk>) {
         let (disk, paths) = (host.boot(), paths(host));
         let lock = datadir::take(&disk, &paths).expect("nobody has it");
@@ -122,7 +122,7 @@ pub(super) fn member<T>(show: impl FnOnce(&Arc<HostDisk>) -> T) -> T {
     let runtime = Runtime::with_seed_and_config(1, madsim::Config::default());
     runtime.block_on(async {
         let host = HostDisk::new(root, Trace::new());
-        Story::new().happen(&host);
+        History::new().happen(&host);
         let shown = show(&host);
         host.forget();
         shown

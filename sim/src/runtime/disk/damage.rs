@@ -48,7 +48,7 @@ impl HostDisk {
     }
 
     /// Flips a bit of the stored log, in a byte that carries information.
-    pub fn rot_log(&self, noise: u64) {
+    pub fn corrupt_log(&self, noise: u64) {
         let Some(path) = self.a_segment(noise) else { return };
         let bytes = std::fs::read(&path).expect("a segment is read");
         let said: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
@@ -105,7 +105,7 @@ impl HostDisk {
         Err(io::Error::from_raw_os_error(libc::EIO))
     }
 
-    pub(super) fn rot_read(&self, data: &mut [u8]) {
+    pub(super) fn corrupt_read(&self, data: &mut [u8]) {
         let mut state = lock(&self.state);
         let Some(damage) = &mut state.read_damage else { return };
         if damage.after > 0 || data.is_empty() {

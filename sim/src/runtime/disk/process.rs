@@ -210,7 +210,7 @@ impl DiskFile for SimFile {
                 n => have += n,
             }
         }
-        self.owner.host.rot_read(&mut buf[..have]);
+        self.owner.host.corrupt_read(&mut buf[..have]);
         Ok(have)
     }
 
@@ -222,9 +222,9 @@ impl DiskFile for SimFile {
         match how {
             WriteDamage::Lost => self.owner.host.operation(self.owner.epoch, true),
             WriteDamage::Corruption => {
-                let mut rotten = buf.to_vec();
-                flip(&mut rotten, noise);
-                self.owner.write(&self.file, &rotten, offset, false)
+                let mut corrupt = buf.to_vec();
+                flip(&mut corrupt, noise);
+                self.owner.write(&self.file, &corrupt, offset, false)
             }
             WriteDamage::Misdirected => {
                 // The write stays within the file, because a disk never makes a file longer.

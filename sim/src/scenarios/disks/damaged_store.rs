@@ -23,7 +23,7 @@ async fn bit_rot(scene: &mut Scene) -> Act {
     let victim = scene.names.iter().find(|name| **name != leader).cloned();
     let victim = victim.expect("there are three members");
     must(scene.put(&leader, "sound").await, "a put fails in a cluster without faults")?;
-    let written = scene.put_padded(&leader, "rotten", RUN).await;
+    let written = scene.put_padded(&leader, "corrupt", RUN).await;
     must(written.is_ok(), format!("a put fails in a cluster without faults: {written:?}"))?;
     // A starting member checks the newest row. It checks other rows when they are read.
     must(scene.put(&leader, "newest").await, "a put fails in a cluster without faults")?;

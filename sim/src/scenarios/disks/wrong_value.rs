@@ -39,7 +39,7 @@ async fn compare(scene: &mut Scene, leads: bool) -> Act {
     sleep(Duration::from_secs(3)).await;
 
     scene.world.stop(i, Duration::from_secs(30)).await;
-    falsify(scene, i)?;
+    corrupt(scene, i)?;
     scene.world.start(i).await;
     scene.all_serve(Duration::from_secs(30)).await?;
     if leads {
@@ -95,7 +95,7 @@ async fn wait_for_alarms(
 
 /// Changes a value in the store of a stopped member. The disk of a stopped machine accepts no writes from LMDB, so this
 /// changes a copy, and then writes the bytes that differ.
-fn falsify(scene: &Scene, i: usize) -> Act {
+fn corrupt(scene: &Scene, i: usize) -> Act {
     let fails =
         |error: &dyn std::fmt::Display| Violation::new("scenario", format!("the store: {error}"));
     let stores = scene.world.slots[i].disk.root().join("data/member/store");

@@ -12,7 +12,7 @@ use mainstay_proto::{authpb, etcdserverpb as pb};
 use pb::auth_client::AuthClient;
 use tonic::{Response, Status};
 
-use super::{AREAS, Book, Rights, USERS, Window, span};
+use super::{AREAS, Book, Permissions, USERS, Window, span};
 use crate::invariants::{Found, Violation};
 use crate::runtime::rng::Rng;
 use crate::runtime::time::{sleep, within};
@@ -56,15 +56,15 @@ struct Table {
 }
 
 impl Table {
-    fn rights(&self, user: &str) -> Rights {
+    fn permissions(&self, user: &str) -> Permissions {
         let roles = self.users.get(user).into_iter().flatten();
-        let permissions = roles.filter_map(|role| self.roles.get(role)).flatten();
-        let mut rights = Rights::default();
-        for (from, to, access) in permissions {
-            rights.read |= if *access != 1 { span(*from, *to) } else { 0 };
-            rights.write |= if *access != 0 { span(*from, *to) } else { 0 };
+        let grants = roles.filter_map(|role| self.roles.get(role)).flatten();
+        let mut permissions = Permissions::default();
+        for (from, to, access) in grants {
+            permissions.read |= if *access != 1 { span(*from, *to) } else { 0 };
+            permissions.write |= if *access != 0 { span(*from, *to) } else { 0 };
         }
-        rights
+        permissions
     }
 
     fn grant(&mut self, role: &str, (from, to, access): Permission) {
@@ -502,11 +502,11 @@ impl AuthAdmin {
         if revision.is_none() || revision != self.state.revision {
             return;
         }
-        let rights = |user: &str| (user.to_owned(), self.state.table.rights(user));
+        let permissions = |user: &str| (user.to_owned(), self.state.table.permissions(user));
         let window = Window {
             revisions: (begin, end),
             until: self.now(),
-            rights: USERS.into_iter().map(rights).collect(),
+            permissions: USERS.into_iter().map(permissions).collect(),
             signed_out: self.state.signed_out.clone(),
         };
         lock(&self.book).windows.push(window);
@@ -570,16 +570,16 @@ mod tests {
         table.grant("r2", (1, 3, 1));
         table.grant("r3", (0, 4, 2));
         let all: Areas = 0b1111;
-        assert_eq!(table.rights("ann"), Rights { read: 0b0011, write: 0b0110 });
-        assert_eq!(table.rights("bob"), Rights::default());
+        assert_eq!(table.permissions("ann"), Permissions { read: 0b0011, write: 0b0110 });
+        assert_eq!(table.permissions("bob"), Permissions::default());
         // Another access replaces the first one on the same range, and only there.
         table.grant("r1", (0, 2, 1));
-        assert_eq!(table.rights("ann"), Rights { read: 0, write: 0b0111 });
+        assert_eq!(table.permissions("ann"), Permissions { read: 0, write: 0b0111 });
         // A permission for one key permits no area.
         table.grant("r1", (3, 3, 2));
-        assert_eq!(table.rights("ann"), Rights { read: 0, write: 0b0111 });
+        assert_eq!(table.permissions("ann"), Permissions { read: 0, write: 0b0111 });
         table.revoke("r2", 1, 3);
         table.grant("r2", (0, 4, 2));
-        assert_eq!(table.rights("ann"), Rights { read: all, write: all });
+        assert_eq!(table.permissions("ann"), Permissions { read: all, write: all });
     }
 }

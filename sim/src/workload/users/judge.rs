@@ -36,19 +36,20 @@ fn takes_effect_in(act: &Act, window: &Window, written: &BTreeMap<String, i64>) 
 }
 
 fn judge_act(act: &Act, window: &Window) -> Option<Violation> {
-    let rights = window.rights.get(act.user).copied().unwrap_or_default();
+    let permissions = window.permissions.get(act.user).copied().unwrap_or_default();
     let signed_out = window.signed_out.get(act.user);
     let broken = |checker: &str| {
-        let text = format!("{act:?} with {rights:?}, signed out at {signed_out:?}: {window:?}");
+        let text =
+            format!("{act:?} with {permissions:?}, signed out at {signed_out:?}: {window:?}");
         Some(Violation::new(checker, text))
     };
     let within = |permitted: Areas| act.areas & !permitted == 0;
     match act.kind {
-        ActionKind::Event(..) if !within(rights.read) => broken("permitted-watch"),
+        ActionKind::Event(..) if !within(permissions.read) => broken("permitted-watch"),
         // A watch stays open after its token has ended.
         ActionKind::Event(..) => None,
-        ActionKind::Write(_) if !within(rights.write) => broken("permitted-write"),
-        ActionKind::Read(_) if !within(rights.read) => broken("permitted-read"),
+        ActionKind::Write(_) if !within(permissions.write) => broken("permitted-write"),
+        ActionKind::Read(_) if !within(permissions.read) => broken("permitted-read"),
         _ if signed_out.is_some_and(|at| act.authenticated < *at) => broken("token-ends"),
         _ if act.expired => broken("token-expires"),
         _ => None,
@@ -123,7 +124,7 @@ async fn repeat<T>(
 
 #[cfg(test)]
 mod tests {
-    use super::super::Rights;
+    use super::super::Permissions;
     use super::*;
 
     const AT: fn(u64) -> Duration = Duration::from_secs;
@@ -136,7 +137,7 @@ mod tests {
         let window = Window {
             revisions: (10, 20),
             until: AT(9),
-            rights: [("ann".to_owned(), Rights { read: 0b01, write: 0b10 })].into(),
+            permissions: [("ann".to_owned(), Permissions { read: 0b01, write: 0b10 })].into(),
             signed_out: [("ann".to_owned(), AT(5))].into(),
         };
         let notes = Notes { acts: vec![act], windows: vec![window], ..Notes::default() };

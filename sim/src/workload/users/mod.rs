@@ -45,7 +45,7 @@ pub fn span(from: usize, to: usize) -> Areas {
 
 /// The areas that a user may read and write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Rights {
+pub struct Permissions {
     /// The areas that the user may read.
     pub read: Areas,
     /// The areas that the user may write.
@@ -59,8 +59,8 @@ pub struct Window {
     pub revisions: (i64, i64),
     /// The moment until which no other change was requested.
     pub until: Duration,
-    /// The rights of each user.
-    pub rights: BTreeMap<String, Rights>,
+    /// The permissions of each user.
+    pub permissions: BTreeMap<String, Permissions>,
     /// The moment of the last sign-out of each user. Older tokens have no effect.
     pub signed_out: BTreeMap<String, Duration>,
 }

@@ -126,7 +126,7 @@ impl Applier {
             worker: runtime.computer("apply", false),
             page_entries_min: match runtime.for_clients().len() {
                 ..SHARING_THREADS_MIN => usize::MAX,
-                _ => buggify!("pages_are_applied_apart", 1, PAGE_ENTRIES_MIN),
+                _ => buggify!("pages_are_offloaded", 1, PAGE_ENTRIES_MIN),
             },
             tasks: VecDeque::new(),
             machine: Some(machine),

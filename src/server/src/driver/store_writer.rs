@@ -217,14 +217,14 @@ impl StoreWriter {
                 });
             }
         } else if is_free && self.compaction_at.is_some_and(|at| now >= at) {
-            if buggify!("scrub_waits") {
+            if buggify!("compaction_waits") {
                 self.compaction_at = Some(now + self.flush_interval);
             } else if machine.reader().store().compaction_pending() {
                 self.busy = true;
                 self.compaction_at = None;
                 self.compacting_since.get_or_insert(now);
                 let (storage, store) = (storage.clone(), machine.reader().store().clone());
-                let rows = buggify!("scrub_takes_one_row", 1, self.compaction_rows);
+                let rows = buggify!("compaction_takes_one_row", 1, self.compaction_rows);
                 let (events, clock) = (self.events.clone(), self.clock.clone());
                 let (is_full, metrics) = (self.is_full.clone(), self.metrics.clone());
                 self.worker.run(move || {

@@ -112,7 +112,7 @@ impl WalWriter {
 
     /// Deletes the WAL's entries up to `index`. They must be durable in the store.
     pub(crate) fn trim(&self, index: Index) {
-        if buggify!("log_trims_later") {
+        if buggify!("wal_trims_later") {
             return;
         }
         let shared = self.shared.clone();
@@ -138,7 +138,7 @@ impl WalWriter {
     /// If no hand-over is waiting, writes a seal after the last batch. The seal proves that the batch was durable.
     /// So a later start can distinguish damage to the batch from an interrupted write.
     fn seal_if_idle(shared: &Arc<QueuedWal>) {
-        if lock(&shared.queue).waiting.is_empty() && !buggify!("log_is_not_sealed") {
+        if lock(&shared.queue).waiting.is_empty() && !buggify!("wal_is_not_sealed") {
             let sealed = lock(&shared.wal).seal();
             if let Err(error) = sealed {
                 fail(shared, error);
@@ -148,7 +148,7 @@ impl WalWriter {
 
     /// Creates the next log segment in advance, on a separate worker.
     fn preallocate(shared: &Arc<QueuedWal>) {
-        if buggify!("log_prepares_no_segment") {
+        if buggify!("wal_prepares_no_segment") {
             return;
         }
         if let Some(job) = lock(&shared.wal).preallocate_job() {
@@ -177,7 +177,7 @@ fn write_queue(shared: &Arc<QueuedWal>) {
         assert!(is_only, "two jobs write the same hand-overs");
         std::mem::take(&mut queue.waiting)
     };
-    if buggify!("log_syncs_each_hand_over") {
+    if buggify!("wal_syncs_each_hand_over") {
         batch.into_iter().for_each(|hand_over| write_batch(shared, &[hand_over]));
     } else {
         write_batch(shared, &batch);

@@ -112,7 +112,7 @@ const LEASED_KEYS_MAX: usize = 20_000;
 fn leased_if_lazy(store: &Store, delete: &DeleteRange, least: u64) -> Option<Vec<LeaseChange>> {
     let may = matches!(delete.range, KeyRange::Span { .. })
         && !delete.prev_kv
-        && store.about(&delete.range) >= buggify!("deletion_is_postponed", 0, least)
+        && store.about(&delete.range) >= buggify!("deletion_is_deferred", 0, least)
         && store.storage().unfinished() < LAZY_DELETES_MAX;
     if may { leased_keys(store, &delete.range, LEASED_KEYS_MAX) } else { None }
 }
@@ -209,7 +209,7 @@ impl Step<'_> {
             Op::Auth(_) => u64::MAX,
             _ => 0,
         };
-        keys > SHORT_KEYS || self.needs_deferred(op) || buggify!("entry_is_applied_apart")
+        keys > SHORT_KEYS || self.needs_deferred(op) || buggify!("entry_is_offloaded")
     }
 
     /// Tells whether an entry needs the rows of a deferred deletion.

@@ -307,7 +307,7 @@ impl Store {
             if !is_durable(txn, target) {
                 return Ok(CompactionProgress::Idle);
             }
-            let work = physical_compaction.work.take().filter(|_| !buggify!("scrub_begins_again"));
+            let work = physical_compaction.work.take().filter(|_| !buggify!("compaction_restarts"));
             let work = work.unwrap_or_else(|| {
                 // NB: Only count durable compactions. Otherwise, a crash could undo the latest compaction. This
                 // one would then need a hash again, although half of its rows are deleted.
@@ -373,7 +373,7 @@ impl Store {
         rows_max: usize,
     ) -> Result<CompactionProgress, Corruption> {
         let mut physical_compaction = self.inner.physical_compaction();
-        if self.is_held(target) || buggify!("scrub_is_held") {
+        if self.is_held(target) || buggify!("compaction_is_held") {
             physical_compaction.work = Some(Work::Delete(next));
             return Ok(CompactionProgress::Paused);
         }

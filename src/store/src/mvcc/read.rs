@@ -286,7 +286,7 @@ impl Begun {
         at: Revision,
         on_compaction: OnCompaction,
     ) -> Result<RangeChunk, Stop> {
-        for _ in 0..buggify!("read_slice_is_short", 1, CHUNK_BATCHES) {
+        for _ in 0..buggify!("read_chunk_is_short", 1, CHUNK_BATCHES) {
             if self.scan.done {
                 break;
             }

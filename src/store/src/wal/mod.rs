@@ -378,7 +378,7 @@ impl Wal {
             return Ok(());
         }
         let result = self.write_pending();
-        if result.is_ok() && buggify!("log_checks_itself") {
+        if result.is_ok() && buggify!("wal_checks_itself") {
             self.check();
         }
         self.keep(result)
@@ -488,7 +488,7 @@ impl Wal {
 
     fn write_pending(&mut self) -> Result<(), WalError> {
         let end = self.current.tail + u64::try_from(self.pending.len()).expect("fits");
-        if end <= self.current.end && !buggify!("log_begins_a_segment_early") {
+        if end <= self.current.end && !buggify!("wal_begins_a_segment_early") {
             let Current { seed, tail, .. } = self.current;
             let crc = BatchHeader::fill(
                 &mut self.pending,
@@ -501,7 +501,7 @@ impl Wal {
             if end + TERMINATOR.len() as u64 <= self.current.end {
                 self.pending.extend_from_slice(&TERMINATOR);
             }
-            let cut = buggify!("log_writes_in_two", self.pending.len() / 2, 0);
+            let cut = buggify!("wal_writes_in_two", self.pending.len() / 2, 0);
             let (first, rest) = self.pending.split_at(cut);
             if !first.is_empty() {
                 self.current.file.write_at(first, tail).at(&self.current.path)?;
@@ -510,7 +510,7 @@ impl Wal {
             if !self.options.unsynced {
                 self.current.file.sync_data().at(&self.current.path)?;
             }
-            if buggify!("log_syncs_twice") {
+            if buggify!("wal_syncs_twice") {
                 self.current.file.sync_data().at(&self.current.path)?;
             }
             self.current.tail = end;
@@ -542,7 +542,7 @@ impl Wal {
         written.max = written.max.max(std::mem::take(&mut self.pending_max));
         self.synced.clone_from(&self.next);
         self.pending.truncate(BATCH_HEADER);
-        if self.pending.capacity() > PENDING_KEEP || buggify!("log_keeps_no_buffer") {
+        if self.pending.capacity() > PENDING_KEEP || buggify!("wal_keeps_no_buffer") {
             self.pending = new_pending();
         }
         self.records = 0;

@@ -68,7 +68,7 @@ impl PreallocatedFiles {
 
     /// Takes a preallocated file.
     pub(super) fn take(&self) -> Option<PathBuf> {
-        if buggify!("spare_is_not_taken") { None } else { self.pool().ready.pop() }
+        if buggify!("preallocated_file_is_not_taken") { None } else { self.pool().ready.pop() }
     }
 
     /// Turns a segment that is not needed any more into a preallocated file, or deletes it. When this returns, the old name
@@ -83,7 +83,7 @@ impl PreallocatedFiles {
         let len = disk.open(segment, OpenMode::Read).and_then(|file| file.len()).at(segment)?;
         let mut pool = self.pool();
         let kept = len == bytes && pool.ready.len() < PREALLOCATED_MAX;
-        if kept && !buggify!("spare_is_not_kept") {
+        if kept && !buggify!("preallocated_file_is_not_kept") {
             let ready_file = dir.join(format!("spare.{}", pool.next));
             pool.next += 1;
             disk.rename(segment, &ready_file).at(segment)?;
@@ -151,7 +151,7 @@ impl PreallocateJob {
 
     fn make(&self, path: &Path) -> Result<bool, WalError> {
         let free = self.disk.free_bytes(&self.dir).at(&self.dir)?;
-        if free < self.bytes + LEAVES_FREE || buggify!("spare_finds_no_room") {
+        if free < self.bytes + LEAVES_FREE || buggify!("preallocation_finds_no_room") {
             return Ok(false);
         }
         let path = path.to_path_buf();

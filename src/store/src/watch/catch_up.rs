@@ -151,7 +151,7 @@ impl Hub {
             }
             for stream in touched {
                 let bytes = self.streams[&stream].queue.history_bytes();
-                let most = buggify!("hub_holds_little_past", 1, self.share());
+                let most = buggify!("hub_holds_little_history", 1, self.share());
                 if bytes >= most {
                     filled.insert(stream, *revision);
                 }

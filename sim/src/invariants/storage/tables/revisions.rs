@@ -17,7 +17,7 @@ pub fn check(image: &DiskImage) -> Option<Violation> {
     if solid > current {
         return None;
     }
-    let broken = |text| Some(Violation::new("revisions-unbroken", text));
+    let broken = |text| Some(Violation::new("revisions-contiguous", text));
     let (mut main, mut next_sub) = (solid, 0);
     for row in tables.rows.iter().filter(|row| row.id.main > solid) {
         let follows = if row.id.main == main {
@@ -48,12 +48,12 @@ mod tests {
     #[test]
     fn a_revision_without_rows_is_seen() {
         let lost = fires(|image| image.tables.facts.revision = Some(Revision(1_000)));
-        assert_eq!(lost, ["revisions-unbroken"]);
+        assert_eq!(lost, ["revisions-contiguous"]);
         let beyond = fires(|image| {
             let revision = image.tables.facts.revision.expect("there were writes");
             image.tables.facts.revision = revision.prev();
         });
-        assert_eq!(beyond, ["revisions-unbroken"]);
+        assert_eq!(beyond, ["revisions-contiguous"]);
         let sub = fires(|image| {
             // Only the key's entry in the index names the position of the last row.
             let row = image.tables.rows.last_mut().expect("there are rows");
@@ -61,6 +61,6 @@ mod tests {
             let key = image.tables.keys.iter_mut().find(|key| key.key == row.key);
             key.expect("it has an entry").id = row.id;
         });
-        assert_eq!(sub, ["revisions-unbroken"]);
+        assert_eq!(sub, ["revisions-contiguous"]);
     }
 }

@@ -250,7 +250,7 @@ pub(super) fn told(applied: &[Applied]) -> Vec<String> {
 
 /// Returns everything that a client can find out about a state: the hashes at all readable revisions, and the
 /// tables.
-pub(super) fn picture(machine: &Machine) -> Vec<String> {
+pub(super) fn dump(machine: &Machine) -> Vec<String> {
     let reader = machine.reader();
     let store = reader.store();
     let mut lines = vec![
@@ -331,13 +331,13 @@ proptest! {
         prop_assert!(rest.is_empty(), "the batches take the whole log");
         busy.machine().check();
         prop_assert_eq!(told(&busy_told), told(&calm_told));
-        prop_assert_eq!(picture(busy.machine()), picture(calm.machine()));
+        prop_assert_eq!(dump(busy.machine()), dump(calm.machine()));
         // Compare again after physical compaction is complete.
         busy.flush();
         for _ in 0..20 {
             physical_compaction(&mut busy, 50);
         }
-        prop_assert_eq!(picture(busy.machine()), picture(calm.machine()));
+        prop_assert_eq!(dump(busy.machine()), dump(calm.machine()));
     }
 
     /// The size of a page decides which entries share a commit. No client may notice it, also in old values and counts.
@@ -355,7 +355,7 @@ proptest! {
                 store.range(&Range { revision, count_only, ..Range::newest(KeyRange::all()) })
             };
             let history = (1..=store.revision().0).map(|at| (read(at, false), read(at, true)));
-            (told(&applied), picture(world.machine()), history.collect::<Vec<_>>())
+            (told(&applied), dump(world.machine()), history.collect::<Vec<_>>())
         });
         prop_assert_eq!(&results[0], &results[1]);
     }
@@ -366,7 +366,7 @@ proptest! {
     fn the_log_replays_from_every_durable_index(log in any_log(30)) {
         let mut whole = World::new();
         whole.machine().apply(&log);
-        let wanted = picture(whole.machine());
+        let wanted = dump(whole.machine());
         for durable in 0..=log.len() {
             let mut world = World::new();
             let first = settled(world.machine().apply(&log[..durable]));
@@ -380,7 +380,7 @@ proptest! {
             prop_assert!(told(&[again]).is_empty(), "what is durable is not applied again");
             world.machine().apply(&log);
             world.machine().check();
-            prop_assert_eq!(picture(world.machine()), wanted.clone());
+            prop_assert_eq!(dump(world.machine()), wanted.clone());
         }
     }
 }

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::super::snapshot::{Chunk, ReceiveError, Receiver, Sender};
 use super::super::{Machine, MachineError, MachineOptions};
-use super::properties::{any_log, physical_compaction, picture, told};
+use super::properties::{any_log, dump, physical_compaction, told};
 use super::{CLUSTER, World, bytes};
 use crate::command::{DeleteRange, KeyRange, Op, Put};
 use crate::mvcc::Corruption;
@@ -70,14 +70,14 @@ fn a_snapshot_arrives_whole_and_goes_on_from_there() {
     let storage = receive(dir.path(), sent).unwrap();
     let mut copy = Machine::open(storage, MachineOptions { cluster_id: CLUSTER }).unwrap();
     copy.check();
-    assert_eq!(picture(&copy), picture(world.machine()));
+    assert_eq!(dump(&copy), dump(world.machine()));
 
     let entry = world.entry(world.command(Op::LeaseRevoke { id: LeaseId(7) }));
     let told_there = copy.apply(std::slice::from_ref(&entry));
     let told_here = world.machine().apply(std::slice::from_ref(&entry));
     assert_eq!(told(&[told_there]), told(&[told_here]));
     copy.check();
-    assert_eq!(picture(&copy), picture(world.machine()));
+    assert_eq!(dump(&copy), dump(world.machine()));
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn the_number_of_commits_does_not_grow_with_the_keys() {
 #[test]
 fn what_is_written_and_removed_meanwhile_does_not_show() {
     let mut world = sample();
-    let wanted = picture(world.machine());
+    let wanted = dump(world.machine());
     let dir = TempDir::new().unwrap();
     let mut receiver = Receiver::create(dir.path(), options(), CLUSTER).unwrap();
     let mut sender = Sender::new(world.machine());
@@ -131,7 +131,7 @@ fn what_is_written_and_removed_meanwhile_does_not_show() {
     let storage = receiver.finish().unwrap();
     let copy = Machine::open(storage, MachineOptions::default()).unwrap();
     copy.check();
-    assert_eq!(picture(&copy), wanted);
+    assert_eq!(dump(&copy), wanted);
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn a_follower_installs_a_snapshot_and_a_newer_one_and_no_older_one() {
     assert!(matches!(follower.machine().install(again), Err(MachineError::Stale { .. })));
     follower.machine().install(new).unwrap().close().wait();
     follower.machine().check();
-    assert_eq!(picture(follower.machine()), picture(world.machine()));
+    assert_eq!(dump(follower.machine()), dump(world.machine()));
     assert_eq!(reader.members(), world.machine().reader().members(), "readers follow the machine");
 
     // The machine skips entries that the snapshot contains, and applies the next one.
@@ -164,7 +164,7 @@ fn a_follower_installs_a_snapshot_and_a_newer_one_and_no_older_one() {
     let entry = world.entry(world.command(Op::LeaseRevoke { id: LeaseId(7) }));
     world.machine().apply(std::slice::from_ref(&entry));
     follower.machine().apply(&[entry]);
-    assert_eq!(picture(follower.machine()), picture(world.machine()));
+    assert_eq!(dump(follower.machine()), dump(world.machine()));
 }
 
 /// Returns the parts of a snapshot. They are small, so that a test can remove some of them.
@@ -345,12 +345,12 @@ proptest! {
         let storage = receive(dir.path(), chunks(&mut Sender::new(world.machine()))).unwrap();
         let mut copy = Machine::open(storage, MachineOptions { cluster_id: CLUSTER }).unwrap();
         copy.check();
-        prop_assert_eq!(picture(&copy), picture(world.machine()));
+        prop_assert_eq!(dump(&copy), dump(world.machine()));
         copy.respond_to(mainstay_types::NodeId(0), 0);
         let told_there = super::properties::settled(copy.apply(after));
         let told_here = super::properties::settled(world.machine().apply(after));
         prop_assert_eq!(told(&[told_there]), told(&[told_here]));
         copy.check();
-        prop_assert_eq!(picture(&copy), picture(world.machine()));
+        prop_assert_eq!(dump(&copy), dump(world.machine()));
     }
 }
