@@ -2,7 +2,7 @@
 //! mutants, and replaces this file there.
 
 /// Whether this build has mutants.
-pub const PLANTED: bool = false;
+pub const HAS_MUTANTS: bool = false;
 
 /// Returns the command that runs this program again.
 pub fn program() -> String {

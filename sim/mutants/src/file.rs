@@ -34,7 +34,7 @@ pub(crate) fn parse(id: &str, text: &str) -> Result<Mutant, String> {
             let words =
                 || value.split([',', ' ']).filter(|word| !word.is_empty()).map(str::to_owned);
             match key {
-                "defect" => mutant.defect = value.trim().to_owned(),
+                "description" => mutant.description = value.trim().to_owned(),
                 "note" => mutant.note = value.trim().to_owned(),
                 "missed" => mutant.missed = value.trim().to_owned(),
                 "checks" => mutant.checks = words().collect(),
@@ -68,7 +68,7 @@ fn judge(mutant: &Mutant) -> Result<(), String> {
     let switch = format!("crate::mutants::active(\"{}\")", mutant.id);
     let sees = |level| mutant.levels.contains(&level);
     let rules = [
-        (!mutant.defect.is_empty(), "it does not say what is wrong"),
+        (!mutant.description.is_empty(), "it does not say what is wrong"),
         (tested || !mutant.note.is_empty(), "it has no levels, and no note that says why"),
         (
             tested != mutant.edits.is_empty(),
@@ -101,7 +101,7 @@ fn judge(mutant: &Mutant) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    const GOOD: &str = "defect: a thing is wrong\nlevels: L0 unit\nchecks: one, two\ntests: mainstay_server::a::b\n\n\
+    const GOOD: &str = "description: a thing is wrong\nlevels: L0 unit\nchecks: one, two\ntests: mainstay_server::a::b\n\n\
         @ src/a.rs\n- one\n-   two\n+ if crate::mutants::active(\"X1\") {\n+ }\n- three\n+ four\n";
 
     #[test]
@@ -121,7 +121,7 @@ mod tests {
         assert!(rejected(&GOOD.replace("levels", "level")).contains("line 2"));
         assert!(rejected(&GOOD.replace("unit", "L1")).contains("tests"));
         assert!(rejected(&GOOD.replace("- one", "one")).contains("line 7"));
-        assert!(rejected("defect: it has no edits\n").contains("note"));
+        assert!(rejected("description: it has no edits\n").contains("note"));
         assert!(rejected(&GOOD.replace("checks", "draws: users\nchecks")).contains("L1"));
     }
 }

@@ -7,7 +7,7 @@
 //! `R16.edit` describes the mutant R16:
 //!
 //! ```text
-//! defect: a response to an older heartbeat confirms a newer read round
+//! description: a response to an older heartbeat confirms a newer read round
 //! levels: L0
 //! checks: reads_are_linearizable
 //!
@@ -18,7 +18,7 @@
 //! ```
 //!
 //! The header has one fact per line:
-//! - `defect`: what is wrong.
+//! - `description`: what is wrong.
 //! - `levels`: where the mutant is tested. A mutant without levels has no edits, and `note` says why.
 //! - `checks`: the simulator's checks that describe exactly this defect.
 //! - `tests`: the unit tests that must fail with the mutant. They belong to the level `unit`.
@@ -74,7 +74,7 @@ pub struct Mutant {
     /// specific to Mainstay.
     pub id: String,
     /// What is wrong.
-    pub defect: String,
+    pub description: String,
     /// Where the mutant is tested.
     pub levels: Vec<Level>,
     /// The checks that describe exactly this defect.

@@ -41,7 +41,7 @@ pub struct Mutation {
 
 /// Tests the mutants, and prints the table.
 pub fn run(args: &Mutation) -> ExitCode {
-    if !sim::switch::PLANTED {
+    if !sim::switch::HAS_MUTANTS {
         eprintln!("this program has no mutants; scripts/mutation builds one that has, and runs it");
         return ExitCode::FAILURE;
     }

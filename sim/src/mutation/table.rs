@@ -24,7 +24,7 @@ fn text(mutant: &Mutant, level: &str, cells: [&str; 5]) -> String {
     let [killed, by, named, seeds, time] = cells;
     format!(
         "| {} | {} | {level} | {killed} | {by} | {named} | {seeds} | {time} |",
-        mutant.id, mutant.defect
+        mutant.id, mutant.description
     )
 }
 
@@ -100,7 +100,7 @@ this file. With `--anew`, it first removes all rows.
   shows only in a rare situation, such as a cluster with users, only seeds with that situation run.
 - *time*: the simulated time in the killing seed, median.
 
-| id | defect | level | killed | by | named | seeds | time |
+| id | description | level | killed | by | named | seeds | time |
 |---|---|---|---|---|---|---|---|
 ";
 
@@ -138,7 +138,7 @@ pub fn write(path: &Path, rows: Vec<Row>) -> std::io::Result<()> {
     let mut list = |head: &str, of: fn(&Mutant) -> &String| {
         file.push_str(&format!("\n{head}\n\n"));
         for mutant in catalogue().iter().filter(|mutant| !of(mutant).is_empty()) {
-            file.push_str(&format!("- {}: {}: {}\n", mutant.id, mutant.defect, of(mutant)));
+            file.push_str(&format!("- {}: {}: {}\n", mutant.id, mutant.description, of(mutant)));
         }
     };
     list("Why seeds did not find some of them at first:", |mutant| &mutant.missed);

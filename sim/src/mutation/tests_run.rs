@@ -45,14 +45,14 @@ impl Tests {
         let program = self.0.get(library).ok_or_else(|| format!("no tests of {library}"))?;
         let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
         let mut run = Command::new(program);
-        run.args(["--exact", name]).current_dir(root).env_remove("PLANTED");
+        run.args(["--exact", name]).current_dir(root).env_remove("MUTANT");
         // A property test may need more cases than usual to kill the mutant. Shrinking or storing a failed case is
         // useless here.
         run.env("PROPTEST_CASES", if id.is_some() { "1000" } else { "10" });
         run.env("PROPTEST_MAX_SHRINK_ITERS", "0").env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1");
         // Cargo does not start this program, so it does not set the seed either.
         run.env("PROPTEST_RNG_SEED", "1");
-        run.envs(id.map(|id| ("PLANTED", id)));
+        run.envs(id.map(|id| ("MUTANT", id)));
         let output = run.output().map_err(|error| format!("{}: {error}", program.display()))?;
         if String::from_utf8_lossy(&output.stdout).contains("running 0 tests") {
             return Err(format!("there is no test {test}"));

@@ -1,7 +1,7 @@
 //! Switches mutants on, in the copy of the source that `scripts/mutation` builds.
 
 /// Whether this build has mutants.
-pub const PLANTED: bool = true;
+pub const HAS_MUTANTS: bool = true;
 
 /// Returns the command that runs this program again.
 pub fn program() -> String {
