@@ -1,7 +1,7 @@
 //! Measures how long writes fail after `kill -9` of the leader, and checks that no acknowledged write is lost.
 //!
 //! Writers on the two remaining members put as fast as they can. Each put has its own key and a short deadline,
-//! and is never repeated. The gap is the longest time between two acknowledged puts around the kill. Before the next
+//! and is never repeated. The failover time is the longest time between two acknowledged puts around the kill. Before the next
 //! round, every member, including the killed one, must have every key whose put was acknowledged.
 //!
 //! If several servers are compared, they alternate. Each one has a cluster that stays for all rounds, and each
@@ -25,57 +25,57 @@ const DEADLINE: Duration = Duration::from_millis(100);
 const WRITERS: usize = 4;
 
 /// The measurements of one server.
-pub struct Gaps {
+pub struct Report {
     /// The server's binary.
     pub binary: String,
-    /// The gap of each round, in order.
-    pub gaps: Vec<Duration>,
+    /// The failover time of each round, in order.
+    pub times: Vec<Duration>,
     /// The number of acknowledged puts in all rounds.
     pub acknowledged: usize,
     /// Acknowledged puts that a member did not have afterwards, and that member.
     pub lost: Vec<String>,
 }
 
-impl Gaps {
-    /// Returns the median gap.
+impl Report {
+    /// Returns the median failover time.
     pub fn median(&self) -> Duration {
-        let mut sorted = self.gaps.clone();
+        let mut sorted = self.times.clone();
         sorted.sort_unstable();
         sorted.get(sorted.len() / 2).copied().unwrap_or_default()
     }
 }
 
 /// Kills the leaders of clusters of the given servers `rounds` times, alternately.
-pub async fn measure(binaries: &[&Path], directory: &Path, rounds: usize) -> Result<Vec<Gaps>> {
+pub async fn measure(binaries: &[&Path], directory: &Path, rounds: usize) -> Result<Vec<Report>> {
     let mut clusters = Vec::new();
     for (place, binary) in binaries.iter().enumerate() {
         let members =
             Members::start(Setup::plain(binary), &directory.join(place.to_string())).await?;
-        let gaps = Gaps {
+        let seen = Report {
             binary: binary.display().to_string(),
-            gaps: Vec::new(),
+            times: Vec::new(),
             acknowledged: 0,
             lost: Vec::new(),
         };
-        clusters.push((members, gaps));
+        clusters.push((members, seen));
     }
     for round in 0..rounds {
         let first = round % clusters.len();
         clusters.rotate_left(first);
-        for (members, gaps) in &mut clusters {
-            once(members, gaps, round)
+        for (members, seen) in &mut clusters {
+            once(members, seen, round)
                 .await
-                .with_context(|| format!("{}, round {}", gaps.binary, round + 1))?;
+                .with_context(|| format!("{}, round {}", seen.binary, round + 1))?;
         }
         clusters.rotate_right(first);
     }
-    Ok(clusters.into_iter().map(|(_, gaps)| gaps).collect())
+    Ok(clusters.into_iter().map(|(_, seen)| seen).collect())
 }
 
 /// The puts that were acknowledged, with the time of each response.
 type Acknowledged = Arc<Mutex<Vec<(Instant, Bytes)>>>;
 
-async fn once(members: &mut Members, gaps: &mut Gaps, round: usize) -> Result<()> {
+async fn once(members: &mut Members, seen: &mut Report, round: usize) -> Result<()> {
     members.wait(Duration::from_secs(30)).await?;
     // All members are connected and up to date before the kill.
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -85,7 +85,7 @@ async fn once(members: &mut Members, gaps: &mut Gaps, round: usize) -> Result<()
     for place in (0..MEMBERS).filter(|place| *place != leader) {
         let channel = members.plans[place].endpoint.connect(Duration::from_secs(5)).await?;
         for writer in 0..WRITERS {
-            let name = format!("gap/{round:03}/{place}/{writer}");
+            let name = format!("failover/{round:03}/{place}/{writer}");
             writers.push(tokio::spawn(write(
                 KvClient::new(channel.clone()),
                 name,
@@ -101,14 +101,14 @@ async fn once(members: &mut Members, gaps: &mut Gaps, round: usize) -> Result<()
     members.restart(leader)?;
     let acknowledged =
         std::mem::take(&mut *acknowledged.lock().unwrap_or_else(PoisonError::into_inner));
-    gaps.gaps.push(gap(&acknowledged, killed)?);
-    gaps.acknowledged += acknowledged.len();
+    seen.times.push(longest_pause(&acknowledged, killed)?);
+    seen.acknowledged += acknowledged.len();
     members.wait(Duration::from_secs(30)).await?;
     let wanted: BTreeSet<Bytes> = acknowledged.into_iter().map(|(_, key)| key).collect();
     for place in 0..MEMBERS {
         let held = held(members, place, round).await?;
         let lost = wanted.difference(&held);
-        gaps.lost
+        seen.lost
             .extend(lost.map(|key| format!("{} at m{}", String::from_utf8_lossy(key), place + 1)));
     }
     Ok(())
@@ -134,20 +134,20 @@ async fn write(kv: KvClient<harness::Channel>, name: String, acknowledged: Ackno
 }
 
 /// Returns the longest time between two responses that ends after the kill.
-fn gap(acknowledged: &[(Instant, Bytes)], killed: Instant) -> Result<Duration> {
+fn longest_pause(acknowledged: &[(Instant, Bytes)], killed: Instant) -> Result<Duration> {
     let times = acknowledged.iter().map(|(time, _)| *time);
     let pairs = times.clone().zip(times.skip(1));
-    let gap = pairs.filter(|(_, later)| *later > killed).map(|(one, other)| other - one).max();
+    let pause = pairs.filter(|(_, later)| *later > killed).map(|(one, other)| other - one).max();
     let resumed = acknowledged.last().is_some_and(|(last, _)| *last > killed + DEADLINE);
-    gap.filter(|_| resumed).context("no write was acknowledged in the 6 s after the leader's death")
+    pause.filter(|_| resumed).context("no write succeeded in the 6 s after the leader's death")
 }
 
 /// The keys of a round that a member holds.
 async fn held(members: &Members, place: usize, round: usize) -> Result<BTreeSet<Bytes>> {
     let channel = members.plans[place].endpoint.connect(Duration::from_secs(5)).await?;
     let range = pb::RangeRequest {
-        key: format!("gap/{round:03}/").into(),
-        range_end: format!("gap/{round:03}0").into(),
+        key: format!("failover/{round:03}/").into(),
+        range_end: format!("failover/{round:03}0").into(),
         keys_only: true,
         ..Default::default()
     };

@@ -67,8 +67,6 @@ pub struct Abilities {
     pub size: usize,
     pub hosts: bool,
     pub clocks: bool,
-    /// Whether the store has etcd's calls for maintenance.
-    pub maintenance: bool,
     pub older_version: bool,
 }
 
@@ -89,7 +87,7 @@ impl Fault {
         use Fault::*;
         let replicated = cluster.size >= 3;
         match self {
-            None | KillAll | Pause => true,
+            None | KillAll | Pause | Compact | Defragment | Certificates => true,
             Kill | MemberMove | MemberReplace => replicated,
             Ring => cluster.hosts && cluster.size >= 5,
             Halves | Bridge | OneWay | IsolateLeader | Flapping | Delay | Loss | Together => {
@@ -97,7 +95,6 @@ impl Fault {
             }
             ClockJump | ClockDrift => cluster.clocks,
             DiskFull | DiskSlow | DiskHang | PowerLoss | HangThenPowerLoss => cluster.hosts,
-            Compact | Defragment | Certificates => cluster.maintenance,
             Upgrade => cluster.older_version,
         }
     }

@@ -42,7 +42,7 @@ pub struct Job<'a> {
     number: usize,
     server: &'a Path,
     store: Store,
-    planted: Option<&'a String>,
+    mutant: Option<&'a String>,
     /// The number of this cluster among those of its server.
     cluster: usize,
 }
@@ -52,12 +52,12 @@ impl<'a> Job<'a> {
     pub fn all(options: &'a Options) -> Vec<Self> {
         let mut jobs = Vec::new();
         for server in &options.server {
-            for defect in 0..options.planted.len().max(1) {
+            for index in 0..options.mutants.len().max(1) {
                 for cluster in 0..options.members.len() {
                     let (number, store) = (jobs.len(), Store::of(server));
                     let directory = options.output.join(format!("cluster{number}"));
-                    let planted = options.planted.get(defect);
-                    jobs.push(Self { directory, options, number, server, store, planted, cluster });
+                    let mutant = options.mutants.get(index);
+                    jobs.push(Self { directory, options, number, server, store, mutant, cluster });
                 }
             }
         }
@@ -81,14 +81,14 @@ impl<'a> Job<'a> {
     /// Runs the job in this process, and writes its outcome.
     pub async fn run(&self) -> Result<()> {
         let mut members = self.start().await?;
-        let workloads = Workload::all(self.store, members.plans.len());
+        let workloads = Workload::all(members.plans.len());
         let pace = Duration::from_millis(self.options.pace_ms);
         let mut load = Load::start(&members, workloads, pace, self.seed())?;
         let mut times = Vec::new();
         let survived = self.episodes(&mut members, &load.recorder, &mut times).await;
         let mut findings = load.stop().await?;
         let finished = match survived {
-            Ok(()) => load.finish(&members, self.store).await.context(Broken("recovery")),
+            Ok(()) => load.finish(&members).await.context(Broken("recovery")),
             Err(error) => Err(error),
         };
         let (records, end) = (load.recorder.records(), load.recorder.now());
@@ -106,8 +106,7 @@ impl<'a> Job<'a> {
         }
         let verdict = judge(&records, &assumed, &self.directory)?;
         println!("{disturbed} packets were dropped or delayed\n{verdict}");
-        let applies = |violation: &&checker::Violation| self.store.is_judged_by(violation.checker);
-        findings.extend(verdict.violations.iter().filter(applies).map(|violation| {
+        findings.extend(verdict.violations.iter().map(|violation| {
             let last = violation.evidence.iter().max().and_then(|number| records.get(*number));
             let time = last.map_or(end, |record| Duration::from_nanos(record.time));
             Finding::new(violation.checker, violation.to_string(), time)
@@ -123,12 +122,12 @@ impl<'a> Job<'a> {
         let outcome = Outcome {
             store: self.store,
             server: self.server_name()?,
-            planted: self.planted.cloned(),
+            mutant: self.mutant.cloned(),
             size: self.abilities().size,
             seed: self.options.seed,
             episodes: times.into_iter().map(measure).collect(),
             findings,
-            undecided: verdict.undecided.iter().filter(applies).count(),
+            undecided: verdict.undecided.len(),
             events: verdict.stats.events,
         };
         outcome.write(&self.directory)
@@ -137,8 +136,8 @@ impl<'a> Job<'a> {
     async fn start(&self) -> Result<Members> {
         let Abilities { size, hosts, .. } = self.abilities();
         let older = self.options.upgrade_from.as_deref().filter(|_| self.abilities().older_version);
-        let planted = self.planted.map(|defect| format!("PLANTED={defect}"));
-        let environment = SETTINGS.into_iter().map(String::from).chain(planted).collect();
+        let mutant = self.mutant.map(|id| format!("MUTANT={id}"));
+        let environment = SETTINGS.into_iter().map(String::from).chain(mutant).collect();
         let setup = Setup {
             binary: older.unwrap_or(self.server),
             size,
@@ -147,9 +146,7 @@ impl<'a> Job<'a> {
             environment,
         };
         let members = Members::start(setup, &self.directory).await?;
-        if self.store.is_complete() {
-            fill::add_users(members.plans[0].endpoint.connect(TIMEOUT).await?).await?;
-        }
+        fill::add_users(members.plans[0].endpoint.connect(TIMEOUT).await?).await?;
         Ok(members)
     }
 
@@ -193,14 +190,9 @@ impl<'a> Job<'a> {
     fn abilities(&self) -> Abilities {
         let (hosts, ours) = (self.options.in_sandbox, self.store == Store::Mainstay);
         Abilities {
-            size: if self.store.is_complete() {
-                self.options.members[self.cluster].into()
-            } else {
-                1
-            },
+            size: self.options.members[self.cluster].into(),
             hosts,
             clocks: hosts && ours && Clock::library().is_some(),
-            maintenance: self.store.is_complete(),
             older_version: ours && self.options.upgrade_from.is_some(),
         }
     }
@@ -216,10 +208,6 @@ impl<'a> Job<'a> {
                 let version =
                     String::from_utf8(Command::new(self.server).arg("--version").output()?.stdout)?;
                 version.lines().next().unwrap_or("etcd").replace(" Version:", "")
-            }
-            // Programs from `go install` do not print their version, so it belongs in the file's name.
-            Store::Kine | Store::T4 => {
-                self.server.file_name().unwrap_or_default().display().to_string()
             }
         })
     }

@@ -21,7 +21,6 @@ use super::client::{Client, Recorder};
 use super::grpc::key_value;
 use super::members::{Members, name};
 use super::outcome::Finding;
-use super::store::Store;
 use super::watcher;
 use super::workload::{Workload, lists, prefix, update};
 
@@ -77,7 +76,7 @@ impl Load {
     }
 
     /// Demands that all leases expire, each member accepts a write, and the watchers catch up. Returns the members' data.
-    pub async fn finish(&mut self, members: &Members, store: Store) -> Result<Vec<FinalState>> {
+    pub async fn finish(&mut self, members: &Members) -> Result<Vec<FinalState>> {
         let mut client = Client::new(999, members.endpoints(), 0, self.recorder.clone());
         let mut revision = 0;
         for place in members.places() {
@@ -89,9 +88,6 @@ impl Load {
         for watcher in self.watchers.drain(..) {
             let ended = tokio::time::timeout(TIMEOUT, watcher).await;
             ended.context("a watcher does not get the last event")??;
-        }
-        if !store.is_complete() {
-            return Ok(Vec::new());
         }
         eventually(async || final_states(members).await).await
     }
@@ -119,7 +115,7 @@ pub async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Resul
     let until = Instant::now() + TIMEOUT;
     loop {
         let result = tokio::time::timeout(TIMEOUT / 4, attempt()).await;
-        let result = result.context("no answer").and_then(|result| result);
+        let result = result.context("no response").and_then(|result| result);
         if result.is_ok() || Instant::now() > until {
             return result;
         }

@@ -6,14 +6,14 @@
 //! 2. Clients run each [`workload`], and watchers watch all keys. Meanwhile, the [`nemesis`] injects one fault after the other.
 //! 3. At the end, the members must agree on every key and on the hash of the store. The `checker` crate judges the history.
 //!
-//! The server can be any [`store`] with etcd's API, and [`results`] compares them.
+//! The server can be Mainstay or etcd, and [`results`] compares them.
 //!
 //! With `--replace-etcd`, the cluster begins as one of etcd, with many keys. Instead of the faults, its members are replaced by
 //! the server under test, one after the other. At the end, etcd continues from a backup of that server.
 //!
 //! The program has two more subcommands:
 //! - [`differential`] sends one random stream of requests to Mainstay and to etcd, and compares the responses.
-//! - `falsify` corrupts a value in a stopped member's store, for the end-to-end test of corruption checks.
+//! - `corrupt` changes a value in a stopped member's store, for the end-to-end test of corruption checks.
 
 mod client;
 mod differential;
@@ -61,14 +61,14 @@ enum Command {
     /// Write the tables of jepsen/RESULTS.md from the output of `cluster`.
     Results(results::Options),
     /// Change a value in the store of a stopped member, so that only a comparison with other members finds it.
-    Falsify {
+    Corrupt {
         /// The member's data directory.
         data_dir: PathBuf,
     },
 }
 
 /// Changes a value in the store of a stopped member.
-fn falsify(data_dir: &Path) -> anyhow::Result<bool> {
+fn corrupt(data_dir: &Path) -> anyhow::Result<bool> {
     let stores = data_dir.join("member/store");
     let dir = generations::current(&Files, &stores)?;
     let storage = Storage::open(&dir, StorageOptions::default())?;
@@ -88,6 +88,6 @@ fn main() -> ExitCode {
         Command::Differential(options) => harness::block_on(differential::run(options)),
         Command::Cluster(options) => harness::block_on(run::run(options)),
         Command::Results(options) => results::run(&options),
-        Command::Falsify { data_dir } => falsify(&data_dir),
+        Command::Corrupt { data_dir } => corrupt(&data_dir),
     })
 }

@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use harness::{Authority, ENDS_WITH_PARENT, Endpoint, Plan, Process, free_ports, peer_flags};
+use harness::{
+    Authority, ENDS_WITH_PARENT, Endpoint, Plan, Process, client_flags, free_ports, peer_flags,
+};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::hosts::{self, Hosts};
-use super::store::Store;
 
 /// The usual number of members.
 pub const MEMBERS: usize = 3;
@@ -70,9 +71,7 @@ impl Members {
             members.add_place(&setup, directory)?;
         }
         for place in members.places() {
-            if Store::of(setup.binary).is_complete() {
-                members.set_initial_cluster(place, "new");
-            }
+            members.set_initial_cluster(place, "new");
             members.restart(place)?;
         }
         members.wait(Duration::from_secs(90)).await?;
@@ -80,7 +79,7 @@ impl Members {
     }
 
     fn add_place(&mut self, setup: &Setup<'_>, directory: &Path) -> Result<()> {
-        let (place, store) = (self.plans.len(), Store::of(setup.binary));
+        let place = self.plans.len();
         let (ip, ports, data) = match &self.hosts {
             Some(hosts) => {
                 (hosts::address(place), vec![2379, 2380], hosts.disks[place].path("data"))
@@ -89,13 +88,12 @@ impl Members {
         };
         let mut endpoint = Endpoint::plaintext(&format!("{ip}:{}", ports[0]));
         let peer_url = format!("https://{ip}:{}", ports[1]);
-        let mut arguments = store.arguments(&data.display().to_string(), &endpoint.address);
-        if store.is_complete() {
-            endpoint.tls = Some(self.authority.client("client", Some(CLIENT))?);
-            arguments.extend(peer_flags(&name(place), &peer_url));
-            arguments.extend(self.authority.server_flags("", &name(place)));
-            arguments.extend(self.authority.server_flags("peer-", &name(place)));
-        }
+        endpoint.tls = Some(self.authority.client("client", Some(CLIENT))?);
+        let client_url = format!("https://{}", endpoint.address);
+        let mut arguments = client_flags(&data.display().to_string(), &client_url);
+        arguments.extend(peer_flags(&name(place), &peer_url));
+        arguments.extend(self.authority.server_flags("", &name(place)));
+        arguments.extend(self.authority.server_flags("peer-", &name(place)));
         let launcher = ENDS_WITH_PARENT.into_iter().chain(["env"]).map(String::from);
         self.plans.push(Plan {
             launcher: launcher.chain(setup.environment.clone()).collect(),

@@ -17,7 +17,8 @@ pub struct Outcome {
     pub store: Store,
     /// The name and the version of the server.
     pub server: String,
-    pub planted: Option<String>,
+    #[serde(rename = "planted")]
+    pub mutant: Option<String>,
     pub size: usize,
     pub seed: u64,
     pub episodes: Vec<Episode>,
@@ -43,9 +44,9 @@ impl Outcome {
         Ok(std::fs::write(directory.join(Self::FILE), serde_json::to_vec(self)?)?)
     }
 
-    /// Mainstay must keep its promises, and a mutant must be found. Other stores are only observed.
+    /// Mainstay must keep its promises, and a mutant must be found. etcd is only observed.
     pub fn passes(&self) -> bool {
-        match self.planted {
+        match self.mutant {
             Some(_) => !self.findings.is_empty(),
             None => self.store != Store::Mainstay || self.findings.is_empty(),
         }

@@ -18,7 +18,7 @@ const INTRODUCTION: &str = "# Real processes under real faults
 `jepsen results` has made these tables from runs of `scripts/jepsen`. The notes at the end describe the runs.
 
 - *Minutes* add up the episodes of all clusters. An episode is a fault of a few seconds, its repair, and the recovery.
-- *Errors* are requests without success. They include intended refusals, and the requests of clients that stay at a faulty member.
+- *Errors* are requests without success. They include intended rejections, and the requests of clients that stay at a faulty member.
 - A *pause* is a time in which no client got a write acknowledged by any member.
 - *Violations* count reports, and one defect can cause many. *Undecided* counts searches that used up the checker's budget.
 
@@ -48,10 +48,10 @@ pub fn run(options: &Options) -> Result<bool> {
 /// Returns all tables that have rows.
 pub fn tables(outcomes: &[Outcome]) -> String {
     let mut servers: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for outcome in outcomes.iter().filter(|outcome| outcome.planted.is_none()) {
+    for outcome in outcomes.iter().filter(|outcome| outcome.mutant.is_none()) {
         servers.entry((outcome.store, &outcome.server)).or_default().push(outcome);
     }
-    let totals = "server | members | seeds | kinds of faults | episodes | minutes | operations | errors | watch events | longest pause | violations | undecided";
+    let totals = "server | members | seeds | kinds of faults | episodes | minutes | operations | errors | watch events | longest pause | violations | failed checks | undecided";
     // Pauses depend on the load of the machine, so only servers of the same run can be compared.
     let of_etcd =
         |run: &Outcome| outcomes.iter().any(|it| it.store == Store::Etcd && it.seed == run.seed);
@@ -63,9 +63,8 @@ pub fn tables(outcomes: &[Outcome]) -> String {
     [
         table("Servers", totals, servers.values().map(|clusters| total_row(clusters))),
         pause_table("Pauses beside etcd in the same run", &beside_etcd),
-pause_table("All pauses", &all),
-        table("Promises", "server | promises | failed checks | arguments", servers.values().map(|clusters| promise_row(clusters))),
-        table("Planted defects", "defect | what is wrong | faults | minutes run | first evidence at minute | failed checks", outcomes.iter().filter_map(defect_row)),
+        pause_table("All pauses", &all),
+        table("Mutants", "mutant | what is wrong | faults | minutes run | first evidence at minute | failed checks", outcomes.iter().filter_map(mutant_row)),
     ]
     .concat()
 }
@@ -96,6 +95,7 @@ fn total_row(clusters: &[&Outcome]) -> Vec<String> {
         sum(|cluster| cluster.events).to_string(),
         format!("{:.1} s", episodes().map(|it| it.pause).max().unwrap_or_default().as_secs_f64()),
         sum(|cluster| cluster.findings.len()).to_string(),
+        distinct(clusters.iter().flat_map(|it| &it.findings).map(|finding| &finding.check)),
         sum(|cluster| cluster.undecided).to_string(),
     ]
 }
@@ -122,25 +122,14 @@ fn pauses(clusters: &[&Outcome], fault: Fault) -> Option<String> {
     Some(format!("{longest:.1} / {median:.1} ({count})"))
 }
 
-fn promise_row(clusters: &[&Outcome]) -> Vec<String> {
-    let store = clusters[0].store;
-    let more = if store.is_complete() { " and the flags for peers and mTLS" } else { "" };
-    vec![
-        clusters[0].server.clone(),
-        store.promises().to_owned(),
-        distinct(clusters.iter().flat_map(|it| &it.findings).map(|finding| &finding.check)),
-        format!("`{}`{more}", store.arguments("DATA", "ADDRESS").join(" ")),
-    ]
-}
-
-fn defect_row(outcome: &Outcome) -> Option<Vec<String>> {
-    let id = outcome.planted.as_ref()?;
+fn mutant_row(outcome: &Outcome) -> Option<Vec<String>> {
+    let id = outcome.mutant.as_ref()?;
     let edit = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../sim/mutants/{id}.edit"));
     let edit = std::fs::read_to_string(edit).unwrap_or_default();
     let first = outcome.findings.first().map(|finding| finding.time.as_secs_f64() / 60.0);
     Some(vec![
         id.clone(),
-        edit.lines().find_map(|line| line.strip_prefix("defect: ")).unwrap_or("").to_owned(),
+        edit.lines().find_map(|line| line.strip_prefix("description: ")).unwrap_or("").to_owned(),
         distinct(outcome.episodes.iter().map(|episode| episode.fault)),
         minutes(outcome.episodes.iter()),
         first.map_or("not found".to_owned(), |minute| format!("{minute:.2}")),

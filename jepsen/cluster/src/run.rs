@@ -11,14 +11,13 @@ use super::job::Job;
 use super::load::{self, Load};
 use super::members::{MEMBERS, Members, Setup};
 use super::outcome::{Episode, Outcome};
-use super::store::Store;
 use super::workload::Workload;
 use super::{failover_time, fill, replace, results, rollback};
 
 /// The flags of `jepsen cluster`.
 #[derive(clap::Args)]
 pub struct Options {
-    /// The servers under test. A program whose name begins with etcd, kine or t4 is started as that store.
+    /// The servers under test. A program whose name begins with etcd is taken for etcd.
     #[arg(long, value_delimiter = ',', default_value = "target/release/mainstay")]
     pub server: Vec<PathBuf>,
     /// The size of each cluster. All clusters of all servers run side by side.
@@ -41,11 +40,11 @@ pub struct Options {
     pub upgrade_from: Option<PathBuf>,
     /// Mutants of sim/mutants that are built into the server. Each one gets its own clusters, and must be found.
     #[arg(long, value_delimiter = ',')]
-    pub planted: Vec<String>,
-    /// How often to kill the leader afterwards, to measure the write gap precisely.
+    pub mutants: Vec<String>,
+    /// How often to kill the leader afterwards, to measure the failover time precisely.
     #[arg(long, default_value_t = 0)]
-    gaps: usize,
-    /// An etcd whose write gap is measured in the same run.
+    failovers: usize,
+    /// An etcd whose failover time is measured in the same run.
     #[arg(long)]
     compare_etcd: Option<PathBuf>,
     /// An etcd whose running cluster is replaced by the server, member by member. There are no other faults then.
@@ -80,8 +79,8 @@ pub async fn run(options: Options) -> Result<bool> {
         return replacement(&options, etcd, tempfile::tempdir()?.path()).await;
     }
     let mut good = options.seconds == 0 || faults(&options).await?;
-    if options.gaps > 0 {
-        good &= gaps(&options, tempfile::tempdir()?.path()).await?;
+    if options.failovers > 0 {
+        good &= failover_times(&options, tempfile::tempdir()?.path()).await?;
     }
     Ok(good)
 }
@@ -154,7 +153,7 @@ async fn replacement(options: &Options, etcd: &Path, directory: &Path) -> Result
     replace::replace(&mut members, &load.recorder, &options.server[0], first).await?;
     let time = Duration::ZERO..load.recorder.now();
     load.stop().await?;
-    let final_states = load.finish(&members, Store::Mainstay).await?;
+    let final_states = load.finish(&members).await?;
 
     let records = load.recorder.records();
     let pause = Episode::measure(Fault::Upgrade, time, &records).pause;
@@ -169,27 +168,27 @@ async fn replacement(options: &Options, etcd: &Path, directory: &Path) -> Result
     Ok(verdict.is_ok())
 }
 
-/// Measures the write gap and prints it. Returns true if the server under test lost no acknowledged write.
-async fn gaps(options: &Options, directory: &Path) -> Result<bool> {
+/// Measures the failover time and prints it. Returns true if the server under test lost no acknowledged write.
+async fn failover_times(options: &Options, directory: &Path) -> Result<bool> {
     let binaries: Vec<&Path> = [options.server.first(), options.compare_etcd.as_ref()]
         .into_iter()
         .flatten()
         .map(|path| &**path)
         .collect();
     println!(
-        "write gap after kill -9 of the leader under load, three members over mTLS, {} rounds{}:",
-        options.gaps,
-        if binaries.len() > 1 { " in turns" } else { "" }
+        "failover time after kill -9 of the leader under load, three members over mTLS, {} rounds{}:",
+        options.failovers,
+        if binaries.len() > 1 { ", round-robin" } else { "" }
     );
-    let measured = failover_time::measure(&binaries, directory, options.gaps).await?;
+    let measured = failover_time::measure(&binaries, directory, options.failovers).await?;
     for one in &measured {
-        let gaps: Vec<_> =
-            one.gaps.iter().map(|gap| format!("{:.0}", gap.as_secs_f64() * 1e3)).collect();
+        let times: Vec<_> =
+            one.times.iter().map(|time| format!("{:.0}", time.as_secs_f64() * 1e3)).collect();
         println!(
             "{}: median {:.0} ms (rounds: {}); {} acknowledged writes, {} lost",
             one.binary,
             one.median().as_secs_f64() * 1e3,
-            gaps.join(", "),
+            times.join(", "),
             one.acknowledged,
             one.lost.len()
         );
@@ -197,7 +196,7 @@ async fn gaps(options: &Options, directory: &Path) -> Result<bool> {
     }
     if let [ours, theirs] = &measured[..] {
         let ratio = theirs.median().as_secs_f64() / ours.median().as_secs_f64().max(1e-9);
-        println!("etcd's gap is {ratio:.1} times ours");
+        println!("etcd's failover time is {ratio:.1} times ours");
     }
     Ok(measured[0].lost.is_empty())
 }

@@ -20,7 +20,6 @@ use super::hosts::{Clock, Hosts, Link};
 use super::load::eventually;
 use super::members::{Members, name};
 use super::outcome::Broken;
-use super::store::Store;
 
 /// The source of one cluster's faults.
 pub struct Nemesis<'a> {
@@ -199,10 +198,6 @@ impl<'a> Nemesis<'a> {
         hosts.network.heal();
         for place in places {
             self.hosts().disks[place].heal()?;
-            if self.full.contains(&place) && Store::of(self.server) == Store::T4 {
-                // After a failed write, t4 rejects all requests instead of ending. It gets the same restart as the others.
-                self.members.kill(place);
-            }
             self.hosts().clocks[place].set_offset(0)?;
             if self.hosts().clocks[place].speed.take().is_some() {
                 self.restart_in_order(place).await?;

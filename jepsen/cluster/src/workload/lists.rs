@@ -11,7 +11,7 @@ use checker::op::{self, Operation, Reply};
 use checker::serial::{self, ListOp, ListTransaction};
 use rand::seq::SliceRandom;
 
-use super::{equal, get, put, txn, update};
+use super::{equal, get, put, txn};
 use crate::client::Client;
 
 const PREFIX: &str = "/list/";
@@ -27,14 +27,6 @@ pub async fn round(client: &mut Client) -> Option<()> {
         success.push(put(key, longer));
     }
     client.paced(txn(compare, success)).await.map(drop)
-}
-
-/// Appends to one list.
-pub async fn single_round(client: &mut Client) -> Option<()> {
-    let [key, ..] = keys(client);
-    let read = client.paced(get(&key)).await?;
-    let (revision, longer) = appended(&read, &key, client.unique());
-    client.paced(update(&key, revision, longer)).await.map(drop)
 }
 
 /// Returns the current keys in random order. A new key replaces the oldest one every few seconds, so the lists stay short.
@@ -114,6 +106,7 @@ fn numbers(list: &Blob) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::workload::update;
 
     /// Judges an append that ends in this way, and then a read that returns `list`.
     fn is_accepted(end: What, list: &str) -> bool {

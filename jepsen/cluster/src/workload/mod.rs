@@ -16,7 +16,6 @@ use rand::RngExt;
 
 use super::client::Client;
 use super::outcome::Finding;
-use super::store::Store;
 
 /// The work of one client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,8 +24,6 @@ pub enum Workload {
     /// The same registers, through the JSON gateway.
     Gateway,
     Lists,
-    /// Lists, with only the kinds of requests that Kubernetes sends.
-    SingleLists,
     Locks,
     Leases,
     Users,
@@ -36,16 +33,11 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// Returns one workload for each client of a store.
-    pub fn all(store: Store, places: usize) -> Vec<Self> {
+    /// Returns one workload for each client.
+    pub fn all(places: usize) -> Vec<Self> {
         use Workload::*;
         let general = [Registers, Registers, Lists, Lists, Locks, Locks, Leases].into_iter();
-        let general = general.chain((0..places).map(Probe));
-        match store {
-            Store::Mainstay | Store::Etcd => general.chain([Gateway, Users]).collect(),
-            Store::T4 => general.collect(),
-            Store::Kine => vec![SingleLists; 6],
-        }
+        general.chain((0..places).map(Probe)).chain([Gateway, Users]).collect()
     }
 
     /// Runs rounds until the client must stop. Returns the broken promises that the history does not show.
@@ -59,7 +51,6 @@ impl Workload {
             match self {
                 Self::Registers | Self::Gateway => registers::round(&mut client).await,
                 Self::Lists => lists::round(&mut client).await,
-                Self::SingleLists => lists::single_round(&mut client).await,
                 Self::Locks => leases::lock_round(&mut client).await,
                 Self::Leases => leases::round(&mut client).await,
                 Self::Users => users::round(&mut client).await,
