@@ -17,7 +17,7 @@ trial() {
     sleep 2
     same "$name: healthy members raise no alarm" "" "$(alarms)"
     stop 3
-    like "$name: a value is changed" "changed the value" "$("$bin/jepsen" falsify "$dir/m3.etcd")"
+    like "$name: a value is changed" "changed the value" "$("$bin/jepsen" corrupt "$dir/m3.etcd")"
     start 3
     # The check of all keys may find out before the member is asked for its value.
     local wrong='^value21$'
