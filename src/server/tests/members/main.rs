@@ -32,6 +32,7 @@ mod installer;
 mod lock;
 mod rebuild;
 mod releases;
+mod status;
 mod traces;
 
 fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {
