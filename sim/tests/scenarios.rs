@@ -49,6 +49,8 @@ scenarios! {
     a_slow_write_delays_no_renewal = "renewal-behind-slow-write",
     a_watch_begins_after_what_its_client_has_read = "read-then-watch",
     an_old_token_is_rejected_as_soon_as_the_new_password_is_applied = "changed-password",
+    a_new_token_waits_for_the_driver_of_a_lagging_member = "new-token",
+    time_to_live_checks_the_keys_and_the_lease_after_its_read = "changing-lease",
     a_lagging_member_does_not_authorise_by_its_old_users = "lagging-authority",
     a_member_with_a_wrong_value_is_named_and_rebuilt = "wrong-value",
     a_leader_with_a_wrong_value_is_named_and_rebuilt = "wrong-value-of-the-leader",

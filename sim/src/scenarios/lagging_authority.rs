@@ -92,7 +92,11 @@ async fn all_are_denied(client: &mut Endpoint, member: &str, id: u64) -> Result<
     Ok(())
 }
 
-async fn add_admin(client: &mut Endpoint, member: &str, user: &str) -> Result<(), Status> {
+pub(super) async fn add_admin(
+    client: &mut Endpoint,
+    member: &str,
+    user: &str,
+) -> Result<(), Status> {
     let mut auth = client.auth(member);
     let (name, password) = (user.into(), user.into());
     auth.user_add(pb::AuthUserAddRequest { name, password, ..Default::default() }).await?;
@@ -100,7 +104,11 @@ async fn add_admin(client: &mut Endpoint, member: &str, user: &str) -> Result<()
     auth.user_grant_role(grant).await.map(drop)
 }
 
-async fn authenticate(client: &mut Endpoint, member: &str, user: &str) -> Result<(), Status> {
+pub(super) async fn authenticate(
+    client: &mut Endpoint,
+    member: &str,
+    user: &str,
+) -> Result<(), Status> {
     let request = pb::AuthenticateRequest { name: user.into(), password: user.into() };
     let token = client.auth(member).authenticate(request).await?.into_inner().token;
     client.root_token().set(&token);

@@ -5,6 +5,7 @@
 
 pub mod archive;
 mod changed_password;
+mod changing_lease;
 mod disks;
 pub mod from_etcd;
 mod lagging_authority;
@@ -13,6 +14,7 @@ mod locks;
 mod long_entry;
 mod lost_writes;
 mod membership;
+mod new_token;
 mod read_then_watch;
 mod renewal_behind_slow_write;
 mod slow_snapshot;
@@ -24,6 +26,7 @@ use std::time::Duration;
 use checker::history::What;
 use checker::op::{Operation, Put};
 use checker::verdict::FinalState;
+use checker::wire;
 
 use crate::invariants::{Found, Violation};
 use crate::plan::{BackgroundLoad, FaultLevel, Load, Mask, Plan, Rare, Tuning};
@@ -34,7 +37,6 @@ use crate::runtime::time::sleep;
 use crate::workload::history::History;
 use crate::workload::number;
 use crate::world::admin::Admin;
-use crate::world::wire;
 use crate::world::{Phase, World};
 
 /// A scenario's result.
@@ -62,6 +64,8 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("renewal-behind-slow-write", renewal_behind_slow_write::run),
     ("read-then-watch", read_then_watch::run),
     ("changed-password", changed_password::run),
+    ("new-token", new_token::run),
+    ("changing-lease", changing_lease::run),
     ("lagging-authority", lagging_authority::run),
     ("wrong-value", disks::wrong_value::of_follower),
     ("wrong-value-of-the-leader", disks::wrong_value::of_leader),
@@ -117,7 +121,7 @@ fn calm(members: u32, seed: u64) -> Plan {
             keys: 1,
             value_max: 8,
             think: (1, 1),
-            patience: 5_000,
+            timeout: 5_000,
             mix: Vec::new(),
             wander: 0,
             lull: (0, 0),

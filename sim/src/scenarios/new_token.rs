@@ -1,0 +1,56 @@
+//! A client brings a new token to a follower. The follower's store has the token's entry, but its driver has not added the token
+//! yet. The request must wait for the driver, and must not be rejected.
+
+use std::time::Duration;
+
+use mainstay_proto::etcdserverpb as pb;
+use tonic::Status;
+
+use super::lagging_authority::{add_admin, authenticate};
+use super::{Held, calm, must, play};
+use crate::run::Options;
+use crate::runtime::time::sleep;
+use crate::runtime::trace::lock;
+
+/// The time for applying an entry on the worker, and again for giving it back to the driver.
+const STEP: Duration = Duration::from_secs(1);
+
+pub(super) fn run(options: &Options) -> Held {
+    play(calm(2, 34), options, async |scene| {
+        crate::runtime::buggify::want("entry_is_applied_apart");
+        crate::runtime::buggify::want("events_are_published_late");
+        scene.raise().await?;
+        scene.unrecorded = true;
+        let leader = scene.leader().await?;
+        let follower = scene.names.iter().find(|name| **name != leader).expect("there are two");
+        let (world, mut client) = (&scene.world, scene.world.endpoint("operator"));
+        let machine = &world.slots[scene.at(follower)].machine;
+        let mut has_waited = false;
+        let played = async {
+            add_admin(&mut client, &leader, "root").await?;
+            client.auth(&leader).auth_enable(pb::AuthEnableRequest {}).await?;
+            sleep(STEP).await;
+            lock(machine).computing = (STEP, STEP);
+            // One entry in four takes both steps.
+            for _ in 0..40 {
+                authenticate(&mut client, &leader, "root").await?;
+                sleep(STEP * 3 / 2).await;
+                let get =
+                    pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+                let began = world.time.elapsed();
+                client.kv(follower).range(get).await?;
+                has_waited = world.time.elapsed() - began > STEP / 4;
+                if has_waited {
+                    break;
+                }
+            }
+            lock(machine).computing = (Duration::ZERO, Duration::ZERO);
+            client.auth(&leader).auth_disable(pb::AuthDisableRequest {}).await?;
+            sleep(STEP).await;
+            Ok::<(), Status>(())
+        };
+        let played = played.await;
+        must(played.is_ok(), format!("{played:?}"))?;
+        must(has_waited, "no request was ahead of the driver")
+    })
+}
