@@ -868,7 +868,15 @@ impl Hub {
     }
 }
 
+#[cfg(test)]
+thread_local! {
+    /// Counts the calls of [`get`], for tests of an operation's cost.
+    pub(super) static LOOKUPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 pub(super) fn get(watchers: &[Option<Watcher>], key: WatcherKey) -> &Watcher {
+    #[cfg(test)]
+    LOOKUPS.set(LOOKUPS.get() + 1);
     let slot = usize::try_from(key).expect("32 bits fit");
     watchers[slot].as_ref().expect("the watcher exists")
 }

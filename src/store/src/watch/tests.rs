@@ -17,6 +17,7 @@ use mainstay_types::Revision;
 use prost::Message as _;
 
 use super::event::Encoded;
+use super::hub::LOOKUPS;
 use super::spec::Wake;
 use super::{CatchUpBatch, Delivery, Hub, HubOptions, StreamId, Taken, WatchSpec};
 use crate::command::{Event, KeyRange, KeyValue, RangeEnd};
@@ -357,6 +358,22 @@ fn closing_a_stream_goes_through_its_queue_once() {
     // The hub asserts how many items it checks.
     hub.close_stream(stream);
     hub.check();
+}
+
+#[test]
+fn repeated_progress_requests_look_at_each_watcher_once() {
+    const WATCHERS: usize = 300;
+    let mut hub = Hub::new(Store::new().revision(), HubOptions::default(), Arc::new(Silent));
+    let stream = hub.open_stream(Arc::new(Silent));
+    for _ in 0..WATCHERS {
+        hub.register(stream, WatchSpec::new(KeyRange::all())).expect("a watcher");
+    }
+    LOOKUPS.set(0);
+    for _ in 0..10 {
+        hub.request_progress(stream);
+        assert_eq!(hub.take(stream, usize::MAX).deliveries.len(), 1);
+    }
+    assert!(LOOKUPS.get() <= WATCHERS, "{} lookups", LOOKUPS.get());
 }
 
 /// One revision deletes many keys. Each watcher gets its part of the encoded events, and then the next revision.
