@@ -40,7 +40,9 @@ fn copy(folder: &Path) -> Result<(), String> {
     let users =
         ["archive", "net", "raft", "server", "store"].map(|it| format!("src/{it}/src/lib.rs"));
     let users = users.iter().map(String::as_str).chain([INTERLEAVINGS]);
-    let users = users.map(|path| (path, "\nuse mainstay_types::mutants;\n"));
+    let users = users.map(|path| (path, "\npub use mainstay_types::mutants;\n"));
+    // The tools do not depend on that crate directly.
+    let users = users.chain([("src/cli/src/lib.rs", "\nuse mainstay_archive::mutants;\n")]);
     let added = users.chain([("src/types/src/lib.rs", "\npub mod mutants;\n")]);
     for (path, line) in added {
         let lib = files.get_mut(Path::new(path)).ok_or_else(|| format!("there is no {path}"))?;

@@ -35,35 +35,13 @@ pub(super) fn open(runtime: &Runtime, url: &str, creates: bool) -> Outcome<Arc<d
         retry_timeout: Duration::from_secs(60),
         ..RetryConfig::default()
     };
-    // This replaces the library's limit for a whole request.
-    let (limit, day) = (ClientConfigKey::Timeout, "24h");
+    let (s3, gs, az) = builders();
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let (name, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     let store = match (scheme, name.is_empty()) {
-        ("s3", false) => below(
-            AmazonS3Builder::from_env()
-                .with_config(AmazonS3ConfigKey::Client(limit), day)
-                .with_bucket_name(name)
-                .with_retry(retry)
-                .build(),
-            prefix,
-        ),
-        ("gs", false) => below(
-            GoogleCloudStorageBuilder::from_env()
-                .with_config(GoogleConfigKey::Client(limit), day)
-                .with_bucket_name(name)
-                .with_retry(retry)
-                .build(),
-            prefix,
-        ),
-        ("az", false) => below(
-            MicrosoftAzureBuilder::from_env()
-                .with_config(AzureConfigKey::Client(limit), day)
-                .with_container_name(name)
-                .with_retry(retry)
-                .build(),
-            prefix,
-        ),
+        ("s3", false) => below(s3.with_bucket_name(name).with_retry(retry).build(), prefix),
+        ("gs", false) => below(gs.with_bucket_name(name).with_retry(retry).build(), prefix),
+        ("az", false) => below(az.with_container_name(name).with_retry(retry).build(), prefix),
         ("file", true) if !prefix.is_empty() => {
             let found = match creates {
                 true => std::fs::DirBuilder::new().recursive(true).mode(0o700).create(rest),
@@ -85,6 +63,16 @@ pub(super) fn open(runtime: &Runtime, url: &str, creates: bool) -> Outcome<Arc<d
     };
     let objects = store.map_err(|error| failed(format!("{url}: {error}")))?;
     Ok(Arc::new(Store { objects, runtime: runtime.clone() }))
+}
+
+/// Reads each provider's settings from the environment, and lifts the library's time limit for a whole request.
+fn builders() -> (AmazonS3Builder, GoogleCloudStorageBuilder, MicrosoftAzureBuilder) {
+    let (limit, day) = (ClientConfigKey::Timeout, "24h");
+    (
+        AmazonS3Builder::from_env().with_config(AmazonS3ConfigKey::Client(limit), day),
+        GoogleCloudStorageBuilder::from_env().with_config(GoogleConfigKey::Client(limit), day),
+        MicrosoftAzureBuilder::from_env().with_config(AzureConfigKey::Client(limit), day),
+    )
 }
 
 fn below(
@@ -175,4 +163,67 @@ fn explained(error: Error) -> io::Error {
     let cause =
         cause.replace("scheme is not allowed", "scheme needs AWS_ALLOW_HTTP=true or its like");
     io::Error::other(if text.contains(&cause) { text } else { format!("{text}: {cause}") })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use futures_util::FutureExt;
+    use mainstay_runtime as rt;
+
+    use super::*;
+
+    /// Reports each time limit that begins. None of them ends.
+    struct Limits(mpsc::Sender<Duration>);
+
+    impl rt::Resolver for Limits {}
+
+    #[rustfmt::skip]
+    impl rt::System for Limits {
+        fn sleep(&self, limit: Duration) -> rt::BoxFuture<'static, ()> {
+            self.0.send(limit).expect("the test listens");
+            Box::pin(std::future::pending())
+        }
+        fn now(&self) -> rt::Instant { unreachable!() }
+        fn wall(&self) -> Duration { unreachable!() }
+        fn random_u64(&self) -> u64 { unreachable!() }
+        fn spawn_boxed(&self, _: rt::Executor, _: &str, _: rt::BoxFuture<'static, ()>) -> rt::TaskHandle { unreachable!() }
+        fn for_peers(&self) -> Runtime { unreachable!() }
+        fn for_clients(&self) -> Vec<Runtime> { unreachable!() }
+        fn worker(&self, _: &str) -> rt::Worker { unreachable!() }
+        fn computer(&self, _: &str, _: bool) -> rt::Worker { unreachable!() }
+        fn listen(&self, _: &rt::Address) -> rt::BoxFuture<'_, io::Result<Box<dyn rt::Listener>>> { unreachable!() }
+        fn connect(&self, _: &rt::Address) -> rt::BoxFuture<'_, io::Result<Box<dyn rt::Stream>>> { unreachable!() }
+        fn disk(&self) -> Arc<dyn rt::Disk> { unreachable!() }
+        fn crash_point(&self, _: &str) {}
+    }
+
+    #[test]
+    fn a_large_object_has_time_to_pass_a_slow_link() {
+        let (dir, (sender, limits)) = (tempfile::tempdir().expect("dir"), mpsc::channel());
+        let url = format!("file://{}", dir.path().display());
+        let bucket = open(&Runtime::new(Limits(sender)), &url, false).expect("it exists");
+        let content = Bytes::from(vec![7; 4_000_000]);
+        // Without tokio, the library uses the file on this thread.
+        bucket.create("part", content.clone()).now_or_never().expect("done").expect("stored");
+        let upload: Duration = limits.try_iter().sum();
+        assert!(upload >= Duration::from_secs(80), "4 MB have {upload:?} at 50 KB a second");
+
+        let read = bucket.get("part").now_or_never().expect("done").expect("read");
+        assert!(read == Some(content));
+        let download = limits.try_iter().count();
+        assert!(download > 10, "only {download} limits, so not each piece starts a new one");
+    }
+
+    #[test]
+    fn no_provider_ends_a_request_that_makes_progress() {
+        let ((s3, gs, az), key) = (builders(), ClientConfigKey::Timeout);
+        let limits = [
+            s3.get_config_value(&AmazonS3ConfigKey::Client(key)),
+            gs.get_config_value(&GoogleConfigKey::Client(key)),
+            az.get_config_value(&AzureConfigKey::Client(key)),
+        ];
+        assert_eq!(limits.each_ref().map(Option::as_deref), [Some("24h"); 3]);
+    }
 }
