@@ -280,3 +280,48 @@ pub(super) fn rows_of(revision: Revision) -> impl Iterator<Item = (RowKey, KeyVa
         (RowKey { main, sub, tombstone }, kv)
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt, stream};
+    use mainstay_proto::mvccpb::Event;
+    use mainstay_store::etcdfile::Writer;
+
+    use super::*;
+
+    fn empty_state() -> State {
+        let spool = || Spool::new(tempfile::tempfile().expect("a file"));
+        let write = |mut writer: Writer| {
+            writer.bucket(rows::LEASE);
+            writer.finish().expect("both passes are equal")
+        };
+        let (base, (layout, _)) = (spool(), write(Writer::measure()));
+        base.append(&write(Writer::write(layout)).1).expect("written");
+        State {
+            revision: 1,
+            time_ms: 0,
+            base_ms: 0,
+            base: Image::open(Box::new(base), "the base").expect("a database"),
+            compacted: 0,
+            leases: Vec::new(),
+            named_leases: BTreeSet::new(),
+            changes: (spool(), Vec::new()),
+        }
+    }
+
+    #[test]
+    fn the_ttl_of_a_lease_is_found_several_segments_after_its_first_key() {
+        let kv = Some(KeyValue { key: "k".into(), lease: 7, ..KeyValue::default() });
+        let events = vec![Event { kv, ..Event::default() }];
+        let revisions = vec![Revision { number: 2, events, ..Revision::default() }];
+        let mut state = empty_state();
+        let segment = Segment { revisions, ..Segment::default() };
+        state.add(segment, RestorePoint::Revision(2)).expect("added");
+
+        let note = LeaseNote { id: 7, ttl: 3600, seen_ms: 3000 };
+        let later = [vec![], vec![], vec![note]];
+        let later = later.map(|leases| Ok(Segment { leases, ..Segment::default() }));
+        state.find_ttls(stream::iter(later).boxed()).now_or_never().expect("done").expect("read");
+        assert_eq!(state.leases, [note]);
+    }
+}
