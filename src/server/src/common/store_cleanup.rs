@@ -68,6 +68,9 @@ fn remove_a_part(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use mainstay_runtime::files::Files;
+    use mainstay_runtime::timeout;
+    use mainstay_runtime::tokio::{Settings, Tokio};
+    use mainstay_store::storage::{Storage, StorageOptions};
 
     use super::*;
 
@@ -84,5 +87,24 @@ mod tests {
         }
         assert!(!remove_a_part(&disk, dir).expect("deleted"));
         assert!(!disk.exists(dir));
+    }
+
+    #[test]
+    fn the_worker_stays_free_while_the_old_store_has_a_reader() {
+        let all = tempfile::tempdir().expect("a directory");
+        let dir = all.path().join("old");
+        let old = Storage::create(&dir, StorageOptions::default()).expect("created");
+        let test = Tokio::start(Settings::default(), async move |runtime| {
+            let (reader, worker) = (old.clone(), runtime.worker("store"));
+            remove_when_closed(&runtime, &worker, Some(old.close()), dir.clone());
+            // The task of the removal runs during the first job, so its jobs would come before the second.
+            for _ in 0..2 {
+                let job = timeout(&runtime, Duration::from_secs(10), worker.ask(|| ())).await;
+                assert!(job.is_ok(), "the worker waits for the reader");
+            }
+            assert!(Storage::exists(&dir), "a store with a reader was deleted");
+            drop(reader);
+        });
+        test.expect("a runtime");
     }
 }
