@@ -371,38 +371,6 @@ pub mod propose_rejected {
         LeaderNotReady = 6,
         ConfChangeInvalid = 7,
     }
-    impl Reason {
-        /// String value of the enum field names used in the ProtoBuf definition.
-        ///
-        /// The values are not transformed in any way and thus are considered stable
-        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-        pub fn as_str_name(&self) -> &'static str {
-            match self {
-                Self::Unknown => "UNKNOWN",
-                Self::NoLeader => "NO_LEADER",
-                Self::NotLeader => "NOT_LEADER",
-                Self::TransferInProgress => "TRANSFER_IN_PROGRESS",
-                Self::Overloaded => "OVERLOADED",
-                Self::ConfChangePending => "CONF_CHANGE_PENDING",
-                Self::LeaderNotReady => "LEADER_NOT_READY",
-                Self::ConfChangeInvalid => "CONF_CHANGE_INVALID",
-            }
-        }
-        /// Creates an enum from field names used in the ProtoBuf definition.
-        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-            match value {
-                "UNKNOWN" => Some(Self::Unknown),
-                "NO_LEADER" => Some(Self::NoLeader),
-                "NOT_LEADER" => Some(Self::NotLeader),
-                "TRANSFER_IN_PROGRESS" => Some(Self::TransferInProgress),
-                "OVERLOADED" => Some(Self::Overloaded),
-                "CONF_CHANGE_PENDING" => Some(Self::ConfChangePending),
-                "LEADER_NOT_READY" => Some(Self::LeaderNotReady),
-                "CONF_CHANGE_INVALID" => Some(Self::ConfChangeInvalid),
-                _ => None,
-            }
-        }
-    }
 }
 /// Asks which index a read that begins now must wait for.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -533,30 +501,6 @@ pub mod snapshot_result {
         Stale = 2,
         /// The receiver could not use the snapshot. `reason` says why.
         Rejected = 3,
-    }
-    impl Outcome {
-        /// String value of the enum field names used in the ProtoBuf definition.
-        ///
-        /// The values are not transformed in any way and thus are considered stable
-        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-        pub fn as_str_name(&self) -> &'static str {
-            match self {
-                Self::Unknown => "UNKNOWN",
-                Self::Installed => "INSTALLED",
-                Self::Stale => "STALE",
-                Self::Rejected => "REJECTED",
-            }
-        }
-        /// Creates an enum from field names used in the ProtoBuf definition.
-        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-            match value {
-                "UNKNOWN" => Some(Self::Unknown),
-                "INSTALLED" => Some(Self::Installed),
-                "STALE" => Some(Self::Stale),
-                "REJECTED" => Some(Self::Rejected),
-                _ => None,
-            }
-        }
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -698,7 +642,6 @@ pub mod peer_client {
         clippy::let_unit_value,
     )]
     use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct PeerClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -713,29 +656,6 @@ pub mod peer_client {
         pub fn new(inner: T) -> Self {
             let inner = tonic::client::Grpc::new(inner);
             Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> PeerClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            PeerClient::new(InterceptedService::new(inner, interceptor))
         }
         /// Compress requests with the given encoding.
         ///
@@ -1078,15 +998,6 @@ pub mod peer_server {
                 max_decoding_message_size: None,
                 max_encoding_message_size: None,
             }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
         }
         /// Enable decompressing requests with the given encoding.
         #[must_use]

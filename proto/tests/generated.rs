@@ -45,7 +45,7 @@ fn generate(output: &Path) -> Result<(), Box<dyn Error>> {
         }
     }
 
-    // Generate a second server for the watch service. The events in its responses are already encoded, so all
+    // Generate the server for the watch service separately. The events in its responses are already encoded, so all
     // watchers of an event share its bytes. It uses the messages of the first run.
     let mut watch = descriptors.clone();
     watch.file.retain(|file| file.package() == "etcdserverpb");
@@ -74,8 +74,42 @@ fn generate(output: &Path) -> Result<(), Box<dyn Error>> {
         .out_dir(output)
         .compile_fds(descriptors)?;
     let path = output.join("etcdserverpb.rs");
-    fs::write(&path, with_nested_transactions(&fs::read_to_string(&path)?))?;
+    let code = without(&fs::read_to_string(&path)?, |line| line == "pub mod watch_server {");
+    fs::write(&path, with_nested_transactions(&code))?;
+    for (path, code) in contents(output) {
+        if path.extension().is_some_and(|extension| extension == "rs") {
+            fs::write(path, without(str::from_utf8(&code)?, is_unused))?;
+        }
+    }
     Ok(())
+}
+
+/// Whether this line begins an item that no crate uses. The generators have no options to omit them.
+fn is_unused(line: &str) -> bool {
+    // The only own methods of an enum convert it to and from its name.
+    let is_enum = line.starts_with("impl ") && line.ends_with(" {");
+    let methods = ["pub fn with_origin(", "pub fn with_interceptor<"];
+    (is_enum && !["impl AlarmType {", "impl Type {"].contains(&line))
+        || methods.iter().any(|method| line.starts_with(method))
+        || line == "use tonic::codegen::http::Uri;"
+}
+
+/// Removes the items whose first line matches, with their doc comments. An item ends at the brace that has its indentation.
+fn without(code: &str, matches: impl Fn(&str) -> bool) -> String {
+    let (mut lines, mut kept) = (code.lines(), Vec::<&str>::new());
+    while let Some(line) = lines.next() {
+        let text = line.trim_start();
+        if !matches(text) {
+            kept.push(line);
+            continue;
+        }
+        while kept.pop_if(|above| above.trim_start().starts_with("///")).is_some() {}
+        if !text.ends_with(';') {
+            let end = line.replace(text, "}");
+            lines.find(|line| *line == end).expect("the item ends");
+        }
+    }
+    kept.join("\n") + "\n"
 }
 
 /// Lets the operations of transactions use `src/nested.rs` in place of prost. As a type attribute, the line would come before the

@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 
-const GENERATED: [&str; 5] = [
+const GENERATED: [&str; 6] = [
     include_str!("../../generated/etcdserverpb.rs"),
+    include_str!("../../generated/encoded/etcdserverpb.rs"),
     include_str!("../../generated/v3electionpb.rs"),
     include_str!("../../generated/v3lockpb.rs"),
     include_str!("../../generated/grpc.health.v1.rs"),
@@ -118,7 +119,7 @@ fn services_have_the_names_that_clients_dial() {
     use super::super::{etcdserverpb as pb, health, internal, v3electionpb, v3lockpb};
     let names = [
         pb::kv_server::SERVICE_NAME,
-        pb::watch_server::SERVICE_NAME,
+        crate::watch_server::SERVICE_NAME,
         pb::lease_server::SERVICE_NAME,
         pb::cluster_server::SERVICE_NAME,
         pb::maintenance_server::SERVICE_NAME,

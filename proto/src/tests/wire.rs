@@ -380,20 +380,7 @@ fn configurations_list_their_voters_unpacked() {
 }
 
 #[test]
-fn raft_messages_of_etcd() {
-    let append = raftpb::Message {
-        r#type: Some(raftpb::MessageType::MsgApp.into()),
-        to: Some(2),
-        from: Some(1),
-        term: Some(3),
-        log_term: Some(2),
-        index: Some(9),
-        entries: vec![raftpb::Entry { term: Some(3), index: Some(10), ..Default::default() }],
-        commit: Some(8),
-        vote: Some(5),
-        ..Default::default()
-    };
-    golden(append, "08 03 10 02 18 01 20 03 28 02 30 09 3a 04 10 03 18 0a 40 08 68 05");
+fn hard_state_of_etcd() {
     golden(
         raftpb::HardState { term: Some(1), vote: Some(2), commit: Some(3) },
         "08 01 10 02 18 03",
@@ -461,9 +448,9 @@ fn unknown_enum_numbers_survive() {
     assert_eq!(compare.result(), CompareResult::Equal, "the getter makes the default of it");
     golden(compare, "08 09");
 
-    let message = decode::<raftpb::Message>("08 63");
-    assert_eq!(message.r#type, Some(99));
-    golden(message, "08 63");
+    let entry = decode::<raftpb::Entry>("08 63");
+    assert_eq!(entry.r#type, Some(99));
+    golden(entry, "08 63");
 }
 
 #[test]
