@@ -32,8 +32,6 @@ pub struct Plan {
     pub leases: bool,
     /// Whether there are compactions.
     pub compactions: bool,
-    /// Whether there are also deletes, txns and ranges, or only puts, gets and compare-and-set.
-    pub rich: bool,
 }
 
 impl Plan {
@@ -48,22 +46,6 @@ impl Plan {
             watches: 4,
             leases: true,
             compactions: true,
-            rich: true,
-        }
-    }
-
-    /// Puts, gets and compare-and-set only.
-    pub fn registers(seed: u64, operations: usize, processes: u64, keys: u64) -> Self {
-        Plan {
-            operations,
-            processes,
-            keys,
-            unknown_percent: 0,
-            watches: 0,
-            leases: false,
-            compactions: false,
-            rich: false,
-            ..Plan::rich(seed)
         }
     }
 }
@@ -327,15 +309,6 @@ impl Run {
     }
 
     fn operation(&mut self) -> Operation {
-        if !self.plan.rich {
-            return match self.random.below(10) {
-                0..4 => {
-                    Operation::Put(Put { key: self.key(), value: self.value(), ..Put::default() })
-                }
-                4..8 => Operation::Range(Range { key: self.key(), ..Range::default() }),
-                _ => self.compare_and_set(),
-            };
-        }
         match self.random.below(100) {
             0..25 => Operation::Put(self.put()),
             25..50 => Operation::Range(self.range_read()),

@@ -11,14 +11,12 @@
 //!
 //! Rules for recorders:
 //! - The order of the records is the order in real time. Write an `invoke` before the request leaves, and its end
-//!   after the reply has arrived. [`merge`] combines the lists of several recorders, and adds no order between
-//!   records with equal times.
+//!   after the reply has arrived.
 //! - A process has at most one open operation. After `info`, it may continue.
 //! - The recorder numbers streams and watches itself, and never uses a number twice in one history. A server's own
 //!   watch ids begin at 0 on every stream. Lease ids that the recorder chooses must also be unique.
 //! - If the reply to a read is lost, record `info` or `fail`. Both are right, because a read has no effect.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{BufRead, Write};
 
@@ -216,32 +214,9 @@ pub fn write<'a>(
     Ok(())
 }
 
-/// Merges the lists of several recorders that share one clock. If times are equal, invocations come first, so
-/// these operations count as concurrent. So the merge adds no order that nobody saw. It keeps each recorder's own
-/// order, as long as the times there grow.
-pub fn merge(lists: Vec<Vec<Record>>) -> Vec<Record> {
-    let mut all = Vec::new();
-    for list in lists {
-        let mut ended = BTreeMap::new();
-        for record in list {
-            let begins =
-                matches!(record.what, What::Invoke(_) | What::Watch(WatchRecord::Create { .. }));
-            // A process's next request always follows its last end, even at the same time.
-            let follows = ended.get(&record.process) == Some(&record.time);
-            if !begins {
-                ended.insert(record.process, record.time);
-            }
-            all.push((record.time, !begins || follows, record));
-        }
-    }
-    all.sort_by_key(|(time, ends, _)| (*time, *ends));
-    all.into_iter().map(|(_, _, record)| record).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::op::Put;
 
     #[test]
     fn a_bad_line_is_named_by_its_number() {
@@ -253,18 +228,5 @@ mod tests {
         let error = read(typo.as_bytes()).unwrap_err();
         assert!(error.to_string().contains("unknown field `valeu`"), "{error}");
         assert_eq!(read(good.as_bytes()).unwrap().len(), 1);
-    }
-
-    #[test]
-    fn merging_makes_equal_times_concurrent() {
-        let record = |process, time, what| Record { time, process, node: 1, what };
-        let put = || What::Invoke(Operation::Put(Put::default()));
-        let info = || What::Info(String::new());
-        let merged = merge(vec![
-            vec![record(0, 1, put()), record(0, 5, info())],
-            vec![record(1, 5, put()), record(1, 6, info())],
-        ]);
-        let order: Vec<_> = merged.iter().map(|r| (r.process, r.time)).collect();
-        assert_eq!(order, [(0, 1), (1, 5), (0, 5), (1, 6)]);
     }
 }

@@ -116,11 +116,6 @@ impl Etcd {
         &self.timeline
     }
 
-    /// Returns the changes and drops the rest.
-    pub fn into_timeline(self) -> Timeline {
-        self.timeline
-    }
-
     /// Returns the present state of a key.
     pub fn get(&self, key: &[u8]) -> Option<&KeyValue> {
         self.live.get(key).map(|&number| &self.timeline.change(number).kv)
