@@ -6,10 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mainstay_types::{ClusterId, NodeId};
-
 use super::goflag::{quote, quote_list};
-use super::identity::{cluster_id, member_id};
 use super::settings::{ClusterState, Config};
 use super::url::{self, Url};
 
@@ -28,15 +25,6 @@ impl Config {
     pub fn initial_self(&self) -> Option<&[Url]> {
         let own = self.initial_cluster.iter().find(|(name, _)| *name == self.name);
         own.map(|(_, urls)| urls.as_slice())
-    }
-
-    /// Computes the ids of the first members, in the order of [`Config::initial_cluster`], and the id of their cluster.
-    pub fn initial_ids(&self) -> (Vec<NodeId>, ClusterId) {
-        let token = &self.initial_cluster_token;
-        let ids: Vec<NodeId> =
-            self.initial_cluster.iter().map(|(_, urls)| member_id(urls, token)).collect();
-        let cluster = cluster_id(&ids);
-        (ids, cluster)
     }
 
     /// Returns the addresses (`host:port`) that [`Config::check_bootstrap`] needs to know as numbers. The list is empty if

@@ -203,6 +203,10 @@ pub fn read_integer(value: &str) -> Result<i64, String> {
         .map_err(|error| format!("strconv.ParseInt: parsing {}: {error}", goflag::quote(value)))
 }
 
+/// Parses a duration in Go's syntax. A negative one becomes zero.
+///
+/// # Errors
+/// If the string is not a duration. The message is Go's.
 pub fn read_duration(value: &str) -> Result<Duration, String> {
     let nanoseconds = goflag::parse_duration(value)?;
     Ok(Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0)))

@@ -35,7 +35,6 @@ mod features;
 mod file;
 mod flags;
 pub mod goflag;
-mod identity;
 mod listeners;
 mod logline;
 mod raw;
@@ -62,15 +61,6 @@ pub use settings::{
 };
 pub use url::{Url, texts};
 use validate::ValidationError;
-
-/// Parses a duration in Go's syntax. A negative one becomes zero.
-///
-/// # Errors
-/// If the string is not a duration. The message is Go's.
-pub fn read_duration(text: &str) -> Result<std::time::Duration, String> {
-    let nanoseconds = goflag::parse_duration(text)?;
-    Ok(std::time::Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0)))
-}
 
 /// The name under which the health service knows this program. etcd does not know it, so clients can tell the two apart.
 pub const PROGRAM: &str = "mainstay";

@@ -1038,10 +1038,10 @@ fn bootstrap_checks_are_etcds() {
 }
 
 #[test]
-fn initial_ids_are_those_of_a_running_etcd() {
-    let (members, cluster) = Config::default().initial_ids();
-    assert_eq!(members, [mainstay_types::NodeId(0x8e9e_05c5_2164_694d)]);
-    assert_eq!(cluster, mainstay_types::ClusterId(0xcdf8_1819_4e3a_8c32));
+fn the_default_cluster_has_the_url_and_token_that_give_etcds_ids() {
+    let config = Config::default();
+    assert_eq!(config.initial_self().expect("it is listed")[0].as_str(), "http://localhost:2380");
+    assert_eq!(config.initial_cluster_token, "etcd-cluster");
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{ArgMatches, Command};
 use mainstay_config::{self as config, Config, LogFormat, LogLevel, LogLine, Url, spaced, texts};
 use mainstay_runtime::{Disk, Runtime, timestamp};
+use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember};
 use mainstay_store::etcdfile::Image;
 use mainstay_store::machine::backup::{RestoreError, RestoreOptions, Restored, restore};
@@ -116,8 +117,8 @@ impl Restore {
             log(runtime, LogLevel::Info, "marking revision compacted", &fields);
         }
         let (cluster, own) = (format!("{:x}", member.cluster_id.0), format!("{:x}", member.id.0));
-        let (ids, _) = config.initial_ids();
-        for (id, (_, urls)) in ids.iter().zip(&config.initial_cluster) {
+        for (_, urls) in &config.initial_cluster {
+            let id = bootstrap_member_id(&texts(urls), &config.initial_cluster_token);
             let fields = serde_json::json!({
                 "cluster-id": cluster, "local-member-id": own,
                 "added-peer-id": format!("{:x}", id.0), "added-peer-peer-urls": texts(urls),
@@ -166,9 +167,8 @@ fn new_member(matches: &ArgMatches, overrides: &Overrides) -> Outcome<(Config, N
     config.check_bootstrap(&BTreeMap::new()).map_err(failed)?;
     let named: Vec<(String, Vec<String>)> =
         config.initial_cluster.iter().map(|(name, urls)| (name.clone(), texts(urls))).collect();
-    let (ids, _) = config.initial_ids();
-    let own = config.initial_cluster.iter().position(|(name, _)| *name == config.name);
-    let id = ids[own.expect("the check found this member among the initial members")];
+    let own = config.initial_self().expect("the check found this member among the initial members");
+    let id = bootstrap_member_id(&texts(own), &config.initial_cluster_token);
     let (cluster_id, _, entries) =
         bootstrap_entries(&named, &config.initial_cluster_token).map_err(failed)?;
     Ok((config, NewMember { id, cluster_id, entries }))

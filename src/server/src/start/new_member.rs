@@ -34,6 +34,7 @@ use mainstay_net::tls::ClientTls;
 use mainstay_proto::internal::DescribeResponse;
 use mainstay_runtime::{Instant, Runtime, timeout};
 use mainstay_store::cluster::Member;
+use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::{self, NewMember};
 use mainstay_store::machine::bootstrap_entries;
 use mainstay_types::{ClusterId, NodeId};
@@ -75,13 +76,11 @@ pub(super) async fn new_member(
 ) -> Result<NewMember, StartError> {
     let resolved = look_up(config, runtime).await;
     config.check_bootstrap(&resolved).map_err(StartError::Bootstrap)?;
-    let (ids, _) = config.initial_ids();
-    let initial_members: Vec<Member> = config
-        .initial_cluster
-        .iter()
-        .zip(&ids)
-        .map(|((name, urls), id)| Member { name: name.clone(), ..Member::new(*id, texts(urls)) })
-        .collect();
+    let member = |(name, urls): &(String, Vec<_>)| {
+        let id = bootstrap_member_id(&texts(urls), &config.initial_cluster_token);
+        Member { name: name.clone(), ..Member::new(id, texts(urls)) }
+    };
+    let initial_members: Vec<Member> = config.initial_cluster.iter().map(member).collect();
     let own =
         initial_members.iter().find(|member| member.name == config.name).map(|member| member.id);
     let own = own.expect("the check found this member among the initial members");

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use mainstay_config::{AuthToken, Config, read_duration};
+use mainstay_config::cli::read_duration;
+use mainstay_config::{AuthToken, Config};
 use mainstay_net::tls::Platform;
 use mainstay_runtime::Runtime;
 use mainstay_store::auth::jwt::Jwt;
