@@ -116,14 +116,14 @@ impl ClusterLink {
         };
         let mut renewed = renew().await;
         if renewed == Err(ServeError::NotPrimaryLessor)
-            && self.facts.status().borrow().leader == Some(self.facts.id())
+            && self.facts.status.borrow().leader == Some(self.facts.id)
         {
             // The clock of a new leader starts when it has applied the entries of its predecessors.
             self.driver.read_barrier().await?;
             renewed = renew().await;
         }
         if renewed.as_ref().is_ok_and(|ttl| *ttl > 0) {
-            self.facts.metrics().leases_renewed.inc();
+            self.facts.metrics.leases_renewed.inc();
         }
         renewed
     }
@@ -155,14 +155,14 @@ impl ClusterLink {
     where
         F: Future<Output = Result<T, ServeError>>,
     {
-        let deadline = self.runtime.now() + self.facts.limits().request_timeout;
+        let deadline = self.runtime.now() + self.facts.limits.request_timeout;
         loop {
-            let leader = self.facts.status().borrow().leader;
+            let leader = self.facts.status.borrow().leader;
             let outcome = match leader {
                 _ if mainstay_runtime::buggify!("handle_knows_no_leader") => {
                     Err(ServeError::NoLeader)
                 }
-                Some(leader) if leader == self.facts.id() => here().await,
+                Some(leader) if leader == self.facts.id => here().await,
                 Some(leader) => tokio::select! {
                     biased;
                     outcome = there(leader) => outcome,
@@ -184,7 +184,7 @@ impl ClusterLink {
 
     /// Completes when this member knows that `leader` has lost its leadership.
     async fn no_longer_leads(&self, leader: NodeId) {
-        let mut status = self.facts.status().clone();
+        let mut status = self.facts.status.clone();
         while status.borrow_and_update().leader == Some(leader) {
             if status.changed().await.is_err() {
                 // This member stops, and its callers get an error.
@@ -211,7 +211,7 @@ impl ClusterLink {
             .filter(|(_, since)| now - **since >= Duration::from_secs(5))
             .map(|(id, _)| *id)
             .collect();
-        Reachable { own: self.facts.id(), settled, connected: connected.into_keys().collect() }
+        Reachable { own: self.facts.id, settled, connected: connected.into_keys().collect() }
     }
 
     /// Proposes a membership change. Returns all members afterwards.
@@ -227,8 +227,8 @@ impl ClusterLink {
     ) -> Result<Vec<Member>, ServeError> {
         let deadline = self.runtime.now() + CHANGE_TIMEOUT;
         loop {
-            if self.facts.limits().strict_reconfig {
-                check(&self.facts.reader().members()).map_err(ServeError::UnsafeChange)?;
+            if self.facts.limits.strict_reconfig {
+                check(&self.facts.reader.members()).map_err(ServeError::UnsafeChange)?;
             }
             let (change, by) = (change.clone(), by.clone());
             if let Some(members) =
@@ -253,7 +253,7 @@ impl ClusterLink {
     /// Promotes a learner at this member, which must lead.
     pub(crate) async fn promote_here(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
         let promoted = self.try_promote(id, by).await;
-        let metrics = self.facts.metrics();
+        let metrics = &self.facts.metrics;
         match &promoted {
             Ok(()) => metrics.promotions.inc(),
             Err(ServeError::NotLeader) => {}
@@ -271,10 +271,10 @@ impl ClusterLink {
             // rejected because the leader is a voter.
             let member = members.members().find(|member| member.id == id);
             let absent = member.map(|member| if member.learner { Index(0) } else { commit });
-            let strict = self.facts.limits().strict_reconfig;
+            let strict = self.facts.limits.strict_reconfig;
             cluster::may_promote(members, matched.or(absent), commit, strict)
         };
-        check(&self.facts.reader().members()).map_err(ServeError::UnsafeChange)?;
+        check(&self.facts.reader.members()).map_err(ServeError::UnsafeChange)?;
         self.change_members(&Change::Promote(id), by, check).await.map(drop)
     }
 }

@@ -88,7 +88,7 @@ impl DriverLink {
         let is_alarm = matches!(op, Op::Alarm { .. });
         let command = Command { id, sender, user: who.user, auth_revision: who.revision, op };
         let data: Bytes = command.encode();
-        if data.len() > self.facts.limits().request_bytes_max {
+        if data.len() > self.facts.limits.request_bytes_max {
             return Err(ServeError::TooLarge);
         }
         let began = self.runtime.now();
@@ -99,7 +99,7 @@ impl DriverLink {
         let took = self.runtime.now() - began;
         // As in etcd, a request that has a result is successful, even if the result is a rejection.
         let has_result = matches!(outcome, Ok(_) | Err(ServeError::Rejected(..)));
-        self.facts.metrics().requests.observe(kind, has_result, took);
+        self.facts.metrics.requests.observe(kind, has_result, took);
         outcome
     }
 
@@ -110,7 +110,7 @@ impl DriverLink {
 
     /// Like [`DriverLink::read_barrier`], for a read of a client. In a cluster of one, it usually need not ask the driver.
     pub(super) async fn read_barrier_for_client(&self) -> Result<(), ServeError> {
-        if self.facts.status().borrow().barrier_is_open {
+        if self.facts.status.borrow().barrier_is_open {
             return Ok(());
         }
         call(&self.requests, |reply| Event::Read { reply: self.reply(reply) }).await
@@ -121,7 +121,7 @@ impl DriverLink {
     /// # Errors
     /// When the member stops, or when its state is known to be wrong.
     pub(crate) async fn copy_state(&self) -> Result<snapshot::Sender, ServeError> {
-        if self.facts.status().borrow().is_corrupt {
+        if self.facts.status.borrow().is_corrupt {
             return Err(ServeError::CorruptMember);
         }
         self.ask(|reply| Event::CopyState { reply }).await

@@ -48,56 +48,16 @@ pub(super) struct Availability {
 
 /// The facts that all serving threads share.
 pub(crate) struct Facts {
-    id: NodeId,
-    cluster_id: ClusterId,
-    reader: Reader,
-    status: latest::Receiver<NodeStatus>,
-    limits: Limits,
-    disk_space: Arc<DiskSpace>,
-    metrics: Arc<Metrics>,
+    pub(crate) id: NodeId,
+    pub(crate) cluster_id: ClusterId,
+    pub(crate) reader: Reader,
+    pub(crate) status: latest::Receiver<NodeStatus>,
+    pub(crate) limits: Limits,
+    pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) metrics: Arc<Metrics>,
 }
 
 impl Facts {
-    pub(crate) fn new(
-        id: NodeId,
-        cluster_id: ClusterId,
-        reader: Reader,
-        status: latest::Receiver<NodeStatus>,
-        limits: Limits,
-        disk_space: Arc<DiskSpace>,
-        metrics: Arc<Metrics>,
-    ) -> Self {
-        Self { id, cluster_id, reader, status, limits, disk_space, metrics }
-    }
-
-    pub(super) fn id(&self) -> NodeId {
-        self.id
-    }
-
-    pub(super) fn cluster_id(&self) -> ClusterId {
-        self.cluster_id
-    }
-
-    pub(super) fn reader(&self) -> &Reader {
-        &self.reader
-    }
-
-    pub(super) fn status(&self) -> &latest::Receiver<NodeStatus> {
-        &self.status
-    }
-
-    pub(super) fn limits(&self) -> &Limits {
-        &self.limits
-    }
-
-    pub(super) fn disk_space(&self) -> &Arc<DiskSpace> {
-        &self.disk_space
-    }
-
-    pub(super) fn metrics(&self) -> &Arc<Metrics> {
-        &self.metrics
-    }
-
     pub(super) fn availability(&self) -> Availability {
         let status = self.status.borrow();
         let (stopped, has_leader) = (status.stopped.is_some(), status.leader.is_some());

@@ -98,7 +98,7 @@ impl Handle {
         let authentication = self.local.resources().authentication();
         let (credentials, auth) = (&request.credentials, || self.local.reader().auth());
         // The store may be ahead of the last entry that the driver has finished.
-        let finished = || self.local.facts().status().borrow().applied.index;
+        let finished = || self.local.facts().status.borrow().applied.index;
         let is_new = authentication.made_at(credentials).is_some_and(|at| at > finished())
             || authentication.is_ahead(credentials, || auth().revision());
         if is_new && auth().is_enabled() {
@@ -160,7 +160,7 @@ impl Handle {
     /// # Errors
     /// When the alarm CORRUPT names this member.
     pub fn check_not_corrupt(&self) -> Result<(), ServeError> {
-        let is_corrupt = self.local.facts().status().borrow().is_corrupt;
+        let is_corrupt = self.local.facts().status.borrow().is_corrupt;
         if is_corrupt { Err(ServeError::CorruptMember) } else { Ok(()) }
     }
 
@@ -240,7 +240,7 @@ impl Handle {
 
     /// Returns the term of the last applied entry. Response headers carry this term.
     pub fn applied_term(&self) -> Term {
-        self.local.facts().status().borrow().applied.term
+        self.local.facts().status.borrow().applied.term
     }
 
     /// Returns the limits for requests.
@@ -265,7 +265,7 @@ impl Handle {
 
     /// See [`NodeStatus::is_ending`].
     pub fn is_ending(&self) -> bool {
-        self.local.facts().status().borrow().is_ending()
+        self.local.facts().status.borrow().is_ending()
     }
 
     /// Returns the state of this member and the size of its store.

@@ -110,32 +110,32 @@ impl LocalMember {
 
     /// Returns this member's id.
     pub fn id(&self) -> NodeId {
-        self.facts().id()
+        self.facts().id
     }
 
     /// Returns the cluster's id.
     pub fn cluster_id(&self) -> ClusterId {
-        self.facts().cluster_id()
+        self.facts().cluster_id
     }
 
     /// Returns the machine's reading side.
     pub fn reader(&self) -> &Reader {
-        self.facts().reader()
+        &self.facts().reader
     }
 
     /// Returns the limits.
     pub fn limits(&self) -> &Limits {
-        self.facts().limits()
+        &self.facts().limits
     }
 
     /// Returns the counters of this member.
     pub fn metrics(&self) -> &Arc<Metrics> {
-        self.facts().metrics()
+        &self.facts().metrics
     }
 
     /// Returns the state of the disk space.
     pub fn disk_space(&self) -> &Arc<DiskSpace> {
-        self.facts().disk_space()
+        &self.facts().disk_space
     }
 
     /// Returns the runtime of this member.
@@ -145,12 +145,12 @@ impl LocalMember {
 
     /// Returns the last published status.
     pub fn status(&self) -> NodeStatus {
-        self.facts().status().borrow().clone()
+        self.facts().status.borrow().clone()
     }
 
     /// Returns a receiver that is notified of another leader, another role, and the end of this member.
     pub fn watch_status(&self) -> latest::Receiver<NodeStatus> {
-        self.facts().status().clone()
+        self.facts().status.clone()
     }
 
     /// Returns a member's version of Mainstay, if that member has told it.
@@ -193,7 +193,7 @@ impl LocalMember {
         let Some(target) = self.reader().store().compact_revision() else { return Ok(()) };
         let mut held = Duration::ZERO;
         while self.reader().store().finished_compaction() < Some(target) {
-            if self.facts().status().borrow().stopped.is_some() {
+            if self.facts().status.borrow().stopped.is_some() {
                 return Err(ServeError::Stopped);
             }
             if held >= COMPACTION_HELD_MAX {

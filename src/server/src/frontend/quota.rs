@@ -2,7 +2,7 @@
 
 use mainstay_store::auth::Identity;
 use mainstay_store::cluster::alarms::NOSPACE;
-use mainstay_store::command::{AlarmAction, Op, Rejection, Sender, Txn, TxnOp};
+use mainstay_store::command::{AlarmAction, Op, Put, Rejection, Sender, Txn, TxnOp};
 use mainstay_types::Origin;
 use tracing::warn;
 
@@ -11,8 +11,8 @@ use crate::common::ServeError;
 
 /// Returns the size at which the store accepts no further data: its quota, or the end of its address space.
 pub(crate) fn quota(facts: &Facts) -> u64 {
-    let most = facts.reader().store().storage().bytes_max();
-    facts.limits().quota_bytes.map_or(most, |quota| quota.min(most))
+    let most = facts.reader.store().storage().bytes_max();
+    facts.limits.quota_bytes.map_or(most, |quota| quota.min(most))
 }
 
 /// The bytes that a put counts against the quota in addition to its key and value. The number is etcd's.
@@ -24,11 +24,15 @@ const GRANT_BYTES: u64 = 64;
 /// Estimates how many bytes a command adds to the store. Commands that free space cost nothing.
 fn cost(op: &Op) -> u64 {
     match op {
-        Op::Put(put) => PUT_OVERHEAD_BYTES + (put.key.len() + put.value.len()) as u64,
+        Op::Put(put) => put_cost(put),
         Op::Txn(txn) => txn_cost(txn),
         Op::LeaseGrant { .. } => GRANT_BYTES,
         _ => 0,
     }
+}
+
+fn put_cost(put: &Put) -> u64 {
+    PUT_OVERHEAD_BYTES + (put.key.len() + put.value.len()) as u64
 }
 
 /// A transaction costs as much as the larger of its two branches.
@@ -36,7 +40,7 @@ fn txn_cost(txn: &Txn) -> u64 {
     let branch = |ops: &[TxnOp]| -> u64 {
         ops.iter()
             .map(|op| match op {
-                TxnOp::Put(put) => PUT_OVERHEAD_BYTES + (put.key.len() + put.value.len()) as u64,
+                TxnOp::Put(put) => put_cost(put),
                 TxnOp::Txn(txn) => txn_cost(txn),
                 TxnOp::Range(_) | TxnOp::DeleteRange(_) => 0,
             })
@@ -52,8 +56,8 @@ pub(super) async fn check_write(
     driver: &DriverLink,
     op: &Op,
 ) -> Result<(), ServeError> {
-    let disk_space = facts.disk_space();
-    let rejected = Err(ServeError::Rejected(Rejection::NoSpace, facts.reader().revision()));
+    let disk_space = &facts.disk_space;
+    let rejected = Err(ServeError::Rejected(Rejection::NoSpace, facts.reader.revision()));
     if disk_space.is_out() {
         return rejected;
     }
@@ -61,14 +65,14 @@ pub(super) async fn check_write(
     if bytes == 0 {
         return Ok(());
     }
-    let (quota, used) = (quota(facts), facts.reader().store().storage().quota_bytes());
+    let (quota, used) = (quota(facts), facts.reader.store().storage().quota_bytes());
     let over = used + bytes >= quota;
     if !over && !disk_space.rejects() {
         return Ok(());
     }
-    let own = facts.id().0;
+    let own = facts.id.0;
     // NB: The alarm is raised once. Raising it with each rejected write would fill the log.
-    if facts.reader().alarms().iter().any(|on| (on.kind, on.member) == (NOSPACE, own)) {
+    if facts.reader.alarms().iter().any(|on| (on.kind, on.member) == (NOSPACE, own)) {
         return rejected;
     }
     if over {

@@ -141,8 +141,8 @@ pub(super) fn assemble(
         requested,
         status,
     )?;
-    let facts = Facts::new(id, cluster_id, reader, published.clone(), limits, disk_space, metrics);
-    let facts = Arc::new(facts);
+    let status = published.clone();
+    let facts = Arc::new(Facts { id, cluster_id, reader, status, limits, disk_space, metrics });
     let link = DriverLink::new(runtime, facts.clone(), events.clone(), requests, driver.ids());
     let peers: Arc<dyn PeerCalls> = Arc::new(Forward::new(transport.clone()));
     let resources = Arc::new(ClientResources::new(runtime, hub, authentication));
