@@ -22,6 +22,7 @@ use mainstay_runtime::{Disk, DiskFile, Lock, OpenMode};
 use mainstay_store::etcdfile::rows::Facts;
 use mainstay_store::etcdfile::{EtcdWal, Image, Writer, hash_kv, status};
 use mainstay_types::Index;
+use prost::encoding::{decode_varint, encode_varint};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -375,25 +376,8 @@ type WalRecord = (u64, Option<Vec<u8>>);
 
 const CHECKSUM: u64 = 4;
 
-fn put_varint(bytes: &mut Vec<u8>, mut value: u64) {
-    while value > 0x7f {
-        bytes.push(0x80 | (value & 0x7f) as u8);
-        value >>= 7;
-    }
-    bytes.push(value as u8);
-}
-
 fn varint(bytes: &mut &[u8]) -> u64 {
-    let (mut value, mut shift) = (0, 0);
-    loop {
-        let (byte, rest) = bytes.split_first().expect("the log is sound");
-        *bytes = rest;
-        value |= u64::from(byte & 0x7f) << shift;
-        shift += 7;
-        if byte & 0x80 == 0 {
-            return value;
-        }
-    }
+    decode_varint(bytes).expect("the log is sound")
 }
 
 /// Splits a sound segment into its records.
@@ -433,12 +417,12 @@ fn segment(records: &[WalRecord], checksum: &mut u32) -> (Vec<u8>, Vec<usize>) {
             *checksum = crc32c::crc32c_append(*checksum, data.as_deref().unwrap_or_default());
         }
         let mut record = vec![0x08];
-        put_varint(&mut record, *kind);
+        encode_varint(*kind, &mut record);
         record.push(0x10);
-        put_varint(&mut record, u64::from(*checksum));
+        encode_varint(u64::from(*checksum), &mut record);
         if let Some(data) = data {
             record.push(0x1a);
-            put_varint(&mut record, data.len() as u64);
+            encode_varint(data.len() as u64, &mut record);
             record.extend(data);
         }
         let pad = record.len().next_multiple_of(8) - record.len();
@@ -533,7 +517,7 @@ fn forged_log(random: &mut StdRng, sound: &SoundLog) -> Result<bool, String> {
                 let Some(data) = &mut segment[place].1 else { continue };
                 let at = random.random_range(0..=data.len());
                 let mut number = Vec::new();
-                put_varint(&mut number, NUMBERS[random.random_range(0..NUMBERS.len())]);
+                encode_varint(NUMBERS[random.random_range(0..NUMBERS.len())], &mut number);
                 let end = (at + random.random_range(0..3)).min(data.len());
                 data.splice(at..end, number);
             }

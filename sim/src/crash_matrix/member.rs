@@ -9,7 +9,7 @@ use bytes::Bytes;
 use mainstay_raft::{Entry, HardState, Payload};
 use mainstay_runtime::Lock;
 use mainstay_store::cluster::{Change, Member as ClusterMember};
-use mainstay_store::codec::messages;
+use mainstay_store::codec::records;
 use mainstay_store::command::{AuthOp, Command, DeleteRange, KeyRange, Op, Put, Range, RequestId};
 use mainstay_store::datadir::{self, DataDirPaths, NewMember};
 use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
@@ -273,7 +273,7 @@ impl<'a> Stage<'a> {
 
     /// Appends without a sync.
     pub(super) fn pend(&mut self, entries: &[Entry], hard: Option<HardState>) -> Act {
-        let records: Vec<WalRecord> = entries.iter().map(record).collect();
+        let records: Vec<WalRecord> = entries.iter().map(records::record).collect();
         let next = &mut self.promise.next;
         let mut truncate_from = None;
         if let Some(first) = entries.first() {
@@ -340,12 +340,6 @@ impl<'a> Stage<'a> {
             close(machine);
         }
     }
-}
-
-fn record(entry: &Entry) -> WalRecord {
-    let (kind, data) = messages::encode_payload(&entry.payload);
-    let kind = u8::try_from(kind).expect("there are three kinds of entries");
-    WalRecord { index: entry.index, term: entry.term, kind, data }
 }
 
 fn stored(hard: HardState) -> wal::HardState {

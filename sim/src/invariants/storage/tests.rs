@@ -7,7 +7,7 @@ use bytes::Bytes;
 use madsim::runtime::Runtime;
 use mainstay_raft::{Entry, Payload};
 use mainstay_store::cluster::{Change, Member};
-use mainstay_store::codec::messages;
+use mainstay_store::codec::records;
 use mainstay_store::command::{Command, DeleteRange, KeyRange, Op, Put, RequestId};
 use mainstay_store::datadir::{self, DataDirPaths, NewMember};
 use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
@@ -80,7 +80,7 @@ impl History {
         datadir::create(&disk, &paths, &self.new_member, LOG, || 0x5eed, |_| ())
             .expect("bootstrapped");
         let (mut log, _) = Wal::open(&disk, &paths.log, LOG).expect("opened");
-        let records: Vec<WalRecord> = self.entries.iter().map(record).collect();
+        let records: Vec<WalRecord> = self.entries.iter().map(records::record).collect();
         let commit = self.entries[self.committed - 1].index;
         let hard_state = Some(HardState { term: Term(2), vote: None, commit });
         let batch = WalBatch { hard_state, truncate_from: None, entries: &records };
@@ -100,12 +100,6 @@ impl History {
 
 fn paths(host: &Arc<HostDisk>) -> DataDirPaths {
     DataDirPaths::new(&host.root().join("data"), None)
-}
-
-fn record(entry: &Entry) -> WalRecord {
-    let (kind, data) = messages::encode_payload(&entry.payload);
-    let kind = u8::try_from(kind).expect("there are three kinds of entries");
-    WalRecord { index: entry.index, term: entry.term, kind, data }
 }
 
 /// Opens the active store.

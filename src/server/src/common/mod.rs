@@ -21,6 +21,11 @@ pub use status::NodeStatus;
 pub(crate) const REPLACE: &str = "replace this member: run `mainstayctl member remove ID` and `mainstayctl member add NAME \
      --peer-urls URLS`, and start it with empty directories and the settings that the second command prints";
 
+/// Formats an id as etcd does in logs and metrics.
+pub(crate) fn hex(id: mainstay_types::NodeId) -> String {
+    format!("{:x}", id.0)
+}
+
 /// The reason why a member has stopped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StopReason {

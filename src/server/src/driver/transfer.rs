@@ -17,6 +17,7 @@ use tracing::{info, warn};
 use super::Settings;
 use super::consensus::Consensus;
 use crate::common::error::ServeError;
+use crate::common::hex;
 
 /// How long a leader that stops waits for the next one. A transfer that works takes milliseconds.
 const STOP_TRANSFER_MAX: Duration = Duration::from_secs(2);
@@ -203,8 +204,4 @@ fn log_end(own: NodeId, leader: NodeId, took: Duration) {
         ?took,
         "leadership transfer finished"
     );
-}
-
-fn hex(id: NodeId) -> String {
-    format!("{:x}", id.0)
 }

@@ -23,13 +23,13 @@ use axum::response::{IntoResponse, Response};
 use mainstay_metrics::{Counter, Metrics, seconds};
 use mainstay_raft::Role;
 use mainstay_store::command::{KeyRange, Range};
-use mainstay_types::NodeId;
 
 use self::page::Page;
 use self::sending::Sending;
 use super::health::alarm_name;
 use crate::api::maintenance::SERVER_VERSION;
 use crate::common::NodeStatus;
+use crate::common::hex;
 use crate::frontend::LocalMember;
 
 pub(super) async fn metrics(State(local): State<LocalMember>) -> Response {
@@ -450,8 +450,4 @@ fn process(page: &mut Page, local: &LocalMember) {
     page.gauge("process_virtual_memory_bytes", "Address space in use.", process.virtual_bytes);
     let most = process.virtual_bytes_max;
     page.gauge("process_virtual_memory_max_bytes", "The most of it that may be in use.", most);
-}
-
-fn hex(id: NodeId) -> String {
-    format!("{:x}", id.0)
 }

@@ -37,6 +37,7 @@ use mainstay_types::{NodeId, Origin};
 use tracing::{error, info, warn};
 
 use crate::common::error::ServeError;
+use crate::common::hex;
 use crate::frontend::{Chunked, HashOf, LocalMember, PeerHash};
 
 /// The number of times that a round is repeated because of compactions.
@@ -346,10 +347,6 @@ fn compare_hashes(hashes: &BTreeMap<NodeId, Option<u32>>, members: usize) -> Ver
     }
     let wrong = hashes.iter().filter(|(_, hash)| *hash != most);
     Verdict::Wrong(wrong.map(|(id, _)| *id).collect())
-}
-
-fn hex(id: NodeId) -> String {
-    format!("{:x}", id.0)
 }
 
 #[cfg(test)]

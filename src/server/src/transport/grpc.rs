@@ -51,6 +51,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
 use super::{Hello, Inbox, PeerAddress, REMOVED, protocol};
+use crate::common::hex;
 
 /// The maximum number of messages that wait for one peer. Further messages are lost.
 const QUEUE_MESSAGES_MAX: usize = 4096;
@@ -688,10 +689,6 @@ fn probe(runtime: &Runtime, mut client: PeerClient<Channel>, cluster_id: Cluster
         let request = wire::DescribeRequest { cluster_id: cluster_id.0 };
         client.describe(request).await.ok().map(|_| runtime.now() - began)
     })
-}
-
-fn hex(id: NodeId) -> String {
-    format!("{:x}", id.0)
 }
 
 /// Turns the receiver of a channel into the stream that tonic requires.

@@ -22,7 +22,7 @@ use super::codec::{self, Body, KeyState, Row};
 use super::count_check::{Audit, CountCheck};
 use super::counts::Delta;
 use crate::command::{KeyRange, KeyValue, RangeEnd, RowId};
-use crate::storage::{Data, Table, View};
+use crate::storage::{Data, Table, View, is_crossed};
 
 /// A stored row, key or count is wrong. The member must stop, because its data is not reliable any more. Its
 /// peers have the correct data.
@@ -480,15 +480,5 @@ pub(super) fn bounds_after<'r>(
         (None, _) => (from, to),
         (Some(after), Direction::Up) => (Bound::Excluded(after), to),
         (Some(after), Direction::Down) => (from, Bound::Excluded(after)),
-    }
-}
-
-fn is_crossed(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
-    match (from, to) {
-        (Bound::Included(a), Bound::Included(b)) => a > b,
-        (Bound::Included(a) | Bound::Excluded(a), Bound::Included(b) | Bound::Excluded(b)) => {
-            a >= b
-        }
-        _ => false,
     }
 }

@@ -82,6 +82,7 @@ pub use overlay::{ChangeSet, Write};
 use overlay::{Layers, Memtable, Overlay};
 pub use schema::Table;
 use schema::{FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING};
+pub(crate) use view::is_crossed;
 pub use view::{Data, KeptView, View};
 pub use writeback::before_sync;
 

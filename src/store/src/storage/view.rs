@@ -301,7 +301,8 @@ impl<'v> Iterator for Scan<'v> {
     }
 }
 
-fn is_crossed(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
+/// Whether no key can lie between these bounds, because they are in the wrong order.
+pub(crate) fn is_crossed(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
     match (from, to) {
         (Bound::Included(a), Bound::Included(b)) => a > b,
         (Bound::Included(a) | Bound::Excluded(a), Bound::Included(b) | Bound::Excluded(b)) => {

@@ -2,6 +2,8 @@
 //!
 //! The usual decoder ignores unknown fields. It would read a damaged record as a valid one of another type.
 
+use prost::encoding::encode_varint;
+
 /// The fields of a message that are not read yet. Each method returns `None` if the next field is invalid.
 pub(super) struct Fields<'a>(&'a [u8]);
 
@@ -74,21 +76,13 @@ impl<'a> Fields<'a> {
 
 /// Adds a number to a message.
 pub(super) fn put_number(message: &mut Vec<u8>, field: u64, value: u64) {
-    put_varint(message, field << 3 | VARINT);
-    put_varint(message, value);
+    encode_varint(field << 3 | VARINT, message);
+    encode_varint(value, message);
 }
 
 /// Adds bytes to a message.
 pub(super) fn put_bytes(message: &mut Vec<u8>, field: u64, value: &[u8]) {
-    put_varint(message, field << 3 | LENGTH_DELIMITED);
-    put_varint(message, value.len() as u64);
+    encode_varint(field << 3 | LENGTH_DELIMITED, message);
+    encode_varint(value.len() as u64, message);
     message.extend_from_slice(value);
-}
-
-fn put_varint(message: &mut Vec<u8>, mut value: u64) {
-    while value > 0x7f {
-        message.push(0x80 | u8::try_from(value & 0x7f).expect("seven bits"));
-        value >>= 7;
-    }
-    message.push(u8::try_from(value).expect("seven bits"));
 }
