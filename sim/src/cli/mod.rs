@@ -108,10 +108,6 @@ struct RaftSim {
     /// The first seed.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Run the load that speed is measured with, instead of what each seed draws: three members, 10 operations a
-    /// second, a fault every ten seconds, ten minutes for each seed.
-    #[arg(long)]
-    standard: bool,
     /// Go on after a failed seed.
     #[arg(long)]
     keep_going: bool,
@@ -317,7 +313,7 @@ fn run_raft_sim(args: &RaftSim) -> bool {
         None => args.from..args.from + args.seeds,
     };
     quiet_panics();
-    let options = raft_sim::Options { standard: args.standard, ..Default::default() };
+    let options = raft_sim::Options::default();
     let mut counts = raft_sim::Counts::default();
     let (mut simulated, mut held, mut failed) = (0, 0, Vec::new());
     let began = cpu_seconds();
@@ -366,7 +362,7 @@ fn run_raft_sim(args: &RaftSim) -> bool {
 
 fn write_trace(args: &Trace) -> bool {
     quiet_panics();
-    let trace = match raft_sim::tla::record(args.seed, args.lines) {
+    let trace = match raft_sim::tla_trace::record(args.seed, args.lines) {
         Ok(trace) => trace,
         Err(violation) => {
             let raft_sim::Violation { seed, name, detail, at } = *violation;

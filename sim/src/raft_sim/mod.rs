@@ -19,7 +19,8 @@ mod machine;
 mod nemesis;
 mod network;
 mod plan;
-pub mod tla;
+mod tla;
+pub mod tla_trace;
 mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -40,8 +41,6 @@ use self::world::{Outcome, World};
 pub struct Options {
     /// Properties that this run does not check. So a trial can find out which later symptom a defect has.
     pub blind_to: Vec<String>,
-    /// Run [`Plan::standard`], the load that speed is measured with, instead of what the seed draws.
-    pub standard: bool,
     /// A run with more events than this counts as an endless loop; [`EVENTS_MAX`] if it is not set.
     pub events_max: Option<u64>,
     /// Ends the run when it is raised, for callers with a time limit.
@@ -154,8 +153,7 @@ impl std::fmt::Display for Violation {
 /// Runs one seed.
 pub fn run(seed: u64, options: &Options) -> Result<Report, Box<Violation>> {
     let mut rng = Random::new(seed);
-    let plan =
-        if options.standard { Plan::standard(&mut rng) } else { Plan::draw(&mut rng).direct(seed) };
+    let plan = Plan::draw(&mut rng).direct(seed);
     guarded(seed, |at| {
         let mut world = World::new(plan, rng, options);
         let held = weather(&mut world);

@@ -302,63 +302,6 @@ impl Plan {
         }
     }
 
-    /// The load that speed is measured with, whatever the seed draws: three members with etcd's timing run for ten
-    /// minutes. There are 10 operations a second, and a fault of any kind every ten seconds.
-    pub fn standard(rng: &mut Random) -> Self {
-        let tick = 100_000;
-        let timeout = tick * 10;
-        let kinds = [
-            Fault::Heal,
-            Fault::Split,
-            Fault::OneWay,
-            Fault::LeaderAlone,
-            Fault::Kill,
-            Fault::KillMany,
-            Fault::Pause,
-            Fault::SlowDisk,
-            Fault::Reset,
-        ];
-        Self {
-            initial_members: 3,
-            universe: 3,
-            tick,
-            election_ticks: 10,
-            heartbeat_ticks: 1,
-            pre_vote: true,
-            initial_election_tick_advance: true,
-            append_bytes_max: 1 << 20,
-            inflight_max: 64,
-            inflight_bytes_max: 1 << 20,
-            uncommitted_bytes_max: 1 << 20,
-            committed_entries_max: 1_000,
-            fault_timeouts: 600,
-            loss: 1_000,
-            duplicate: 1_000,
-            delay: 5_000,
-            late: 1_000,
-            late_delay: timeout,
-            disk: 5_000,
-            disk_stall: 1_000,
-            disk_stall_time: timeout,
-            apply: 0,
-            client: tick,
-            command_bytes: 60,
-            reads: 100,
-            changes: 0,
-            transfers: 3,
-            fault: timeout * 10,
-            faults: kinds.iter().map(|kind| (*kind, 1)).collect(),
-            reset: 500_000,
-            checkpoint: timeout * 5,
-            keep: 1_000,
-            snapshot: timeout / 2,
-            lazy: 50_000,
-            torn: 300_000,
-            targeted_fault: TargetedFault::default(),
-            ..Self::draw(rng)
-        }
-    }
-
     /// Returns the longest time between a message and its repetition.
     pub fn echo_longest(&self) -> u64 {
         self.timeout() * 4

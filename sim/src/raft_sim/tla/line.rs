@@ -102,7 +102,7 @@ pub(super) enum Event {
 
 /// One line.
 #[derive(Clone, Debug)]
-pub(super) struct Line {
+pub(in crate::raft_sim) struct Line {
     pub(super) event: Event,
     pub(super) view: View,
 }

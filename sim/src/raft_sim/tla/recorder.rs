@@ -62,12 +62,12 @@ pub(in crate::raft_sim) struct Before {
 
 impl Recorder {
     /// Returns how many lines there are.
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::raft_sim) fn len(&self) -> usize {
         self.count
     }
 
     /// Returns the lines in order.
-    pub(super) fn into_lines(self) -> impl Iterator<Item = Line> {
+    pub(in crate::raft_sim) fn into_lines(self) -> impl Iterator<Item = Line> {
         self.lines.into_iter().flat_map(|slot| std::iter::once(slot.line).chain(slot.behind))
     }
 
