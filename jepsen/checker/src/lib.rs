@@ -53,7 +53,8 @@
 pub mod blob;
 mod compare;
 mod explain;
-pub mod generate;
+#[cfg(test)]
+mod generate;
 pub mod history;
 mod lease;
 mod lease_expiry;
@@ -69,6 +70,7 @@ pub mod timeline;
 pub mod verdict;
 mod watch;
 pub mod wgl;
+pub mod wire;
 mod witness;
 
 pub use blob::Blob;

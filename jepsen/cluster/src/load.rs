@@ -12,13 +12,13 @@ use anyhow::{Context, Result, ensure};
 use checker::history::{self, Record, What};
 use checker::op::Reply;
 use checker::verdict::{FinalState, Verdict};
+use checker::wire;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::task::JoinHandle;
 
 use super::client::{Client, Recorder};
-use super::grpc::key_value;
 use super::members::{Members, name};
 use super::outcome::Finding;
 use super::watcher;
@@ -161,7 +161,7 @@ async fn final_states(members: &Members) -> Result<Vec<FinalState>> {
             revision,
             compact_revision: hash.compact_revision,
             hash: Some(hash.hash),
-            kvs: Some(range.kvs.into_iter().map(key_value).collect()),
+            kvs: Some(range.kvs.iter().map(wire::key_value).collect()),
         });
     }
     Ok(states)

@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use checker::blob::Blob;
 use checker::history::What;
-use checker::op::{self, Operation, Reply};
+use checker::op::{self, Operation};
+use checker::wire;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 use mainstay_proto::etcdserverpb::lease_client::LeaseClient;
 
 use super::client::Recorder;
 use super::fill::check_users;
-use super::grpc;
 use super::members::{MEMBERS, Members};
 
 /// The time between two steps, with clients at work.
@@ -120,14 +120,12 @@ async fn grant(members: &Members, recorder: &Recorder) -> Result<()> {
         note(What::Invoke(Operation::LeaseGrant(asked)));
         let granted = pb::LeaseGrantRequest { id, ttl: LEASE_SECONDS };
         let granted = leases.lease_grant(granted).await?.into_inner();
-        let header = grpc::header(granted.header);
-        note(What::Ok(Reply::LeaseGrant(op::LeaseGrantReply { header, id, ttl: granted.ttl })));
+        note(What::Ok(wire::grant_reply(&granted)));
         let key = format!("leased/{id}");
         let asked = op::Put { key: Blob::new(key.as_bytes()), lease: id, ..Default::default() };
         note(What::Invoke(Operation::Put(asked)));
         let put = pb::PutRequest { key: key.into(), lease: id, ..Default::default() };
-        let header = grpc::header(kv.put(put).await?.into_inner().header);
-        note(What::Ok(Reply::Put(op::PutReply { header, prev_kv: None })));
+        note(What::Ok(wire::put_reply(kv.put(put).await?.get_ref())));
     }
     Ok(())
 }

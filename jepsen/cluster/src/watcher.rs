@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use checker::Violation;
 use checker::history::{Record, WatchRecord, WatchRequest, What};
-use checker::op::{Event, EventKind};
+use checker::op::Event;
+use checker::wire;
 use harness::Endpoint;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::watch_client::WatchClient;
@@ -13,7 +14,6 @@ use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 use tonic::codegen::tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::client::Recorder;
-use super::grpc::{header, key_value};
 
 /// Watches until `until`. If it is connected then, it also waits for the revision of the final put. `last` holds
 /// that revision, or 0 while nobody knows it.
@@ -98,7 +98,7 @@ async fn once(
             if response.canceled {
                 note(WatchRecord::Canceled {
                     watch: number,
-                    header: header(response.header),
+                    header: wire::header(response.header.as_ref()),
                     compact_revision: response.compact_revision,
                     reason: response.cancel_reason,
                 });
@@ -106,7 +106,7 @@ async fn once(
                 *from = response.compact_revision.max(*from);
                 break;
             }
-            let told = header(response.header);
+            let told = wire::header(response.header.as_ref());
             if response.created {
                 // If the stream breaks before its first event, the next one starts from here.
                 *from =
@@ -114,7 +114,7 @@ async fn once(
                 note(WatchRecord::Created { watch: number, header: told });
                 continue;
             }
-            let events: Vec<_> = response.events.into_iter().filter_map(event).collect();
+            let events: Vec<_> = response.events.iter().map(wire::event).collect();
             if let Some(newest) = events.last() {
                 *from = newest.kv.mod_revision + 1;
             }
@@ -130,14 +130,9 @@ async fn once(
     complete
 }
 
-fn event(event: mainstay_proto::mvccpb::Event) -> Option<Event> {
-    let kind = if event.r#type == 0 { EventKind::Put } else { EventKind::Delete };
-    Some(Event { kind, kv: key_value(event.kv?), prev_kv: event.prev_kv.map(key_value) })
-}
-
 /// Checks that each watch gets its events once and in order, and skips no acknowledged write between two of them.
 ///
-/// The checker demands much more, but only where its replay explains every revision. This check works for all stores.
+/// The checker demands much more, but only where its replay explains every revision. This check needs no replay.
 pub fn check(records: &[Record]) -> Vec<Violation> {
     let written = records.iter().filter_map(|record| match &record.what {
         What::Ok(reply) if reply.changed() => Some(reply.header().revision),
@@ -162,7 +157,7 @@ pub fn check(records: &[Record]) -> Vec<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use checker::op::{Header, KeyValue, PutReply, Reply};
+    use checker::op::{EventKind, Header, KeyValue, PutReply, Reply};
 
     use super::*;
 

@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use checker::model::Etcd;
 use checker::op::{Operation, Reply};
+use checker::wire;
 use mainstay_proto::{authpb, etcdserverpb as pb, membershippb, raftpb};
 use prost::Message;
 
 use super::raft::Entry;
 use crate::world::endpoint::CLIENT_PORT;
-use crate::world::wire;
 
 /// The number of the alarm NOSPACE.
 pub const NOSPACE: i32 = 1;

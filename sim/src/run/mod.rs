@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use checker::history::Record;
 use checker::verdict::{FinalState, Options as Judgement};
+use checker::wire;
 use madsim::runtime::Runtime;
 use mainstay_proto::etcdserverpb as pb;
 
@@ -47,7 +48,6 @@ use crate::workload::watcher::{Numbers, Watcher};
 use crate::workload::{self, ClientContext, Members, Score, users};
 use crate::world::admin::Admin;
 use crate::world::endpoint::RootToken;
-use crate::world::wire;
 use crate::world::{Phase, World};
 
 /// Options of a run.

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use checker::history::What;
 use checker::op::{DeleteRange, Operation};
+use checker::wire;
 
 use super::{Held, calm, must, play};
 use crate::run::Options;
 use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
 use crate::workload::number;
-use crate::world::wire;
 
 /// More operations than a driver applies itself.
 const KEYS: u32 = 1_500;

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use checker::history::What;
 use checker::op::{Operation, Put};
+use checker::wire;
 use madsim::task::JoinHandle;
 
 use super::{Held, Scene, calm, must, play};
 use crate::run::Options;
 use crate::runtime::time::sleep;
 use crate::workload::number;
-use crate::world::wire;
 
 const WRITERS: usize = 20;
 const ROUNDS: u64 = 12;

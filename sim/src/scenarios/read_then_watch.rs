@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use checker::wire;
 use mainstay_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 
@@ -12,7 +13,6 @@ use crate::run::Options;
 use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::world::endpoint::{Endpoint, Requests};
-use crate::world::wire;
 
 /// The time for applying an entry on the worker, and again for publishing its events.
 const STEP: Duration = Duration::from_secs(1);

@@ -14,6 +14,7 @@ use std::time::Duration;
 use checker::blob::Blob;
 use checker::history::{WatchRecord, WatchRequest, What};
 use checker::op::{Compact, Operation};
+use checker::wire;
 use madsim::time::TimeHandle;
 use mainstay_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
@@ -25,7 +26,6 @@ use crate::runtime::rng::Rng;
 use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::world::endpoint::{Endpoint, Requests, Response};
-use crate::world::wire;
 
 /// Numbers for streams and watches that are unique in a run.
 #[derive(Clone, Default)]

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use checker::op::{Operation, Reply};
+use checker::wire;
 use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_net::{Channel, ChannelOptions};
 use mainstay_proto::etcdserverpb as pb;
@@ -25,7 +26,6 @@ use tonic::codegen::tokio_stream::Stream;
 use tonic::codegen::{Service, http};
 use tonic::{Code, Status};
 
-use super::wire;
 use crate::runtime::time::within;
 use crate::runtime::trace::lock;
 

@@ -14,7 +14,6 @@
 
 pub mod admin;
 pub mod endpoint;
-pub mod wire;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use checker::history::What;
 use checker::op::{DeleteRange, Operation};
+use checker::wire;
 
 use crate::run::Options;
 use crate::runtime::time::sleep;
 use crate::scenarios::{Act, Held, Scene, calm, must, play};
 use crate::workload::number;
 use crate::world::Phase;
-use crate::world::wire;
 
 pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 8), options, async |scene| {

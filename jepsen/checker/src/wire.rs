@@ -1,13 +1,14 @@
 //! Translates requests and replies between the checker's types and the generated protobuf types.
 
 use bytes::Bytes;
-use checker::blob::Blob;
-use checker::op::{
+use mainstay_proto::{etcdserverpb as pb, mvccpb};
+
+use crate::blob::Blob;
+use crate::op::{
     Compare, CompareResult, DeleteRange, DeleteRangeReply, Event, EventKind, Header, KeyValue,
     LeaseGrantReply, LeaseKeepAliveReply, LeaseTimeToLiveReply, Operation, PlainReply, Put,
     PutReply, Range, RangeReply, Reply, SortOrder, SortTarget, Target, Txn, TxnReply,
 };
-use mainstay_proto::{etcdserverpb as pb, mvccpb};
 
 fn bytes(blob: &Blob) -> Bytes {
     Bytes::copy_from_slice(blob)
