@@ -43,7 +43,7 @@ pub struct Less {
     no_buggify: bool,
     /// Wait only this long for the liveness checks after healing, such as `3s`. A cluster that needs longer fails.
     #[arg(long, value_parser = duration)]
-    patience: Option<Duration>,
+    max_wait: Option<Duration>,
 }
 
 /// Which seed to make small.
@@ -103,7 +103,7 @@ impl Less {
             members: self.members,
             no_liveness_checks: self.no_liveness_checks,
             no_buggify: self.no_buggify,
-            patience: self.patience,
+            max_wait: self.max_wait,
         })
     }
 }

@@ -136,7 +136,7 @@ fn files(root: &Path) -> Vec<String> {
 }
 
 /// How long one test may take. Most take some milliseconds.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn sweep_file(program: &Path, template: &Path, file: &str, step: u64) -> Sweep {
     let bytes = std::fs::metadata(template.join(file)).expect("it was just listed").len();
@@ -160,7 +160,7 @@ fn sweep_file(program: &Path, template: &Path, file: &str, step: u64) -> Sweep {
                 }
             }
         });
-        while let Ok(line) = lines_in_time.recv_timeout(PATIENCE) {
+        while let Ok(line) = lines_in_time.recv_timeout(TIMEOUT) {
             let mut words = line.splitn(3, ' ');
             let (Some(at), Some(verdict)) = (words.next(), words.next()) else { break };
             let at: u64 = at.parse().expect("a probe tells its place first");

@@ -85,7 +85,7 @@ impl Injection {
         }
         sleep(alone).await;
         let mut admin = self.nemesis.admin();
-        admin.set_patience(Duration::from_millis(300));
+        admin.set_timeout(Duration::from_millis(300));
         let leaderless = admin.status(&name).await.is_ok_and(|status| status.leader == 0);
         if leaderless {
             // An error is expected here.

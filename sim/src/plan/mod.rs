@@ -137,7 +137,7 @@ pub struct Load {
     /// The pause between two operations, in milliseconds.
     pub think: (u64, u64),
     /// How long a client waits for a response, in milliseconds.
-    pub patience: u64,
+    pub timeout: u64,
     /// The kinds of operations, with weights.
     pub mix: Vec<(Kind, u64)>,
     /// How many of a million operations go to another member than the one before.
@@ -442,7 +442,7 @@ impl Plan {
         if plan.rare.restless {
             plan.faults = vec![(Fault::MoveLeader, 1)];
             plan.background_load = BackgroundLoad::default();
-            plan.load.patience = plan.load.patience.max(plan.response_limit() + 1_000);
+            plan.load.timeout = plan.load.timeout.max(plan.response_limit() + 1_000);
         }
         if plan.rare.users {
             plan.make_room_for_users();
@@ -564,7 +564,7 @@ impl Load {
             keys: skewed(rng, 1, 60),
             value_max: skewed(rng, 8, value_longest),
             think: range(rng, 2, hurry),
-            patience: if brutal { rng.between(300, 8_000) } else { rng.between(1_000, 6_000) },
+            timeout: if brutal { rng.between(300, 8_000) } else { rng.between(1_000, 6_000) },
             mix,
             wander: *rng.pick(&[0, 50_000, 300_000, 1_000_000]),
             lull: *rng.pick(&[(0, 0), (0, 0), (2_000, 700), (6_000, 3_000)]),
@@ -629,7 +629,7 @@ impl fmt::Display for Plan {
         let load = &self.load;
         write!(
             f,
-            "\n  {} clients, {} watchers, {} readers, {} keys, values to {} B, think {:?} ms, patience {} ms, \
+            "\n  {} clients, {} watchers, {} readers, {} keys, values to {} B, think {:?} ms, timeout {} ms, \
              wander {} ppm, lulls {:?} ms, TTL {:?} s: ",
             load.clients,
             load.watchers,
@@ -637,7 +637,7 @@ impl fmt::Display for Plan {
             load.keys,
             load.value_max,
             load.think,
-            load.patience,
+            load.timeout,
             load.wander,
             load.lull,
             load.ttl

@@ -64,7 +64,7 @@ pub struct Options {
     /// Records the run for the page that shows it.
     pub timeline: Option<crate::runtime::recording::Recorder>,
     /// How long the liveness checks may take; without it, the plan's timeouts decide.
-    pub patience: Option<Duration>,
+    pub max_wait: Option<Duration>,
     /// How many steps the run may take at most; without it, [`work::STEPS_MAX`].
     pub steps_max: Option<u64>,
 }
@@ -159,7 +159,7 @@ pub struct Outcome {
 pub struct Base {
     /// Violations seen while the run goes on.
     pub found: Found,
-    patience: Option<Duration>,
+    max_wait: Option<Duration>,
     world: Arc<Mutex<Option<Arc<World>>>>,
 }
 
@@ -189,7 +189,7 @@ where
     options.timeline.iter().for_each(crate::runtime::recording::Recorder::install);
     let logs = Logs::new(options.echo);
     let _guard = logs.install();
-    let base = Base { patience: options.patience, ..Base::default() };
+    let base = Base { max_wait: options.max_wait, ..Base::default() };
     let (text, seed) = (plan.to_string(), plan.seed);
     let compacts = plan.tuning.auto_compaction.is_some();
     crate::runtime::crypto::begin(seed);
@@ -415,7 +415,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
             world.endpoint(&format!("c{c}")),
             draw,
             plan.load.think,
-            Duration::from_millis(plan.load.patience),
+            Duration::from_millis(plan.load.timeout),
             plan.load.wander,
             shared(&stop_clients),
         )));
@@ -428,7 +428,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
             world.endpoint(&format!("r{r}")),
             draw,
             READERS_THINK,
-            Duration::from_millis(plan.load.patience),
+            Duration::from_millis(plan.load.timeout),
             plan.load.wander,
             shared(&stop_clients),
         )));
@@ -459,7 +459,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
             rng: Rng::new(plan.seed, "inspector"),
             shared: shared(&stop_clients),
             found: base.found.clone(),
-            patience: Duration::from_millis(plan.load.patience),
+            timeout: Duration::from_millis(plan.load.timeout),
         };
         clients.push(madsim::task::spawn_local(inspector.run()));
         let prober = Prober {
@@ -467,7 +467,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
             rng: Rng::new(plan.seed, "prober"),
             shared: shared(&stop_clients),
             found: base.found.clone(),
-            patience: Duration::from_millis(plan.load.patience),
+            timeout: Duration::from_millis(plan.load.timeout),
             tls: plan.mtls,
         };
         clients.push(madsim::task::spawn_local(prober.run()));
@@ -518,7 +518,7 @@ async fn faults_then_checks(world: Arc<World>, base: Base, _logs: Logs, plan: Pl
         late_snapshots = late_snapshot(&world, &names, shared).await;
     }
     if !base.found.any() && !plan.mask.no_liveness_checks {
-        let limit = base.patience.unwrap_or_else(|| bound(&plan));
+        let limit = base.max_wait.unwrap_or_else(|| bound(&plan));
         let mut admin = Admin::new(world.endpoint("judge"), Duration::from_secs(5).min(limit));
         let names = lock(&members).clone();
         match check_liveness(&world, &mut admin, &names, &history, limit).await {

@@ -10,7 +10,7 @@
 //! the run's trace. The result is not minimal, but small, and one command replays it.
 //!
 //! If the liveness checks fail, most events belong to the long wait for a cluster that never recovers.
-//! [`Cuts::patience`] ends that wait early. By itself that would be a new failure, of a cluster that only needs
+//! [`Cuts::max_wait`] ends that wait early. By itself that would be a new failure, of a cluster that only needs
 //! longer. So a cut with it is kept only if the same check also fails within all of the plan's time.
 
 use std::fmt;
@@ -45,7 +45,7 @@ pub struct Cuts {
     /// The code takes no rare paths.
     pub no_buggify: bool,
     /// The liveness checks must pass within this time.
-    pub patience: Option<Duration>,
+    pub max_wait: Option<Duration>,
 }
 
 impl Cuts {
@@ -105,8 +105,8 @@ impl fmt::Display for Cuts {
         if self.no_buggify {
             write!(f, " --no-buggify")?;
         }
-        if let Some(patience) = self.patience {
-            write!(f, " --patience {}ms", patience.as_millis())?;
+        if let Some(max_wait) = self.max_wait {
+            write!(f, " --max-wait {}ms", max_wait.as_millis())?;
         }
         Ok(())
     }
@@ -159,7 +159,7 @@ pub fn shrink(
         let events = search.shrunk.after.events;
         search.cut(|cuts| cuts.no_liveness_checks = true);
         search.cut(|cuts| cuts.no_buggify = true);
-        search.patience();
+        search.max_wait();
         search.fault_duration();
         search.members();
         search.clients();
@@ -176,7 +176,7 @@ pub fn shrink(
 
 /// Runs a seed with cuts. The command that replays it names the cuts and the mutants.
 pub fn run(seed: u64, cuts: &Cuts, options: &Options) -> Result<Report, Box<Failure>> {
-    let with = Options { patience: cuts.patience.or(options.patience), ..options.clone() };
+    let with = Options { max_wait: cuts.max_wait.or(options.max_wait), ..options.clone() };
     run::run_plan(cuts.apply(seed), &with).map_err(|mut failure| {
         failure.replay.push_str(&cuts.to_string());
         for mutant in &options.mutants {
@@ -217,10 +217,10 @@ impl Search<'_> {
         if failed.events > self.shrunk.after.events {
             return false;
         }
-        if cuts.patience.is_some() {
-            let patient = |cuts: &Cuts| Cuts { patience: None, ..cuts.clone() };
-            let known = patient(&cuts) == patient(&self.shrunk.cuts);
-            if !known && self.fails(&patient(&cuts)).is_none() {
+        if cuts.max_wait.is_some() {
+            let unlimited = |cuts: &Cuts| Cuts { max_wait: None, ..cuts.clone() };
+            let known = unlimited(&cuts) == unlimited(&self.shrunk.cuts);
+            if !known && self.fails(&unlimited(&cuts)).is_none() {
                 return false;
             }
         }
@@ -235,14 +235,14 @@ impl Search<'_> {
     }
 
     /// Shortens the wait for the liveness checks.
-    fn patience(&mut self) {
+    fn max_wait(&mut self) {
         if self.shrunk.cuts.no_liveness_checks {
             return;
         }
         for seconds in [1, 3, 10, 30] {
             let less = Duration::from_secs(seconds);
-            let shorter = self.shrunk.cuts.patience.is_none_or(|now| less < now);
-            if shorter && self.cut(|cuts| cuts.patience = Some(less)) {
+            let shorter = self.shrunk.cuts.max_wait.is_none_or(|now| less < now);
+            if shorter && self.cut(|cuts| cuts.max_wait = Some(less)) {
                 break;
             }
         }
@@ -386,14 +386,14 @@ mod tests {
     }
 
     #[test]
-    fn an_end_of_patience_is_no_failure_by_itself() {
+    fn the_end_of_the_wait_is_no_failure_by_itself() {
         // A single member recovers after two seconds. Several members never do.
         let run = |cuts: &Cuts| {
-            let patience = cuts.patience.unwrap_or(Duration::from_secs(100));
+            let max_wait = cuts.max_wait.unwrap_or(Duration::from_secs(100));
             let alone = cuts.members == Some(1);
-            let excused = alone && patience >= Duration::from_secs(2);
+            let excused = alone && max_wait >= Duration::from_secs(2);
             let fails = !cuts.no_liveness_checks && !excused;
-            let events = u64::try_from(patience.as_millis()).unwrap() + u64::from(!alone);
+            let events = u64::try_from(max_wait.as_millis()).unwrap() + u64::from(!alone);
             fails.then_some(ShrinkFailure {
                 checks: vec!["liveness".to_owned()],
                 events,
@@ -416,11 +416,11 @@ mod tests {
             operations: Some(vec![Kind::Put]),
             members: Some(1),
             no_liveness_checks: true,
-            patience: Some(Duration::from_secs(3)),
+            max_wait: Some(Duration::from_secs(3)),
             ..Cuts::default()
         };
         let text = " --only-faults kill,wipe --injections none --fault-duration 1500ms --clients 2 \
-                    --only-operations put --members 1 --no-liveness-checks --patience 3000ms";
+                    --only-operations put --members 1 --no-liveness-checks --max-wait 3000ms";
         assert_eq!(cuts.to_string(), text);
     }
 }

@@ -30,7 +30,7 @@ pub(super) fn run(options: &Options) -> Held {
             lock(&slot.machine).computing = computing;
         }
         let (mut operator, at) = (scene.admin.clone(), leader.clone());
-        operator.set_patience(Duration::from_secs(30));
+        operator.set_timeout(Duration::from_secs(30));
         let deletion =
             madsim::task::spawn_local(async move { operator.delete_from(&at, "k").await });
         let range =

@@ -29,7 +29,7 @@ fn write(
 ) -> JoinHandle<Result<u64, String>> {
     let (mut admin, time) = (scene.admin.clone(), scene.world.time.clone());
     // A member gives a write up after seven seconds.
-    admin.set_patience(Duration::from_secs(10));
+    admin.set_timeout(Duration::from_secs(10));
     let (history, node) = (scene.history.clone(), number(&member));
     let process = 10 + u64::try_from(writer).expect("there are few writers");
     madsim::task::spawn_local(async move {

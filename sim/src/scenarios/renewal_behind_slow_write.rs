@@ -15,7 +15,7 @@ use crate::world::endpoint::Response;
 const KEYS: u32 = 1_500;
 
 const TTL: i64 = 3;
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(3, 17), options, async |scene| {
@@ -28,7 +28,7 @@ pub(super) fn run(options: &Options) -> Held {
             must(scene.put(&leader, &format!("k{i:04}")).await, "a healthy cluster takes puts")?;
         }
         let mut client = scene.world.endpoint("owner");
-        let mut call = async |at: &str, op| match client.call(at, &op, PATIENCE).await {
+        let mut call = async |at: &str, op| match client.call(at, &op, TIMEOUT).await {
             Response::Ok(reply) => Some(reply),
             _ => None,
         };

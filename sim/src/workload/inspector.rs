@@ -43,7 +43,7 @@ pub struct Inspector {
     /// Where violations go.
     pub found: Found,
     /// How long it waits for a response.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 /// A lease that nobody grants.
@@ -124,7 +124,7 @@ impl Inspector {
             keys_only: self.rng.below(3) == 0,
             ..pb::RangeRequest::default()
         };
-        let whole = within(self.patience, self.endpoint.kv(member).range(ask.clone())).await?;
+        let whole = within(self.timeout, self.endpoint.kv(member).range(ask.clone())).await?;
         let whole = whole.ok()?.into_inner();
         ask.revision = whole.header.as_ref()?.revision;
         let nested = self.rng.below(2) == 0;
@@ -158,11 +158,11 @@ impl Inspector {
 
     /// Reads a stream to its end. Returns `None` if the stream broke, because then there is no response.
     async fn streamed(&mut self, member: &str, ask: pb::RangeRequest) -> Option<Read> {
-        let replies = within(self.patience, self.endpoint.kv(member).range_stream(ask)).await?;
+        let replies = within(self.timeout, self.endpoint.kv(member).range_stream(ask)).await?;
         let mut replies = replies.ok()?.into_inner();
         let mut kvs = Vec::new();
         let mut last = None;
-        while let Some(reply) = within(self.patience, replies.next()).await? {
+        while let Some(reply) = within(self.timeout, replies.next()).await? {
             let chunk = reply.ok()?.range_response?;
             kvs.extend(chunk.kvs.iter().cloned());
             last = Some(chunk);
@@ -193,7 +193,7 @@ impl Inspector {
             let success = ops(vec![Inner::RequestTxn(txn)]);
             txn = pb::TxnRequest { success, ..pb::TxnRequest::default() };
         }
-        let reply = within(self.patience, self.endpoint.kv(member).txn(txn)).await?;
+        let reply = within(self.timeout, self.endpoint.kv(member).txn(txn)).await?;
         let mut responses = reply.ok()?.into_inner().responses;
         loop {
             match responses.pop()?.response? {
@@ -213,7 +213,7 @@ impl Inspector {
             success: ops(vec![Inner::RequestRange(range("k00"))]),
             failure: Vec::new(),
         };
-        let reply = within(self.patience, self.endpoint.kv(member).txn(txn)).await?;
+        let reply = within(self.timeout, self.endpoint.kv(member).txn(txn)).await?;
         let succeeded = reply.ok()?.into_inner().succeeded;
         (succeeded != *due)
             .then(|| Violation::new("compare", format!("{member} says {succeeded} of {compare:?}")))
@@ -225,11 +225,11 @@ impl Inspector {
         lock(&self.shared.leases).insert(OWN_LEASE);
         let request = pb::LeaseGrantRequest { id: OWN_LEASE, ttl: OWN_TTL };
         let mut lease = self.endpoint.lease(member);
-        let first = within(self.patience, lease.lease_grant(request)).await?;
+        let first = within(self.timeout, lease.lease_grant(request)).await?;
         if first.is_err_and(|status| status.message() != EXISTS) {
             return None;
         }
-        match within(self.patience, lease.lease_grant(request)).await? {
+        match within(self.timeout, lease.lease_grant(request)).await? {
             Ok(reply) => {
                 let text = format!("{member} grants an existing lease again: {reply:?}");
                 Some(Violation::new("lease-exists", text))
@@ -240,8 +240,7 @@ impl Inspector {
 
     async fn leases(&mut self, member: &str) -> Option<Violation> {
         let request = pb::LeaseLeasesRequest {};
-        let reply =
-            within(self.patience, self.endpoint.lease(member).lease_leases(request)).await?;
+        let reply = within(self.timeout, self.endpoint.lease(member).lease_leases(request)).await?;
         let listed: Vec<i64> = reply.ok()?.into_inner().leases.iter().map(|l| l.id).collect();
         let asked = lock(&self.shared.leases);
         let once: BTreeSet<i64> = listed.iter().copied().collect();
@@ -257,7 +256,7 @@ impl Inspector {
     async fn members(&mut self, member: &str) -> Option<Violation> {
         let request = pb::MemberListRequest { linearizable: self.rng.below(2) == 0 };
         let reply =
-            within(self.patience, self.endpoint.cluster(member).member_list(request)).await?;
+            within(self.timeout, self.endpoint.cluster(member).member_list(request)).await?;
         let members = reply.ok()?.into_inner().members;
         let ids: BTreeSet<u64> = members.iter().map(|m| m.id).collect();
         let urls: BTreeSet<&String> = members.iter().flat_map(|m| &m.peer_urls).collect();
@@ -272,7 +271,7 @@ impl Inspector {
     async fn rejection(&mut self, member: &str) -> Option<Violation> {
         let cases = cases();
         let (bad, code, text) = self.rng.pick(&cases);
-        let said = within(self.patience, self.ask(member, bad)).await?;
+        let said = within(self.timeout, self.ask(member, bad)).await?;
         let status = match said {
             Ok(reply) => {
                 let text = format!("{member} accepts an impossible request ({text}): {reply}");

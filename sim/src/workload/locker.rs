@@ -19,7 +19,7 @@ use crate::world::endpoint::Endpoint;
 const TTL: i64 = 5;
 
 /// The longest wait for the lock, in milliseconds.
-const PATIENCE_MAX: u64 = 2_000;
+const TIMEOUT_MAX: u64 = 2_000;
 
 /// The longest use of the lock, in milliseconds.
 const USE_MAX: u64 = 100;
@@ -65,10 +65,10 @@ impl Locker {
             let Some(Ok(granted)) = granted else { continue };
             let lease = granted.into_inner().id;
             // Some clients leave while they wait.
-            let patience = Duration::from_millis(self.rng.between(50, PATIENCE_MAX));
+            let timeout = Duration::from_millis(self.rng.between(50, TIMEOUT_MAX));
             let request = LockRequest { name: "lock".into(), lease };
             let mut service = self.endpoint.lock(&member);
-            let Some(Ok(owned)) = within(patience, service.lock(request)).await else { continue };
+            let Some(Ok(owned)) = within(timeout, service.lock(request)).await else { continue };
             let other = lock(&self.uses.0).0.replace(self.process);
             if let Some(other) = other {
                 let text = format!("clients {other} and {} own one lock", self.process);

@@ -97,7 +97,7 @@ pub async fn client(
     mut endpoint: Endpoint,
     mut draw: Draw,
     think: (u64, u64),
-    patience: Duration,
+    timeout: Duration,
     wander: u32,
     shared: ClientContext,
 ) {
@@ -108,7 +108,7 @@ pub async fn client(
         sleep(Duration::from_millis(pause)).await;
         if let Some(rest) = draw.lull(time.elapsed()) {
             if let Some(to) = &member {
-                last_words(process, &mut endpoint, to, patience, &shared, &mut draw).await;
+                last_words(process, &mut endpoint, to, timeout, &shared, &mut draw).await;
             }
             sleep(rest).await;
             continue;
@@ -128,12 +128,12 @@ pub async fn client(
             sleep(wait).await;
             // Renews the lease several times around that moment. Once the lease is ending, each renewal must fail.
             for _ in 0..draw.rng().below(6) {
-                perform(process, &mut endpoint, &to, &op, patience, &shared, &mut draw).await;
+                perform(process, &mut endpoint, &to, &op, timeout, &shared, &mut draw).await;
                 let pause = draw.rng().between(1, 40);
                 sleep(Duration::from_millis(pause)).await;
             }
         }
-        let ok = perform(process, &mut endpoint, &to, &op, patience, &shared, &mut draw).await;
+        let ok = perform(process, &mut endpoint, &to, &op, timeout, &shared, &mut draw).await;
         // A fresh lease usually gets a key at once.
         if let (Operation::LeaseGrant(grant), true) = (&op, ok)
             && draw.rng().below(4) > 0
@@ -143,7 +143,7 @@ pub async fn client(
                 put.lease = grant.id;
                 (put.ignore_lease, put.ignore_value) = (false, false);
             }
-            perform(process, &mut endpoint, &to, &put, patience, &shared, &mut draw).await;
+            perform(process, &mut endpoint, &to, &put, timeout, &shared, &mut draw).await;
         }
         if !ok && draw.rng().below(2) == 0 {
             // Like many clients, it tries another member after a failure.
@@ -158,14 +158,14 @@ async fn last_words(
     process: u64,
     endpoint: &mut Endpoint,
     to: &str,
-    patience: Duration,
+    timeout: Duration,
     shared: &ClientContext,
     draw: &mut Draw,
 ) {
     let Some(delete) = draw.last_delete() else { return };
-    if perform(process, endpoint, to, &delete, patience, shared, draw).await {
+    if perform(process, endpoint, to, &delete, timeout, shared, draw).await {
         let compact = draw.compact_here();
-        perform(process, endpoint, to, &compact, patience, shared, draw).await;
+        perform(process, endpoint, to, &compact, timeout, shared, draw).await;
     }
 }
 
@@ -175,7 +175,7 @@ async fn perform(
     endpoint: &mut Endpoint,
     to: &str,
     op: &Operation,
-    patience: Duration,
+    timeout: Duration,
     shared: &ClientContext,
     draw: &mut Draw,
 ) -> bool {
@@ -189,7 +189,7 @@ async fn perform(
     if let Operation::LeaseGrant(grant) = op {
         lock(&shared.leases).insert(grant.id);
     }
-    let response = endpoint.call(to, op, patience).await;
+    let response = endpoint.call(to, op, timeout).await;
     let down = matches!(&response, Response::Rejected(text) if is_unreachable(text));
     let ok = take_in(process, node, response, op, shared, draw);
     if down {

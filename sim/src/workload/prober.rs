@@ -28,7 +28,7 @@ pub struct Prober {
     /// Where violations go.
     pub found: Found,
     /// How long it waits for a response.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Whether the clients' port accepts only TLS.
     pub tls: bool,
 }
@@ -91,9 +91,9 @@ impl Prober {
             let response = match form {
                 Form::Json(_) if self.tls => continue,
                 Form::Json(request) => {
-                    within(self.patience, self.endpoint.post(&member, target, request)).await
+                    within(self.timeout, self.endpoint.post(&member, target, request)).await
                 }
-                _ => within(self.patience, self.endpoint.get(&member, port, target)).await,
+                _ => within(self.timeout, self.endpoint.get(&member, port, target)).await,
             };
             let Some(response) = response else { continue };
             let wrong = match response {

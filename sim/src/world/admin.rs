@@ -13,7 +13,7 @@ use crate::world::endpoint::{Endpoint, PROBE_PORT};
 #[derive(Clone)]
 pub struct Admin {
     endpoint: Endpoint,
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// A response, or the message of the error. The message is for people, and it tells one rejection from another.
@@ -29,25 +29,25 @@ fn flat<T>(response: Option<Result<tonic::Response<T>, Status>>) -> Outcome<T> {
 
 impl Admin {
     /// Creates an operator at a machine.
-    pub fn new(endpoint: Endpoint, patience: Duration) -> Self {
-        Self { endpoint, patience }
+    pub fn new(endpoint: Endpoint, timeout: Duration) -> Self {
+        Self { endpoint, timeout }
     }
 
     /// Changes how long the operator waits for a response.
-    pub fn set_patience(&mut self, patience: Duration) {
-        self.patience = patience;
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
     }
 
     /// Asks a member for its status.
     pub async fn status(&mut self, member: &str) -> Outcome<pb::StatusResponse> {
         let mut client = self.endpoint.maintenance(member);
-        flat(within(self.patience, client.status(pb::StatusRequest {})).await)
+        flat(within(self.timeout, client.status(pb::StatusRequest {})).await)
     }
 
     /// Asks a member for the hash of its keys at a revision.
     pub async fn hash_kv(&mut self, member: &str, revision: i64) -> Outcome<pb::HashKvResponse> {
         let mut client = self.endpoint.maintenance(member);
-        flat(within(self.patience, client.hash_kv(pb::HashKvRequest { revision })).await)
+        flat(within(self.timeout, client.hash_kv(pb::HashKvRequest { revision })).await)
     }
 
     /// Reads a key.
@@ -55,7 +55,7 @@ impl Admin {
         let key = bytes::Bytes::copy_from_slice(key.as_bytes());
         let mut client = self.endpoint.kv(member);
         let request = pb::RangeRequest { key, ..pb::RangeRequest::default() };
-        flat(within(self.patience, client.range(request)).await)
+        flat(within(self.timeout, client.range(request)).await)
     }
 
     /// Reads all keys of a member at a revision, from the member's own state.
@@ -68,14 +68,14 @@ impl Admin {
             ..pb::RangeRequest::default()
         };
         let mut client = self.endpoint.kv(member);
-        flat(within(self.patience, client.range(request)).await)
+        flat(within(self.timeout, client.range(request)).await)
     }
 
     /// Lists the members, as one member knows them.
     pub async fn member_list(&mut self, member: &str) -> Outcome<Vec<pb::Member>> {
         let mut client = self.endpoint.cluster(member);
         let request = pb::MemberListRequest { linearizable: true };
-        flat(within(self.patience, client.member_list(request)).await).map(|reply| reply.members)
+        flat(within(self.timeout, client.member_list(request)).await).map(|reply| reply.members)
     }
 
     /// Adds a member.
@@ -87,20 +87,20 @@ impl Admin {
     ) -> Outcome<pb::MemberAddResponse> {
         let mut client = self.endpoint.cluster(member);
         let request = pb::MemberAddRequest { peer_urls: vec![url.to_owned()], is_learner: learner };
-        flat(within(self.patience, client.member_add(request)).await)
+        flat(within(self.timeout, client.member_add(request)).await)
     }
 
     /// Removes a member.
     pub async fn member_remove(&mut self, member: &str, id: u64) -> Outcome<()> {
         let mut client = self.endpoint.cluster(member);
-        flat(within(self.patience, client.member_remove(pb::MemberRemoveRequest { id })).await)
+        flat(within(self.timeout, client.member_remove(pb::MemberRemoveRequest { id })).await)
             .map(drop)
     }
 
     /// Makes a voter of a learner.
     pub async fn member_promote(&mut self, member: &str, id: u64) -> Outcome<()> {
         let mut client = self.endpoint.cluster(member);
-        flat(within(self.patience, client.member_promote(pb::MemberPromoteRequest { id })).await)
+        flat(within(self.timeout, client.member_promote(pb::MemberPromoteRequest { id })).await)
             .map(drop)
     }
 
@@ -108,19 +108,19 @@ impl Admin {
     pub async fn member_update(&mut self, member: &str, id: u64, url: &str) -> Outcome<()> {
         let mut client = self.endpoint.cluster(member);
         let request = pb::MemberUpdateRequest { id, peer_urls: vec![url.to_owned()] };
-        flat(within(self.patience, client.member_update(request)).await).map(drop)
+        flat(within(self.timeout, client.member_update(request)).await).map(drop)
     }
 
     /// Moves leadership away from a member that has it.
     pub async fn move_leader(&mut self, member: &str, target: u64) -> Outcome<()> {
         let mut client = self.endpoint.maintenance(member);
         let request = pb::MoveLeaderRequest { target_id: target };
-        flat(within(self.patience, client.move_leader(request)).await).map(drop)
+        flat(within(self.timeout, client.move_leader(request)).await).map(drop)
     }
 
     /// Probes a member over HTTP/1.1; returns the response's status and body.
     pub async fn probe(&self, member: &str, target: &str) -> Outcome<(u16, String)> {
-        match within(self.patience, self.endpoint.get(member, PROBE_PORT, target)).await {
+        match within(self.timeout, self.endpoint.get(member, PROBE_PORT, target)).await {
             Some(response) => response.map_err(|error| error.to_string()),
             None => Err("no response in time".to_owned()),
         }
@@ -153,7 +153,7 @@ impl Admin {
         request: pb::PutRequest,
     ) -> Outcome<pb::PutResponse> {
         let mut client = self.endpoint.kv(member);
-        flat(within(self.patience, client.put(request)).await)
+        flat(within(self.timeout, client.put(request)).await)
     }
 
     /// Deletes a key.
@@ -163,7 +163,7 @@ impl Admin {
             ..pb::DeleteRangeRequest::default()
         };
         let mut client = self.endpoint.kv(member);
-        flat(within(self.patience, client.delete_range(request)).await)
+        flat(within(self.timeout, client.delete_range(request)).await)
     }
 
     /// Deletes a key and all that come after it.
@@ -178,14 +178,14 @@ impl Admin {
             ..pb::DeleteRangeRequest::default()
         };
         let mut client = self.endpoint.kv(member);
-        flat(within(self.patience, client.delete_range(request)).await)
+        flat(within(self.timeout, client.delete_range(request)).await)
     }
 
     /// Compacts.
     pub async fn compact(&mut self, member: &str, revision: i64) -> Outcome<()> {
         let mut client = self.endpoint.kv(member);
         let request = pb::CompactionRequest { revision, physical: false };
-        flat(within(self.patience, client.compact(request)).await).map(drop)
+        flat(within(self.timeout, client.compact(request)).await).map(drop)
     }
 
     /// Raises an alarm or takes it back.
@@ -198,7 +198,7 @@ impl Admin {
         let (member_id, alarm) = (on.member_id, on.alarm);
         let request = pb::AlarmRequest { action: action.into(), member_id, alarm };
         let mut client = self.endpoint.maintenance(member);
-        flat(within(self.patience, client.alarm(request)).await).map(|reply| reply.alarms)
+        flat(within(self.timeout, client.alarm(request)).await).map(|reply| reply.alarms)
     }
 
     /// Returns the leader among some members, as the leader itself reports it.

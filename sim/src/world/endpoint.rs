@@ -236,8 +236,8 @@ impl Endpoint {
     }
 
     /// Sends an operation to a member, and waits for its response for a limited time.
-    pub async fn call(&mut self, member: &str, op: &Operation, patience: Duration) -> Response {
-        match within(patience, self.send(member, op)).await {
+    pub async fn call(&mut self, member: &str, op: &Operation, timeout: Duration) -> Response {
+        match within(timeout, self.send(member, op)).await {
             Some(Ok(reply)) => Response::Ok(reply),
             Some(Err(status)) => judge(op, &status),
             None => Response::Unknown("no response in time".to_owned()),

@@ -479,7 +479,7 @@ impl World {
         self.handle.restart(slot.node);
         let node: NodeHandle = self.handle.get_node(slot.node).expect("it was made at the start");
         let state = slot.state.clone();
-        let chance = Rng::new(self.plan.seed, &format!("internals {} {starts}", slot.name));
+        let chance = Rng::new(self.plan.seed, &format!("member {} {starts}", slot.name));
         let in_process = self.in_process;
         drop(node.spawn(async move {
             let serving = serve(config, Runtime::new(runtime), stopped, &state, in_process, chance);

@@ -24,7 +24,7 @@ const ROOT: &str = "root";
 const ROLES: [&str; 3] = ["r1", "r2", "r3"];
 
 /// How long the operator waits for a response.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often the operator repeats a question.
 const READ_RETRIES: u32 = 5;
@@ -180,7 +180,7 @@ impl AuthAdmin {
         let mut text = String::new();
         for _ in 0..2 {
             let client = self.endpoint.auth(member);
-            let status = match within(PATIENCE, call(client)).await {
+            let status = match within(TIMEOUT, call(client)).await {
                 Some(Ok(response)) => return Ok(response.into_inner()),
                 Some(Err(status)) => status,
                 None => return Err("no response in time".to_owned()),
@@ -192,7 +192,7 @@ impl AuthAdmin {
             let (name, password) = (ROOT.to_owned(), ROOT.to_owned());
             let request = pb::AuthenticateRequest { name, password };
             let mut client = self.endpoint.auth(member);
-            let authenticated = within(PATIENCE, client.authenticate(request)).await;
+            let authenticated = within(TIMEOUT, client.authenticate(request)).await;
             let Some(Ok(authenticated)) = authenticated else { break };
             self.endpoint.root_token().set(&authenticated.into_inner().token);
         }
@@ -363,7 +363,7 @@ impl AuthAdmin {
         // The member that has responded knows the change, so this may be another one.
         let member = self.rng.pick(&names).clone();
         let request = pb::AuthenticateRequest { name: user.to_owned(), password };
-        let response = within(PATIENCE, self.endpoint.auth(&member).authenticate(request)).await;
+        let response = within(TIMEOUT, self.endpoint.auth(&member).authenticate(request)).await;
         if matches!(response, Some(Ok(_))) {
             let text = format!("{member} accepts a password of {user} after it was replaced");
             self.found.add(Violation::new("password-ends", text));
@@ -474,7 +474,7 @@ impl AuthAdmin {
         for _ in 0..READ_RETRIES {
             let member = self.member()?;
             let put = pb::PutRequest { key: "marker".into(), ..Default::default() };
-            let response = within(PATIENCE, self.endpoint.kv(&member).put(put)).await;
+            let response = within(TIMEOUT, self.endpoint.kv(&member).put(put)).await;
             if let Some(Ok(response)) = response {
                 return Some(response.into_inner().header?.revision);
             }

@@ -20,7 +20,7 @@ use crate::world::World;
 use crate::world::endpoint::{Endpoint, Requests};
 
 /// How long a user waits for a response.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member's clock may be slower than this one. The difference is at most the time that passed, divided by this number.
 const DRIFT: u32 = 10;
@@ -149,7 +149,7 @@ impl AuthUser {
             .then(|| self.rng.pick(&passwords.old).clone());
         let password = old.as_ref().map_or(&passwords.current, |(password, _)| password).clone();
         let request = pb::AuthenticateRequest { name: self.user.to_owned(), password };
-        let response = within(PATIENCE, self.endpoint.auth(member).authenticate(request)).await;
+        let response = within(TIMEOUT, self.endpoint.auth(member).authenticate(request)).await;
         let token = response?.ok()?.into_inner().token;
         if let Some((_, replaced)) = old {
             let text = format!(
@@ -171,14 +171,14 @@ impl AuthUser {
         self.note(session, span(area, area + 1), ActionKind::Write(key));
         let mut client = self.endpoint.kv(member);
         if self.rng.below(4) > 0 {
-            let response = within(PATIENCE, client.put(session.request(put))).await;
+            let response = within(TIMEOUT, client.put(session.request(put))).await;
             return matches!(response, Some(Ok(_)));
         }
         let op = |request| pb::RequestOp { request: Some(request) };
         let read = range(area, area + 1);
         let success = vec![op(Inner::RequestPut(put)), op(Inner::RequestRange(read))];
         let txn = pb::TxnRequest { success, ..Default::default() };
-        let response = within(PATIENCE, client.txn(session.request(txn))).await;
+        let response = within(TIMEOUT, client.txn(session.request(txn))).await;
         let Some(Ok(response)) = response else { return false };
         let revision = response.into_inner().header.map_or(0, |header| header.revision);
         self.note(session, span(area, area + 1), ActionKind::Read(revision));
@@ -201,8 +201,7 @@ impl AuthUser {
     ) -> Option<i64> {
         let serializable = self.rng.below(3) == 0;
         let read = pb::RangeRequest { serializable, ..range(from, to) };
-        let response =
-            within(PATIENCE, self.endpoint.kv(member).range(session.request(read))).await;
+        let response = within(TIMEOUT, self.endpoint.kv(member).range(session.request(read))).await;
         Some(response?.ok()?.into_inner().header.map_or(0, |header| header.revision))
     }
 
@@ -218,7 +217,7 @@ impl AuthUser {
         // The receiver is still here.
         let _ = send.send(pb::WatchRequest { request_union });
         let mut client = self.endpoint.watch(member);
-        let opened = within(PATIENCE, client.watch(session.request(requests))).await;
+        let opened = within(TIMEOUT, client.watch(session.request(requests))).await;
         let Some(Ok(opened)) = opened else { return false };
         let mut responses = opened.into_inner();
         let until = self.now() + Duration::from_millis(self.rng.between(100, 4_000));

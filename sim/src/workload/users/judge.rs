@@ -11,7 +11,7 @@ use crate::runtime::time::{sleep, within};
 use crate::world::endpoint::Endpoint;
 
 /// How long a healed member may take for a response.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a healed member is asked.
 const ATTEMPTS: u32 = 5;
@@ -112,7 +112,7 @@ async fn repeat<T>(
 ) -> Result<T, String> {
     let mut last = String::new();
     for _ in 0..ATTEMPTS {
-        match within(PATIENCE, ask(endpoint)).await {
+        match within(TIMEOUT, ask(endpoint)).await {
             Some(Ok(response)) => return Ok(response),
             Some(Err(text)) => last = text,
             None => "no response in time".clone_into(&mut last),
