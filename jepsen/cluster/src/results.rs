@@ -1,7 +1,7 @@
 //! Makes the tables of `jepsen/RESULTS.md` from the outcomes of clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::ValueEnum;
@@ -124,12 +124,11 @@ fn pauses(clusters: &[&Outcome], fault: Fault) -> Option<String> {
 
 fn mutant_row(outcome: &Outcome) -> Option<Vec<String>> {
     let id = outcome.mutant.as_ref()?;
-    let edit = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../sim/mutants/{id}.edit"));
-    let edit = std::fs::read_to_string(edit).unwrap_or_default();
+    let mutant = mutants::load().unwrap_or_default().into_iter().find(|mutant| mutant.id == *id);
     let first = outcome.findings.first().map(|finding| finding.time.as_secs_f64() / 60.0);
     Some(vec![
         id.clone(),
-        edit.lines().find_map(|line| line.strip_prefix("description: ")).unwrap_or("").to_owned(),
+        mutant.map(|mutant| mutant.description).unwrap_or_default(),
         distinct(outcome.episodes.iter().map(|episode| episode.fault)),
         minutes(outcome.episodes.iter()),
         first.map_or("not found".to_owned(), |minute| format!("{minute:.2}")),

@@ -1,4 +1,4 @@
-//! Mutants: known defects, each in an edit file of this crate. A test suite proves something only if it fails on code
+//! Mutants: known defects, each in a file `edits/SUBJECT/NAME.edit`. A test suite proves something only if it fails on code
 //! that is known to be wrong.
 //!
 //! The server's source contains no defect. `scripts/mutation` copies the source, applies all mutants to the copy, and
@@ -91,18 +91,24 @@ pub struct Mutant {
     pub edits: Vec<Edit>,
 }
 
-/// Reads all edit files of a directory, in the order of their names.
-pub fn load(dir: &Path) -> Result<Vec<Mutant>, String> {
-    let entries = std::fs::read_dir(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+/// Reads all edit files, in the order of their names.
+pub fn load() -> Result<Vec<Mutant>, String> {
+    let list = |dir: &Path| {
+        let paths = std::fs::read_dir(dir)
+            .and_then(|all| all.map(|it| Ok(it?.path())).collect::<Result<Vec<_>, _>>());
+        paths.map_err(|error| format!("{}: {error}", dir.display()))
+    };
+    let subjects = list(&Path::new(env!("CARGO_MANIFEST_DIR")).join("edits"))?;
+    let paths: Vec<_> = subjects.iter().map(|dir| list(dir)).collect::<Result<_, _>>()?;
     let mut mutants = BTreeMap::new();
-    for path in entries.filter_map(|entry| Some(entry.ok()?.path())) {
-        if path.extension().is_none_or(|end| end != "edit") {
-            continue;
-        }
+    for path in paths.concat() {
         let id = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let text = std::fs::read_to_string(&path).map_err(|error| error.to_string());
         let mutant = text.and_then(|text| file::parse(&id, &text));
-        mutants.insert(id, mutant.map_err(|error| format!("{}: {error}", path.display()))?);
+        let mutant = mutant.map_err(|error| format!("{}: {error}", path.display()))?;
+        if mutants.insert(id, mutant).is_some() {
+            return Err(format!("{}: another mutant has this name", path.display()));
+        }
     }
     Ok(mutants.into_values().collect())
 }
@@ -135,7 +141,7 @@ mod tests {
     #[test]
     fn every_edit_still_applies_to_the_source() {
         let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-        let mutants = load(here).expect("every edit file can be read");
+        let mutants = load().expect("every edit file can be read");
         assert!(mutants.len() > 80, "{} edit files", mutants.len());
         if let Err(errors) = mutate(&here.join("../.."), &mutants) {
             panic!(
@@ -180,7 +186,7 @@ mod tests {
                 || source.contains(&format!("(\"{name}\", ")) // A check of `sim/interleavings`.
                 || source.contains(&format!("    {name} = \"")) // A scenario.
         };
-        for mutant in load(Path::new(env!("CARGO_MANIFEST_DIR"))).expect("edit files can be read") {
+        for mutant in load().expect("edit files can be read") {
             for test in &mutant.tests {
                 let name = test.rsplit("::").next().unwrap_or_default();
                 assert!(is_test(name), "{} names {test}, but there is no such test", mutant.id);

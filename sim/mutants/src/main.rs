@@ -32,7 +32,7 @@ fn copy(folder: &Path) -> Result<(), String> {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let root = here.join("../..");
     let mut files = read(&root)?;
-    for (path, text) in mutants::mutate(&root, &mutants::load(here)?)? {
+    for (path, text) in mutants::mutate(&root, &mutants::load()?)? {
         files.insert(path.into(), text.into_bytes());
     }
     files.extend(read(&here.join("copy"))?);

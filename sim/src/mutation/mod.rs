@@ -13,7 +13,6 @@ pub mod table;
 mod tests_run;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::LazyLock;
 
 pub use mutants::{Level, Mutant};
@@ -25,10 +24,8 @@ use crate::switch;
 
 /// Returns all mutants from the edit files in `sim/mutants/`.
 pub fn catalogue() -> &'static [Mutant] {
-    static CATALOGUE: LazyLock<Vec<Mutant>> = LazyLock::new(|| {
-        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("mutants");
-        mutants::load(&dir).unwrap_or_else(|error| panic!("{error}"))
-    });
+    static CATALOGUE: LazyLock<Vec<Mutant>> =
+        LazyLock::new(|| mutants::load().unwrap_or_else(|error| panic!("{error}")));
     &CATALOGUE
 }
 

@@ -68,14 +68,20 @@ pub trait Interpreter {
     fn run(&mut self, line: &Line) -> String;
 }
 
-/// Runs every script in `dir` with a new interpreter. Callers build `dir` from their own `CARGO_MANIFEST_DIR`.
+/// Returns the scripts in a folder and its subfolders.
+fn scripts(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
+    let paths = entries.map(|entry| entry.unwrap().path());
+    paths
+        .flat_map(|path| if path.is_dir() { scripts(&path) } else { vec![path] })
+        .filter(|path| path.extension().is_some_and(|e| e == "txt"))
+        .collect()
+}
+
+/// Runs every script below `dir` with a new interpreter. Callers build `dir` from their own `CARGO_MANIFEST_DIR`.
 pub fn check_all<I: Interpreter>(dir: &str, fresh: impl Fn() -> I) {
     let root = Path::new(dir);
-    let mut files: Vec<PathBuf> = std::fs::read_dir(root)
-        .unwrap_or_else(|e| panic!("{}: {e}", root.display()))
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|e| e == "txt"))
-        .collect();
+    let mut files = scripts(root);
     files.sort();
     assert!(!files.is_empty(), "{}: no scripts", root.display());
     let update = std::env::var_os("UPDATE_GOLDENFILES").is_some_and(|v| v == "1");
