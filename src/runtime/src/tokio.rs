@@ -598,7 +598,7 @@ enum AnyListener {
 
 impl Listener for AnyListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
-        Box::pin(async {
+        Box::pin(async move {
             let accepted = match self {
                 Self::Tcp(listener, _) => tuned(listener.accept().await?.0)?,
                 Self::Unix(listener, _) => AnyStream::Unix(listener.accept().await?.0),

@@ -17,7 +17,7 @@ use mainstay_types::LogPosition;
 use serde_json::json;
 
 use super::takeover::{self, Barrier, EtcdState, Progress};
-use super::{self as datadir, BootError, DataDirPaths};
+use super::{BootError, DataDirPaths};
 use crate::command;
 use crate::etcdfile::rows::Facts;
 use crate::etcdfile::{EtcdWal, FileError, Image, WalEntry};
@@ -71,12 +71,12 @@ pub fn import(
         takeover::clear(disk, paths)?;
         return Ok(());
     }
-    datadir::check_fresh(disk, paths)?;
+    super::check_fresh(disk, paths)?;
     // etcd holds this lock as long as it runs. If it starts during the import, it waits for the lock, and then finds
     // the barrier.
     let _etcd = if disk.exists(&database) { Some(lock(disk, &database)?) } else { None };
     if progress == Progress::BarrierStands {
-        let _lock = datadir::take(disk, paths)?;
+        let _lock = super::take(disk, paths)?;
         takeover::finish(disk, paths)?;
         return Ok(());
     }
@@ -97,7 +97,7 @@ pub fn import(
         "last-index": state.entries.last().map_or(state.applied.index.0, |entry| entry.index.0),
     });
     log("importing an etcd member", &details);
-    let _lock = datadir::take(disk, paths)?;
+    let _lock = super::take(disk, paths)?;
     let mut revision = 0;
     let mut report = |rows: u64| log("importing", &json!({ "rows": rows }));
     let fill = |dir: &Path| -> Result<_, ImportError> {

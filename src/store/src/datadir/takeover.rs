@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use mainstay_runtime::{Disk, OpenMode};
 use mainstay_types::{ClusterId, LogPosition, NodeId};
 
-use super::{self as datadir, BootError, DataDirPaths, io};
+use super::{BootError, DataDirPaths, io};
 use crate::storage::{Storage, generations};
 use crate::wal::{HardState, Wal, WalBatch, WalOptions, WalRecord, is_segment};
 
@@ -78,7 +78,7 @@ pub fn etcd_log(paths: &DataDirPaths) -> PathBuf {
 /// # Errors
 /// If the description of the barrier cannot be read.
 pub fn progress(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Progress, BootError> {
-    if datadir::exists(disk, paths) {
+    if super::exists(disk, paths) {
         return Ok(Progress::Done);
     }
     let Some(barrier) = described(disk, paths)? else { return Ok(Progress::Nothing) };
@@ -108,8 +108,8 @@ pub fn take_over<E: From<BootError>>(
         }
         disk.create_dir_all(dir).map_err(io(dir))?;
     }
-    datadir::write_store_id(disk, paths, random(), datadir::NO_MARK)?;
-    datadir::sync_above(disk, paths)?;
+    super::write_store_id(disk, paths, random(), super::NO_MARK)?;
+    super::sync_above(disk, paths)?;
     let dir = generations::fresh(disk, &paths.stores).map_err(io(&paths.stores))?;
     fill(&dir)?.close().wait();
     generations::switch(disk, &paths.stores, &dir).map_err(io(&paths.stores))?;
