@@ -17,7 +17,6 @@ mod nodes;
 mod pauses;
 mod store;
 mod subject;
-mod threads;
 mod watchers;
 mod wire;
 
@@ -33,7 +32,6 @@ use neighbours::{NEIGHBOUR_CASE, Noise};
 use nodes::{Capacity, NODE_CASE};
 use pauses::{PAUSE_CASE, Pauses};
 use subject::Subject;
-use threads::{Cost, THREAD_CASE};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Measures Mainstay and etcd on one machine, alternately.
@@ -80,6 +78,9 @@ struct Options {
     /// Only run cases whose name contains this string.
     #[arg(long)]
     only: Option<String>,
+    /// Skip cases whose name contains one of these strings.
+    #[arg(long, value_delimiter = ',')]
+    skip: Vec<String>,
     /// Where to create the data directories. This should be on the disk to measure, not in memory.
     #[arg(long, default_value = "target/bench")]
     directory: PathBuf,
@@ -138,7 +139,6 @@ async fn run(mut options: Options) -> Result<bool> {
         noises: Vec::new(),
         pauses: Vec::new(),
         capacities: Vec::new(),
-        costs: Vec::new(),
         notes: Vec::new(),
         options,
     };
@@ -180,20 +180,19 @@ struct Bench {
     noises: Vec<Noise>,
     pauses: Vec<Pauses>,
     capacities: Vec<Capacity>,
-    costs: Vec<Cost>,
     notes: Vec<String>,
 }
 
 impl Bench {
     fn wants(&self, case: &str) -> bool {
         self.options.only.as_ref().is_none_or(|only| case.contains(only.as_str()))
+            && !self.options.skip.iter().any(|skip| case.contains(skip.as_str()))
     }
 
     async fn all(&mut self, directory: &Path) -> Result<()> {
         self.neighbours(directory).await?;
         self.disks(directory).await?;
-        let others =
-            [STORE_CASE, NEIGHBOUR_CASE, DISK_CASE, CLOUD_CASE, PAUSE_CASE, NODE_CASE, THREAD_CASE];
+        let others = [STORE_CASE, NEIGHBOUR_CASE, DISK_CASE, CLOUD_CASE, PAUSE_CASE, NODE_CASE];
         if !self.is_only_of(&["3 members"]) && !self.is_only_of(&others) {
             let ours =
                 Subject::single(&self.options.server, &directory.join("single-server")).await?;
@@ -222,13 +221,11 @@ impl Bench {
             self.pauses(directory).await?;
         }
         self.nodes(directory).await?;
-        self.threads(directory).await?;
         let measured = !self.lines.is_empty()
             || !self.facts.is_empty()
             || !self.noises.is_empty()
             || !self.pauses.is_empty()
-            || !self.capacities.is_empty()
-            || !self.costs.is_empty();
+            || !self.capacities.is_empty();
         let only = self.options.only.as_deref().unwrap_or_default();
         ensure!(measured, "no case's name contains {only:?}");
         Ok(())
@@ -311,10 +308,6 @@ impl Bench {
         if !self.capacities.is_empty() {
             println!("\n{}", Capacity::HEADING);
             self.capacities.iter().for_each(|capacity| println!("{}", capacity.row()));
-        }
-        if !self.costs.is_empty() {
-            println!("\n{}", Cost::HEADING);
-            self.costs.iter().for_each(|cost| println!("{}", cost.row()));
         }
         println!(
             "\n× above 1: Mainstay is faster, smaller, or takes less CPU time for one operation."

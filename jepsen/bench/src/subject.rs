@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use bytes::Bytes;
-use harness::{Authority, Channel, Plan, Process, flags};
+use harness::{Channel, Plan, Process, flags};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 
@@ -26,30 +26,7 @@ pub struct Subject {
 impl Subject {
     /// Starts one server.
     pub async fn single(binary: &Path, directory: &Path) -> Result<Self> {
-        Self::with_flags(binary, directory, &[]).await
-    }
-
-    /// Starts one server with further flags.
-    pub async fn with_flags(binary: &Path, directory: &Path, extra: &[String]) -> Result<Self> {
-        Self::start(Plan::single(binary, directory, &[quota(), extra.to_vec()].concat())?).await
-    }
-
-    /// Starts one server that requires mTLS from its clients.
-    pub async fn encrypted(binary: &Path, directory: &Path, extra: &[String]) -> Result<Self> {
-        let mut plan = Plan::single(binary, directory, &[quota(), extra.to_vec()].concat())?;
-        for argument in &mut plan.arguments {
-            if argument.contains("client-urls") {
-                *argument = argument.replace("http:", "https:");
-            }
-        }
-        let authority = Authority::create(&directory.join("certs"))?;
-        authority.issue("server", Some("mainstay-server"), &[plan.endpoint.host()])?;
-        plan.arguments.extend(authority.server_flags("", "server"));
-        plan.endpoint.tls = Some(authority.client("client", Some("alice"))?);
-        Self::start(plan).await
-    }
-
-    async fn start(plan: Plan) -> Result<Self> {
+        let plan = Plan::single(binary, directory, &quota())?;
         let (process, _) = plan.start_and_wait(Duration::from_secs(30)).await?;
         let channel = plan.endpoint.connect(Duration::from_secs(5)).await?;
         Ok(Self {

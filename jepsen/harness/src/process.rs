@@ -1,6 +1,5 @@
 //! Server processes. A test can signal and measure a process, which is killed when it is dropped.
 
-use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
@@ -107,20 +106,6 @@ impl Process {
     /// Its id.
     pub fn id(&self) -> u32 {
         self.child.id()
-    }
-
-    /// Returns the name of each of its threads, and the CPU time that the thread has used so far.
-    pub fn threads(&self) -> BTreeMap<u32, (String, Duration)> {
-        let tasks = fs::read_dir(format!("/proc/{}/task", self.id()));
-        let thread = |task: io::Result<fs::DirEntry>| {
-            let task = task.ok()?;
-            let name = fs::read_to_string(task.path().join("comm")).ok()?.trim().to_owned();
-            let used = fs::read_to_string(task.path().join("schedstat")).ok()?;
-            let nanos = used.split_whitespace().next()?.parse().ok()?;
-            let id = task.file_name().to_str()?.parse().ok()?;
-            Some((id, (name, Duration::from_nanos(nanos))))
-        };
-        tasks.into_iter().flatten().filter_map(thread).collect()
     }
 
     /// Resident memory in bytes: (all of it, the anonymous part).
