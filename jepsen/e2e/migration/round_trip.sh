@@ -1,47 +1,27 @@
 #!/usr/bin/env bash
 # Moves a store with many keys from etcd to Mainstay and back, by backups and by `mainstayutl import`. The hash, an old revision, leases,
-# users and permissions must be the same after each step. Then it prints the time and the peak memory of each tool, beside those of etcd's
-# tool for the same work on the same file. Use: round_trip.sh [DIR [KEYS]]
+# users and permissions must be the same after each step. Use: round_trip.sh [DIR [KEYS]]
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 keys=${2:-1000000}
-[ -x /usr/bin/time ] || die "GNU time is not installed"
 initial_cluster 1
 use 1
 identity=(--name m1 --initial-cluster "$initial" --initial-advertise-peer-urls "$peer")
-rows=()
 
-# serve BINARY DIRECTORY FLAG…: starts a server and waits until it responds. $started is the time until then, in seconds.
-serve() {
-    local begun=$EPOCHREALTIME
-    server=$1 start 1 --data-dir "$2" --quota-backend-bytes 8589934592 --bcrypt-cost 4 "${@:3}"
-    started=$(awk "BEGIN { printf \"%.1f\", $EPOCHREALTIME - $begun }")
-}
-# used: what a server needed until it responded, in the columns of `measure`.
-used() {
-    local cpu peak
-    cpu=$(awk -v ticks="$(getconf CLK_TCK)" '{ sub(/.*\) /, ""); printf "%.1f", ($12 + $13) / ticks }' "/proc/$pid/stat")
-    peak=$(awk '/VmHWM/ { printf "%.0f", $2 / 1024 }' "/proc/$pid/status")
-    echo "$started | $cpu | $peak"
-}
+# serve BINARY DIRECTORY FLAG…: starts a server and waits until it responds.
+serve() { server=$1 start 1 --data-dir "$2" --quota-backend-bytes 8589934592 --bcrypt-cost 4 "${@:3}"; }
 has_version() { curl -s "$client/version" | grep -q "\"storage\":\"$1"; }
 access=(--command-timeout 120s)
 
-# measure WHAT COMMAND…: runs a tool, which must succeed. $took is its time, its CPU time, and its peak of resident memory.
-measure() {
-    local what=$1; shift
-    if /usr/bin/time -q -o "$dir/time" -f '%e %U %S %M' "$@" >"$dir/output" 2>&1; then checks=$((checks + 1))
-    else checks=$((checks + 1)); fail "$what" "success" "$(tail -5 "$dir/output")"; fi
-    took=$(tail -1 "$dir/time" | awk '{ printf "%.1f | %.1f | %.0f", $1, $2 + $3, $4 / 1024 }')
-}
-# both WHAT OURS… -- THEIRS…: measures both tools, and adds a row to the table.
+# succeeds WHAT COMMAND…: runs a tool, and keeps its output in $dir/output.
+succeeds() { "${@:2}" >"$dir/output" 2>&1 || fail "$1" "success" "$(tail -5 "$dir/output")"; checks=$((checks + 1)); }
+# both WHAT OURS… -- THEIRS…: runs both tools. $said is the output of ours.
 both() {
     local what=$1 first=(); shift
     while [ "$1" != -- ]; do first+=("$1"); shift; done; shift
-    measure "$what, Mainstay's tool" "${first[@]}"; first=$took said=$(cat "$dir/output")
-    measure "$what, etcd's tool" "$@"
-    rows+=("| $what | $first | $took |")
+    succeeds "$what, Mainstay's tool" "${first[@]}"; said=$(cat "$dir/output")
+    succeeds "$what, etcd's tool" "$@"
 }
 # facts: everything that must stay the same.
 facts() {
@@ -76,15 +56,12 @@ echo "== from etcd to Mainstay"
 both "snapshot save from etcd" "$mainstayctl" --endpoints "$client" "${access[@]}" snapshot save "$dir/by-us" \
     -- "$etcdctl" --endpoints "$client" "${access[@]}" snapshot save "$dir/by-them"
 stop
-size=$(stat -c %s "$dir/by-them")
 both "snapshot status" "$mainstayutl" snapshot status "$dir/by-them" -- "$etcdutl" snapshot status "$dir/by-them"
 # etcd 3.5 counts the rows of more tables.
 same "both tools name the same hash and revision" "$(cut -d, -f1-2 "$dir/output")" "$(cut -d, -f1-2 <<<"$said")"
 both "snapshot restore of etcd's backup" "$mainstayutl" snapshot restore "$dir/by-them" "${identity[@]}" --data-dir "$dir/ours" \
     -- "$etcdutl" snapshot restore "$dir/by-them" "${identity[@]}" --data-dir "$dir/theirs"
-serve "$etcd" "$dir/theirs"; theirs=$(used); stop
 serve "$server" "$dir/ours"
-rows+=("| start of the server until it responds | $(used) | $theirs |")
 is_same "a member of Mainstay from etcd's backup"
 
 echo "== and back"
@@ -106,11 +83,7 @@ both "defrag" "$mainstayutl" defrag --data-dir "$dir/ours" -- "$etcdutl" defrag 
 rm -rf "$dir"/{ours,theirs,back}
 
 echo "== the import"
-measure "import" "$mainstayutl" import --data-dir "$dir/etcd"
-rows+=("| import of a stopped etcd's directory | $took | – | – | – |")
+succeeds "import" "$mainstayutl" import --data-dir "$dir/etcd"
 serve "$server" "$dir/etcd"; is_same "an imported member"; stop
 
-version=$("$etcd" --version | sed -n 's/^etcd Version: //p')
-printf '\n%s keys, backup of %s MB, etcd %s\n\n' "$keys" $((size >> 20)) "$version"
-lines "| | Mainstay s | CPU s | peak MB | etcd s | CPU s | peak MB |" "|---|--:|--:|--:|--:|--:|--:|" "${rows[@]}" ""
-verdict "etcd $version"
+verdict "etcd $release"
