@@ -94,6 +94,7 @@ pub fn begin(seed: u64, density: u32) {
 
 /// Lets one site fire at half of its passes, because the run is about its effect.
 pub fn want(name: &'static str) {
+    assert!(SITES.contains(&name), "no site is called {name}");
     STATE.with_borrow_mut(|state| {
         if let Some(state) = state {
             state.wanted.push(name);
@@ -172,8 +173,8 @@ pub const SITES: &[&str] = &[
     "channel_does_not_connect",
     "channel_small_streams",
     "channel_waits_long",
-    "compaction_restarts",
     "compaction_is_held",
+    "compaction_restarts",
     "compaction_takes_one_row",
     "compaction_waits",
     "connection_buffers_little",

@@ -17,7 +17,7 @@ const STEP: Duration = Duration::from_secs(1);
 
 pub(super) fn run(options: &Options) -> Held {
     play(calm(2, 34), options, async |scene| {
-        crate::runtime::buggify::want("entry_is_applied_apart");
+        crate::runtime::buggify::want("entry_is_offloaded");
         crate::runtime::buggify::want("events_are_published_late");
         scene.raise().await?;
         scene.unrecorded = true;
