@@ -27,8 +27,7 @@ dead_members() {
     finds "a dead member" 'ERROR \[health\] m3 does not respond.*systemctl restart.*member replace [0-9a-f]+.*exit 2'
     logs "the log names the peer" 1 'prober detected unhealthy status'
     crash 2
-    finds "no quorum" 'no leader. 1 of 3 voters respond.*systemctl start.*snapshot save.*exit 2'
-    obey 'snapshot save'
+    finds "no quorum" 'no leader. 1 of 3 voters respond.*systemctl start.*--force-new-cluster.*member add.*exit 2'
     logs "the log names the missing voters" 1 'no quorum: 1 of 3 voters are connected, without m[23].*m[23]'
     launch 2; launch 3
     silent "the members are back"

@@ -82,8 +82,12 @@ fn no_leader(facts: &Facts, report: &mut Report) {
     }
     finding
         .step("Start the missing members with their data. Then nothing is lost", format!("systemctl start {service}"))
-        .step("Only if they are gone for good, save what is left. It may lack the last writes", facts.command("snapshot save rescue.db"))
-        .step("Then stop all members, and restore each one from that file", format!("{service}utl snapshot restore rescue.db --bump-revision=1000000000 --mark-compacted --data-dir=NEW_DIR --name=NAME --initial-cluster=MEMBERS --initial-advertise-peer-urls=URL"));
+        .step(
+            "Only if they are gone for good: stop all members, copy their data, and start the one with the newest log once with this flag. \
+             It may lack the last writes",
+            format!("{service} --force-new-cluster USUAL_FLAGS"),
+        )
+        .step("Then restart it without the flag, and add the others again, one at a time", facts.command("member add NAME --learner --peer-urls=URL"));
 }
 
 fn silent(facts: &Facts, report: &mut Report, seen: &Seen, silence: &Silence) {
