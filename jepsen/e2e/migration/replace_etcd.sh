@@ -32,7 +32,7 @@ like "a step while a member is down" 'm3 does not respond' "$(next)"
 like "unless the operator knows that it runs Mainstay" 'Replace m[12] next' "$(next --replaced=m3)"
 is_rejected "an empty directory beside etcd" 'has already been bootstrapped'
 is_rejected "also as a member that joins" 'has already been bootstrapped' --initial-cluster-state existing
-is_rejected "also with another token" 'which runs already' --initial-cluster-token another
+is_rejected "also with another token" 'which is already running' --initial-cluster-token another
 server=$etcd start 3
 
 echo "== the replacement"

@@ -143,7 +143,7 @@ start 1
 same "its own member may have it" "$(lines who m1)" "$(e get who)"
 launch 3 --initial-cluster-token another --data-dir "$dir/second.etcd"
 until_true 20 grep -q 'waiting until another cluster has stopped' "$dir/m3.log"
-like "nobody bootstraps a second cluster beside this one" 'belongs to cluster .* which runs already' "$(cat "$dir/m3.log")"
+like "nobody bootstraps a second cluster beside this one" 'belongs to cluster .* which is already running' "$(cat "$dir/m3.log")"
 sleep 3
 alive || fail "the new member waits" "a process" "$(tail -1 "$dir/m3.log")"
 crash
@@ -186,7 +186,7 @@ same "put" OK "$(e put kept yes)"
 stop
 cp -a "$dir/copied.etcd" "$dir/copy.etcd"
 start copied
-rejects "a copy beside the running original" 1 'runs already: another process responds at' --data-dir "$dir/copy.etcd"
+rejects "a copy beside the running original" 1 'is already running: another process responds at' --data-dir "$dir/copy.etcd"
 stop
 start copied --data-dir "$dir/copy.etcd"
 same "without the original, it starts" "$(lines kept yes)" "$(e get kept)"

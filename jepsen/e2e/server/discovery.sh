@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests how the members of a new cluster find one another with an etcd cluster that runs already. The expected responses are
+# Tests how the members of a new cluster find one another with an etcd cluster that is already running. The expected responses are
 # those of etcd 3.7, so the script also passes with an etcd as SERVER.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"

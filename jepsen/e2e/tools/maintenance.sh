@@ -56,16 +56,16 @@ crash 3
 like "a dry run" "^The next step removes member" "$(replace m3 --dry-run)"
 same "changes nothing" 3 "$(e member list | wc -l)"
 said=$(replace m3)
-like "the dead member is replaced" "is removed. Its successor" "$said"
+like "the dead member is replaced" "is removed. Its replacement" "$said"
 like "the settings for its successor" 'ETCD_INITIAL_CLUSTER_STATE="existing"' "$said"
-old=$(sed -n 's/^member replace \([0-9a-f]*\) .*/\1/p' <<<"$said")
+old=$(sed -n 's/^mainstayctl member replace \([0-9a-f]*\) .*/\1/p' <<<"$said")
 like "the next step is to start it" "was never started" "$(replace "$old" --peer-urls="${peers[3]}")"
 rm -rf "$dir/m3.etcd"
 launch 3 --initial-cluster-state existing
 client=${clients[1]},${clients[2]}
 promoted() { replace "$old" --peer-urls="${peers[3]}" | grep -E "votes (now|already)"; }
 until_true 30 promoted
-like "the replacement is complete" "votes already" "$(replace "$old" --peer-urls="${peers[3]}")"
+like "the replacement is complete" "is already a voting member" "$(replace "$old" --peer-urls="${peers[3]}")"
 same "the successor has the data" "b" "$(at=3 e get a --print-value-only)"
 same "three members vote" 3 "$(e member list | grep -c ' false$')"
 same "all members are defragmented" 3 "$(c defrag --cluster | grep -c '^Finished')"

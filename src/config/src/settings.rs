@@ -188,7 +188,7 @@ pub struct Config {
 pub enum ClusterState {
     /// The member creates the cluster, together with the others in `--initial-cluster`.
     New,
-    /// The member joins a cluster that runs already.
+    /// The member joins a cluster that is already running.
     Existing,
 }
 
@@ -197,7 +197,7 @@ pub enum ClusterState {
 pub struct Discovery {
     /// The part of the keys that belongs to the new cluster.
     pub token: String,
-    /// The endpoints of the cluster that runs already.
+    /// The endpoints of the cluster that is already running.
     pub endpoints: Vec<String>,
     /// The time limit for one attempt to connect.
     pub dial_timeout: Duration,

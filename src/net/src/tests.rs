@@ -515,7 +515,7 @@ fn tls_clients_are_known_by_their_certificate() {
         };
         let (same_name, other_name) = (foreign("ca"), foreign("other"));
         let unauthenticated = [
-            (None, "the server requires a certificate of the client"),
+            (None, "the server requires a client certificate"),
             (Some(&same_name), "rejected the certificate of this client: its signature is wrong"),
             (Some(&other_name), "the certificate of this client: it does not trust the CA"),
         ];

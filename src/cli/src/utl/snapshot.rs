@@ -26,7 +26,7 @@ pub(super) fn definition() -> Command {
         .subcommand(Command::new("status").about("Prints the statistics of a backup").arg(file()))
         .subcommand(
             with_flags(Command::new("restore"))
-                .about("Makes the data directory of a new cluster's member of a backup")
+                .about("Restores a snapshot to a new data directory")
                 .long_about(
                     "Makes the data directory of a new cluster's member from a backup.\n\n\
                      FILE can also be the data directory of a member that does not start, or its data.mdb. The command \

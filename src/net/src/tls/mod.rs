@@ -436,7 +436,7 @@ pub(super) fn rejection(error: &io::Error) -> Option<String> {
     };
     let reason = match alert {
         AlertDescription::CertificateRequired => {
-            return Some("the server requires a certificate of the client".to_owned());
+            return Some("the server requires a client certificate".to_owned());
         }
         AlertDescription::UnknownCA => "it does not trust the CA",
         AlertDescription::DecryptError => {

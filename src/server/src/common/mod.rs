@@ -18,8 +18,8 @@ pub use error::ServeError;
 pub use status::NodeStatus;
 
 /// How to replace a member that must not vote again.
-pub(crate) const REPLACE: &str = "replace this member: run `mainstayctl member remove ID` and `mainstayctl member add NAME \
-     --peer-urls URLS`, and start it with empty directories and the settings that the second command prints";
+pub(crate) const REPLACE: &str = "replace this member: run `mainstayctl member replace ID`, and start it with empty directories and \
+     the settings that this command prints";
 
 /// Formats an id as etcd does in logs and metrics.
 pub(crate) fn hex(id: mainstay_types::NodeId) -> String {

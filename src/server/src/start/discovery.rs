@@ -1,4 +1,4 @@
-//! Finds the first members of a cluster with another cluster that runs already (`--discovery-endpoints`).
+//! Finds the first members of a cluster with another cluster that is already running (`--discovery-endpoints`).
 //!
 //! An operator writes the number of members to the key `/_etcd/registry/TOKEN/_config/size`. Each member writes its name
 //! and its peer URLs to `/_etcd/registry/TOKEN/members/ID`, and waits until there are enough members. The keys with the

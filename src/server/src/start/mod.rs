@@ -126,7 +126,7 @@ pub enum StartError {
     Removed(u64),
     /// Another process runs as this member.
     #[error(
-        "member {id:x} runs already: another process responds at {url}. Is {} a copy of its data directory? Two processes \
+        "member {id:x} is already running: another process responds at {url}. Is {} a copy of its data directory? Two processes \
          must not be one member. To look into a copy, start it alone with --force-new-cluster", data_dir.display()
     )]
     DuplicateMember {

@@ -202,7 +202,7 @@ fn may_bootstrap(
             return Ok(None);
         }
         let text = format!(
-            "the member at {} belongs to cluster {:x}, which runs already, and these flags would found cluster {:x}. To join the \
+            "the member at {} belongs to cluster {:x}, which is already running, and these flags would bootstrap cluster {:x}. To join the \
              running cluster, add this member with `member add`, and use --initial-cluster-state=existing",
             found.url, found.cluster_id.0, cluster_id.0
         );

@@ -25,7 +25,7 @@ enum Level {
     User,
     /// A user who may read and write the keys from `a` to `b`.
     Keys,
-    /// A user with the role `root`.
+    /// A user with the `root` role.
     Admin,
 }
 

@@ -202,7 +202,7 @@ fn two_processes_are_never_one_member() {
     let (original, copy) = (member("b", "1"), member("a", "2"));
     run(|rt| async move {
         let original = start(original, rt.clone()).await.expect("started");
-        let rejected = start(copy, rt.clone()).await.err().expect("it runs already");
+        let rejected = start(copy, rt.clone()).await.err().expect("it is already running");
         assert!(matches!(rejected, StartError::DuplicateMember { .. }), "{rejected}");
         original.stop().await;
     });

@@ -7,7 +7,7 @@ use crate::command::{KeyRange, Permission, RangeEnd};
 /// The ranges that a user may read, and those that the user may write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
-    /// The user has the role `root`, which permits everything.
+    /// The user has the `root` role, which permits everything.
     pub root: bool,
     /// The keys that the user may read.
     pub read: Ranges,

@@ -60,7 +60,7 @@ impl Auth {
         if self.is_enabled() && who.user.is_empty() { Err(Rejection::UserEmpty) } else { Ok(()) }
     }
 
-    /// Checks that the user has the role `root`.
+    /// Checks that the user has the `root` role.
     ///
     /// NB: This function does not check the auth revision, so an administrator can make several changes with one token. The
     /// identity must come from a token that is valid in this table, or from [`Auth::verify`].

@@ -3,7 +3,7 @@
 //! Invariants
 //! - The auth revision begins at 1 and never decreases. Switching authentication on does not increase it, because
 //!   permissions that were read before are still correct.
-//! - While authentication is on, there is a user `root` with the role `root`.
+//! - While authentication is on, there is a user `root` with the `root` role.
 //! - All roles of a user exist, except that `root` needs no row. A role's permissions are sorted by key.
 //! - The [`Permissions`] of each user follow from the users and roles.
 //! - Memory and the stored rows have the same content at every applied index, because each change is also written.

@@ -371,7 +371,7 @@ pub enum Rejection {
     InvalidAuthManagement,
     /// Authentication cannot go on without a user `root`.
     RootUserMissing,
-    /// Authentication cannot go on while the user `root` lacks the role `root`.
+    /// Authentication cannot go on while the user `root` lacks the `root` role.
     RootRoleMissing,
     /// There is such a user already.
     UserExists,

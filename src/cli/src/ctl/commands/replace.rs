@@ -114,7 +114,8 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
     let shown = format!("{:x} ({})", old.id, old.name);
     if alive.contains(&old.id) {
         return Err(format!(
-            "member {shown} responds, so it is not dead: stop it first, or use member remove"
+            "member {shown} responds, so it is not dead. If it is the replacement, continue with the old member's ID instead of \
+             the name. Otherwise, stop it first"
         ));
     }
     let others: Vec<&Member> = members.iter().filter(|member| member.id != old.id).collect();
@@ -195,9 +196,11 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
                     ". Run this command again when it has caught up",
                 )
             })?;
-            format!("Member {id:x} votes now. The replacement is complete.\n")
+            format!("Member {id:x} is now a voting member. The replacement is complete.\n")
         }
-        Step::Done { id } => format!("Member {id:x} votes already. The replacement is complete.\n"),
+        Step::Done { id } => {
+            format!("Member {id:x} is already a voting member. The replacement is complete.\n")
+        }
     };
     print(text.as_bytes())
 }
@@ -210,7 +213,9 @@ fn planned(step: &Step) -> String {
         }
         Step::Start { id } => format!("The next step is to start member {id:x}."),
         Step::Promote { id } => format!("The next step promotes member {id:x}."),
-        Step::Done { id } => format!("Member {id:x} votes already. There is no further step."),
+        Step::Done { id } => {
+            format!("Member {id:x} is already a voting member. There is no further step.")
+        }
     }
 }
 
@@ -233,7 +238,8 @@ async fn alive(shell: &Shell, members: &[Member]) -> Outcome<BTreeSet<u64>> {
 async fn replace(shell: &Shell, id: Option<u64>, wanted: &Wanted) -> Outcome<String> {
     let (client, urls) = (shell.client()?, wanted.urls.join(","));
     let old = id.map_or_else(|| wanted.old.clone(), |id| format!("{id:x}"));
-    let again = format!("member replace {old} --name={} --peer-urls={urls}", wanted.name);
+    let again =
+        format!("mainstayctl member replace {old} --name={} --peer-urls={urls}", wanted.name);
     // NB: A request without a response may have been executed. The command finds that out when it runs again.
     let failed = |error| {
         let after = format!(". To continue, run: {again}");
@@ -248,7 +254,7 @@ async fn replace(shell: &Shell, id: Option<u64>, wanted: &Wanted) -> Outcome<Str
     let added = client.member_add(request, shell.limit()).await.map_err(failed)?;
     let new = added.member.as_ref().map_or(0, |member| member.id);
     Ok(format!(
-        "Member {old} is removed. Its successor {new:x} is a learner, which does not vote yet.\n\n\
+        "Member {old} is removed. Its replacement {new:x} is a learner, which does not vote yet.\n\n\
          Next steps:\n\
          1. Start the new member with an empty data directory and these settings:\n{}\n\
          2. Run this command again. It makes the new member a voter when it has caught up:\n\

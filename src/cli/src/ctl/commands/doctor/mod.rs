@@ -43,7 +43,7 @@ const CHECKS: [(&str, fn(&Facts, &mut Report)); 11] = [
 pub(super) fn definition() -> Command {
     command("doctor", "Says what is wrong with the cluster, why it matters, and how to fix it")
         .arg(text("backups", "a backup file, a directory with backups, or the URL of an archive, whose age is checked"))
-        .arg(duration("max-backup-age", "a warning comes if the last backup is older").default_value("25h"))
+        .arg(duration("max-backup-age", "warn if the last backup is older").default_value("25h"))
         .arg(duration("election-timeout", "that of etcd's members, which do not report it").default_value("1s"))
         .arg(metrics_flag())
         .arg(list("skip", "checks to leave out").value_parser(CHECKS.map(|(name, _)| name)))
