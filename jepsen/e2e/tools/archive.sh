@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Archives of real clusters: the loss of all machines, random restore points, damage, retention, and the history of keys.
 # The lost cluster has its archive in an S3 server, which needs `minio` on the PATH. SERVER may be an etcd.
-# ONLY=cost measures what an archiver costs the cluster, and ONLY=kills kills real archivers a thousand times.
+# ONLY=kills kills real archivers a thousand times.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -226,24 +226,6 @@ kills() {
     crash 20; level
     soon "no gap" "revisions 1 to $(revision),.*exit 0" status --verify; echo "$got"
     for i in $(shuf -n 20 -i "2-$(revision)"); do equals --revision="$i"; done
-}
-
-cost() {
-    local size round root
-    use_files; root=$archive
-    cluster 3
-    p99() { sort -nk3 "$1" | awk '{ ms[NR] = $3 } END { print ms[int(NR * 0.99)] }'; }
-    for size in 24 10000; do
-        for round in 1 2 3; do
-            (steady 4 400 $size >>"$dir/without$size")
-            archive=$root/$size-$round; archiver 1; level
-            (steady 4 400 $size | tee "$dir/last" >>"$dir/with$size")
-            level; crash 11
-        done
-        echo "values of $size bytes: p99 $(p99 "$dir/without$size") ms without an archiver, $(p99 "$dir/with$size") ms with one;" \
-            "$(awk -v stored="$(c archive status --from "$archive" -w json | jq .segment_bytes)" \
-                '{ written += $4 } END { printf "%.2f", stored / written }' "$dir/last") bytes of segments for each written byte"
-    done
 }
 
 cases lost_cluster restore_points damage key_history wrong_clocks mistakes
