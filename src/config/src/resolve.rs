@@ -295,6 +295,7 @@ fn assemble(
         grpc_keepalive_timeout: keepalive[1],
         memory_mlock: raw.memory_mlock,
         serving_threads: raw.serving_threads,
+        memory_budget_bytes: Some(size(raw.memory_budget_bytes)).filter(|bytes| *bytes > 0),
         socket_reuse_port: raw.socket_reuse_port,
         auto_compaction,
         compaction_batch_limit: or_default(raw.compaction_batch_limit, 1_000),

@@ -142,6 +142,8 @@ pub struct Config {
     pub memory_mlock: bool,
     /// The number of threads that serve clients. 0 means one for each CPU.
     pub serving_threads: u32,
+    /// The memory budget in bytes, or `None` if it follows the cgroup or the machine.
+    pub memory_budget_bytes: Option<usize>,
     /// Whether the listening sockets set SO_REUSEPORT.
     pub socket_reuse_port: bool,
 

@@ -34,8 +34,7 @@ const FLAGS: &str = "name data-dir wal-dir snapshot-count heartbeat-interval ele
     downgrade-check-time bootstrap-defrag-threshold-megabytes max-learners \
     snapshot-catchup-entries unsafe-no-fsync force-new-cluster config-file version";
 /// Our own flags, for choices that etcd does not offer.
-const OURS: &str =
-    "at auto-defrag auto-disarm-nospace enable-status-page from-archive serving-threads";
+const OURS: &str = "at auto-defrag auto-disarm-nospace enable-status-page from-archive memory-budget-bytes serving-threads";
 /// Flags of older releases. etcd accepts and ignores them.
 const OLD: &str = "cluster-active-size cluster-remove-delay cluster-sync-interval config \
     force max-result-buffer max-retry-attempts peer-heartbeat-interval peer-election-timeout \
@@ -340,6 +339,10 @@ fn validation_errors_are_etcds_with_exit_1() {
         (
             "--enable-status-page",
             "--enable-status-page needs --listen-metrics-urls, because the page is served there",
+        ),
+        (
+            "--memory-budget-bytes 256",
+            "--memory-budget-bytes must be 0 or at least 33554432, which is 32 MiB (set to 256)",
         ),
         ("--serving-threads 257", "--serving-threads must be at most 256 (set to 257)"),
         ("--heartbeat-interval 0", "--heartbeat-interval must be >0 (set to 0ms)"),

@@ -11,6 +11,9 @@ use super::raw::Raw;
 use super::settings::{AuthToken, AutoCompaction, TlsVersion, duration};
 use super::url::{self, Url};
 
+/// The smallest memory budget with which a member works.
+const MEMORY_BUDGET_MIN: u64 = 32 << 20;
+
 /// An error in the settings, by the way in which etcd reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ValidationError {
@@ -185,6 +188,10 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), ValidationE
     }
     if !raw.at.is_empty() && raw.from_archive.is_empty() {
         return Err("--at needs --from-archive".to_owned().into());
+    }
+    if (1..MEMORY_BUDGET_MIN).contains(&raw.memory_budget_bytes) {
+        let given = raw.memory_budget_bytes;
+        return Err(format!("--memory-budget-bytes must be 0 or at least {MEMORY_BUDGET_MIN}, which is 32 MiB (set to {given})").into());
     }
     if raw.serving_threads as usize > SERVING_THREADS_MAX {
         let given = raw.serving_threads;

@@ -54,6 +54,7 @@ pub mod files;
 pub mod latest;
 mod limits;
 mod log_limit;
+mod memory;
 mod process;
 pub mod secp521r1;
 pub mod tokio;
@@ -62,6 +63,7 @@ mod yielding;
 pub use calendar::timestamp;
 pub use limits::address_bytes_max;
 pub use log_limit::LogLimit;
+pub use memory::Memory;
 
 /// Lookups of host names. The default implementations know no names, so a simulation needs no DNS.
 pub trait Resolver: Send + Sync {
@@ -214,6 +216,11 @@ pub trait System: Resolver + 'static {
     /// need for themselves.
     fn descriptors_max(&self) -> usize {
         usize::MAX
+    }
+
+    /// Returns the memory that this process may use. The default is a machine with 8 GiB.
+    fn memory(&self) -> Memory {
+        Memory { machine: 8 << 30, limit: None }
     }
 
     /// Returns the kernel's data about this process, or `None` in a simulation.

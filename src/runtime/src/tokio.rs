@@ -419,6 +419,10 @@ impl System for Tokio {
         self.shared.cpus
     }
 
+    fn memory(&self) -> super::Memory {
+        super::Memory::of_this_process()
+    }
+
     fn descriptors_max(&self) -> usize {
         self.shared.descriptors_max
     }

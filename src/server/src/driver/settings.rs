@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_budget::Budget;
 use mainstay_metrics::Metrics;
 use mainstay_store::cluster::Membership;
 use mainstay_types::NodeId;
@@ -48,6 +49,8 @@ pub(crate) struct Settings {
     pub(crate) lease_clock: mainstay_store::lease::ClockOptions,
     /// The state of the disk space. The WAL writer reports what it uses.
     pub(crate) disk_space: Arc<DiskSpace>,
+    /// The memory budget.
+    pub(crate) budget: Budget,
     /// The counters of this member.
     pub(crate) metrics: Arc<Metrics>,
     /// Identifies the callers.

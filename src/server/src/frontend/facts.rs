@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_budget::Budget;
 use mainstay_metrics::Metrics;
 use mainstay_runtime::latest;
 use mainstay_store::machine::Reader;
@@ -54,6 +55,7 @@ pub(crate) struct Facts {
     pub(crate) status: latest::Receiver<NodeStatus>,
     pub(crate) limits: Limits,
     pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) budget: Budget,
     pub(crate) metrics: Arc<Metrics>,
 }
 

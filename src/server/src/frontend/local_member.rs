@@ -10,6 +10,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use mainstay_budget::Budget;
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Runtime, latest};
 use mainstay_store::auth::Identity;
@@ -131,6 +132,11 @@ impl LocalMember {
     /// Returns the counters of this member.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.facts().metrics
+    }
+
+    /// Returns the memory budget.
+    pub fn budget(&self) -> &Budget {
+        &self.facts().budget
     }
 
     /// Returns the state of the disk space.

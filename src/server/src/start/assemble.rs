@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mainstay_budget::Budget;
 use mainstay_config::{Config, Feature, texts};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Lock, Runtime, latest};
@@ -69,6 +70,7 @@ pub(super) fn assemble(
         boot,
     };
     let metrics = Arc::new(Metrics::new(METHODS, config.metrics_extensive));
+    let budget = budget(config, runtime);
     let transport = Transport::new(
         runtime.for_peers(),
         own,
@@ -129,6 +131,7 @@ pub(super) fn assemble(
             boot,
             lease_clock: ClockOptions::default(),
             disk_space: disk_space.clone(),
+            budget: budget.clone(),
             metrics: metrics.clone(),
             authentication: authentication.clone(),
         },
@@ -142,13 +145,32 @@ pub(super) fn assemble(
         status,
     )?;
     let status = published.clone();
-    let facts = Arc::new(Facts { id, cluster_id, reader, status, limits, disk_space, metrics });
+    let facts =
+        Arc::new(Facts { id, cluster_id, reader, status, limits, disk_space, budget, metrics });
     let link = DriverLink::new(runtime, facts.clone(), events.clone(), requests, driver.ids());
     let peers: Arc<dyn PeerCalls> = Arc::new(Forward::new(transport.clone()));
     let resources = Arc::new(ClientResources::new(runtime, hub, authentication));
     let local = LocalMember::for_threads(runtime, &facts, &link, &peers, &resources);
     let member = Assembled { local, events, status: published, transport, inbox, lock, stores };
     Ok((member, driver))
+}
+
+/// Returns the memory budget that the configuration or the machine allows.
+fn budget(config: &Config, runtime: &Runtime) -> Budget {
+    let memory = runtime.memory();
+    let bytes = config.memory_budget_bytes.unwrap_or_else(|| Budget::default_bytes(memory));
+    let budget = Budget::new(runtime, bytes, config.max_request_bytes);
+    let (budget_bytes, usable_bytes) = (budget.bytes(), memory.usable());
+    if budget_bytes > usable_bytes / 4 * 3 {
+        tracing::warn!(
+            budget_bytes,
+            usable_bytes,
+            "the memory budget leaves too little for the rest of the process; lower --memory-budget-bytes or --max-request-bytes, or give the member more memory"
+        );
+    } else {
+        tracing::info!(budget_bytes, usable_bytes, "set the memory budget");
+    }
+    budget
 }
 
 /// Returns how long a connection to another member may be silent.

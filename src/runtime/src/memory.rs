@@ -1,0 +1,106 @@
+//! Finds out how much memory this process may use.
+
+use std::path::Path;
+
+/// The memory of a process, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Memory {
+    /// The memory of the whole machine.
+    pub machine: usize,
+    /// The lowest limit of the process's cgroup and its ancestors, if one is below the machine's memory.
+    pub limit: Option<usize>,
+}
+
+/// The memory that is assumed if the kernel does not tell.
+const UNKNOWN_MACHINE: usize = 8 << 30;
+
+impl Memory {
+    /// Asks the kernel.
+    #[must_use]
+    pub fn of_this_process() -> Self {
+        Self::read(&|path| std::fs::read_to_string(path).ok())
+    }
+
+    /// Returns the limit, or else the machine's memory.
+    #[must_use]
+    pub fn usable(self) -> usize {
+        self.limit.unwrap_or(self.machine)
+    }
+
+    fn read(file: &dyn Fn(&Path) -> Option<String>) -> Self {
+        let text = |path: &str| file(Path::new(path)).unwrap_or_default();
+        let total = |line: &str| {
+            line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<usize>().ok()
+        };
+        let machine =
+            text("/proc/meminfo").lines().find_map(total).map_or(UNKNOWN_MACHINE, |kib| kib << 10);
+        let groups = text("/proc/self/cgroup");
+        let mounts = text("/proc/self/mountinfo");
+        let limits = mounts.lines().filter_map(|mount| limit_under(mount, &groups, file));
+        Self { machine, limit: limits.min().filter(|limit| *limit < machine) }
+    }
+}
+
+/// Returns the lowest limit in the hierarchy of one line of `mountinfo`. The formats are in proc(5) and cgroups(7).
+fn limit_under(mount: &str, groups: &str, file: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
+    let (paths, kind) = mount.split_once(" - ")?;
+    let has = |list: &str, controller: &str| list.split(',').any(|it| it == controller);
+    let (controller, files): (_, &[&str]) = match kind.split(' ').collect::<Vec<_>>()[..] {
+        // Above `memory.high`, the kernel slows the process down.
+        ["cgroup2", ..] => ("", &["memory.max", "memory.high"]),
+        ["cgroup", _, options] if has(options, "memory") => ("memory", &["memory.limit_in_bytes"]),
+        _ => return None,
+    };
+    let group = groups.lines().find_map(|line| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+        has(controllers, controller).then_some(group)
+    })?;
+    let mut paths = paths.split(' ').skip(3).map(Path::new);
+    let (root, top) = (paths.next()?, paths.next()?);
+    // A container may see only its own part of the hierarchy.
+    let own = top.join(Path::new(group).strip_prefix(root).unwrap_or(Path::new("")));
+    let dirs = own.ancestors().take_while(|dir| dir.starts_with(top));
+    let files = dirs.flat_map(|dir| files.iter().map(move |name| dir.join(name)));
+    files.filter_map(|path| file(&path)?.trim().parse().ok()).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<usize> {
+        let fixed = [
+            ("/proc/meminfo", "MemTotal:  1000 kB\n"),
+            ("/proc/self/cgroup", groups),
+            ("/proc/self/mountinfo", mounts),
+        ];
+        let file = |path: &Path| {
+            fixed.iter().chain(files).find(|it| Path::new(it.0) == path).map(|it| it.1.to_owned())
+        };
+        let memory = Memory::read(&file);
+        assert_eq!(memory.machine, 1000 << 10);
+        memory.limit
+    }
+
+    #[test]
+    fn the_lowest_limit_of_a_cgroup_and_its_ancestors_counts() {
+        let v2 = "30 20 0:26 / /cg rw shared:4 - cgroup2 cgroup2 rw\n";
+        let files = [
+            ("/cg/a/b/memory.max", "max\n"),
+            ("/cg/a/memory.max", "900\n"),
+            ("/cg/c/memory.high", "7\n"),
+        ];
+        assert_eq!(limit("0::/a/b\n", v2, &files), Some(900));
+        assert_eq!(limit("0::/c\n", v2, &files), Some(7));
+        assert_eq!(limit("0::/\n", v2, &files), None);
+        assert_eq!(limit("0::/\n", v2, &[("/cg/memory.max", "5\n")]), Some(5));
+
+        let v1 = "40 36 0:36 /pod/x /cg/memory rw - cgroup cgroup rw,memory\n";
+        let groups = "5:cpu,cpuacct:/other\n4:memory:/pod/x\n0::/\n";
+        assert_eq!(limit(groups, v1, &[("/cg/memory/memory.limit_in_bytes", "800\n")]), Some(800));
+        assert_eq!(
+            limit(groups, v1, &[("/cg/memory/memory.limit_in_bytes", "9223372036854771712\n")]),
+            None
+        );
+    }
+}
