@@ -470,6 +470,16 @@ pub struct SnapshotTrailer {
     #[prost(uint32, tag = "2")]
     pub crc32c: u32,
 }
+/// The receiver sends this regularly, so the sender also knows that the connection works.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotProgress {
+    /// The number of parts that the receiver has.
+    #[prost(uint64, tag = "1")]
+    pub chunks: u64,
+    /// Whether the whole snapshot is checked and durable. Then this is the last message.
+    #[prost(bool, tag = "2")]
+    pub staged: bool,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotResult {
     #[prost(enumeration = "snapshot_result::Outcome", tag = "1")]
@@ -689,7 +699,8 @@ pub mod peer_client {
             self
         }
         /// Transports Raft's messages in both directions until the connection ends. The first batch in each direction
-        /// begins with a hello. Nothing else is read before the hello was checked.
+        /// begins with a hello. Nothing else is read before the hello was checked. The header `mainstay-lane` is `control`
+        /// or `bulk`. Older releases have one stream for both, and send no such header.
         pub async fn exchange(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::PeerBatch>,
@@ -715,7 +726,7 @@ pub mod peer_client {
             self.inner.streaming(req, path, codec).await
         }
         /// Brings a member to the state of the leader. The parts are a header, rows in the order of revisions, and a
-        /// trailer.
+        /// trailer. Only older releases call it, because it cannot continue after an interruption.
         pub async fn install_snapshot(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::SnapshotChunk>,
@@ -736,6 +747,32 @@ pub mod peer_client {
             req.extensions_mut()
                 .insert(GrpcMethod::new("mainstay.internal.Peer", "InstallSnapshot"));
             self.inner.client_streaming(req, path, codec).await
+        }
+        /// Like InstallSnapshot, but a later call with the same header `mainstay-transfer` continues an interrupted one. The
+        /// first response says where.
+        pub async fn transfer_snapshot(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::SnapshotChunk>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::SnapshotProgress>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.internal.Peer/TransferSnapshot",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.internal.Peer", "TransferSnapshot"));
+            self.inner.streaming(req, path, codec).await
         }
         /// Returns the members of the cluster to a member that is about to join.
         pub async fn describe(
@@ -915,17 +952,33 @@ pub mod peer_server {
             + std::marker::Send
             + 'static;
         /// Transports Raft's messages in both directions until the connection ends. The first batch in each direction
-        /// begins with a hello. Nothing else is read before the hello was checked.
+        /// begins with a hello. Nothing else is read before the hello was checked. The header `mainstay-lane` is `control`
+        /// or `bulk`. Older releases have one stream for both, and send no such header.
         async fn exchange(
             &self,
             request: tonic::Request<tonic::Streaming<super::PeerBatch>>,
         ) -> std::result::Result<tonic::Response<Self::ExchangeStream>, tonic::Status>;
         /// Brings a member to the state of the leader. The parts are a header, rows in the order of revisions, and a
-        /// trailer.
+        /// trailer. Only older releases call it, because it cannot continue after an interruption.
         async fn install_snapshot(
             &self,
             request: tonic::Request<tonic::Streaming<super::SnapshotChunk>>,
         ) -> std::result::Result<tonic::Response<super::SnapshotResult>, tonic::Status>;
+        /// Server streaming response type for the TransferSnapshot method.
+        type TransferSnapshotStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::SnapshotProgress, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Like InstallSnapshot, but a later call with the same header `mainstay-transfer` continues an interrupted one. The
+        /// first response says where.
+        async fn transfer_snapshot(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::SnapshotChunk>>,
+        ) -> std::result::Result<
+            tonic::Response<Self::TransferSnapshotStream>,
+            tonic::Status,
+        >;
         /// Returns the members of the cluster to a member that is about to join.
         async fn describe(
             &self,
@@ -1132,6 +1185,52 @@ pub mod peer_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.client_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.internal.Peer/TransferSnapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct TransferSnapshotSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::StreamingService<super::SnapshotChunk>
+                    for TransferSnapshotSvc<T> {
+                        type Response = super::SnapshotProgress;
+                        type ResponseStream = T::TransferSnapshotStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::SnapshotChunk>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::transfer_snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TransferSnapshotSvc(inner);
+                        let codec = crate::proto::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -5,10 +5,10 @@
 
 use std::marker::PhantomData;
 
+use bytes::Buf;
 use prost::Message;
 use tonic::Status;
 use tonic::codec::{BufferSettings, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic_prost::{ProstCodec, ProstDecoder};
 
 /// The initial size of a buffer. It is enough for most requests and for the response to a write.
 const BUFFER_BYTES: usize = 256;
@@ -45,8 +45,54 @@ where
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        Reading(ProstCodec::<T, U>::raw_decoder(settings()))
+        Reading(PhantomData)
     }
+}
+
+/// Like [`Codec`], but leaves a request undecoded. Its handler can check the cost first, and then calls [`decode`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Undecoded<T>(PhantomData<T>);
+
+impl<T: Message + Send + 'static> tonic::codec::Codec for Undecoded<T> {
+    type Encode = T;
+    type Decode = bytes::Bytes;
+    type Encoder = Fitting<T>;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        Fitting(PhantomData)
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self(PhantomData)
+    }
+}
+
+impl<T> Decoder for Undecoded<T> {
+    type Item = bytes::Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Self::Item>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        settings()
+    }
+}
+
+/// Decodes a message of gRPC.
+///
+/// # Errors
+/// If the message is malformed, or nested too deeply.
+pub fn decode<T: Message + Default>(bytes: impl Buf) -> Result<T, Status> {
+    T::decode(bytes).map_err(|error| match error.to_string() {
+        // Only transactions can be nested so deep. etcd rejects them because it counts the operations of all levels.
+        words if words.ends_with("recursion limit reached") => {
+            Status::invalid_argument("etcdserver: too many operations in txn request")
+        }
+        words => Status::internal(words),
+    })
 }
 
 /// Encodes a message into a buffer of sufficient size.
@@ -68,26 +114,19 @@ impl<T: Message> Encoder for Fitting<T> {
     }
 }
 
-/// Decodes messages like tonic.
+/// Decodes messages with [`decode`].
 #[derive(Clone, Debug)]
-pub struct Reading<T>(ProstDecoder<T>);
+pub struct Reading<T>(PhantomData<T>);
 
 impl<T: Message + Default> Decoder for Reading<T> {
     type Item = T;
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<T>, Status> {
-        self.0.decode(buffer).map_err(|status| {
-            // Only transactions can be nested so deep. etcd rejects them because it counts the operations of all levels.
-            if status.message().ends_with("recursion limit reached") {
-                Status::invalid_argument("etcdserver: too many operations in txn request")
-            } else {
-                status
-            }
-        })
+        decode(buffer).map(Some)
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        self.0.buffer_settings()
+        settings()
     }
 }

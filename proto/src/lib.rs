@@ -37,7 +37,7 @@ mod tests;
 
 use std::sync::LazyLock;
 
-pub use codec::Codec;
+pub use codec::{Codec, Undecoded, decode};
 pub use encoded::{EVENTS_FIELD, EncodedWatchResponse, WatchHead, watch_server};
 pub use nested::TXN_DEPTH_MAX;
 use prost_reflect::DescriptorPool;

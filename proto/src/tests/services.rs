@@ -74,7 +74,7 @@ const EXPECTED: [(&str, &[&str], &[&str], &[&str]); 10] = [
             "ForwardMemberPromote",
         ],
         &["CopyState"],
-        &["Exchange"],
+        &["Exchange", "TransferSnapshot"],
     ),
 ];
 

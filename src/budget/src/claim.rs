@@ -5,6 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::ledger::{Mark, Signals};
 use crate::{Budget, Pool, Shortage, lock};
 
@@ -94,7 +96,8 @@ impl OpenClaim {
     fn add(&self, bytes: usize, mark: Option<Mark>) -> bool {
         let charged = &self.signals.charged;
         let prepaid = |before: usize| before.checked_add(bytes).filter(|sum| *sum <= PREPAID);
-        if bytes == 0 || charged.fetch_update(Ordering::Relaxed, Ordering::Relaxed, prepaid).is_ok() {
+        if bytes == 0 || charged.fetch_update(Ordering::Relaxed, Ordering::Relaxed, prepaid).is_ok()
+        {
             return true;
         }
         let mut ledger = self.budget.ledger();
@@ -183,7 +186,7 @@ impl Claim {
         self.add(bytes, Some(Mark::Wait)).then(|| self.added(bytes))
     }
 
-    /// Charges memory that the request can do without, but only while three quarters of the pool are free.
+    /// Charges memory that the request can do without, but only while the pool is nearly empty and the identity has little.
     pub fn try_spare(&self, bytes: usize) -> Option<Charge> {
         self.add(bytes, Some(Mark::Spare)).then(|| self.added(bytes))
     }
@@ -272,7 +275,8 @@ impl Charge {
 
     /// Grows to at least `bytes`, like [`Claim::try_reserve`]. Returns whether it has that many now.
     pub fn try_cover(&mut self, bytes: usize) -> bool {
-        bytes <= self.bytes || self.claim.try_reserve(bytes - self.bytes).map(|more| self.merge(more)).is_some()
+        bytes <= self.bytes
+            || self.claim.try_reserve(bytes - self.bytes).map(|more| self.merge(more)).is_some()
     }
 
     /// Grows to at least `bytes`, like [`Claim::reserve`].
@@ -303,10 +307,32 @@ impl Charge {
         Self { claim: self.claim.clone(), bytes }
     }
 
+    /// Keeps the bytes charged until the claim ends.
+    pub fn keep(mut self) {
+        self.bytes = 0;
+    }
+
+    /// Ties the charge to a buffer. It ends when the last part of the buffer is dropped.
+    pub fn attach(self, buffer: Bytes) -> Bytes {
+        struct Charged {
+            buffer: Bytes,
+            _charge: Charge,
+        }
+        impl AsRef<[u8]> for Charged {
+            fn as_ref(&self) -> &[u8] {
+                &self.buffer
+            }
+        }
+        Bytes::from_owner(Charged { buffer, _charge: self })
+    }
+
     /// Takes over another charge of the same claim.
     pub fn merge(&mut self, mut other: Self) {
         let address = |charge: &Self| charge.claim.0.as_ref().map(Arc::as_ptr);
-        assert!(other.bytes == 0 || address(self) == address(&other), "the charges have different claims");
+        assert!(
+            other.bytes == 0 || address(self) == address(&other),
+            "the charges have different claims"
+        );
         self.bytes += std::mem::take(&mut other.bytes);
     }
 }

@@ -10,12 +10,15 @@ use futures_util::task::AtomicWaker;
 use mainstay_runtime::Instant;
 use slab::Slab;
 
-use crate::{Pool, Usage};
+use crate::{Demand, Pool, Usage};
 
 /// A claim without progress for this long is stalled. It gives way to a request that waits.
 const STALL: Duration = Duration::from_secs(1);
 /// The least time between two searches for claims that should give way. A search visits all claims.
 const SEARCH_PAUSE: Duration = Duration::from_millis(20);
+
+/// An identity that uses this many bytes gets no spare memory.
+const SPARE_BYTES_MAX: usize = 64 << 20;
 
 /// The state of a claim that is used without the ledger's lock.
 #[derive(Default)]
@@ -38,6 +41,9 @@ struct PoolRow {
     names: BTreeMap<Arc<str>, usize>,
     /// The number of identities that use memory.
     active: usize,
+    /// The bytes in use at the last [`Ledger::take_demand`], and the demand since then.
+    baseline: usize,
+    demand: Demand,
     next_search: Instant,
     waits: u64,
     rejections: u64,
@@ -62,7 +68,8 @@ struct ClaimRow {
     used: usize,
     /// The number of claims that were opened before this one.
     serial: u64,
-    is_shed: bool,
+    /// Whether the claim was shed, and its bytes are expected to be freed soon.
+    is_leaving: bool,
     signals: Arc<Signals>,
     /// The progress at the last search, and the first search that saw it.
     seen: Option<(usize, Instant)>,
@@ -88,7 +95,13 @@ pub(crate) struct Ledger {
 impl Ledger {
     pub(crate) fn new(limits: [usize; Pool::ALL.len()]) -> Self {
         let pools = limits.map(|limit| PoolRow { limit, ..PoolRow::default() });
-        Self { pools, identities: Slab::new(), accounts: Slab::new(), claims: Slab::new(), serial: 0 }
+        Self {
+            pools,
+            identities: Slab::new(),
+            accounts: Slab::new(),
+            claims: Slab::new(),
+            serial: 0,
+        }
     }
 
     pub(crate) fn used(&self, pool: Pool) -> usize {
@@ -101,6 +114,14 @@ impl Ledger {
         let mut identities: Vec<_> = all.filter(|(_, used)| *used > 0).collect();
         identities.sort_by_key(|(_, used)| Reverse(*used));
         Usage { limit, used, identities, waits, rejections }
+    }
+
+    pub(crate) fn take_demand(&mut self) -> Demand {
+        self.pools.iter_mut().fold(Demand::default(), |sum, pool| {
+            pool.baseline = pool.used;
+            let Demand { peak, charged } = std::mem::take(&mut pool.demand);
+            Demand { peak: sum.peak + peak, charged: sum.charged.saturating_add(charged) }
+        })
     }
 
     pub(crate) fn open_account(&mut self, pool: Pool, name: &str) -> usize {
@@ -126,7 +147,14 @@ impl Ledger {
     pub(crate) fn open_claim(&mut self, account: usize, signals: Arc<Signals>) -> usize {
         self.serial += 1;
         let serial = self.serial;
-        self.claims.insert(ClaimRow { account, used: 0, serial, is_shed: false, signals, seen: None })
+        self.claims.insert(ClaimRow {
+            account,
+            used: 0,
+            serial,
+            is_leaving: false,
+            signals,
+            seen: None,
+        })
     }
 
     pub(crate) fn close_claim(&mut self, claim: usize) {
@@ -169,9 +197,12 @@ impl Ledger {
     /// Tells whether an account may have more bytes.
     pub(crate) fn allows(&self, account: usize, bytes: usize, mark: Mark) -> bool {
         let after = |used: usize| used.saturating_add(bytes);
-        after(self.used(self.pool_of(account))) <= self.level(account, mark)
-            || (!matches!(mark, Mark::Spare)
-                && after(self.accounts[account].used) <= self.fair_share(account))
+        let fits = after(self.used(self.pool_of(account))) <= self.level(account, mark);
+        let AccountRow { identity, used } = self.accounts[account];
+        match mark {
+            Mark::Spare => fits && after(self.identities[identity].used) <= SPARE_BYTES_MAX,
+            Mark::Wait | Mark::Reject => fits || after(used) <= self.fair_share(account),
+        }
     }
 
     pub(crate) fn count_wait(&mut self, account: usize) {
@@ -198,7 +229,9 @@ impl Ledger {
         change(&mut account.used, &mut identity.active);
         change(&mut identity.used, &mut pool.active);
         pool.used = pool.used - before + bytes;
-        if row.is_shed {
+        pool.demand.peak = pool.demand.peak.max(pool.used.saturating_sub(pool.baseline));
+        pool.demand.charged = pool.demand.charged.saturating_add(bytes.saturating_sub(before));
+        if row.is_leaving {
             pool.leaving = pool.leaving - before + bytes;
         }
         if pool.used - pool.leaving > pool.limit {
@@ -222,8 +255,16 @@ impl Ledger {
         for (_, claim) in &mut self.claims {
             let progress = claim.signals.progress.load(Ordering::Relaxed);
             claim.seen = claim.seen.filter(|(seen, _)| *seen == progress).or(Some((progress, now)));
+            // Something else keeps this memory, such as a blocked connection. So that has to give way as well.
+            if claim.is_leaving && claim.seen.is_some_and(|(_, since)| now - since >= STALL) {
+                claim.is_leaving = false;
+                let pool = self.identities[self.accounts[claim.account].identity].pool;
+                self.pools[pool as usize].leaving -= claim.used;
+            }
         }
-        let weight = |ledger: &Self, account: usize| ledger.identities[ledger.accounts[account].identity].used;
+        let weight = |ledger: &Self, account: usize| {
+            ledger.identities[ledger.accounts[account].identity].used
+        };
         let target = self.level(own, Mark::Wait).saturating_sub(bytes);
         self.shed(pool, target, |ledger, id| {
             let ClaimRow { account, seen, ref signals, .. } = ledger.claims[id];
@@ -243,13 +284,16 @@ impl Ledger {
         // The bytes that stay and the eligible claims, by identity and account.
         let mut tree: BTreeMap<usize, BTreeMap<usize, (usize, BinaryHeap<_>)>> = BTreeMap::new();
         for (id, claim) in &self.claims {
-            if claim.is_shed || self.pool_of(claim.account) != pool {
+            if claim.is_leaving || self.pool_of(claim.account) != pool {
                 continue;
             }
             let accounts = tree.entry(self.accounts[claim.account].identity).or_default();
             let (used, claims) = accounts.entry(claim.account).or_default();
             *used += claim.used;
-            if claim.used > 0 && is_eligible(self, id) {
+            if claim.used > 0
+                && !claim.signals.is_shed.load(Ordering::Relaxed)
+                && is_eligible(self, id)
+            {
                 let waits = claim.signals.waiters.load(Ordering::Relaxed) > 0;
                 let merit = (claim.signals.progress.load(Ordering::Relaxed), claim.serial);
                 claims.push((waits, claim.used, Reverse(merit), id));
@@ -259,7 +303,10 @@ impl Ledger {
         let mut identities: Vec<BinaryHeap<_>> = Vec::new();
         let mut heaviest = BinaryHeap::new();
         for of_identity in tree.into_values() {
-            heaviest.push((of_identity.values().map(|(used, _)| used).sum::<usize>(), identities.len()));
+            heaviest.push((
+                of_identity.values().map(|(used, _)| used).sum::<usize>(),
+                identities.len(),
+            ));
             let entry = |(used, claims): (usize, BinaryHeap<_>)| {
                 let next = claims.peek().copied();
                 accounts.push(claims);
@@ -275,13 +322,17 @@ impl Ledger {
             let mut freed = 0;
             if let Some((_, bytes, _, id)) = accounts[account].pop() {
                 let claim = &mut self.claims[id];
-                claim.is_shed = true;
+                (claim.is_leaving, claim.seen) = (true, None);
                 claim.signals.is_shed.store(true, Ordering::Release);
                 claim.signals.on_shed.wake();
                 row.leaving += bytes;
                 row.rejections += 1;
                 freed = bytes;
-                identities[identity].push((of_account - bytes, accounts[account].peek().copied(), account));
+                identities[identity].push((
+                    of_account - bytes,
+                    accounts[account].peek().copied(),
+                    account,
+                ));
             }
             heaviest.push((of_identity - freed, identity));
         }

@@ -42,6 +42,9 @@ use ledger::Ledger;
 /// The smallest budget with which a member works, in bytes.
 const BYTES_MIN: usize = 32 << 20;
 
+/// However large the budget is, clients that have not authenticated need no more than this.
+const UNAUTHENTICATED_BYTES_MAX: usize = 32 << 20;
+
 /// A part of the budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pool {
@@ -143,6 +146,15 @@ pub struct Usage {
     pub rejections: u64,
 }
 
+/// What was asked of all pools in some time. The fuzzer compares it with what the member has really allocated.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Demand {
+    /// By how many bytes the use of the pools has risen at its highest.
+    pub peak: usize,
+    /// The sum of all charges, even of those that were freed again.
+    pub charged: usize,
+}
+
 /// The budget of one member. Clones share it.
 #[derive(Clone)]
 pub struct Budget(Arc<Shared>);
@@ -150,6 +162,8 @@ pub struct Budget(Arc<Shared>);
 struct Shared {
     limits: [usize; Pool::ALL.len()],
     reported: [AtomicUsize; Pool::ALL.len()],
+    /// The sum of all increases of `reported`, for [`Demand`].
+    reported_growth: AtomicUsize,
     ledger: Mutex<Ledger>,
     runtime: Runtime,
 }
@@ -159,13 +173,17 @@ impl Budget {
     pub fn new(runtime: &Runtime, bytes: usize, request_bytes_max: usize) -> Self {
         let limits = Pool::ALL.map(|pool| {
             let (parts, requests) = pool.size();
+            let most =
+                if pool == Pool::Unauthenticated { UNAUTHENTICATED_BYTES_MAX } else { usize::MAX };
             (bytes / 32 * parts)
+                .min(most)
                 .max(request_bytes_max.saturating_mul(requests))
                 .min(usize::MAX / 16)
         });
         Self(Arc::new(Shared {
             limits,
             reported: Default::default(),
+            reported_growth: AtomicUsize::new(0),
             ledger: Mutex::new(Ledger::new(limits)),
             runtime: runtime.clone(),
         }))
@@ -174,9 +192,9 @@ impl Budget {
     /// Returns the default budget in bytes.
     ///
     /// It is half of a cgroup's limit. The other half is for the store's pages, the kernel and the allocator's free memory.
-    /// Without a limit, other programs share the machine, so a large machine gives only a sixteenth.
+    /// Without a limit, other programs share the machine, so a large machine gives only an eighth.
     pub fn default_bytes(memory: Memory) -> usize {
-        let shared = (memory.machine / 16).max(1 << 30).min(memory.machine / 2);
+        let shared = (memory.machine / 8).max(1 << 30).min(memory.machine / 2);
         memory.limit.map_or(shared, |limit| limit / 2).max(BYTES_MIN)
     }
 
@@ -192,7 +210,8 @@ impl Budget {
 
     /// Notes how many bytes the owner of a pool uses.
     pub fn report(&self, pool: Pool, bytes: usize) {
-        self.0.reported[pool as usize].store(bytes, Ordering::Relaxed);
+        let before = self.0.reported[pool as usize].swap(bytes, Ordering::Relaxed);
+        self.0.reported_growth.fetch_add(bytes.saturating_sub(before), Ordering::Relaxed);
     }
 
     /// Returns how many bytes of a pool are in use.
@@ -205,6 +224,13 @@ impl Budget {
         let mut usage = self.ledger().usage(pool);
         usage.used += self.0.reported[pool as usize].load(Ordering::Relaxed);
         usage
+    }
+
+    /// Returns the demand since the last call. The peak is an upper bound, because it adds the peaks of the pools.
+    pub fn take_demand(&self) -> Demand {
+        let reported = self.0.reported_growth.swap(0, Ordering::Relaxed);
+        let Demand { peak, charged } = self.ledger().take_demand();
+        Demand { peak: peak.saturating_add(reported), charged: charged.saturating_add(reported) }
     }
 
     /// Opens an account in a shared pool for one connection of an identity.

@@ -15,13 +15,24 @@ pub enum Error {
     Deadline(Option<String>),
 }
 
+/// Gives tonic's error for a response over the size limit the code and the message of grpc-go.
+fn sized(status: Status) -> Status {
+    let sizes = status.message().strip_prefix("Error, decoded message length too large: found ");
+    match sizes.and_then(|it| it.strip_suffix(" bytes")?.split_once(" bytes, the limit is: ")) {
+        Some((found, limit)) => Status::resource_exhausted(format!(
+            "grpc: received message larger than max ({found} vs. {limit})"
+        )),
+        None => status,
+    }
+}
+
 impl Error {
     /// Converts a status. If the status is about a deadline, the result is `Deadline`, no matter who noticed
     /// it.
     pub(super) fn of(status: Status) -> Self {
         match status.code() {
             Code::DeadlineExceeded => Self::Deadline(None),
-            Code::OutOfRange => Self::Status(mainstay_net::grpc::sized(status)),
+            Code::OutOfRange => Self::Status(sized(status)),
             _ => Self::Status(status),
         }
     }

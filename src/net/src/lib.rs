@@ -19,20 +19,23 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+mod caller;
 mod channel;
 pub mod grpc;
 mod http1_client;
 mod http2;
 mod listener;
 mod options;
+mod silence;
 pub mod tls;
 
+pub use caller::{ConnectionInfo, ConnectionMemory};
 pub use channel::{Change, Channel, ChannelOptions, Page, was_not_sent};
 pub use http1_client::fetch;
-pub use listener::connection::ConnectionInfo;
-pub use listener::serve::{Serving, serve, serve_on};
+pub use listener::body::RequestBody;
+pub use listener::serve::{Handler, Serving, serve, serve_on};
 pub use listener::threads::Threads;
-pub use options::{Connections, Endpoint, Http2, Options, Protocols, Security};
+pub use options::{Connections, Endpoint, Http2, Options, Payers, Protocols, Security};
 
 /// Locks something that is consistent after every call, so a panic elsewhere does not harm it.
 fn lock<T>(content: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -4,9 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use http::request::Parts;
+use mainstay_budget::{Account, Budget, Pool};
 use mainstay_types::ConnectionId;
 use tokio::sync::Semaphore;
 
+use super::caller::ConnectionInfo;
 use super::tls::ServerTls;
 
 /// The settings of a listener.
@@ -24,6 +27,10 @@ pub struct Options {
     pub ping_interval_min: Duration,
     /// The limit on connections. Several listeners share it.
     pub connections: Arc<Connections>,
+    /// The budget that connections and requests are charged to.
+    pub budget: Option<Budget>,
+    /// Chooses the account for each request. Without it, the endpoint determines the pool.
+    pub payers: Option<Payers>,
     /// The time limit for a TLS handshake.
     pub handshake_timeout: Duration,
     /// The time limit for the headers of a request, and for the first bytes of a connection.
@@ -43,11 +50,16 @@ impl Options {
             },
             ping_interval_min: Duration::from_secs(5),
             connections: Arc::default(),
+            budget: None,
+            payers: None,
             handshake_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(300),
         }
     }
 }
+
+/// Returns the account that pays for a request, and one that pays if the first one has no room.
+pub type Payers = Arc<dyn Fn(&Parts, &ConnectionInfo) -> [Option<Account>; 2] + Send + Sync>;
 
 /// The maximum number of connections that several listeners may serve together.
 ///
@@ -90,6 +102,27 @@ pub enum Endpoint {
     Peer,
     /// Programs that read metrics and health.
     Metrics,
+}
+
+impl Endpoint {
+    /// Returns the pool for the connections.
+    pub(super) fn connection_pool(self) -> Pool {
+        if self == Self::Peer { Pool::Peers } else { Pool::Connections }
+    }
+
+    /// Returns the pool for the usual requests.
+    pub(super) fn pool(self) -> Pool {
+        match self {
+            Self::Client => Pool::Requests,
+            Self::Peer => Pool::Peers,
+            Self::Metrics => Pool::Unauthenticated,
+        }
+    }
+
+    /// Returns for how many streams with a full window that pool should have room.
+    pub(super) fn streams_expected(self) -> usize {
+        if self == Self::Peer { 16 } else { 256 }
+    }
 }
 
 /// Whether a port uses TLS.
@@ -138,7 +171,7 @@ const STREAM_WINDOWS: u32 = 128;
 pub struct Http2 {
     /// The number of bytes that a stream may receive before an acknowledgement. At least [`WINDOW_MIN`].
     pub stream_window: u32,
-    /// The number of bytes that all streams of a connection may receive together.
+    /// The number of bytes that all streams of a client's connection may receive together.
     pub connection_window: u32,
     /// The maximum size of a received frame.
     pub frame_max: u32,
@@ -167,7 +200,7 @@ impl Http2 {
             connection_window: STREAM_WINDOWS * stream_window,
             frame_max: 16 << 10,
             streams_max: u32::MAX,
-            header_list_max: 1 << 20,
+            header_list_max: 32 << 10,
             send_buffer_max: 256 << 10,
             keepalive_interval: Duration::from_secs(2 * 60 * 60),
             keepalive_timeout: Duration::from_secs(20),

@@ -33,6 +33,8 @@ use super::tls::tests::{platform, revoke, version_1};
 use super::tls::{Allowed, ClientTls, ClientTlsOptions, PeerIdentity, ServerTls, ServerTlsOptions};
 use super::*;
 
+mod limits;
+
 /// The number of threads that serve connections.
 const THREADS: usize = 3;
 
@@ -182,7 +184,9 @@ async fn server(rt: &Runtime, at: &Address, options: Options) -> Server {
         ("test.Echo", "Endless", Streams::Server),
     ];
     let calls = Arc::new(Calls::new(&methods, true));
-    let grpc = Grpc::new(rt, &["test.Echo"], routes).counted_by(calls.clone());
+    let grpc = Grpc::new(rt, &["test.Echo"], routes)
+        .taking(|_| crate::grpc::Intake { bytes_max: 1000, expansion: 1, vouch: None })
+        .counted_by(calls.clone());
     let service = Split::new(grpc, pages);
     let listener = rt.listen(at).await.expect("listen");
     let threads = Threads::new(rt.for_clients());

@@ -4,7 +4,6 @@
 //! memory. So a service can encode it on another thread and pass it on in pieces. The last pieces may not exist yet
 //! when the first ones are sent. Only the length of the message must be known, because it comes first.
 
-use std::any::Any;
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -47,17 +46,8 @@ impl Encoded {
         pieces: VecDeque<Bytes>,
         rest: Option<mpsc::Receiver<Result<Bytes, Status>>>,
     ) -> Self {
-        let pieces = Pieces { left: bytes, pieces, rest, ended: false, kept: None };
+        let pieces = Pieces { left: bytes, pieces, rest, ended: false };
         Self(Arc::new(Mutex::new(Some(pieces))))
-    }
-
-    /// Keeps a value until the client has read the response, or has gone.
-    #[must_use]
-    pub fn keeping(self, value: impl Any + Send) -> Self {
-        if let Some(pieces) = lock(&self.0).as_mut() {
-            pieces.kept = Some(Box::new(value));
-        }
-        self
     }
 }
 
@@ -107,13 +97,12 @@ struct Pieces {
     /// The pieces that follow.
     rest: Option<mpsc::Receiver<Result<Bytes, Status>>>,
     ended: bool,
-    kept: Option<Box<dyn Any + Send>>,
 }
 
 impl Pieces {
     fn end(&mut self, status: &Status) -> Frame<Bytes> {
         self.ended = true;
-        (self.pieces, self.rest, self.kept) = (VecDeque::new(), None, None);
+        (self.pieces, self.rest) = (VecDeque::new(), None);
         Frame::trailers(trailers(status))
     }
 }
@@ -209,14 +198,5 @@ mod tests {
         for wrong in [70_002, 70_004] {
             assert_eq!(sent(streamed(wrong)).1, b"13", "a wrong length is an error");
         }
-    }
-
-    #[test]
-    fn a_value_is_kept_until_the_response_is_sent() {
-        let value = Arc::new(());
-        let encoded = Encoded::new(vec![Bytes::from_static(b"x")]).keeping(value.clone());
-        assert_eq!(Arc::strong_count(&value), 2);
-        sent(encoded);
-        assert_eq!(Arc::strong_count(&value), 1);
     }
 }

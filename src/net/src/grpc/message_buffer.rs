@@ -1,149 +1,241 @@
-//! Holds the pieces of a large message back until the message is complete.
+//! Reads the messages of a request, and charges each one before it is allocated.
 //!
-//! tonic allocates memory for a message as soon as it has read the length of the message. So a client could
-//! announce two megabytes, send two hundred bytes, and cost the server two megabytes for each request. With
-//! this body, a request only costs the memory for the data that has arrived.
+//! tonic would allocate a message as soon as it has read its length, and decompress it without asking. So it only gets whole,
+//! uncompressed messages from here:
+//! 1. The length is checked against the limit. A client with a large message must have authenticated ([`Intake::vouch`]).
+//! 2. The memory for the message and for its decoded form is reserved. Meanwhile, the stream's window holds the client back.
+//! 3. The message is collected. A compressed one passes these steps once more, with the length from its trailer.
 //!
-//! A message of at most [`PASSED_BYTES`] is passed on in pieces. So is a message over the limit, because tonic
-//! rejects it after reading its length.
+//! tonic keeps its buffer until the stream ends. So the request stays charged for its largest message.
 
-use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io::Read;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
-use http_body::{Frame, SizeHint};
+use axum::BoxError;
+use bytes::{Buf, Bytes};
+use http_body::Frame;
+use mainstay_budget::{Charge, Claim};
+use mainstay_runtime::BoxFuture;
+use tonic::Status;
 
-use super::metrics::Heads;
+use super::no_memory;
 
-/// The memory that tonic allocates for each request anyway.
-const PASSED_BYTES: usize = 8 << 10;
+/// The length of a message header. It contains a flag for compression and the length of the message.
+const HEAD: usize = 5;
+/// A message up to this length is small. Its sender need not have authenticated.
+const SMALL_BYTES: usize = 64 << 10;
+/// The number of bytes that are decompressed before other tasks get their turn.
+const INFLATED_BYTES_PER_TURN: u64 = 128 << 10;
+/// The state of a decompressor.
+const INFLATER_BYTES: usize = 64 << 10;
 
-/// A body that passes large messages on only when they are complete.
-pub(crate) struct MessageBuffer<B> {
+/// The rules for the messages of one request.
+pub struct Intake {
+    /// The maximum length of a message, before and after its decompression.
+    pub bytes_max: usize,
+    /// The most bytes of memory that decoding needs for one byte of a message, including the message itself.
+    pub expansion: usize,
+    /// Decides whether the client may send a large message. It is awaited before the first one.
+    pub vouch: Option<BoxFuture<'static, Result<(), Status>>>,
+}
+
+/// A body that passes messages on when they are complete and charged.
+pub(crate) struct MessageBuffer<B>(State<B>);
+
+enum State<B> {
+    Between(Reader<B>),
+    Inside(BoxFuture<'static, (Reader<B>, Result<Bytes, BoxError>)>),
+    Ended,
+}
+
+struct Reader<B> {
     body: B,
-    message_bytes_max: usize,
-    heads: Heads,
-    /// The pieces of an incomplete message.
-    held: Vec<Bytes>,
-    /// The pieces that can be passed on.
-    ready: VecDeque<Bytes>,
+    intake: Intake,
+    accepts_gzip: bool,
+    /// The bytes that have arrived and were not passed on.
+    rest: Bytes,
+    charge: Charge,
+    /// The memory for the largest message after it was passed on.
+    kept: usize,
+}
+
+impl<B> Drop for Reader<B> {
+    fn drop(&mut self) {
+        self.charge.split(self.kept).keep();
+    }
 }
 
 impl<B> MessageBuffer<B> {
-    /// Wraps the body of a request. `message_bytes_max` is the size limit for messages.
-    pub(crate) fn new(body: B, message_bytes_max: usize) -> Self {
-        let (heads, held, ready) = (Heads::default(), Vec::new(), VecDeque::new());
-        Self { body, message_bytes_max, heads, held, ready }
-    }
-
-    /// Handles a piece. Returns it if it can be passed on at once.
-    fn take(&mut self, mut piece: Bytes) -> Option<Bytes> {
-        let after = self.heads.pass(&piece).after;
-        let (missing, len) = self.heads.missing();
-        let holds = missing > 0 && (PASSED_BYTES + 1..=self.message_bytes_max).contains(&len);
-        if !holds {
-            if self.held.is_empty() {
-                return Some(piece);
-            }
-            self.ready.extend(self.held.drain(..));
-            self.ready.push_back(piece);
-            return None;
-        }
-        if after > 0 {
-            self.ready.extend(self.held.drain(..));
-            self.ready.push_back(piece.split_to(after));
-        }
-        self.held.push(piece);
-        None
+    /// Wraps the body of a request.
+    pub(crate) fn new(body: B, intake: Intake, accepts_gzip: bool, claim: &Claim) -> Self {
+        Self(State::Between(Reader {
+            body,
+            intake,
+            accepts_gzip,
+            rest: Bytes::new(),
+            charge: claim.charge(0),
+            kept: 0,
+        }))
     }
 }
 
-impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for MessageBuffer<B> {
+impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> {
+    /// Waits until there are bytes. Returns `false` at the end of the body.
+    fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, BoxError>> {
+        while self.rest.is_empty() {
+            let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(cx)) else {
+                return Poll::Ready(Ok(false));
+            };
+            self.rest = frame.map_err(Into::into)?.into_data().unwrap_or_default();
+        }
+        Poll::Ready(Ok(true))
+    }
+
+    /// Returns the next message if it is small, uncompressed, complete and affordable, like nearly all messages.
+    fn take_simple(&mut self) -> Option<Bytes> {
+        let (&[0, ref length @ ..], rest) = self.rest.split_first_chunk::<HEAD>()? else {
+            return None;
+        };
+        let length = u32::from_be_bytes(*length) as usize;
+        let cost = length.saturating_mul(self.intake.expansion);
+        if length > rest.len().min(SMALL_BYTES).min(self.intake.bytes_max)
+            || !self.charge.try_cover(cost)
+        {
+            return None;
+        }
+        self.kept = self.kept.max(cost);
+        Some(self.rest.split_to(HEAD + length))
+    }
+
+    /// Reads any message.
+    async fn take(&mut self) -> Result<Bytes, BoxError> {
+        let (mut message, most) = (Vec::new(), self.intake.bytes_max);
+        self.collect(&mut message, HEAD).await?;
+        let (flag, length) = (message[0], (&message[1..]).get_u32() as usize);
+        if flag > u8::from(self.accepts_gzip) {
+            return Err(Status::internal(match flag {
+                1 => "grpc: compressed flag set with identity or empty encoding".to_owned(),
+                _ => format!("grpc: received unexpected payload format {flag}"),
+            })
+            .into());
+        }
+        if length > most {
+            let words = format!("grpc: received message larger than max ({length} vs. {most})");
+            return Err(Status::resource_exhausted(words).into());
+        }
+        self.afford(length, 0).await?;
+        self.collect(&mut message, HEAD + length).await?;
+        if flag == 1 {
+            message = self.inflate(&message[HEAD..]).await?;
+        }
+        self.kept = self.kept.max((message.len() - HEAD).saturating_mul(self.intake.expansion));
+        Ok(message.into())
+    }
+
+    /// Reserves the memory for our copy of a message, for its decoding, and for `more` bytes.
+    async fn afford(&mut self, length: usize, more: usize) -> Result<(), Status> {
+        if let Some(vouch) = self.intake.vouch.take_if(|_| length > SMALL_BYTES) {
+            vouch.await?;
+        }
+        let cost = length.saturating_mul(self.intake.expansion + 1).saturating_add(more);
+        self.charge.cover(cost).await.map_err(no_memory)
+    }
+
+    /// Appends bytes from the body until `message` has this length.
+    async fn collect(&mut self, message: &mut Vec<u8>, length: usize) -> Result<(), BoxError> {
+        while message.len() < length {
+            if !poll_fn(|cx| self.poll_fill(cx)).await? {
+                return Err(Status::internal("unexpected EOF").into());
+            }
+            let piece = self.rest.split_to(self.rest.len().min(length - message.len()));
+            // A client that only announces a message does not cause the allocation.
+            if message.len() + piece.len() >= length.min(SMALL_BYTES) {
+                message.reserve_exact(length - message.len());
+            }
+            message.extend_from_slice(&piece);
+        }
+        Ok(())
+    }
+
+    /// Decompresses a message and gives it a header. The last four bytes of gzip are the length (RFC 1952, section 2.3.1).
+    async fn inflate(&mut self, packed: &[u8]) -> Result<Vec<u8>, Status> {
+        let invalid = |why: &dyn std::fmt::Display| {
+            Status::internal(format!("grpc: failed to decompress the received message: {why}"))
+        };
+        let length =
+            u32::from_le_bytes(*packed.last_chunk().ok_or_else(|| invalid(&"unexpected EOF"))?);
+        let (head, length, most) = (length.to_be_bytes(), length as usize, self.intake.bytes_max);
+        if length > most {
+            let words =
+                format!("grpc: received message after decompression larger than max {most}");
+            return Err(Status::resource_exhausted(words));
+        }
+        self.afford(length, packed.len() + INFLATER_BYTES).await?;
+        // One more byte shows a wrong length.
+        let mut message = Vec::with_capacity(HEAD + length + 1);
+        message.push(0);
+        message.extend(head);
+        let mut inflater = flate2::bufread::GzDecoder::new(packed).take(length as u64 + 1);
+        let mut step = |message: &mut Vec<u8>| {
+            (&mut inflater).take(INFLATED_BYTES_PER_TURN).read_to_end(message)
+        };
+        while step(&mut message).map_err(|error| invalid(&error))? as u64 == INFLATED_BYTES_PER_TURN
+        {
+            let mut has_yielded = false;
+            poll_fn(|cx| {
+                if std::mem::replace(&mut has_yielded, true) {
+                    return Poll::Ready(());
+                }
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            })
+            .await;
+        }
+        if message.len() != HEAD + length {
+            return Err(invalid(&"the length in its trailer is wrong"));
+        }
+        Ok(message)
+    }
+}
+
+impl<B> http_body::Body for MessageBuffer<B>
+where
+    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
+{
     type Data = Bytes;
-    type Error = B::Error;
+    type Error = BoxError;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        let this = self.get_mut();
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let state = &mut self.get_mut().0;
         loop {
-            if let Some(piece) = this.ready.pop_front() {
-                return Poll::Ready(Some(Ok(Frame::data(piece))));
-            }
-            match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(piece) => {
-                        if let Some(piece) = this.take(piece) {
-                            return Poll::Ready(Some(Ok(Frame::data(piece))));
-                        }
+            match state {
+                State::Ended => return Poll::Ready(None),
+                State::Inside(reading) => {
+                    let (reader, message) = ready!(reading.as_mut().poll(cx));
+                    *state = if message.is_ok() { State::Between(reader) } else { State::Ended };
+                    return Poll::Ready(Some(message.map(Frame::data)));
+                }
+                State::Between(reader) => {
+                    reader.charge.set(reader.kept);
+                    if !ready!(reader.poll_fill(cx))? {
+                        return Poll::Ready(None);
                     }
-                    Err(frame) => return Poll::Ready(Some(Ok(frame))),
-                },
-                // The stream ended in the middle of a message. Pass the pieces on, so that the reader notices
-                // this.
-                None if !this.held.is_empty() => this.ready.extend(this.held.drain(..)),
-                end => return Poll::Ready(end),
+                    if let Some(message) = reader.take_simple() {
+                        return Poll::Ready(Some(Ok(Frame::data(message))));
+                    }
+                    if let State::Between(mut reader) = std::mem::replace(state, State::Ended) {
+                        *state = State::Inside(Box::pin(async move {
+                            let message = reader.take().await;
+                            (reader, message)
+                        }));
+                    }
+                }
             }
         }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.held.is_empty() && self.ready.is_empty() && self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MAX: usize = 100_000;
-
-    fn message(len: usize) -> Vec<u8> {
-        let head = u32::try_from(len).expect("short").to_be_bytes();
-        [&[0][..], &head, &vec![7; len]].concat()
-    }
-
-    /// Passes a body in pieces. Returns the number of resulting bytes after each piece.
-    fn passed(bytes: &[u8], piece: usize) -> Vec<usize> {
-        let mut buffer = MessageBuffer::new((), MAX);
-        let mut out = Vec::new();
-        let mut sum = 0;
-        for piece in bytes.chunks(piece) {
-            sum += buffer.take(Bytes::copy_from_slice(piece)).map_or(0, |piece| piece.len());
-            sum += buffer.ready.drain(..).map(|piece| piece.len()).sum::<usize>();
-            out.push(sum);
-        }
-        out
-    }
-
-    #[test]
-    fn nothing_of_a_large_message_passes_before_its_end() {
-        let bytes = message(50_000);
-        let passed = passed(&bytes, 1000);
-        let (last, before) = passed.split_last().expect("there are pieces");
-        assert_eq!(*last, bytes.len());
-        assert!(before.iter().all(|sum| *sum == 0), "{before:?}");
-    }
-
-    #[test]
-    fn whole_messages_pass_however_their_bytes_are_cut() {
-        let bytes = [message(3), message(20_000), message(0), message(9000)].concat();
-        let announced = [bytes.clone(), message(50_000)[..100].to_vec()].concat();
-        for piece in [1, 7, 4096, 30_000, 100_000] {
-            assert_eq!(passed(&bytes, piece).last(), Some(&bytes.len()), "pieces of {piece}");
-            let out = passed(&announced, piece).last().copied().expect("there are pieces");
-            assert!((bytes.len()..bytes.len() + 5).contains(&out), "{out} with pieces of {piece}");
-        }
-    }
-
-    #[test]
-    fn a_message_beyond_the_limit_passes_so_that_it_is_rejected() {
-        assert_eq!(passed(&message(MAX + 1)[..100], 50), [50, 100]);
     }
 }

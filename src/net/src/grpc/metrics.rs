@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 
 use super::message_buffer::MessageBuffer;
 use super::traces::Running;
-use crate::listener::connection::ConnectionInfo;
+use crate::caller::ConnectionInfo;
 
 /// Returns the time of the runtime. This type does not depend on the type of the runtime.
 pub(crate) type Clock = Box<dyn Fn() -> Instant + Send>;
@@ -184,8 +184,6 @@ impl Drop for Call {
 pub(crate) struct Passed {
     messages: u64,
     bytes: u64,
-    /// The offset after the last message that ends in the piece, or 0 if none does.
-    pub(crate) after: usize,
 }
 
 /// The length of a message header. It contains a flag for compression and the length of the message.
@@ -198,28 +196,18 @@ pub(crate) struct Heads {
     have: usize,
     /// The number of bytes of the current message that have not arrived yet.
     left: usize,
-    /// The length of the current message.
-    len: usize,
 }
 
 impl Heads {
-    /// Returns the number of missing bytes of the current message, and its length.
-    pub(crate) fn missing(&self) -> (usize, usize) {
-        (self.left, self.len)
-    }
-
     pub(crate) fn pass(&mut self, mut piece: &[u8]) -> Passed {
         let mut passed = Passed::default();
-        let whole = piece.len();
+
         while !piece.is_empty() {
             if self.left > 0 {
                 let n = self.left.min(piece.len());
                 self.left -= n;
                 passed.bytes += n as u64;
                 piece.advance(n);
-                if self.left == 0 {
-                    passed.after = whole - piece.len();
-                }
                 continue;
             }
             let n = (HEAD - self.have).min(piece.len());
@@ -228,13 +216,9 @@ impl Heads {
             piece.advance(n);
             if self.have == HEAD {
                 let [_, len @ ..] = self.head;
-                self.len = u32::from_be_bytes(len) as usize;
-                self.left = self.len;
+                self.left = u32::from_be_bytes(len) as usize;
                 self.have = 0;
                 passed.messages += 1;
-                if self.left == 0 {
-                    passed.after = whole - piece.len();
-                }
             }
         }
         passed
@@ -248,27 +232,29 @@ pub(crate) struct Requests {
     heads: Heads,
 }
 
-/// The body of a request. It is counted if necessary, and large messages are passed on only when they are
-/// complete.
+/// The body of a request. It is counted if necessary, and its messages are charged.
 pub struct Asking<B> {
     body: MessageBuffer<B>,
     requests: Option<Requests>,
 }
 
 impl<B> Asking<B> {
-    pub(crate) fn new(body: B, message_bytes_max: usize, requests: Option<Requests>) -> Self {
-        Self { body: MessageBuffer::new(body, message_bytes_max), requests }
+    pub(crate) fn new(body: MessageBuffer<B>, requests: Option<Requests>) -> Self {
+        Self { body, requests }
     }
 }
 
-impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for Asking<B> {
+impl<B> http_body::Body for Asking<B>
+where
+    B: http_body::Body<Data = Bytes, Error: Into<axum::BoxError>> + Unpin + Send + 'static,
+{
     type Data = Bytes;
-    type Error = B::Error;
+    type Error = axum::BoxError;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::BoxError>>> {
         let this = self.get_mut();
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
         if let Some(Requests { calls, index, heads }) = &mut this.requests
@@ -280,14 +266,6 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for Asking<B> {
             calls.received_bytes.add(passed.bytes);
         }
         Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
     }
 }
 
@@ -374,7 +352,6 @@ mod tests {
                 |sum, passed| Passed {
                     messages: sum.messages + passed.messages,
                     bytes: sum.bytes + passed.bytes,
-                    after: 0,
                 },
             );
             assert_eq!((sum.messages, sum.bytes), (4, 303), "pieces of {piece}");

@@ -3,8 +3,7 @@
 //! [`Grpc`] wraps the routes of tonic and handles these cases:
 //! - The client sent a deadline (`grpc-timeout`). When it has passed, the handler is dropped, and the response
 //!   is `DeadlineExceeded`, even in the middle of a stream.
-//! - A message exceeds the size limit. The code is `ResourceExhausted`, but tonic would send `OutOfRange`
-//!   ([`sized`]).
+//! - Messages are checked against the size limit, charged to the budget and decompressed (`message_buffer.rs`).
 //! - The service or method does not exist. The response contains its name.
 //! - Calls are counted, if this is enabled ([`metrics`]).
 //! - The request is compressed with gzip. The response is compressed as well (`match_compression`).
@@ -33,22 +32,26 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
+use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body::{Frame, SizeHint};
+use mainstay_budget::{Claim, Shortage};
 use mainstay_metrics::Calls;
-use mainstay_runtime::{Instant, LogLimit, Runtime};
+use mainstay_runtime::{BoxFuture, Instant, LogLimit, Runtime};
 use tonic::{Code, Status};
 use tower_service::Service;
 
+use super::caller::ConnectionInfo;
 use super::grpc::encoded::finished_pieces;
+pub use super::grpc::message_buffer::Intake;
+use super::grpc::message_buffer::MessageBuffer;
 use super::grpc::metrics::{Asking, Call, Clock, ResponseBody, Warning};
 use super::grpc::traces::Tracer;
 use super::grpc::zero_copy::replace_body;
-use super::listener::connection::ConnectionInfo;
 
-/// The deadline of the client. Each request with a deadline has it as an extension.
+/// The deadline of the client. A response that must end then has it as an extension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Deadline(pub Instant);
+pub(crate) struct Deadline(pub(crate) Instant);
 
 /// Makes the routes of tonic behave like grpc-go.
 #[derive(Clone)]
@@ -56,8 +59,7 @@ pub struct Grpc<S> {
     runtime: Runtime,
     services: Arc<[String]>,
     calls: Option<Arc<Calls>>,
-    /// The maximum size of a request. If it is 0, requests are passed on before they are complete.
-    message_bytes_max: usize,
+    intake: Arc<dyn Fn(&Parts) -> Intake + Send + Sync>,
     slow_call: Option<Duration>,
     /// Each call clones this pointer, so each serving thread has its own.
     rejections: Option<Arc<LogLimit>>,
@@ -73,7 +75,7 @@ impl<S> Grpc<S> {
             runtime: runtime.clone(),
             services,
             calls: None,
-            message_bytes_max: 0,
+            intake: Arc::new(|_| Intake { bytes_max: usize::MAX, expansion: 1, vouch: None }),
             slow_call: None,
             rejections: None,
             tracer: None,
@@ -81,10 +83,10 @@ impl<S> Grpc<S> {
         }
     }
 
-    /// Passes a request on only when it is complete, if its size is at most this limit. See `message_buffer.rs`.
+    /// Sets the function that returns the rules for the messages of a request.
     #[must_use]
-    pub fn buffer_up_to(self, message_bytes_max: usize) -> Self {
-        Self { message_bytes_max, ..self }
+    pub fn taking(self, intake: impl Fn(&Parts) -> Intake + Send + Sync + 'static) -> Self {
+        Self { intake: Arc::new(intake), ..self }
     }
 
     /// Counts calls.
@@ -113,7 +115,8 @@ impl<S> Grpc<S> {
 
 const GRPC_ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 
-type Sleep = Pin<Box<dyn Future<Output = ()> + Send>>;
+/// A deadline and its timer.
+type Sleep = (Deadline, BoxFuture<'static, ()>);
 
 impl<S, B> Service<Request<B>> for Grpc<S>
 where
@@ -141,9 +144,7 @@ where
                 return ResponseFuture(State::Rejected(Some(only(status))));
             }
             Some(Some(timeout)) => {
-                let deadline = self.runtime.now() + timeout;
-                request.extensions_mut().insert(Deadline(deadline));
-                Some(Box::pin(self.runtime.sleep(timeout)) as Sleep)
+                Some((Deadline(self.runtime.now() + timeout), self.runtime.sleep(timeout)))
             }
             None => None,
         };
@@ -164,7 +165,11 @@ where
         let path = request.uri().path_and_query().cloned();
         let services = self.services.clone();
         let requests = call.as_ref().map(Call::requests);
-        let request = request.map(|body| Asking::new(body, self.message_bytes_max, requests));
+        let (head, body) = request.into_parts();
+        let claim = head.extensions.get::<Claim>().cloned().unwrap_or_default();
+        let accepts_gzip = head.headers.contains_key(GRPC_ACCEPT_ENCODING);
+        let body = MessageBuffer::new(body, (self.intake)(&head), accepts_gzip, &claim);
+        let request = Request::from_parts(head, Asking::new(body, requests));
         ResponseFuture(State::Running {
             future: Box::pin(self.inner.call(request)),
             deadline: timeout,
@@ -228,6 +233,13 @@ pub(super) fn only(status: Status) -> Response<Body> {
     status.into_http()
 }
 
+/// Returns the status of a request that gets no memory. Clients of etcd try again after `Unavailable`, and after no other code.
+#[must_use]
+pub fn no_memory(shortage: Shortage) -> Status {
+    let code = if shortage == Shortage::Busy { Code::Unavailable } else { Code::ResourceExhausted };
+    Status::new(code, format!("mainstay: {shortage}"))
+}
+
 /// Parses a `grpc-timeout`. It has at most 8 digits and a unit.
 pub fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
     let (digits, unit) = value.to_str().ok()?.split_at_checked(value.len().checked_sub(1)?)?;
@@ -244,30 +256,6 @@ pub fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
         "n" => Some(Duration::from_nanos(n)),
         _ => None,
     }
-}
-
-/// Converts tonic's status for a message over the size limit to grpc-go's code and message. Returns any other
-/// status unchanged. Handlers of request streams must call it, because they get such a status themselves. For
-/// calls with a single request, [`Grpc`] does it.
-#[must_use]
-pub fn sized(status: Status) -> Status {
-    let may_be = matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted);
-    match may_be.then(|| oversize(status.message())).flatten() {
-        Some(words) => Status::resource_exhausted(words),
-        None => status,
-    }
-}
-
-/// Converts tonic's error for a message that is too large, before or after its decompression.
-fn oversize(message: &str) -> Option<String> {
-    if let Some(rest) = message.strip_prefix("Error decompressing: size limit, of ") {
-        let (limit, _) = rest.split_once(" bytes, exceeded")?;
-        return Some(format!("grpc: received message after decompression larger than max {limit}"));
-    }
-    let rest = message.strip_prefix("Error, decoded message length too large: found ")?;
-    let (found, rest) = rest.split_once(" bytes, the limit is: ")?;
-    let limit = rest.strip_suffix(" bytes")?;
-    Some(format!("grpc: received message larger than max ({found} vs. {limit})"))
 }
 
 /// Finds out which part of the path does not exist.
@@ -313,7 +301,7 @@ where
                 let response = if let Poll::Ready(Ok(response)) = future.as_mut().poll(cx) {
                     finished(response, deadline.take(), unknown)
                 } else {
-                    let Some(sleep) = deadline else { return Poll::Pending };
+                    let Some((_, sleep)) = deadline else { return Poll::Pending };
                     ready!(sleep.as_mut().poll(cx));
                     only(too_late())
                 };
@@ -345,20 +333,17 @@ fn finished(
 ) -> Response<Body> {
     // If the headers contain a status, they are the whole response. tonic sends errors in this way.
     let Some(code) = response.headers().get("grpc-status") else {
-        let response = replace_body(finished_pieces(response));
+        let mut response = replace_body(finished_pieces(response));
         return match deadline {
-            Some(deadline) => {
-                response.map(|body| Body::new(Limited { body, deadline: Some(deadline) }))
+            Some((deadline, sleep)) => {
+                response.extensions_mut().insert(deadline);
+                response.map(|body| Body::new(Limited { body, deadline: Some(sleep) }))
             }
             None => response,
         };
     };
     let told = || Status::from_header_map(response.headers());
     match code.as_bytes() {
-        b"8" | b"11" => match told().and_then(|status| oversize(status.message())) {
-            Some(words) => only(Status::resource_exhausted(words)),
-            None => response,
-        },
         b"12" if told().is_none_or(|status| status.message().is_empty()) => only(unknown.status()),
         _ => response,
     }
@@ -367,7 +352,7 @@ fn finished(
 /// A stream of responses that ends at the deadline.
 struct Limited {
     body: Body,
-    deadline: Option<Sleep>,
+    deadline: Option<BoxFuture<'static, ()>>,
 }
 
 impl http_body::Body for Limited {

@@ -18,6 +18,7 @@
 //!   slows down.
 //! - A turn reads at most [`TURN_READ_MAX`] bytes, and writes end when it has written [`TURN_WRITE_MAX`]. The next turn
 //!   follows when the other tasks had theirs.
+//! - A client that does not read cannot send many more frames ([`Meter`]).
 //! - The socket is shut down only after the buffer is empty.
 //! - A write error is stored. Every later call on either side returns it.
 //! - After [`Cork::release`], there are no turns, and each flush writes to the socket. This is for upgraded
@@ -39,11 +40,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::authority::Authorities;
 use super::keepalive::Pings;
+use super::meter::Meter;
 use super::write_buffer::WriteBuffer;
 use crate::lock;
 
 /// Writes have to wait if there are this many unwritten bytes. Each client that does not read costs this memory.
 pub(crate) const BUFFER_MAX: usize = 128 * 1024;
+
+/// The unwritten bytes that TLS keeps in addition.
+const TLS_BYTES: usize = 64 * 1024;
 
 /// The maximum number of bytes per read.
 const READ_MAX: usize = 16 * 1024;
@@ -62,6 +67,21 @@ thread_local! {
 
 /// The side of the task that owns the connection. It ends the turns.
 pub(crate) struct Cork<S>(Arc<Mutex<Shared<S>>>);
+
+/// The state of a socket between two turns.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct State {
+    /// The number of bytes that were read so far.
+    pub(crate) read: usize,
+    /// The number of bytes that the socket has accepted so far.
+    pub(crate) written: usize,
+    /// The bytes of memory that an idle connection would not need.
+    pub(crate) held: usize,
+    /// See [`Meter::has_acknowledged`].
+    pub(crate) has_acknowledged: bool,
+    /// See [`Meter::has_too_many_violations`].
+    pub(crate) has_too_many_violations: bool,
+}
 
 /// The side of HTTP. It is a byte stream.
 pub(crate) struct Corked<S>(Arc<Mutex<Shared<S>>>);
@@ -98,9 +118,15 @@ struct Shared<S> {
     read_before: usize,
     /// The number of bytes that were written in this turn.
     written_in_turn: usize,
+    /// The number of bytes that the socket has accepted.
+    written: usize,
     unwritten: WriteBuffer,
     /// Whether the socket has accepted bytes but not flushed them yet (TLS has a buffer).
     dirty: bool,
+    /// Whether the socket did not accept everything at the end of the last turn.
+    is_blocked: bool,
+    /// Whether HTTP wanted to write more than it could in this turn.
+    has_more: bool,
     failed: Option<io::ErrorKind>,
     read_error: Option<Arc<io::Error>>,
     released: bool,
@@ -112,6 +138,8 @@ struct Shared<S> {
 struct Incoming {
     /// Counts pings, if this is enabled for the connection.
     pings: Option<Pings>,
+    /// Watches the frames of a client.
+    meter: Option<Meter>,
     /// Gets all bytes that are read.
     listener: Option<Box<dyn FnMut(&[u8]) + Send>>,
     /// Corrects authorities, if the connection may need it.
@@ -138,8 +166,11 @@ pub(crate) fn cork_reading<S>(
         read_in_turn: 0,
         read_before: 0,
         written_in_turn: 0,
+        written: 0,
         unwritten: WriteBuffer::default(),
         dirty: false,
+        is_blocked: false,
+        has_more: false,
         failed: None,
         read_error: None,
         released: false,
@@ -163,10 +194,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
             cx.waker().wake_by_ref();
             return Ok(());
         }
-        match lock(&self.0).drain(cx) {
-            Poll::Ready(Err(error)) => Err(error),
-            Poll::Ready(Ok(())) | Poll::Pending => Ok(()),
+        let shared = &mut *lock(&self.0);
+        let was_blocked = shared.is_blocked;
+        shared.is_blocked = shared.drain(cx)?.is_pending();
+        let has_more = std::mem::take(&mut shared.has_more);
+        if let Some(meter) = shared.incoming.meter.as_mut().filter(|_| !shared.is_blocked) {
+            if was_blocked && meter.is_congested() {
+                // Nothing else wakes the reads that have waited for this.
+                cx.waker().wake_by_ref();
+            }
+            if !has_more {
+                meter.answered();
+            }
         }
+        Ok(())
     }
 
     /// Waits until everything is written.
@@ -182,6 +223,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
         lock(&self.0).read_error.clone()
     }
 
+    /// Starts to watch the frames of a client. Call this before the first byte.
+    pub(crate) fn meter(&self) {
+        lock(&self.0).incoming.meter = Some(Meter::new());
+    }
+
+    /// Returns the state after the last turn.
+    pub(crate) fn state(&self) -> State {
+        let shared = lock(&self.0);
+        let meter = shared.incoming.meter.as_ref();
+        let unwritten = if shared.is_blocked { shared.unwritten.capacity() + TLS_BYTES } else { 0 };
+        State {
+            read: shared.read_before,
+            written: shared.written,
+            held: unwritten + meter.map_or(0, Meter::hidden_bytes),
+            has_acknowledged: meter.is_some_and(Meter::has_acknowledged),
+            has_too_many_violations: meter.is_some_and(Meter::has_too_many_violations),
+        }
+    }
+
     /// Starts to count pings. Call this before the first byte.
     pub(crate) fn count(&self, pings: Pings) {
         lock(&self.0).incoming.pings = Some(pings);
@@ -195,11 +255,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Cork<S> {
     /// Starts to correct the client's authorities. Call this before the first byte.
     pub(crate) fn correct_authorities(&self) {
         lock(&self.0).incoming.authorities = Some(Authorities::new());
-    }
-
-    /// Returns the number of bytes that were read in the turns that have ended.
-    pub(crate) fn bytes_read(&self) -> usize {
-        lock(&self.0).read_before
     }
 
     /// Tells whether the client has sent pings too often. If so, it queues the last frame for this client.
@@ -236,6 +291,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Shared<S> {
             };
             let n = self.keep_error(written)?;
             self.unwritten.advance(n);
+            self.written = self.written.wrapping_add(n);
             self.dirty = true;
         }
         if self.dirty {
@@ -244,6 +300,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Shared<S> {
             self.dirty = false;
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Writes as many of these buffers as there is space for.
+    fn poll_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if self.make_room(cx)?.is_pending() {
+            self.has_more = true;
+            return Poll::Pending;
+        }
+        let mut n = 0;
+        for buf in bufs {
+            if self.unwritten.waiting().len() >= BUFFER_MAX {
+                break;
+            }
+            self.write(buf);
+            n += buf.len();
+        }
+        Poll::Ready(Ok(n))
     }
 
     /// Makes space for a write. Waits for the socket only if the buffer is full.
@@ -273,6 +350,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Shared<S> {
         if let Some(pings) = &mut self.incoming.pings {
             pings.on_write(bytes);
         }
+        if let Some(meter) = &mut self.incoming.meter {
+            meter.on_write(bytes);
+        }
         self.written_in_turn += bytes.len();
         self.unwritten.push(bytes);
     }
@@ -294,6 +374,9 @@ impl Incoming {
         if let Some(pings) = &mut self.pings {
             pings.on_read(bytes);
         }
+        if let Some(meter) = &mut self.meter {
+            meter.on_read(bytes);
+        }
         if let Some(listener) = &mut self.listener {
             listener(bytes);
         }
@@ -301,10 +384,10 @@ impl Incoming {
 
     /// Handles bytes that were just read. `bytes` is empty at the end of the stream. Returns `false` if HTTP
     /// has got nothing yet. Then `corrected` may have bytes, or more must be read.
-    fn hand_on(&mut self, bytes: &[u8], buf: &mut ReadBufCursor<'_>) -> bool {
+    fn hand_on(&mut self, bytes: &[u8], put: &mut impl FnMut(&[u8])) -> bool {
         self.on_read(bytes);
         let Some(authorities) = &mut self.authorities else {
-            buf.put_slice(bytes);
+            put(bytes);
             return true;
         };
         authorities.pass(bytes, &mut self.corrected);
@@ -318,17 +401,22 @@ impl Incoming {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> hyper::rt::Read for Corked<S> {
-    fn poll_read(
-        self: Pin<&mut Self>,
+impl<S: AsyncRead + AsyncWrite + Unpin> Corked<S> {
+    /// Passes at most `wanted` bytes to `put`.
+    fn read(
+        &self,
         cx: &mut Context<'_>,
-        mut buf: ReadBufCursor<'_>,
+        wanted: usize,
+        mut put: impl FnMut(&[u8]),
     ) -> Poll<io::Result<()>> {
         let shared = &mut *lock(&self.0);
-        let mut room = buf.remaining().min(buggify!("cork_reads_little", 7, READ_MAX));
+        if shared.is_blocked && shared.incoming.meter.as_ref().is_some_and(Meter::is_congested) {
+            return Poll::Pending;
+        }
+        let mut room = wanted.min(buggify!("cork_reads_little", 7, READ_MAX));
         if !shared.released {
             room = room.min(TURN_READ_MAX - shared.read_in_turn);
-            if room == 0 && buf.remaining() > 0 {
+            if room == 0 && wanted > 0 {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -340,7 +428,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> hyper::rt::Read for Corked<S> {
             let corrected = &mut shared.incoming.corrected;
             if !corrected.is_empty() {
                 let n = corrected.len().min(room);
-                buf.put_slice(&corrected.split_to(n));
+                put(&corrected.split_to(n));
                 if corrected.is_empty() {
                     *corrected = BytesMut::new();
                 }
@@ -351,7 +439,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> hyper::rt::Read for Corked<S> {
                 let (incoming, read) = (&mut shared.incoming, &mut shared.read_in_turn);
                 let mut take = |bytes: &[u8]| {
                     *read += bytes.len();
-                    done = incoming.hand_on(bytes, &mut buf);
+                    done = incoming.hand_on(bytes, &mut put);
                 };
                 if let Err(error) =
                     ready!((shared.read_from)(&mut shared.socket, cx, room, &mut take))
@@ -363,7 +451,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> hyper::rt::Read for Corked<S> {
             } else {
                 let n = shared.ahead.len().min(room);
                 let ahead = shared.ahead.split_to(n);
-                done = shared.incoming.hand_on(&ahead, &mut buf);
+                done = shared.incoming.hand_on(&ahead, &mut put);
             }
             if done {
                 return Poll::Ready(Ok(()));
@@ -372,57 +460,70 @@ impl<S: AsyncRead + AsyncWrite + Unpin> hyper::rt::Read for Corked<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> hyper::rt::Write for Corked<S> {
-    fn poll_write(
+impl<S: AsyncRead + AsyncWrite + Unpin> hyper::rt::Read for Corked<S> {
+    fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        let mut shared = lock(&self.0);
-        ready!(shared.make_room(cx))?;
-        shared.write(buf);
-        Poll::Ready(Ok(buf.len()))
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let mut shared = lock(&self.0);
-        ready!(shared.make_room(cx))?;
-        let mut n = 0;
-        for buf in bufs {
-            if shared.unwritten.waiting().len() >= BUFFER_MAX {
-                break;
-            }
-            shared.write(buf);
-            n += buf.len();
-        }
-        Poll::Ready(Ok(n))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut shared = lock(&self.0);
-        if shared.released { shared.drain(cx) } else { Poll::Ready(shared.check()) }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut shared = lock(&self.0);
-        ready!(shared.drain(cx))?;
-        Pin::new(&mut shared.socket).poll_shutdown(cx)
+        mut buf: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.read(cx, buf.remaining(), |bytes| buf.put_slice(bytes))
     }
 }
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.read(cx, buf.remaining(), |bytes| buf.put_slice(bytes))
+    }
+}
+
+/// hyper and h2 have different traits with the same methods.
+macro_rules! impl_write {
+    ($name:path) => {
+        impl<S: AsyncRead + AsyncWrite + Unpin> $name for Corked<S> {
+            fn poll_write(
+                self: Pin<&mut Self>,
+                cx: &mut Context<'_>,
+                buf: &[u8],
+            ) -> Poll<io::Result<usize>> {
+                lock(&self.0).poll_write(cx, &[io::IoSlice::new(buf)])
+            }
+
+            fn poll_write_vectored(
+                self: Pin<&mut Self>,
+                cx: &mut Context<'_>,
+                bufs: &[io::IoSlice<'_>],
+            ) -> Poll<io::Result<usize>> {
+                lock(&self.0).poll_write(cx, bufs)
+            }
+
+            fn is_write_vectored(&self) -> bool {
+                true
+            }
+
+            fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+                let mut shared = lock(&self.0);
+                if shared.released { shared.drain(cx) } else { Poll::Ready(shared.check()) }
+            }
+
+            fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+                let mut shared = lock(&self.0);
+                ready!(shared.drain(cx))?;
+                Pin::new(&mut shared.socket).poll_shutdown(cx)
+            }
+        }
+    };
+}
+
+impl_write!(hyper::rt::Write);
+impl_write!(AsyncWrite);
 
 #[cfg(test)]
 mod tests {
     use std::task::Waker;
-
-    use hyper::rt::{Read, Write};
 
     use super::*;
 
@@ -540,7 +641,7 @@ mod tests {
             let mut read = 0;
             loop {
                 let mut buf = hyper::rt::ReadBuf::new(&mut room);
-                match Pin::new(&mut corked).poll_read(cx, buf.unfilled()) {
+                match hyper::rt::Read::poll_read(Pin::new(&mut corked), cx, buf.unfilled()) {
                     Poll::Ready(result) => result.expect("the socket has bytes"),
                     Poll::Pending => break,
                 }
@@ -571,7 +672,7 @@ mod tests {
             let mut room = [0; 8];
             let room = if seen.is_empty() { &mut room[..4] } else { &mut room[..] };
             let mut buf = hyper::rt::ReadBuf::new(room);
-            let read = Pin::new(&mut corked).poll_read(cx, buf.unfilled());
+            let read = hyper::rt::Read::poll_read(Pin::new(&mut corked), cx, buf.unfilled());
             assert!(matches!(read, Poll::Ready(Ok(()))));
             seen.extend_from_slice(buf.filled());
         }
@@ -588,7 +689,7 @@ mod tests {
         loop {
             let mut room = [0; 7];
             let mut buf = hyper::rt::ReadBuf::new(&mut room);
-            let read = Pin::new(&mut corked).poll_read(cx, buf.unfilled());
+            let read = hyper::rt::Read::poll_read(Pin::new(&mut corked), cx, buf.unfilled());
             assert!(matches!(read, Poll::Ready(Ok(()))));
             if buf.filled().is_empty() {
                 break;

@@ -40,7 +40,6 @@ impl WriteBuffer {
     }
 
     /// Returns the memory that the connection keeps.
-    #[cfg(test)]
     pub(crate) fn capacity(&self) -> usize {
         self.bytes.capacity()
     }

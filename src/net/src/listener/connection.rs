@@ -1,38 +1,27 @@
-//! Handles one connection: it finds out which protocol the client uses, and polls the connection in turns.
+//! Handles the beginning of a connection: the TLS handshake, and finding out which version of HTTP the client uses.
 
-use std::convert::Infallible;
-use std::future::Future;
 use std::io;
 use std::net::IpAddr;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use http::{Request, Response};
-use hyper::body::Incoming;
-use hyper::server::conn::{http1, http2};
-use mainstay_runtime::{Elapsed, Runtime, Stream, buggify, latest, timeout};
-use mainstay_types::ConnectionId;
+use mainstay_runtime::{Elapsed, Runtime, Stream, latest, timeout};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::server::TlsStream;
-use tower_service::Service;
 
-use super::serve::{Open, Phase, Shared, reached};
+use super::serve::{Handler, Open, Phase, Shared, reached};
 use super::sniff::{Rewound, begins_http2, begins_tls};
-use crate::http2::cork::{Cork, cork_reading, read_from};
-use crate::http2::frames::PREFACE;
-use crate::http2::keepalive::Pings;
-use crate::http2::pipelining::Pipeline;
-use crate::http2::stream_executor::{Starter, Streams};
-use crate::options::{Endpoint, Http2, Options, Protocols, Security, WINDOW_MIN};
-use crate::tls::{PeerIdentity, ServerTls};
-
-/// The maximum number of streams that a client may have reset before the server has handled them. A client may
-/// cancel a hundred watches at once, but a client that does nothing else reaches this limit.
-const RESET_STREAMS_MAX: usize = 1024;
+use super::turns::SHED;
+use super::{http1, http2};
+use crate::caller::{ConnectionInfo, ConnectionMemory};
+use crate::http2::cork::{cork_reading, read_from};
+use crate::http2::stream_executor::Streams;
+use crate::options::{Endpoint, Options, Protocols, Security};
+use crate::tls::ServerTls;
 
 /// The size of the buffer for the first bytes of a connection.
 const SNIFF_BUFFER: usize = 1024;
@@ -44,94 +33,58 @@ const LINGER_READS: usize = 64;
 /// The reason why a client without TLS is rejected. The message is Go's.
 const NO_TLS: &str = "tls: first record does not look like a TLS handshake";
 
-/// The sender of a request. Every request has an `Arc` of it as an extension. If the client has a certificate,
-/// [`PeerIdentity`] is another extension.
-#[derive(Clone, Debug, Default)]
-pub struct ConnectionInfo {
-    /// The id of the connection.
-    pub connection: ConnectionId,
-    /// The address of the other side as `host:port`. Empty for a Unix socket.
-    pub address: String,
-    /// Whether the connection uses TLS.
-    pub secure: bool,
-    /// The verified certificate of the client, if it has one.
-    pub identity: Option<PeerIdentity>,
-    /// Starts futures that end with the connection. Only HTTP/2 has it.
-    pub starter: Option<Starter>,
-    /// Limits the pipelined requests within the streams of the connection.
-    pub pipeline: Pipeline,
-    /// Counts the connection as open. After an upgrade, the handler must keep its `ConnectionInfo` until it closes the
-    /// connection.
-    pub(crate) _open: Option<Arc<Open>>,
-}
-
 /// Serves one connection until its end.
-pub(crate) async fn connection<S, B>(
+pub(crate) async fn connection(
     shared: &Shared,
     stream: Box<dyn Stream>,
-    service: S,
+    handler: impl Handler,
     phases: &mut latest::Receiver<Phase>,
     open: Arc<Open>,
-) where
-    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>,
-    S: Clone + Send + Sync + 'static,
-    S::Future: Send + 'static,
-    B: http_body::Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
-    let address = stream.peer_addr();
-    let connection = shared.options.connections.next_id();
-    let mut caller =
-        ConnectionInfo { connection, address, _open: Some(open), ..ConnectionInfo::default() };
-    let opened = tokio::select! {
+) {
+    let (address, options) = (stream.peer_addr(), &shared.options);
+    let memory = ConnectionMemory::open(
+        options.budget.as_ref(),
+        options.endpoint.connection_pool(),
+        &address,
+    );
+    let (claim, connection) = (memory.claim().clone(), options.connections.next_id());
+    let mut caller = ConnectionInfo {
+        connection,
+        address: address.clone(),
+        memory,
+        _open: Some(open),
+        ..ConnectionInfo::default()
+    };
+    let served = async {
+        let opened = tokio::select! {
+            biased;
+            // The client has not sent a request yet, so the connection can be closed at once.
+            () = reached(phases, Phase::Drain) => None,
+            // The boxes keep each phase from needing the memory of the others.
+            opened = Box::pin(opened(shared, stream, &mut caller)) => opened,
+        };
+        let Some((socket, version, ahead)) = opened else { return Ok(()) };
+        if let Some(identity) = &caller.identity {
+            caller.memory.certified(identity.common_name());
+        }
+        let socket = cork_reading(socket, ahead, Socket::read_from);
+        if version != http::Version::HTTP_2 {
+            return Box::pin(http1::serve(shared, socket, handler, Arc::new(caller), phases)).await;
+        }
+        let runtime = shared.runtime.clone();
+        let streams = Streams::new(move || runtime.now());
+        caller.starter = Some(streams.starter());
+        Box::pin(http2::serve(shared, socket, handler, (Arc::new(caller), streams), phases)).await
+    };
+    let result = tokio::select! {
         biased;
-        // The client has not sent a request yet, so the connection can be closed at once.
-        () = reached(phases, Phase::Drain) => return,
-        opened = opened(shared, stream, &mut caller) => opened,
+        () = claim.shed() => Err(SHED.into()),
+        result = served => result,
     };
-    let Some((socket, version, ahead)) = opened else { return };
-    let secure = caller.secure;
-    let has_preface = ahead.len() >= PREFACE.len();
-    let (cork, corked) = cork_reading(socket, ahead, Socket::read_from);
-    let runtime = shared.runtime.clone();
-    let streams = Streams::new(move || runtime.now());
-    caller.starter = (version == http::Version::HTTP_2).then(|| streams.starter());
-    let service = Tagged { service, caller: Arc::new(caller) };
-    let result = match version {
-        http::Version::HTTP_2 => {
-            cork.correct_authorities();
-            if !secure {
-                let runtime = shared.runtime.clone();
-                cork.count(Pings::new(move || runtime.now(), shared.options.ping_interval_min));
-            }
-            let builder = http2_builder(shared, streams.starter());
-            let connection = builder.serve_connection(corked, service);
-            let go_away = http2::Connection::graceful_shutdown;
-            // If ALPN or the port has decided the version, nothing was read yet. hyper waits for the preface without a limit.
-            let no_preface = async {
-                shared.runtime.sleep(shared.options.head_timeout).await;
-                if cork.bytes_read() >= PREFACE.len() {
-                    std::future::pending::<()>().await;
-                }
-            };
-            let connection = pin!(connection);
-            tokio::select! {
-                biased;
-                result = turns(&cork, connection, streams, go_away, phases) => result,
-                () = no_preface, if !has_preface => Err("the preface did not arrive in time".into()),
-            }
-        }
-        _ => {
-            let mut builder = http1::Builder::new();
-            builder.timer(shared.clock.clone());
-            builder.header_read_timeout(shared.options.head_timeout).auto_date_header(false);
-            let connection = builder.serve_connection(corked, service).with_upgrades();
-            let go_away = http1::UpgradeableConnection::graceful_shutdown;
-            turns(&cork, pin!(connection), streams, go_away, phases).await
-        }
-    };
-    if let Err(error) = result {
-        tracing::debug!(%error, "a connection ended early");
+    match result {
+        Ok(()) => {}
+        Err(error) if error.to_string() == SHED => shared.log_shortage(&address),
+        Err(error) => tracing::debug!(%error, "a connection ended early"),
     }
 }
 
@@ -146,35 +99,6 @@ async fn opened(
     let spoken = timeout(&shared.runtime, limit, spoken(shared, &mut socket)).await;
     let (version, ahead) = spoken.ok()?.ok()?;
     Some((socket, version?, ahead))
-}
-
-fn http2_builder(shared: &Shared, streams: Starter) -> http2::Builder<Starter> {
-    let Http2 {
-        stream_window,
-        connection_window,
-        frame_max,
-        streams_max,
-        header_list_max,
-        send_buffer_max,
-        keepalive_interval,
-        keepalive_timeout,
-    } = shared.options.http2;
-    let mut builder = http2::Builder::new(streams);
-    builder
-        .timer(shared.clock.clone())
-        .initial_stream_window_size(buggify!("connection_small_streams", WINDOW_MIN, stream_window))
-        .initial_connection_window_size(connection_window)
-        .max_frame_size(frame_max)
-        .max_concurrent_streams((streams_max != u32::MAX).then_some(streams_max))
-        .max_header_list_size(header_list_max)
-        .max_send_buf_size(buggify!("connection_buffers_little", 1024, send_buffer_max))
-        .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
-        // NB: h2 counts these resets over the whole life of a connection, and each late frame of an expired call causes one.
-        .max_local_error_reset_streams(None)
-        .keep_alive_interval(keepalive_interval)
-        .keep_alive_timeout(keepalive_timeout)
-        .auto_date_header(false);
-    builder
 }
 
 /// Does the TLS handshake if the listener uses TLS. Returns `None` if the connection must be closed. The reason
@@ -308,81 +232,6 @@ async fn spoken(
         (false, _) => Some(http::Version::HTTP_11),
     };
     Ok((version, read.freeze()))
-}
-
-/// Polls a connection until its end. It writes to the socket once per turn.
-async fn turns<C, S>(
-    cork: &Cork<S>,
-    mut connection: Pin<&mut C>,
-    mut streams: Streams,
-    go_away: fn(Pin<&mut C>),
-    phases: &mut latest::Receiver<Phase>,
-) -> Result<(), Box<dyn std::error::Error + Send + Sync>>
-where
-    C: Future<Output = hyper::Result<()>>,
-    S: AsyncRead + AsyncWrite + Unpin,
-{
-    let mut draining = false;
-    loop {
-        let turn = std::future::poll_fn(|cx| {
-            if buggify!("connection_goes_away") {
-                go_away(connection.as_mut());
-            }
-            streams.begin_turn();
-            streams.poll(cx);
-            let mut done = connection.as_mut().poll(cx).map_err(Into::into);
-            // The connection may have read new requests. Many of them can be handled at once.
-            if done.is_pending() && streams.poll(cx) {
-                done = connection.as_mut().poll(cx).map_err(Into::into);
-            }
-            if done.is_pending() && cork.pinged_too_often() {
-                return Poll::Ready(Err("got too many pings from the client".into()));
-            }
-            match cork.end_turn(cx) {
-                Err(error) if done.is_pending() => Poll::Ready(Err(error.into())),
-                _ => done,
-            }
-        });
-        tokio::select! {
-            biased;
-            () = reached(phases, Phase::Drain), if !draining => {
-                go_away(connection.as_mut());
-                draining = true;
-            }
-            ended = turn => {
-                // After an upgrade, a handler uses the connection, and it does not call `end_turn`.
-                cork.release();
-                cork.emptied().await?;
-                return ended;
-            }
-        }
-    }
-}
-
-/// Adds the caller to each request.
-#[derive(Clone)]
-struct Tagged<S> {
-    service: S,
-    caller: Arc<ConnectionInfo>,
-}
-
-/// NB: This does not call `poll_ready`, because our services are always ready. With that call, service and
-/// request would have to be moved into another future for each request.
-impl<S> hyper::service::Service<Request<Incoming>> for Tagged<S>
-where
-    S: Service<Request<Incoming>> + Clone,
-{
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = S::Future;
-
-    fn call(&self, mut request: Request<Incoming>) -> Self::Future {
-        if let Some(identity) = &self.caller.identity {
-            request.extensions_mut().insert(identity.clone());
-        }
-        request.extensions_mut().insert(self.caller.clone());
-        self.service.clone().call(request)
-    }
 }
 
 /// The socket of a connection, with or without TLS.

@@ -1,6 +1,11 @@
 //! The server side: the accept loop, the thread for each connection, and the detection of its protocol.
 
-pub(crate) mod connection;
+pub(crate) mod body;
+mod connection;
+mod http1;
+mod http2;
+mod memory;
 pub(crate) mod serve;
 mod sniff;
 pub(crate) mod threads;
+mod turns;

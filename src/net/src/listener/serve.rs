@@ -1,8 +1,8 @@
 //! The accept loop. It passes the requests of all connections to a service.
 //!
 //! Each connection is a task on one of the listener's [`Threads`]. It finds out the protocol (with or without TLS, and
-//! HTTP/2 or HTTP/1). Then it polls hyper's connection in turns over a [corked](crate::http2::cork) socket. hyper starts one
-//! future per request, which runs as a part of the same task.
+//! HTTP/2 or HTTP/1). Then it polls the connection in turns over a [corked](crate::http2::cork)
+//! socket. Each request is a future, which runs as a part of the same task.
 //!
 //! There are three phases, and all connections are notified of each change:
 //! - *Serve*.
@@ -30,11 +30,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response};
-use hyper::body::Incoming;
 use mainstay_runtime::{Address, Executor, Listener, LogLimit, Runtime, Stream, latest, timeout};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tower_service::Service;
 
+use super::body::RequestBody;
 use super::connection::connection;
 use super::threads::{Place, Threads};
 use crate::http2::hyper_rt::Clock;
@@ -48,6 +48,38 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long to wait for the end of aborted connections.
 const ABORT_WAIT: Duration = Duration::from_secs(2);
+
+/// A service that responds to requests. It must always be ready, because nobody calls `poll_ready`.
+pub trait Handler:
+    Service<
+        Request<RequestBody>,
+        Response = Response<Self::Body>,
+        Error = Infallible,
+        Future: Send + 'static,
+    > + Clone
+    + Send
+    + Sync
+    + 'static
+{
+    /// The body of its responses.
+    type Body: http_body::Body<Data = Bytes, Error: Into<axum::BoxError>> + Send + 'static;
+}
+
+impl<S, B> Handler for S
+where
+    S: Service<
+            Request<RequestBody>,
+            Response = Response<B>,
+            Error = Infallible,
+            Future: Send + 'static,
+        > + Clone
+        + Send
+        + Sync
+        + 'static,
+    B: http_body::Body<Data = Bytes, Error: Into<axum::BoxError>> + Send + 'static,
+{
+    type Body = B;
+}
 
 /// The counters of a listener.
 #[derive(Debug, Default)]
@@ -132,19 +164,12 @@ impl Serving {
 }
 
 /// Serves a listener's connections with clones of `service`, on the runtime's serving executor.
-pub fn serve<S, B>(
+pub fn serve<S: Handler>(
     runtime: &Runtime,
     listener: Box<dyn Listener>,
     options: Options,
     service: S,
-) -> Serving
-where
-    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>,
-    S: Clone + Send + Sync + 'static,
-    S::Future: Send + 'static,
-    B: http_body::Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+) -> Serving {
     serve_on(&Threads::new(vec![runtime.clone()]), listener, options, vec![service])
 }
 
@@ -153,19 +178,12 @@ where
 ///
 /// # Panics
 /// If there is not one service for each thread.
-pub fn serve_on<S, B>(
+pub fn serve_on<S: Handler>(
     threads: &Arc<Threads>,
     listener: Box<dyn Listener>,
     options: Options,
     services: Vec<S>,
-) -> Serving
-where
-    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>,
-    S: Clone + Send + Sync + 'static,
-    S::Future: Send + 'static,
-    B: http_body::Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+) -> Serving {
     let stats = Arc::new(Stats::default());
     let (phase, phases) = latest::channel(Phase::Serve);
     let (alive, gone) = mpsc::channel(1);
@@ -212,19 +230,28 @@ pub(crate) struct Shared {
     pub(crate) problems: Arc<LogLimit>,
 }
 
-async fn accept<S, B>(
+impl Shared {
+    /// Logs that a request or a connection of a client was rejected for lack of memory.
+    pub(super) fn log_shortage(&self, remote_addr: &str) {
+        let host = remote_addr.rsplit_once(':').map_or(remote_addr, |(host, _)| host);
+        self.problems.log(host, "memory", |since, left_out| {
+            tracing::warn!(
+                remote_addr,
+                since,
+                left_out,
+                "rejected a client that uses more than its share of the memory budget"
+            );
+        });
+    }
+}
+
+async fn accept<S: Handler>(
     threads: Arc<Threads>,
     sites: Vec<Site<S>>,
     mut listener: Box<dyn Listener>,
     mut phases: latest::Receiver<Phase>,
     alive: mpsc::Sender<Infallible>,
-) where
-    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>,
-    S: Clone + Send + Sync + 'static,
-    S::Future: Send + 'static,
-    B: http_body::Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
+) {
     let address = listener.local_addr().to_string();
     let Shared { runtime, options, stats, .. } = &*sites[0].shared;
     let connections = &options.connections;

@@ -4,7 +4,8 @@
 //! This module rejects malformed requests with etcd's codes and in etcd's order. So the other modules never see a
 //! malformed request.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use bytes::Bytes;
 use mainstay_proto::{TXN_DEPTH_MAX, etcdserverpb as pb, mvccpb};
@@ -107,7 +108,8 @@ fn check_txn(request: &pb::TxnRequest, ops_max: usize, depth: usize) -> Checked<
 #[derive(Default)]
 struct Writes {
     puts: BTreeSet<Bytes>,
-    deletes: Vec<(Bytes, Bytes)>,
+    /// The starts and ends of ranges that do not overlap. With a list, each put would be compared with each delete.
+    deletes: BTreeMap<Bytes, Bytes>,
 }
 
 impl Writes {
@@ -117,12 +119,28 @@ impl Writes {
     /// such a delete conflicts with no put, not even with a put of its own first key. We do the same, because
     /// clients must see the same results as with etcd.
     fn deletes_key(&self, key: &[u8]) -> bool {
-        self.deletes.iter().any(|(start, end)| {
-            if end.is_empty() { key == start } else { key >= start.as_ref() && key < end.as_ref() }
-        })
+        let mut earlier = self.deletes.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
+        earlier.next_back().is_some_and(|(_, end)| key < end.as_ref())
+    }
+
+    /// Adds a range, and merges it with those that it touches.
+    fn delete(&mut self, mut start: Bytes, mut end: Bytes) {
+        if start >= end {
+            return;
+        }
+        while let Some((other, other_end)) = self.deletes.range::<Bytes, _>(..=&end).next_back()
+            && *other_end >= start
+        {
+            let other = other.clone();
+            end = end.max(other_end.clone());
+            self.deletes.remove(&other);
+            start = start.min(other);
+        }
+        self.deletes.insert(start, end);
     }
 
     fn put(&mut self, key: &Bytes) -> Checked<()> {
+        mainstay_runtime::work::count(2);
         if self.puts.contains(key) || self.deletes_key(key) {
             return reject(&Rejection::DuplicateKey);
         }
@@ -139,7 +157,13 @@ fn branch_writes(ops: &[pb::RequestOp]) -> Checked<Writes> {
     let mut writes = Writes::default();
     for op in ops {
         if let Some(Request::RequestDeleteRange(delete)) = &op.request {
-            writes.deletes.push((delete.key.clone(), delete.range_end.clone()));
+            let is_single = delete.range_end.is_empty();
+            let end = if is_single {
+                [&delete.key[..], &[0]].concat().into()
+            } else {
+                delete.range_end.clone()
+            };
+            writes.delete(delete.key.clone(), end);
         }
     }
     // NB: The order is that of etcd, and it affects the result. A nested put is compared with the deletes of this
@@ -150,8 +174,9 @@ fn branch_writes(ops: &[pb::RequestOp]) -> Checked<Writes> {
         for key in success.puts.union(&failure.puts) {
             writes.put(key)?;
         }
-        writes.deletes.extend(success.deletes);
-        writes.deletes.extend(failure.deletes);
+        for (start, end) in success.deletes.into_iter().chain(failure.deletes) {
+            writes.delete(start, end);
+        }
     }
     for op in ops {
         if let Some(Request::RequestPut(put)) = &op.request {

@@ -5,9 +5,12 @@
 
 use std::pin::Pin;
 
+use futures_util::StreamExt;
+use mainstay_budget::Charge;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_server::Kv;
 use mainstay_runtime::{Executor, Instant};
+use mainstay_store::command::{KeyValue, Txn};
 use mainstay_store::command::{
     LaterOf, LongRange, Op, Outcome, RangeChunk, RangeOutcome, SortOrder, SortTarget,
 };
@@ -17,6 +20,7 @@ use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
+use super::large_response::LARGE_BYTES;
 use super::send_timeout::SendTimeout;
 use super::{Api, ServedBy, convert, fail};
 use crate::frontend::Caller;
@@ -31,7 +35,7 @@ fn unexpected(outcome: &Outcome) -> Status {
 
 /// Tells whether the client has asked for a serializable read. Only a range can say so. So the transaction must have
 /// operations, and all of them must be serializable ranges. As in etcd, a nested transaction is none.
-fn is_serializable(request: &pb::TxnRequest) -> bool {
+pub(super) fn is_serializable(request: &pb::TxnRequest) -> bool {
     use pb::request_op::Request;
     let mut ops = request.success.iter().chain(&request.failure).peekable();
     ops.peek().is_some()
@@ -50,12 +54,19 @@ impl Kv for Api {
         let caller = self.admit(&request, kind).await?;
         let range = convert::range(request.into_inner()).map_err(|status| *status)?;
         let response = match self.handle.range(&caller, &range, !serializable).await {
-            Ok(Read::Done(outcome)) => {
+            Ok((Read::Done(outcome), charge)) => {
                 let header = self.header(outcome.revision);
-                Ok(Response::new(convert::range_response(outcome, header)))
+                let mut response = Response::new(convert::range_response(outcome, header));
+                if charge.bytes() >= LARGE_BYTES {
+                    // That would take too long on this thread.
+                    response.disable_compression();
+                }
+                Ok(response)
             }
             // The box keeps the future of the usual, short reads small. It is copied for each request.
-            Ok(Read::Long(read)) => Box::pin(self.long_range(&caller, LaterOf::Range, read)).await,
+            Ok((Read::Long(read), charge)) => {
+                Box::pin(self.long_range(&caller, LaterOf::Range, read, Some(charge))).await
+            }
             Err(error) => Err(fail(error)),
         };
         self.note_read(
@@ -91,18 +102,26 @@ impl Kv for Api {
         if [range.min_mod, range.max_mod, range.min_create, range.max_create] != [0; 4] {
             return Err(Status::unimplemented("RangeStream does not support revision filters"));
         }
-        let read = self.handle.range(&caller, &range, !serializable).await.map_err(fail)?;
+        let (read, charge) =
+            self.handle.range(&caller, &range, !serializable).await.map_err(fail)?;
         let guard = self.handle.stream_guard(&caller).map_err(fail)?;
         let (chunks, stream) = mpsc::channel(2);
         let api = self.clone();
         self.handle.runtime().spawn(Executor::Serve, "range stream", async move {
             let permit =
                 || guard.check(|auth, who| auth.permits_read(who, &range.range)).map_err(fail);
-            if let Err(status) = api.stream_range(&caller, read, &chunks, &permit).await {
+            let sent = tokio::select! {
+                biased;
+                () = chunks.closed() => return,
+                sent = api.stream_range(&caller, read, charge, &chunks, &permit) => sent,
+            };
+            if let Err(status) = sent {
                 let _ = chunks.send(Err(status)).await;
             }
         });
-        Ok(Response::new(Box::pin(super::watch::Receiver(stream))))
+        Ok(Response::new(Box::pin(
+            super::watch::Receiver(stream).map(|next| next.map(|(chunk, _charge)| chunk)),
+        )))
     }
 
     async fn put(
@@ -116,6 +135,9 @@ impl Kv for Api {
                 header: self.header(revision),
                 prev_kv: prev.map(convert::key_value),
             })),
+            Outcome::Later(later) => {
+                Box::pin(self.long_range(&caller, later.of, later.begin(), None)).await
+            }
             other => Err(unexpected(&other)),
         }
     }
@@ -131,7 +153,7 @@ impl Kv for Api {
                 self.delete_response(&caller, self.header(revision), deleted, prevs).await
             }
             Outcome::Later(later) => {
-                Box::pin(self.long_range(&caller, later.of, later.begin())).await
+                Box::pin(self.long_range(&caller, later.of, later.begin(), None)).await
             }
             other => Err(unexpected(&other)),
         }
@@ -141,29 +163,8 @@ impl Kv for Api {
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        let caller = self.admit(&request, ServedBy::Voter).await?;
-        let request = request.into_inner();
-        let linearizable = !is_serializable(&request);
-        let txn =
-            convert::txn(request, self.handle.limits().txn_ops_max).map_err(|status| *status)?;
-        if !txn.is_read_only() {
-            let outcome = self.handle.txn(&caller, txn, linearizable).await.map_err(fail)?;
-            return self.txn_response(&caller, outcome).await;
-        }
-        let began = self.handle.runtime().now();
-        let sizes = [txn.compares.len(), txn.success.len(), txn.failure.len()];
-        let response = match self.handle.txn(&caller, txn, linearizable).await {
-            Ok(outcome) => self.txn_response(&caller, outcome).await,
-            Err(error) => Err(fail(error)),
-        };
-        let request = || {
-            let [compares, success, failure] = sizes;
-            format!("compare:<{compares}> success:<{success}> failure:<{failure}>")
-        };
-        self.note_read(began, READ_ONLY_TXN, request, &response, |txn| {
-            format!("responses:<{}> size:{}", txn.responses.len(), txn.encoded_len())
-        });
-        response
+        // Requests from the network do not come here, see `KvService`.
+        self.clone().undecoded_txn(request.map(|txn| txn.encode_to_vec().into())).await
     }
 
     async fn compact(
@@ -186,6 +187,34 @@ impl Kv for Api {
 }
 
 impl Api {
+    /// Serves a transaction that has passed the checks.
+    pub(super) async fn checked_txn(
+        &self,
+        caller: &Caller,
+        txn: Txn,
+        linearizable: bool,
+    ) -> Result<Response<pb::TxnResponse>, Status> {
+        if !txn.is_read_only() {
+            let (outcome, _charge) =
+                self.handle.txn(caller, txn, linearizable).await.map_err(fail)?;
+            return self.txn_response(caller, outcome).await;
+        }
+        let began = self.handle.runtime().now();
+        let sizes = [txn.compares.len(), txn.success.len(), txn.failure.len()];
+        let response = match self.handle.txn(caller, txn, linearizable).await {
+            Ok((outcome, _charge)) => self.txn_response(caller, outcome).await,
+            Err(error) => Err(fail(error)),
+        };
+        let request = || {
+            let [compares, success, failure] = sizes;
+            format!("compare:<{compares}> success:<{success}> failure:<{failure}>")
+        };
+        self.note_read(began, READ_ONLY_TXN, request, &response, |txn| {
+            format!("responses:<{}> size:{}", txn.responses.len(), txn.encoded_len())
+        });
+        response
+    }
+
     /// Counts a read. Logs it if it took long, with the message and the fields of etcd. Writes are logged when they are
     /// applied.
     fn note_read<M>(
@@ -227,7 +256,7 @@ impl Api {
     }
 }
 
-type Chunks = mpsc::Sender<Result<pb::RangeStreamResponse, Status>>;
+type Chunks = mpsc::Sender<Result<(pb::RangeStreamResponse, Charge), Status>>;
 
 /// Checks that the client may still read the range.
 type Permit<'a> = &'a (dyn Fn() -> Result<(), Status> + Sync);
@@ -263,6 +292,7 @@ impl Api {
         &self,
         caller: &Caller,
         read: Read,
+        charge: Charge,
         chunks: &Chunks,
         permit: Permit<'_>,
     ) -> Result<(), Status> {
@@ -272,28 +302,27 @@ impl Api {
             Read::Done(outcome) => {
                 let header = self.header(outcome.revision);
                 let all = cut(convert::range_response(outcome, header), bytes_max);
-                return send_chunks(all, chunks, &mut send_timeout, permit).await;
+                return send_chunks(all, charge, chunks, &mut send_timeout, permit).await;
             }
             Read::Long(read) => read,
         };
         let header = self.header(range.revision());
-        let mut range = self.chunked(caller, range);
+        let mut range = self.chunked(caller, range, Some(charge)).await?;
         loop {
-            match range.next(|range| range.next_chunk()).await? {
+            let (chunk, charge) = range.next(|range| range.next_chunk()).await?;
+            match chunk {
                 RangeChunk::Keys(kvs) if kvs.is_empty() => {}
                 RangeChunk::Keys(kvs) => {
                     let outcome = RangeOutcome { kvs, ..RangeOutcome::default() };
                     let part = cut(convert::range_response(outcome, None), bytes_max);
-                    send_chunks(part, chunks, &mut send_timeout, permit).await?;
+                    send_chunks(part, charge, chunks, &mut send_timeout, permit).await?;
                 }
                 RangeChunk::End { count, more } => {
                     let outcome = RangeOutcome { count, more, ..RangeOutcome::default() };
                     let last = convert::range_response(outcome, header);
-                    return send_chunks(vec![last], chunks, &mut send_timeout, permit).await;
+                    return send_chunks(vec![last], charge, chunks, &mut send_timeout, permit)
+                        .await;
                 }
-            }
-            if chunks.is_closed() {
-                return Ok(()); // The client has gone.
             }
         }
     }
@@ -302,13 +331,19 @@ impl Api {
 /// Sends chunks as soon as the client reads them.
 async fn send_chunks(
     part: Vec<pb::RangeResponse>,
+    mut charge: Charge,
     to: &Chunks,
     send_timeout: &mut SendTimeout,
     permit: Permit<'_>,
 ) -> Result<(), Status> {
+    let weight = |response: &pb::RangeResponse| {
+        response.encoded_len() + response.kvs.len() * KeyValue::OVERHEAD_BYTES
+    };
+    charge.set(part.iter().map(weight).sum());
     for response in part {
         permit()?;
-        match send_timeout.send(to, response.encoded_len(), Ok(chunk(response))).await {
+        let (bytes, charge) = (response.encoded_len(), charge.split(weight(&response)));
+        match send_timeout.send(to, bytes, Ok((chunk(response), charge))).await {
             Ok(()) => {}
             Err(Some(status)) => return Err(status),
             Err(None) => break, // The client has gone.

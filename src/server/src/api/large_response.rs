@@ -2,13 +2,16 @@
 //! thread.
 //!
 //! gRPC sends the length of a message first. So a [`Draft`] measures the message while it is read. The beginning stays
-//! in memory as encoded pieces, as far as it fits ([`UnfinishedResponse`]). The rest is dropped and read once more when
+//! in memory as encoded pieces, as far as the budget has spare memory. The rest is dropped and read once more when
 //! the client reads it. Both passes see the same revision, so they have the same bytes.
 
 use bytes::{Bytes, BytesMut};
+use mainstay_budget::Charge;
 use mainstay_net::grpc::encoded::Encoded;
+use mainstay_net::grpc::no_memory;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_runtime::Executor;
+use mainstay_runtime::buggify;
 use mainstay_store::command::{
     KeyValue, LaterOf, LongRange, OpOutcome, RangeChunk, Rejection, TxnOutcome,
 };
@@ -20,10 +23,13 @@ use tonic::{Response, Status};
 use super::send_timeout::SendTimeout;
 use super::status::rejected;
 use super::{Api, convert, fail};
-use crate::frontend::{Caller, Chunked, UnfinishedResponse};
+use crate::frontend::{Caller, Chunked, YieldNow};
 
 /// Responses with at least this many bytes of keys and values are encoded on another thread.
-const LARGE_BYTES: usize = 256 << 10;
+pub(super) const LARGE_BYTES: usize = 256 << 10;
+
+/// The number of outcomes that are encoded before other tasks of the thread get their turn.
+const OUTCOMES_PER_TURN: usize = 256;
 
 /// The fields of protobuf messages that contain other messages.
 const RESPONSES: u32 = 3;
@@ -40,7 +46,7 @@ fn txn_weight(outcome: &TxnOutcome) -> usize {
         OpOutcome::Txn(inner) => txn_weight(inner),
         OpOutcome::Later(_) => LARGE_BYTES,
     };
-    outcome.responses.iter().map(of).sum()
+    outcome.responses.iter().map(|op| of(op) + KeyValue::OVERHEAD_BYTES).sum()
 }
 
 fn encoded_response<M: Default>(encoded: Encoded) -> Response<M> {
@@ -75,7 +81,8 @@ fn head(of: LaterOf, header: Option<pb::ResponseHeader>) -> Bytes {
 enum Part {
     Bytes(Bytes),
     /// The keys of a range that are not in memory.
-    Keys(LaterOf, Box<dyn LongRange>),
+    /// The charge is for the state of a sorted read.
+    Keys(LaterOf, Box<dyn LongRange>, Charge),
 }
 
 /// A message whose length is known.
@@ -105,23 +112,53 @@ impl Draft {
 }
 
 /// A long range that another thread reads in chunks.
-pub(super) struct ChunkedRange(Chunked<Box<dyn LongRange>>);
+pub(super) struct ChunkedRange {
+    range: Chunked<Box<dyn LongRange>>,
+    /// The memory that the read keeps between its chunks.
+    working: Charge,
+    /// The memory for the next chunk, if it is reserved already.
+    next: Option<Charge>,
+    chunk_bytes: usize,
+}
 
 impl ChunkedRange {
-    /// Reads the next chunk with `read`, which may also encode it.
+    /// Reads the next chunk with `read`, which may also encode it. The charge is enough for any chunk in both forms.
     pub(super) async fn next<T: Send + 'static>(
         &mut self,
         read: impl FnOnce(&mut dyn LongRange) -> Result<T, Rejection> + Send + 'static,
-    ) -> Result<T, Status> {
-        let chunk = self.0.next(move |range| read(&mut **range)).await.map_err(fail)?;
-        chunk.map_err(|rejection| rejected(&rejection))
+    ) -> Result<(T, Charge), Status> {
+        let mut charge = self.next.take().unwrap_or_else(|| self.working.split(0));
+        charge.cover(self.chunk_bytes).await.map_err(no_memory)?;
+        let chunk = self.range.next(move |range| read(&mut **range)).await.map_err(fail)?;
+        Ok((chunk.map_err(|rejection| rejected(&rejection))?, charge))
     }
 }
 
+/// Reduces a charge to the size of an encoded chunk, and ties it to the chunk.
+fn charged(bytes: Bytes, mut charge: Charge) -> Bytes {
+    charge.set(bytes.len());
+    charge.attach(bytes)
+}
+
 impl Api {
-    /// Starts to read a long range.
-    pub(super) fn chunked(&self, caller: &Caller, range: Box<dyn LongRange>) -> ChunkedRange {
-        ChunkedRange(self.handle.chunked(caller, range))
+    /// Starts to read a long range. If the read has begun, `first` is its charge from [`Handle::range`](crate::frontend::Handle::range).
+    pub(super) async fn chunked(
+        &self,
+        caller: &Caller,
+        range: Box<dyn LongRange>,
+        first: Option<Charge>,
+    ) -> Result<ChunkedRange, Status> {
+        let (working_bytes, chunk_bytes) = (range.working_bytes(), self.handle.chunk_bytes());
+        // With two reservations, requests could block each other.
+        let mut next = first.unwrap_or_else(|| caller.claim.charge(0));
+        next.cover(working_bytes + chunk_bytes).await.map_err(no_memory)?;
+        let working = next.split(working_bytes);
+        Ok(ChunkedRange {
+            range: self.handle.chunked(caller, range),
+            working,
+            next: Some(next),
+            chunk_bytes,
+        })
     }
 
     /// Reads the keys of a response in chunks. Other long reads get their turn between two chunks.
@@ -130,11 +167,11 @@ impl Api {
         caller: &Caller,
         of: LaterOf,
         range: Box<dyn LongRange>,
+        first: Option<Charge>,
     ) -> Result<Response<M>, Status> {
-        let mut memory = self.handle.unfinished_response();
         let header = self.header(range.revision());
-        let draft = self.draft_range(caller, of, range, header, &mut memory).await?;
-        Ok(self.send(caller, draft, memory))
+        let draft = self.draft_range(caller, of, range, header, first).await?;
+        Ok(self.send(caller, draft))
     }
 
     async fn draft_range(
@@ -143,13 +180,17 @@ impl Api {
         of: LaterOf,
         range: Box<dyn LongRange>,
         header: Option<pb::ResponseHeader>,
-        memory: &mut UnfinishedResponse,
+        first: Option<Charge>,
     ) -> Result<Draft, Status> {
         let mut draft = Draft::default();
         draft.push(head(of, header));
-        // A transaction may have thousands of ranges, so even the first chunk stays only if there is memory.
-        let (mut fits, mut has_rest) = (memory.add(0), false);
-        let mut range = self.chunked(caller, range);
+        let has_spare = || {
+            !buggify!("responses_do_not_fit")
+                && caller.claim.try_spare(self.handle.chunk_bytes()).is_some()
+        };
+        // A transaction may have thousands of ranges, so even the first chunk stays only if it has been read, or there is memory.
+        let (mut fits, mut has_rest) = (first.is_some() || has_spare(), false);
+        let (mut range, mut has_begun) = (self.chunked(caller, range, first).await?, false);
         loop {
             let begins_rest = !fits && !has_rest;
             let read_chunk = move |range: &mut dyn LongRange| {
@@ -162,11 +203,13 @@ impl Api {
                     RangeChunk::End { .. } => (rest, Bytes::new(), true),
                 })
             };
-            let (rest, bytes, is_end) = range.next(read_chunk).await?;
+            let ((rest, bytes, is_end), charge) = range.next(read_chunk).await?;
             if let Some(rest) = rest {
-                draft.parts.push(Part::Keys(of, rest));
+                let state = if has_begun { range.working.bytes() } else { 0 };
+                draft.parts.push(Part::Keys(of, rest, caller.claim.charge(state)));
                 has_rest = true;
             }
+            has_begun = true;
             if is_end {
                 draft.push(bytes);
                 return Ok(draft);
@@ -175,35 +218,34 @@ impl Api {
                 // It is fetched again when the client is ready for it.
                 draft.bytes += bytes.len();
             } else if !bytes.is_empty() {
-                fits = memory.add(bytes.len());
-                draft.push(bytes);
+                draft.push(charged(bytes, charge));
+                fits = has_spare();
             }
         }
     }
 
     /// Makes a response from a draft.
-    fn send<M: Default>(
-        &self,
-        caller: &Caller,
-        draft: Draft,
-        memory: UnfinishedResponse,
-    ) -> Response<M> {
+    fn send<M: Default>(&self, caller: &Caller, draft: Draft) -> Response<M> {
         let Draft { bytes, parts } = draft;
         if parts.iter().all(|part| matches!(part, Part::Bytes(_))) {
             let pieces = parts.into_iter().filter_map(|part| match part {
                 Part::Bytes(bytes) => Some(bytes),
                 Part::Keys(..) => None,
             });
-            return encoded_response(Encoded::new(pieces.collect()).keeping(memory));
+            return encoded_response(Encoded::new(pieces.collect()));
         }
         let (pieces, stream) = mpsc::channel(1);
         let (api, caller) = (self.clone(), caller.clone());
         self.handle.runtime().spawn(Executor::Serve, "large response", async move {
-            if let Err(Some(status)) = api.stream(&caller, parts, &pieces).await {
+            let sent = tokio::select! {
+                biased;
+                () = pieces.closed() => return,
+                sent = api.stream(&caller, parts, &pieces) => sent,
+            };
+            if let Err(Some(status)) = sent {
                 // The client may be gone.
                 let _ = pieces.send(Err(status)).await;
             }
-            drop(memory);
         });
         encoded_response(Encoded::streamed(bytes, stream))
     }
@@ -222,15 +264,15 @@ impl Api {
                     send_timeout.send(pieces, bytes.len(), Ok(bytes)).await?;
                     continue;
                 }
-                Part::Keys(of, range) => (of, self.chunked(caller, range)),
+                Part::Keys(of, range, _charge) => (of, self.chunked(caller, range, None).await?),
             };
             let read_chunk = move |range: &mut dyn LongRange| match range.next_chunk()? {
                 RangeChunk::Keys(kvs) => Ok(Some(keys(of, kvs))),
                 // The last part of the range is already encoded.
                 RangeChunk::End { .. } => Ok(None),
             };
-            while let Some(bytes) = range.next(read_chunk).await.map_err(Some)? {
-                send_timeout.send(pieces, bytes.len(), Ok(bytes)).await?;
+            while let (Some(bytes), charge) = range.next(read_chunk).await? {
+                send_timeout.send(pieces, bytes.len(), Ok(charged(bytes, charge))).await?;
             }
         }
         Ok(())
@@ -243,16 +285,16 @@ impl Api {
         outcome: TxnOutcome,
     ) -> Result<Response<pb::TxnResponse>, Status> {
         let header = self.header(outcome.revision);
-        if txn_weight(&outcome) < LARGE_BYTES {
+        let weight = txn_weight(&outcome);
+        if weight < LARGE_BYTES {
             return Ok(Response::new(convert::txn_response(outcome, header)));
         }
         if !outcome.has_later() {
             let make = move || convert::txn_response(outcome, header);
-            return self.build_offloaded(caller, LARGE_BYTES, make).await;
+            return self.build_offloaded(caller, weight, make).await;
         }
-        let mut memory = self.handle.unfinished_response();
-        let draft = self.draft_txn(caller, outcome, header, &mut memory).await?;
-        Ok(self.send(caller, draft, memory))
+        let draft = self.draft_txn(caller, outcome, header).await?;
+        Ok(self.send(caller, draft))
     }
 
     fn draft_txn<'a>(
@@ -260,21 +302,22 @@ impl Api {
         caller: &'a Caller,
         outcome: TxnOutcome,
         header: Option<pb::ResponseHeader>,
-        memory: &'a mut UnfinishedResponse,
     ) -> std::pin::Pin<Box<dyn Future<Output = Result<Draft, Status>> + Send + 'a>> {
         Box::pin(async move {
             let TxnOutcome { succeeded, responses, .. } = outcome;
             let head = pb::TxnResponse { header, succeeded, responses: Vec::new() };
             let mut draft = Draft::default();
             draft.push(head.encode_to_vec().into());
-            for response in responses {
+            for (at, response) in (1..).zip(responses) {
+                if at % OUTCOMES_PER_TURN == 0 {
+                    YieldNow::default().await;
+                }
                 let mut op = Draft::default();
                 match response {
                     OpOutcome::Later(later) => {
                         let header = convert::inner_header(later.revision().0);
-                        let inner = self
-                            .draft_range(caller, later.of, later.begin(), header, memory)
-                            .await?;
+                        let inner =
+                            self.draft_range(caller, later.of, later.begin(), header, None).await?;
                         let tag = match later.of {
                             LaterOf::Range => RESPONSE_RANGE,
                             LaterOf::Put => RESPONSE_PUT,
@@ -284,11 +327,14 @@ impl Api {
                     }
                     OpOutcome::Txn(inner) if inner.has_later() => {
                         let header = convert::inner_header(0);
-                        let inner = self.draft_txn(caller, inner, header, memory).await?;
+                        let inner = self.draft_txn(caller, inner, header).await?;
                         op.field(RESPONSE_TXN, inner);
                     }
                     // The store limits what a transaction reads at once.
-                    response => op.push(convert::op_response(response).encode_to_vec().into()),
+                    response => {
+                        let bytes = Bytes::from(convert::op_response(response).encode_to_vec());
+                        op.push(caller.claim.charge(bytes.len()).attach(bytes));
+                    }
                 }
                 draft.field(RESPONSES, op);
             }
@@ -336,20 +382,20 @@ impl Api {
         if weight < LARGE_BYTES {
             return Ok(Response::new(make()));
         }
-        Box::pin(self.encode_offloaded(caller, make)).await
+        Box::pin(self.encode_offloaded(caller, weight, make)).await
     }
 
     async fn encode_offloaded<M: Message + Default + 'static>(
         &self,
         caller: &Caller,
+        weight: usize,
         make: impl FnOnce() -> M + Send + 'static,
     ) -> Result<Response<M>, Status> {
-        let mut memory = self.handle.unfinished_response();
-        let encode = move || Bytes::from(make().encode_to_vec());
+        // The content exists already, so it cannot wait.
+        let charge = caller.claim.charge(2 * weight);
+        let encode = move || charged(make().encode_to_vec().into(), charge);
         let encoded = self.handle.job(caller, encode).await.map_err(fail)?;
-        // The whole response exists already, so it is only accounted for.
-        let _ = memory.add(encoded.len());
-        Ok(encoded_response(Encoded::new(vec![encoded]).keeping(memory)))
+        Ok(encoded_response(Encoded::new(vec![encoded])))
     }
 }
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use mainstay_net::ConnectionInfo;
-use mainstay_net::grpc::sized;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::lease_server::Lease;
 use mainstay_runtime::Executor;
@@ -107,7 +106,7 @@ impl Lease for Api {
                 (response.granted_ttl, response.keys) = (lease.granted_seconds, keys);
             }
         }
-        let weight = response.keys.len() * KeyValue::OVERHEAD_BYTES;
+        let weight = response.keys.iter().map(|key| key.len() + KeyValue::OVERHEAD_BYTES).sum();
         self.build_offloaded(&caller, weight, move || response).await
     }
 
@@ -136,7 +135,7 @@ impl Api {
         let id = match request {
             Ok(request) => request.id,
             Err(status) => {
-                return self.is_invalid(&status, "lease-keepalive").then(|| Err(sized(status)));
+                return self.is_invalid(&status, "lease-keepalive").then(|| Err(status));
             }
         };
         // As in etcd, the header has the revision from before the renewal.

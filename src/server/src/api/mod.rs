@@ -2,6 +2,7 @@
 //!
 //! [`crate::frontend::Handle`] executes the requests, and `net` transports the bytes.
 //!
+//! - [`admission`] decides who pays for the memory of a request.
 //! - [`convert`] turns requests into commands and outcomes into responses.
 //! - [`status`] contains every error code and message.
 //! - Each service has one file: [`kv`], [`watch`], [`lease`], [`cluster`], [`maintenance`], [`auth`], [`lock`],
@@ -9,6 +10,7 @@
 //!
 //! Left out: server reflection, as in etcd.
 
+mod admission;
 pub mod auth;
 mod backup;
 pub mod cluster;
@@ -24,14 +26,18 @@ pub mod lock;
 pub mod maintenance;
 pub(crate) mod peer;
 mod send_timeout;
+mod snapshot;
 mod state_copy;
 pub mod status;
+pub mod txn;
 pub mod watch;
 
 use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use http::{HeaderMap, HeaderValue};
+use mainstay_budget::{Claim, Pool};
 use mainstay_metrics::Streams;
 use mainstay_net as net;
 use mainstay_net::tls::PeerIdentity;
@@ -147,38 +153,55 @@ impl Api {
             voters_only: kind == ServedBy::Voter,
             garbled_version: version.is_some_and(|v| std::str::from_utf8(v.as_bytes()).is_err()),
             wants_leader: wants_leader(request),
-            credentials: self.credentials(request),
+            credentials: credentials(
+                request.metadata().as_ref(),
+                request.extensions().get(),
+                self.certificates_authenticate,
+            ),
+            claim: request.extensions().get::<Claim>().cloned().unwrap_or_default(),
             origin: request
                 .extensions()
                 .get::<Arc<net::ConnectionInfo>>()
                 .map_or(Origin::Internal, |info| Origin::Client(info.connection)),
         };
-        async move { self.handle.admit(admission).await.map_err(fail) }
+        // The token may be newer than this member's table, until the admission has waited for it.
+        let unknown = (admission.claim.pool() == Some(Pool::Unauthenticated))
+            .then(|| Box::new((request.metadata().clone(), request.extensions().clone())));
+        async move {
+            let caller = self.handle.admit(admission).await.map_err(fail)?;
+            if let Some(head) = unknown {
+                self.recognise(&caller.claim, head.0.as_ref(), &head.1);
+            }
+            Ok(caller)
+        }
     }
 
     /// Returns the operations for administrators, if the caller is one.
     fn admin<'a>(&'a self, caller: &'a Caller) -> Result<Admin<'a>, Status> {
         self.handle.admin(caller).map_err(fail)
     }
+}
 
-    /// Returns the client's credentials: its token, or otherwise the name in its certificate.
-    fn credentials<T>(&self, request: &Request<T>) -> Credentials {
-        let metadata = request.metadata();
-        if let Some(token) = metadata.get("token").or_else(|| metadata.get("authorization")) {
-            let token = token.as_bytes();
-            let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
-            return Credentials::Token(Secret(Bytes::copy_from_slice(token)));
-        }
-        // A gateway sends its own certificate for all its clients, so the certificate does not identify the
-        // caller.
-        if !self.certificates_authenticate || metadata.contains_key("grpcgateway-accept") {
-            return Credentials::Nothing;
-        }
-        match request.extensions().get::<PeerIdentity>() {
-            Some(identity) => Credentials::Certificate(identity.common_name().to_owned()),
-            None => Credentials::Nothing,
-        }
+/// Returns the header with the client's token.
+fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
+    headers.get("token").or_else(|| headers.get(http::header::AUTHORIZATION))
+}
+
+/// Returns the client's credentials: its token, or otherwise the name in its certificate.
+fn credentials(
+    headers: &HeaderMap,
+    certificate: Option<&PeerIdentity>,
+    certificates_authenticate: bool,
+) -> Credentials {
+    if let Some(token) = token(headers).map(HeaderValue::as_bytes) {
+        let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
+        return Credentials::Token(Secret(Bytes::copy_from_slice(token)));
     }
+    // A gateway sends its own certificate for all its clients, so the certificate does not identify the caller.
+    let certificate = certificate
+        .filter(|_| certificates_authenticate && !headers.contains_key("grpcgateway-accept"));
+    certificate
+        .map_or(Credentials::Nothing, |it| Credentials::Certificate(it.common_name().to_owned()))
 }
 
 /// Tells whether the caller wants an error if this member has no leader.

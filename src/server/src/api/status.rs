@@ -17,9 +17,10 @@ use crate::common::ServeError;
 pub fn status(error: &ServeError) -> Status {
     let (code, text) = match error {
         ServeError::Rejected(rejection, _) => return rejected(rejection),
-        ServeError::NoSpaceForCopy(..) => {
+        ServeError::NoSpaceForCopy(..) | ServeError::TablesFull(_) => {
             return Status::resource_exhausted(format!("mainstay: {error}"));
         }
+        ServeError::NoMemory(shortage) => return mainstay_net::grpc::no_memory(*shortage),
         ServeError::NoBackup(why) => {
             return Status::failed_precondition(format!("mainstay: {why}"));
         }

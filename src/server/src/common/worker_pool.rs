@@ -66,10 +66,13 @@ impl WorkerPool {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServeError> {
         let (reply, result) = oneshot::channel();
+        // The queue does not own the work, so a caller that gives up frees it at once.
+        let owned = Arc::new(Mutex::new(Some(work)));
+        let work = Arc::downgrade(&owned);
         let job = move || {
-            if reply.is_closed() {
+            let Some(work) = work.upgrade().and_then(|work| work.lock().ok()?.take()) else {
                 return;
-            }
+            };
             // A panic on a worker normally ends the process. But a panic in a request should end only that request.
             // If the store is damaged, the driver finds out about it and stops the member in an orderly way.
             let work = std::panic::AssertUnwindSafe(work);

@@ -9,6 +9,7 @@ use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
+use mainstay_budget::Claim;
 
 /// The longest body that counts as short. The client of a longer one may still lose an early response.
 const SHORT_BYTES: usize = 64 << 10;
@@ -26,6 +27,9 @@ async fn respond(request: Request, next: Next) -> Response {
         return next.run(request).await;
     }
     let (head, body) = request.into_parts();
+    if let Some(claim) = head.extensions.get::<Claim>() {
+        claim.charge(length.unwrap_or_default()).keep();
+    }
     match to_bytes(body, SHORT_BYTES).await {
         Ok(body) => next.run(Request::from_parts(head, Body::from(body))).await,
         Err(error) => (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),

@@ -44,6 +44,7 @@ use self::publish::publish;
 use self::rebuild::{clear_alarm, rebuild};
 use self::services::{client_grpc, client_http, http_service, peer_service};
 use self::tokens::token_kind;
+use crate::api::Api;
 use crate::common::{NodeStatus, Shares, StopReason};
 use crate::driver::{Event, log_changes};
 use crate::frontend::LocalMember;
@@ -337,6 +338,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         let mut options = Options::new(Endpoint::Peer, tls.peer_security(url));
         silence(&config).limit(&mut options.http2);
         options.connections = for_peers.clone();
+        options.budget = Some(local.budget().clone());
         let service = peer_service(&runtime.for_peers(), &local, &member);
         info!(address = url.address(), "serving peer traffic");
         peers.push(serve(&runtime.for_peers(), listener, options, service));
@@ -351,6 +353,8 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     for (url, listener) in config.listen_metrics_urls.iter().zip(metrics_listeners) {
         let mut options = Options::new(Endpoint::Metrics, tls.client_security(&[url]));
         options.connections = for_clients.clone();
+        options.budget = Some(local.budget().clone());
+        options.payers = Some(Api::payers_for_metrics());
         let routes = http::clean_paths::redirect(pages.clone());
         let service = http_service(&runtime, routes);
         info!(address = url.address(), "serving metrics");
@@ -386,6 +390,8 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     let mut clients = Vec::new();
     for (port, listener) in client_ports.iter().zip(client_listeners) {
         let mut options = port.options(&config);
+        options.budget = Some(local.budget().clone());
+        options.payers = Some(services::client_api(&config, &local).payers());
         options.connections = for_clients.clone();
         info!("ready to serve client requests");
         port.log();

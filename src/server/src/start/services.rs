@@ -19,6 +19,7 @@ use tonic::codec::CompressionEncoding;
 use super::assemble::Assembled;
 use crate::api::Api;
 use crate::api::peer::PeerApi;
+use crate::api::txn::KvService;
 use crate::frontend::{Handle, LocalMember};
 use crate::http;
 use crate::transport::grpc::PEER_MESSAGE_BYTES_MAX;
@@ -52,7 +53,12 @@ macro_rules! for_clients {
 }
 
 /// The gRPC services for clients.
-pub(super) type ClientGrpc = Grpc<FastPath<KvServer<Api>>>;
+pub(super) type ClientGrpc = Grpc<FastPath<KvService>>;
+
+/// Returns the part that the services for clients share.
+pub(super) fn client_api(config: &Config, local: &LocalMember) -> Api {
+    Api::new(Handle::new(local.clone()), config.client_tls.client_cert_auth)
+}
 
 /// Returns the gRPC services for clients.
 pub(super) fn client_grpc(
@@ -61,7 +67,7 @@ pub(super) fn client_grpc(
     tracer: Option<Arc<Tracer>>,
     rejections: LogLimit,
 ) -> ClientGrpc {
-    let api = Api::new(Handle::new(local.clone()), config.client_tls.client_cert_auth);
+    let api = client_api(config, local);
     let most = config.max_request_bytes + MESSAGE_OVERHEAD_BYTES;
     let kv = for_clients!(KvServer::new(api.clone()), most).max_encoding_message_size(usize::MAX);
     let watch =
@@ -73,7 +79,7 @@ pub(super) fn client_grpc(
     let auth = for_clients!(pb::auth_server::AuthServer::new(api.clone()), most);
     let lock = for_clients!(LockServer::new(api.clone()), most);
     let election = for_clients!(ElectionServer::new(api.clone()), most);
-    let health = for_clients!(HealthServer::new(api), most);
+    let health = for_clients!(HealthServer::new(api.clone()), most);
     let routes = tonic::service::Routes::new(watch)
         .add_service(lease)
         .add_service(cluster)
@@ -84,9 +90,10 @@ pub(super) fn client_grpc(
         .add_service(health)
         .prepare()
         .into_axum_router();
-    let routes = FastPath::new("etcdserverpb.KV", kv, routes);
+    let routes =
+        FastPath::new("etcdserverpb.KV", KvService { others: kv, api: api.clone() }, routes);
     Grpc::new(local.runtime(), &CLIENT_SERVICES, routes)
-        .buffer_up_to(most)
+        .taking(move |head| api.intake(head, most))
         .counted_by(local.metrics().calls.clone())
         .warning_after(config.warning_unary_request_duration, rejections)
         .traced_by(tracer)

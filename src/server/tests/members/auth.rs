@@ -11,7 +11,7 @@ use tonic::{Code, Request};
 use super::*;
 
 /// bcrypt's lowest cost, because these tests authenticate often.
-const CHEAP: &str = "--bcrypt-cost=4";
+pub(super) const CHEAP: &str = "--bcrypt-cost=4";
 
 fn client_of(rt: &Runtime, server: &Server, credentials: Credentials) -> Client {
     let endpoints = vec![server.client_addresses()[0].to_string()];
@@ -20,7 +20,7 @@ fn client_of(rt: &Runtime, server: &Server, credentials: Credentials) -> Client 
 }
 
 /// Authenticates as a user whose password is the name.
-fn user(rt: &Runtime, server: &Server, name: &str) -> Client {
+pub(super) fn user(rt: &Runtime, server: &Server, name: &str) -> Client {
     let (user, password) = (name.to_owned(), name.to_owned());
     client_of(rt, server, Credentials::Password { user, password })
 }
@@ -44,7 +44,7 @@ async fn permit(client: &Client, role: &str, key: &'static str, end: &'static st
 }
 
 /// Makes `root`, and `alice` who may use the keys from `a` to `c`, and switches authentication on.
-async fn set_up(client: &Client) {
+pub(super) async fn set_up(client: &Client) {
     add_user(client, "root", "root").await;
     client.role_add(pb::AuthRoleAddRequest { name: "r".into() }, None).await.expect("a role");
     permit(client, "r", "a", "b").await;
@@ -67,7 +67,7 @@ async fn get(
     client.range(request, None).await.map(|response| response.kvs.len()).map_err(told)
 }
 
-fn told(error: Error) -> (Code, String) {
+pub(super) fn told(error: Error) -> (Code, String) {
     (error.code(), error.to_string())
 }
 

@@ -26,6 +26,7 @@ mod access;
 mod auth;
 #[path = "../../../net/src/tls/tests/authority.rs"]
 mod authority;
+mod budget;
 mod defragment;
 mod gateway;
 mod installer;
@@ -34,6 +35,7 @@ mod rebuild;
 mod releases;
 mod status;
 mod traces;
+mod watch;
 
 fn run<F: Future>(main: impl FnOnce(Runtime) -> F) -> F::Output {
     let settings = Settings { serving_threads: 3, ..Settings::default() };

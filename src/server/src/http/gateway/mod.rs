@@ -20,6 +20,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
 
+use self::request::Offload;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
@@ -28,14 +29,18 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
 use axum::response::Response;
 use axum::routing::any;
 use bytes::Bytes;
+use mainstay_budget::Claim;
+use mainstay_net::ConnectionInfo;
 use mainstay_net::grpc::parse_timeout;
 use mainstay_runtime::BoxFuture;
+use mainstay_types::Origin;
 use prost_reflect::MethodDescriptor;
 use tonic::Status;
 use tower_service::Service;
 
 use self::request::Requests;
 use self::response::{Messages, Pieces, copy_headers, error, json};
+use crate::api::status::status;
 use crate::frontend::LocalMember;
 
 mod paths;
@@ -63,6 +68,7 @@ struct Gateway<G> {
     grpc: G,
     methods: Arc<BTreeMap<&'static str, MethodDescriptor>>,
     text_bytes_max: usize,
+    local: LocalMember,
 }
 
 /// Returns the routes of a gateway to these services. A gRPC message may have `message_bytes_max` bytes.
@@ -76,7 +82,8 @@ where
 {
     // Base64 makes bytes a third longer. The rest of the limit is for names and white space.
     let text_bytes_max = message_bytes_max.saturating_mul(2);
-    let gateway = Gateway { grpc, methods: Arc::new(paths::methods()), text_bytes_max };
+    let gateway =
+        Gateway { grpc, methods: Arc::new(paths::methods()), text_bytes_max, local: local.clone() };
     let mut routes = Router::new();
     for prefix in PREFIXES {
         for path in [prefix.to_owned(), format!("{prefix}{{*path}}")] {
@@ -134,6 +141,17 @@ where
     ) -> Result<Response, Status> {
         let (parts, body) = request.into_parts();
         let (body, failed) = Requests::new(body, method, self.text_bytes_max);
+        let connection = parts.extensions.get::<Arc<ConnectionInfo>>();
+        let (of, local) = (
+            connection.map_or(Origin::Internal, |it| Origin::Client(it.connection)),
+            self.local.clone(),
+        );
+        let offload: Offload = Arc::new(move |work| {
+            let local = local.clone();
+            Box::pin(async move { local.job(of, work).await.map_err(|error| status(&error))? })
+        });
+        let body =
+            body.within(&parts.extensions.get::<Claim>().cloned().unwrap_or_default(), offload);
         let mut call = http::Request::new(Body::new(body));
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
         *call.uri_mut() = path.parse().expect("the names of services and methods are plain");

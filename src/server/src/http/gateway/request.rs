@@ -9,12 +9,17 @@
 //! the client.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use http_body::{Body as _, Frame};
+use mainstay_budget::{Charge, Claim};
+use mainstay_net::grpc::no_memory;
+use mainstay_runtime::BoxFuture;
 use prost::Message;
+use prost_reflect::MessageDescriptor;
 use prost_reflect::MethodDescriptor;
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -31,6 +36,8 @@ struct Scanner {
     depth: usize,
     in_string: bool,
     escaped: bool,
+    /// An upper bound for the number of values and fields.
+    values: usize,
 }
 
 impl Scanner {
@@ -48,9 +55,10 @@ impl Scanner {
             }
             match byte {
                 b' ' | b'\t' | b'\r' | b'\n' => {}
-                b'{' => self.depth += 1,
+                b'{' => (self.depth, self.values) = (self.depth + 1, self.values + 1),
                 _ if self.depth == 0 => return Some(text.len()),
                 b'"' => self.in_string = true,
+                b',' | b'[' => self.values += 1,
                 b'}' => {
                     self.depth -= 1;
                     if self.depth == 0 {
@@ -64,6 +72,20 @@ impl Scanner {
     }
 }
 
+/// The memory for a value of JSON after it was parsed, in addition to its text.
+const VALUE_BYTES: usize = 256;
+/// The serving thread parses a text with at most this many values.
+const INLINE_VALUES_MAX: usize = 4096;
+
+/// Runs long work on another thread.
+pub(super) type Offload = Arc<
+    dyn Fn(
+            Box<dyn FnOnce() -> Result<Bytes, Status> + Send>,
+        ) -> BoxFuture<'static, Result<Bytes, Status>>
+        + Send
+        + Sync,
+>;
+
 /// A body of gRPC messages that is made from a body of JSON objects.
 pub(super) struct Requests {
     body: Body,
@@ -74,6 +96,13 @@ pub(super) struct Requests {
     /// Whether the last message was passed on.
     ended: bool,
     failed: Option<oneshot::Sender<Status>>,
+    /// The memory for `text`. Twice its length is charged, because it grows by doubling.
+    charge: Charge,
+    offload: Option<Offload>,
+    /// A wait for the memory of a piece that has arrived.
+    growing: Option<BoxFuture<'static, Result<Charge, Status>>>,
+    /// A wait for a message.
+    parsing: Option<BoxFuture<'static, Result<Bytes, Status>>>,
 }
 
 impl Requests {
@@ -93,20 +122,42 @@ impl Requests {
             scanner: Scanner::default(),
             ended: false,
             failed: Some(failed),
+            charge: Charge::default(),
+            offload: None,
+            growing: None,
+            parsing: None,
         };
         (requests, reason)
+    }
+
+    /// Charges the text and its parsing to a request, and lets another thread parse long texts.
+    pub(super) fn within(self, claim: &Claim, offload: Offload) -> Self {
+        Self { charge: claim.charge(0), offload: Some(offload), ..self }
     }
 
     /// Returns the next message, or `None` at the end.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
+            if let Some(parsing) = &mut self.parsing {
+                let message = ready!(parsing.as_mut().poll(cx));
+                self.parsing = None;
+                return Poll::Ready(message.map(Some));
+            }
+            if let Some(growing) = &mut self.growing {
+                let more = ready!(growing.as_mut().poll(cx));
+                self.growing = None;
+                self.charge.merge(more?);
+            }
             if self.ended {
                 return Poll::Ready(Ok(None));
             }
             if let Some(end) = self.scanner.end(&self.text) {
-                self.scanner = Scanner::default();
-                let text = self.text.split_to(end);
-                return Poll::Ready(self.message(&text).map(Some));
+                let text = self.text.split_to(end).freeze();
+                if self.text.is_empty() {
+                    self.text = BytesMut::new();
+                }
+                self.parse(text);
+                continue;
             }
             if self.text.len() > self.text_bytes_max {
                 let most = self.text_bytes_max;
@@ -117,35 +168,62 @@ impl Requests {
                 Some(Ok(frame)) => {
                     if let Ok(piece) = frame.into_data() {
                         self.text.extend_from_slice(&piece);
+                        let bytes = 2 * self.text.len();
+                        if !self.charge.try_cover(bytes) {
+                            let (claim, more) =
+                                (self.charge.claim().clone(), bytes - self.charge.bytes());
+                            self.growing = Some(Box::pin(async move {
+                                claim.reserve(more).await.map_err(no_memory)
+                            }));
+                        }
                     }
                 }
                 Some(Err(error)) => return Poll::Ready(Err(Status::cancelled(error.to_string()))),
                 None => {
                     self.ended = true;
-                    let text = self.text.split();
+                    let text = self.text.split().freeze();
                     if !text.trim_ascii().is_empty() {
-                        return Poll::Ready(self.message(&text).map(Some));
-                    }
-                    if !self.method.is_client_streaming() {
-                        return Poll::Ready(self.message(b"{}").map(Some));
+                        self.parse(text);
+                    } else if !self.method.is_client_streaming() {
+                        self.parse(Bytes::from_static(b"{}"));
                     }
                 }
             }
         }
     }
 
-    /// Makes a gRPC message with its header.
-    fn message(&mut self, text: &[u8]) -> Result<Bytes, Status> {
+    /// Starts to turn a text into a message.
+    fn parse(&mut self, text: Bytes) {
         self.ended |= !self.method.is_client_streaming();
-        let message = from_json(&self.method.input(), text)?;
-        let length = message.encoded_len();
-        let mut framed = BytesMut::with_capacity(HEAD_BYTES + length);
-        framed.extend_from_slice(&[0]);
-        let head = u32::try_from(length).map_err(|_| Status::resource_exhausted("too large"))?;
-        framed.extend_from_slice(&head.to_be_bytes());
-        message.encode(&mut framed).expect("the buffer grows as needed");
-        Ok(framed.freeze())
+        let values = std::mem::take(&mut self.scanner).values;
+        let mut charge = self.charge.split(if self.text.is_empty() { usize::MAX } else { 0 });
+        let (kind, offload) = (self.method.input(), self.offload.clone());
+        self.parsing = Some(Box::pin(async move {
+            // The text, the parsed bytes, and the encoded ones.
+            charge.cover(3 * text.len() + values * VALUE_BYTES).await.map_err(no_memory)?;
+            let parse = move || {
+                let message = framed(&kind, &text)?;
+                charge.set(message.len());
+                Ok(charge.attach(message))
+            };
+            match offload.filter(|_| values > INLINE_VALUES_MAX) {
+                Some(offload) => offload(Box::new(parse)).await,
+                None => parse(),
+            }
+        }));
     }
+}
+
+/// Makes a gRPC message with its header.
+fn framed(kind: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
+    let message = from_json(kind, text)?;
+    let length = message.encoded_len();
+    let mut framed = BytesMut::with_capacity(HEAD_BYTES + length);
+    framed.extend_from_slice(&[0]);
+    let head = u32::try_from(length).map_err(|_| Status::resource_exhausted("too large"))?;
+    framed.extend_from_slice(&head.to_be_bytes());
+    message.encode(&mut framed).expect("the buffer grows as needed");
+    Ok(framed.freeze())
 }
 
 impl http_body::Body for Requests {
@@ -160,7 +238,7 @@ impl http_body::Body for Requests {
         Poll::Ready(match ready!(this.poll_next(cx)) {
             Ok(message) => message.map(|message| Ok(Frame::data(message))),
             Err(status) => {
-                this.ended = true;
+                (this.ended, this.growing) = (true, None);
                 if let Some(failed) = this.failed.take() {
                     // An error means that the client is gone.
                     let _ = failed.send(status.clone());

@@ -12,6 +12,7 @@ use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
@@ -29,6 +30,7 @@ use futures_util::{SinkExt, StreamExt};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use hyper::upgrade::Upgraded;
+use mainstay_budget::{Charge, Claim};
 use mainstay_net::ConnectionInfo;
 use mainstay_runtime::{BoxFuture, Executor};
 use sha1::{Digest, Sha1};
@@ -47,6 +49,9 @@ const KEY_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 /// The size of the buffer for reads. Every connection has one, also if it only watches.
 const READ_BUFFER_BYTES: usize = 4 << 10;
+
+/// The memory for the frames that a client has not read.
+const UNWRITTEN_BYTES: usize = 128 << 10;
 
 /// Tells whether a client asks for a WebSocket connection.
 pub(super) fn is_upgrade(request: &Request) -> bool {
@@ -93,18 +98,22 @@ pub(super) fn accept(
     let mut member = local.watch_status();
     let task = async move {
         // The listener counts this connection as long as its `ConnectionInfo` exists.
-        let _caller = request.extensions().get::<Arc<ConnectionInfo>>().cloned();
+        let caller = request.extensions().get::<Arc<ConnectionInfo>>().cloned().unwrap_or_default();
+        let claim = request.extensions().get::<Claim>().cloned().unwrap_or_default();
+        let _unwritten = claim.charge(UNWRITTEN_BYTES);
         let Ok(upgraded) = upgrading.await else { return };
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BUFFER_BYTES)
             .max_message_size(Some(message_bytes_max))
             .max_frame_size(Some(message_bytes_max));
-        let socket = Socket(upgraded);
+        let unread = Arc::new(AtomicUsize::new(0));
+        let socket = Socket(upgraded, unread.clone(), claim.charge(0));
         let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
         let (mut outgoing, mut incoming) = socket.split();
         let read = async {
             while let Some(Ok(message)) = incoming.next().await {
                 if message.is_text() || message.is_binary() {
+                    unread.store(0, Ordering::Relaxed);
                     // An error means that the method needs no more messages.
                     let _ = send.send(message.into_data()).await;
                 }
@@ -135,6 +144,8 @@ pub(super) fn accept(
         };
         tokio::select! {
             biased;
+            () = claim.shed() => {}
+            () = caller.memory.claim().shed() => {}
             () = read => {}
             () = write => {}
             _ = member.wait_for(|status| status.stopped.is_some()) => {}
@@ -173,8 +184,9 @@ impl http_body::Body for Messages {
     }
 }
 
-/// Translates between the stream traits of hyper and tokio.
-struct Socket(Upgraded);
+/// Translates between the stream traits of hyper and tokio. It counts the bytes since the last message, and charges the most
+/// that it has seen, because the library keeps its buffers.
+struct Socket(Upgraded, Arc<AtomicUsize>, Charge);
 
 impl AsyncRead for Socket {
     fn poll_read(
@@ -186,6 +198,10 @@ impl AsyncRead for Socket {
         ready!(hyper::rt::Read::poll_read(Pin::new(&mut self.0), cx, read.unfilled()))?;
         let length = read.filled().len();
         buf.advance(length);
+        let unread = self.1.fetch_add(length, Ordering::Relaxed) + length;
+        // The frames, the message, and the previous message.
+        let bytes = self.2.bytes().max(3 * unread);
+        self.2.set(bytes);
         Poll::Ready(Ok(()))
     }
 }

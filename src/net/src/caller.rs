@@ -1,0 +1,168 @@
+//! The description of a connection that each of its requests carries, with the accounts that pay for the requests.
+
+use std::any::Any;
+use std::sync::{Arc, Mutex};
+
+use http::HeaderValue;
+use http::request::Parts;
+use mainstay_budget::{Account, Budget, Claim, Pool, Shortage};
+use mainstay_types::ConnectionId;
+
+use crate::http2::pipelining::Pipeline;
+use crate::http2::stream_executor::Starter;
+use crate::lock;
+use crate::tls::PeerIdentity;
+
+/// The buffers of HTTP and TLS for an idle connection.
+const CONNECTION_BYTES: usize = 28 << 10;
+/// The state of a stream, and the futures and channels of its handler.
+const REQUEST_BYTES: usize = 8 << 10;
+/// The memory of a header in addition to its name and value.
+const HEADER_BYTES: usize = 128;
+/// The number of accounts that a connection remembers.
+const ACCOUNTS_MAX: usize = 8;
+
+/// The sender of a request. Every request has an `Arc` of it as an extension. If the client has a certificate,
+/// [`PeerIdentity`] is another extension.
+#[derive(Debug, Default)]
+pub struct ConnectionInfo {
+    /// The id of the connection.
+    pub connection: ConnectionId,
+    /// The address of the other side as `host:port`. Empty for a Unix socket.
+    pub address: String,
+    /// Whether the connection uses TLS.
+    pub secure: bool,
+    /// The verified certificate of the client, if it has one.
+    pub identity: Option<PeerIdentity>,
+    /// Starts futures that end with the connection. Only HTTP/2 has it.
+    pub starter: Option<Starter>,
+    /// Limits the pipelined requests within the streams of the connection.
+    pub pipeline: Pipeline,
+    /// The memory of the connection, and the accounts for its requests.
+    pub memory: ConnectionMemory,
+    /// Counts the connection as open. After an upgrade, the handler must keep its `ConnectionInfo` until it closes the
+    /// connection.
+    pub(crate) _open: Option<Arc<dyn Any + Send + Sync>>,
+}
+
+/// The memory of one connection. The default has no limit.
+#[derive(Default)]
+pub struct ConnectionMemory {
+    budget: Option<Budget>,
+    /// The name in the client's certificate, or else its address.
+    identity: String,
+    claim: Claim,
+    accounts: Mutex<Accounts>,
+}
+
+#[derive(Default)]
+struct Accounts {
+    /// The accounts by pool and token.
+    known: Vec<(Pool, Option<HeaderValue>, Account)>,
+    /// The account of the last request.
+    last: Option<Account>,
+}
+
+impl std::fmt::Debug for ConnectionMemory {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.identity)
+    }
+}
+
+impl ConnectionMemory {
+    /// Charges a new connection from `address`. If the pool is full, a connection of the heaviest identity is closed.
+    pub(crate) fn open(budget: Option<&Budget>, pool: Pool, address: &str) -> Self {
+        let identity = address.rsplit_once(':').map_or("local", |(host, _)| host).to_owned();
+        let claim = budget.map(|budget| budget.account(pool, &identity).claim(CONNECTION_BYTES));
+        Self {
+            budget: budget.cloned(),
+            identity,
+            claim: claim.unwrap_or_default(),
+            accounts: Mutex::default(),
+        }
+    }
+
+    /// Notes the name in the client's certificate.
+    pub(crate) fn certified(&mut self, name: &str) {
+        if let Some((budget, pool)) = self.budget.as_ref().zip(self.claim.pool())
+            && !name.is_empty()
+        {
+            self.identity = format!("user:{name}");
+            self.claim.transfer(&budget.account(pool, &self.identity));
+        }
+    }
+
+    /// Returns the claim of the connection itself. After an upgrade, the handler must close the connection when it is shed.
+    pub fn claim(&self) -> &Claim {
+        &self.claim
+    }
+
+    /// Returns the connection's account in a pool, or `None` without a budget.
+    pub fn account(&self, pool: Pool) -> Option<Account> {
+        self.find(pool, None, || Some(self.identity.clone()))
+    }
+
+    /// Like [`ConnectionMemory::account`], for the user of a token. `user` is only called for a new token. It returns `None` if
+    /// the token is not valid.
+    pub fn account_of(
+        &self,
+        pool: Pool,
+        token: &HeaderValue,
+        user: impl FnOnce() -> Option<String>,
+    ) -> Option<Account> {
+        self.find(pool, Some(token), || Some(format!("user:{}", user()?)))
+    }
+
+    fn find(
+        &self,
+        pool: Pool,
+        token: Option<&HeaderValue>,
+        identity: impl FnOnce() -> Option<String>,
+    ) -> Option<Account> {
+        let budget = self.budget.as_ref()?;
+        let known = &mut lock(&self.accounts).known;
+        if let Some((.., account)) = known.iter().find(|it| (it.0, it.1.as_ref()) == (pool, token))
+        {
+            return Some(account.clone());
+        }
+        let account = budget.account(pool, &identity()?);
+        if known.len() == ACCOUNTS_MAX {
+            known.remove(0);
+        }
+        // The original shares the buffer of all headers.
+        let token = token.and_then(|token| HeaderValue::from_bytes(token.as_bytes()).ok());
+        known.push((pool, token, account.clone()));
+        Some(account)
+    }
+
+    /// Opens a claim for data that the client does not read. The account of its last request pays.
+    pub(crate) fn backlog(&self) -> Claim {
+        let last = lock(&self.accounts).last.clone();
+        last.map_or_else(|| self.claim.clone(), |account| account.claim(0))
+    }
+
+    /// Opens the claim of a request in the first of these accounts that has room.
+    pub(crate) fn admit(
+        &self,
+        head: &Parts,
+        accounts: [Option<Account>; 2],
+    ) -> Result<Claim, Shortage> {
+        self.claim.note_progress();
+        let headers = head
+            .headers
+            .iter()
+            .map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
+        let bytes = REQUEST_BYTES
+            + head.uri.path_and_query().map_or(0, |it| it.as_str().len())
+            + headers.sum::<usize>();
+        let mut claim = Ok(Claim::default());
+        for account in accounts.into_iter().flatten() {
+            claim = account.admit(bytes);
+            lock(&self.accounts).last = Some(account);
+            if claim.is_ok() {
+                break;
+            }
+        }
+        claim
+    }
+}

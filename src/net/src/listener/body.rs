@@ -1,0 +1,185 @@
+//! The body of a request.
+//!
+//! The data of an HTTP/2 stream leaves the library as soon as it arrives, whether or not the handler reads it. So it is charged
+//! to the request, and many tiny frames cost no more than their bytes. The stream's window opens only when the handler has
+//! taken the data. So a handler that waits for memory slows its client down.
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+
+use axum::BoxError;
+use bytes::Bytes;
+use h2::RecvStream;
+use http_body::{Frame, SizeHint};
+use hyper::body::Incoming;
+use mainstay_budget::{Charge, Claim};
+
+use crate::lock;
+
+/// A shorter frame is copied, because it would keep the library's whole read buffer in use.
+const SHARED_BYTES_MIN: usize = 8 << 10;
+
+/// The body of a request.
+pub struct RequestBody(Source);
+
+enum Source {
+    Http1(Incoming),
+    Http2(Arc<Mutex<Arrived>>),
+}
+
+/// The data of a stream that its handler has not taken yet.
+struct Arrived {
+    /// `None` when nothing more arrives, or nobody wants it.
+    stream: Option<RecvStream>,
+    pieces: VecDeque<Bytes>,
+    /// The bytes after `pieces`.
+    short: Vec<u8>,
+    charge: Charge,
+    /// The error that follows the data.
+    error: Option<BoxError>,
+    reader: Option<Waker>,
+}
+
+impl Arrived {
+    fn push(&mut self, piece: Bytes, is_last: bool) {
+        self.charge.set(self.charge.bytes() + piece.len());
+        // The handler takes the only piece of a request at once.
+        if piece.len() >= SHARED_BYTES_MIN || (is_last && self.charge.bytes() == piece.len()) {
+            self.end_short();
+            self.pieces.push_back(piece);
+        } else {
+            self.short.extend_from_slice(&piece);
+            if self.short.len() >= SHARED_BYTES_MIN {
+                self.end_short();
+            }
+        }
+    }
+
+    fn end_short(&mut self) {
+        if !self.short.is_empty() {
+            self.pieces.push_back(std::mem::take(&mut self.short).into_boxed_slice().into());
+        }
+    }
+
+    /// Frees bytes, and lets the client send as many more.
+    fn release(&mut self, bytes: usize) {
+        self.charge.set(self.charge.bytes() - bytes);
+        if let Some(stream) = &mut self.stream {
+            // An error means that the stream is closed.
+            let _ = stream.flow_control().release_capacity(bytes);
+        }
+    }
+
+    fn discard(&mut self) {
+        self.release(self.charge.bytes());
+        (self.stream, self.pieces, self.short) = Default::default();
+    }
+}
+
+/// The side of the connection. Dropping it ends the body with an error, unless the handler has read it completely.
+pub(super) struct Feeder(Arc<Mutex<Arrived>>);
+
+impl Feeder {
+    /// Takes the data that has arrived.
+    pub(super) fn poll(&self, cx: &mut Context<'_>) {
+        let arrived = &mut *lock(&self.0);
+        let mut has_changed = false;
+        while let Some(stream) = &mut arrived.stream
+            && let Poll::Ready(next) = stream.poll_data(cx)
+        {
+            has_changed = true;
+            let Some(Ok(piece)) = next else {
+                arrived.error = next.and_then(Result::err).map(Into::into);
+                // NB: The library gives the rest of the connection's window back when the stream is closed.
+                arrived.stream = None;
+                break;
+            };
+            let is_last = stream.is_end_stream();
+            if !piece.is_empty() {
+                arrived.push(piece, is_last);
+            }
+        }
+        // If the handler is a part of this task, it is polled next anyway.
+        if let Some(reader) =
+            arrived.reader.take_if(|reader| has_changed && !reader.will_wake(cx.waker()))
+        {
+            reader.wake();
+        }
+    }
+}
+
+impl Drop for Feeder {
+    fn drop(&mut self) {
+        let arrived = &mut *lock(&self.0);
+        if arrived.stream.is_some() || arrived.charge.bytes() > 0 {
+            arrived.discard();
+            arrived.error = Some(io::Error::from(io::ErrorKind::ConnectionAborted).into());
+        }
+        if let Some(reader) = arrived.reader.take().filter(|_| Arc::strong_count(&self.0) > 1) {
+            reader.wake();
+        }
+    }
+}
+
+impl RequestBody {
+    pub(super) fn http1(body: Incoming) -> Self {
+        Self(Source::Http1(body))
+    }
+
+    pub(super) fn http2(stream: RecvStream, claim: &Claim) -> (Self, Feeder) {
+        let arrived = Arc::new(Mutex::new(Arrived {
+            stream: Some(stream).filter(|stream| !stream.is_end_stream()),
+            pieces: VecDeque::new(),
+            short: Vec::new(),
+            charge: claim.charge(0),
+            error: None,
+            reader: None,
+        }));
+        (Self(Source::Http2(arrived.clone())), Feeder(arrived))
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        if let Source::Http2(arrived) = &self.0 {
+            lock(arrived).discard();
+        }
+    }
+}
+
+impl http_body::Body for RequestBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let arrived = match &mut self.get_mut().0 {
+            Source::Http1(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Source::Http2(arrived) => &mut *lock(arrived),
+        };
+        if arrived.pieces.is_empty() {
+            arrived.end_short();
+        }
+        if let Some(piece) = arrived.pieces.pop_front() {
+            arrived.release(piece.len());
+            return Poll::Ready(Some(Ok(Frame::data(piece))));
+        }
+        if arrived.stream.is_none() {
+            return Poll::Ready(arrived.error.take().map(Err));
+        }
+        arrived.reader = Some(cx.waker().clone());
+        Poll::Pending
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.0 {
+            Source::Http1(body) => body.size_hint(),
+            Source::Http2(_) => SizeHint::default(),
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Charges connections and their requests to the memory budget.
+//!
+//! - A connection has a claim for the buffers that it always needs ([`ConnectionMemory::claim`]).
+//! - Each request has a claim, which its handler finds in the extensions.
+//! - A piece of a response is charged to its request until HTTP takes it. If it cannot leave within the same turn, it is charged
+//!   to the connection's [`Backlog`].
+//!
+//! A request that is shed gets an error. If one of the other two claims is shed, the connection is closed.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+
+use axum::body::Body;
+use bytes::{Buf, Bytes};
+use http::header::{CONTENT_TYPE, RETRY_AFTER};
+use http::request::Parts;
+use http::{HeaderValue, Response, StatusCode};
+use mainstay_budget::{Charge, Shortage};
+
+use crate::caller::ConnectionMemory;
+use crate::grpc::no_memory;
+
+/// The memory that HTTP may need for a queued piece in addition to its bytes. It includes the state of a finished stream.
+const PIECE_BYTES: usize = 1 << 10;
+/// The connection's own claim covers this many queued bytes.
+const QUEUED_BYTES_FREE: usize = 8 << 10;
+
+/// Tells whether a request is for gRPC.
+pub(super) fn is_grpc(head: &Parts) -> bool {
+    head.headers.get(CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Returns the response to a request that is rejected or shed. Unless it is for gRPC, it has the form of the JSON gateway.
+pub(super) fn overloaded(is_grpc: bool) -> Response<Body> {
+    let status = no_memory(Shortage::Busy);
+    if is_grpc {
+        return status.into_http();
+    }
+    let text = format!(r#"{{"code":{},"message":"{}"}}"#, status.code() as i32, status.message());
+    let mut response = Response::new(Body::from(text));
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+    response
+}
+
+/// The number of bytes that HTTP keeps for the pieces of a connection's responses. Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct Queued(Arc<AtomicUsize>);
+
+impl Queued {
+    /// Counts a piece until HTTP drops it. The piece keeps a buffer of `kept` bytes in use.
+    pub(super) fn piece(&self, bytes: Bytes, kept: usize) -> Piece {
+        self.0.fetch_add(kept + PIECE_BYTES, Ordering::Relaxed);
+        Piece { bytes, counted: kept + PIECE_BYTES, queued: self.clone() }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// A piece of a response that HTTP has taken.
+pub(super) struct Piece {
+    bytes: Bytes,
+    counted: usize,
+    queued: Queued,
+}
+
+impl Drop for Piece {
+    fn drop(&mut self) {
+        self.queued.0.fetch_sub(self.counted, Ordering::Relaxed);
+    }
+}
+
+impl Buf for Piece {
+    fn remaining(&self) -> usize {
+        self.bytes.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    fn advance(&mut self, bytes: usize) {
+        self.bytes.advance(bytes);
+    }
+}
+
+/// The memory of a connection whose client is slow. The account of its last request pays.
+#[derive(Default)]
+pub(super) struct Backlog {
+    pub(super) queued: Queued,
+    charge: Option<Charge>,
+    written: usize,
+}
+
+impl Backlog {
+    /// Updates the charge at the end of a turn. The socket holds `held` bytes and has accepted `written` bytes so far.
+    /// Completes if the connection must be closed.
+    pub(super) fn poll_shed(
+        &mut self,
+        cx: &mut Context<'_>,
+        memory: &ConnectionMemory,
+        held: usize,
+        written: usize,
+    ) -> Poll<()> {
+        let bytes = held + self.queued.bytes().saturating_sub(QUEUED_BYTES_FREE);
+        if bytes == 0 {
+            self.charge = None;
+            return Poll::Pending;
+        }
+        let charge = self.charge.get_or_insert_with(|| memory.backlog().charge(0));
+        charge.set(bytes);
+        if std::mem::replace(&mut self.written, written) != written {
+            charge.claim().note_progress();
+        }
+        charge.claim().poll_shed(cx)
+    }
+}

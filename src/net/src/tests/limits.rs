@@ -1,0 +1,135 @@
+//! Tests with clients that misbehave, against a listener with a budget.
+
+use mainstay_budget::{Budget, Pool};
+
+use super::*;
+use crate::http2::frames::{RST_STREAM, SETTINGS};
+
+/// Starts a server whose pools have 10 MiB for requests and 4 MiB for connections.
+async fn limited(rt: &Runtime) -> (Server, Budget) {
+    let budget = Budget::new(rt, 32 << 20, 0);
+    let options =
+        Options { budget: Some(budget.clone()), ..Options::new(Endpoint::Client, Security::Plain) };
+    (server(rt, &Address::tcp("127.0.0.1", 0), options).await, budget)
+}
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let mut frame = Vec::new();
+    Head { len: payload.len(), kind, flags, stream }.write(&mut frame);
+    frame.extend(payload);
+    frame
+}
+
+/// Returns the frames of a call to the echo service. `more` are further encoded headers.
+fn request(stream: u32, method: &str, more: &[u8], message: &[u8]) -> Vec<u8> {
+    let path = format!("/test.Echo/{method}");
+    let start = [0x83, 0x86, 0x04, u8::try_from(path.len()).expect("short")];
+    let block = [&start, path.as_bytes(), b"\x0f\x10\x10application/grpc", more].concat();
+    [frame(HEADERS, END_HEADERS, stream, &block), frame(DATA, END_STREAM, stream, message)].concat()
+}
+
+/// Opens a connection whose streams have no window for responses.
+async fn stingy(rt: &Runtime, server: &Server) -> Box<dyn Stream> {
+    let mut socket = rt.connect(server.serving.address()).await.expect("connect");
+    let settings = frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
+    socket.write_all(&[PREFACE, &settings].concat()).await.expect("write");
+    socket
+}
+
+async fn until(rt: &Runtime, condition: impl Fn() -> bool) {
+    while !condition() {
+        rt.sleep(Duration::from_millis(5)).await;
+    }
+}
+
+#[test]
+fn a_flood_of_requests_stays_within_the_pool_and_spares_its_neighbour() {
+    run(|rt| async move {
+        let (server, budget) = limited(&rt).await;
+        let mut socket = stingy(&rt, &server).await;
+        let flood: Vec<u8> =
+            (0..3000).flat_map(|n| request(2 * n + 1, "Hang", b"", &[0; 5])).collect();
+        socket.write_all(&flood).await.expect("write");
+        until(&rt, || budget.usage(Pool::Requests).rejections > 2000).await;
+        assert!(budget.used(Pool::Requests) <= 10 << 20);
+        assert_eq!(
+            echo(&channel(&rt, server.serving.address()), "hi").await.expect("served"),
+            "hi"
+        );
+        drop(socket);
+        until(&rt, || budget.used(Pool::Requests) == 0).await;
+    });
+}
+
+#[test]
+fn a_response_that_nobody_reads_ends_at_its_deadline() {
+    run(|rt| async move {
+        let (server, budget) = limited(&rt).await;
+        let mut socket = stingy(&rt, &server).await;
+        socket
+            .write_all(&request(1, "Unary", b"\x00\x0cgrpc-timeout\x04200m", &[0; 5]))
+            .await
+            .expect("write");
+        loop {
+            let mut head = [0; HEAD_LEN];
+            socket.read_exact(&mut head).await.expect("a frame");
+            let head = Head::read(&head).expect("a head");
+            socket.read_exact(&mut vec![0; head.len]).await.expect("a payload");
+            // On a busy machine, the deadline can pass before the response begins.
+            if head.kind == RST_STREAM || (head.kind == HEADERS && head.flags & END_STREAM != 0) {
+                break;
+            }
+        }
+        until(&rt, || budget.used(Pool::Requests) == 0).await;
+    });
+}
+
+#[test]
+fn a_client_that_provokes_resets_is_sent_away() {
+    run(|rt| async move {
+        let (server, _) = limited(&rt).await;
+        let mut socket = stingy(&rt, &server).await;
+        let malformed: Vec<u8> =
+            (0..2000).flat_map(|n| frame(HEADERS, END_HEADERS, 2 * n + 1, b"\x83")).collect();
+        socket.write_all(&malformed).await.expect("write");
+        // This ends, perhaps with an error, only if the server closes the connection.
+        let _ = socket.read_to_end(&mut Vec::new()).await;
+    });
+}
+
+#[test]
+fn idle_connections_give_way_to_new_ones_before_busy_ones_do() {
+    run(|rt| async move {
+        let (server, budget) = limited(&rt).await;
+        let busy = channel(&rt, server.serving.address());
+        echo(&busy, "before").await.expect("served");
+        let mut idle = Vec::new();
+        for _ in 0..300 {
+            idle.push(rt.connect(server.serving.address()).await.expect("connect"));
+        }
+        assert_eq!(idle[0].read(&mut [0]).await.expect("closed"), 0);
+        until(&rt, || budget.used(Pool::Connections) <= 4 << 20).await;
+        assert!(busy.is_connected());
+        echo(&channel(&rt, server.serving.address()), "after").await.expect("served");
+    });
+}
+
+#[test]
+fn a_compressed_message_may_not_be_longer_than_its_trailer_says() {
+    use std::io::Write;
+    run(|rt| async move {
+        let (server, _) = limited(&rt).await;
+        let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
+        packed.write_all(&[0; 500_000]).expect("memory");
+        let mut packed = packed.finish().expect("memory");
+        packed.extend(900_u32.to_le_bytes());
+        let head = u32::try_from(packed.len()).expect("short").to_be_bytes();
+        let body = http_body_util::Full::new(Bytes::from([&[1][..], &head, &packed].concat()));
+        let request = Request::post("/test.Echo/Unary").header("content-type", "application/grpc");
+        let request = request.header("grpc-encoding", "gzip").body(tonic::body::Body::new(body));
+        let response = channel(&rt, server.serving.address()).call(request.expect("valid")).await;
+        let status =
+            Status::from_header_map(response.expect("a response").headers()).expect("an error");
+        assert!(status.message().ends_with("the length in its trailer is wrong"), "{status}");
+    });
+}

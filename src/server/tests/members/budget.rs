@@ -1,0 +1,111 @@
+//! The memory budget, seen by clients over real sockets.
+
+use mainstay_budget::Pool;
+use mainstay_proto::etcdserverpb::kv_client::KvClient;
+use pb::request_op::Request as Op;
+
+use super::auth::{CHEAP, set_up, told, user};
+use super::*;
+
+/// The pool for requests has 10 MiB.
+const SMALL: &str = "--memory-budget-bytes=33554432";
+
+fn put(key: impl Into<bytes::Bytes>, bytes: usize) -> pb::PutRequest {
+    pb::PutRequest { key: key.into(), value: vec![7; bytes].into(), ..Default::default() }
+}
+
+fn kv(rt: &Runtime, server: &Server) -> KvClient<Channel> {
+    let channel = Channel::new(rt, ChannelOptions::new(server.client_addresses()[0].clone()));
+    KvClient::new(channel).max_decoding_message_size(usize::MAX)
+}
+
+/// Returns a transaction with nested ones. Each level has the next number of operations.
+fn tree(widths: &[usize], leaf: &mut impl FnMut() -> Op) -> pb::TxnRequest {
+    let mut next =
+        || if widths.len() > 1 { Op::RequestTxn(tree(&widths[1..], leaf)) } else { leaf() };
+    pb::TxnRequest {
+        success: (0..widths[0]).map(|_| pb::RequestOp { request: Some(next()) }).collect(),
+        ..Default::default()
+    }
+}
+
+#[test]
+fn a_stranger_cannot_make_the_member_read_a_large_message() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let server = start(config(dir.path(), &[SMALL, CHEAP]), rt.clone()).await.expect("started");
+        let stranger = client(&rt, &server);
+        set_up(&stranger).await;
+        let applied = server.local().status().applied;
+        // The large one would not fit into the pool of strangers.
+        for bytes in [1, 1 << 20] {
+            let rejected =
+                stranger.put(put("a", bytes), None).await.map_err(told).expect_err("no user");
+            assert_eq!(rejected.1, "etcdserver: user name is empty");
+        }
+        assert_eq!(server.local().status().applied, applied, "the log has the rejected puts");
+
+        let mut expired = tonic::Request::new(put("a", 1 << 20));
+        expired.metadata_mut().insert("token", "unknown.1".parse().expect("ASCII"));
+        assert_eq!(
+            kv(&rt, &server).put(expired).await.expect_err("no user").code(),
+            Code::Unauthenticated
+        );
+        user(&rt, &server, "alice").put(put("a", 1 << 20), None).await.expect("a user may");
+        server.stop().await;
+    });
+}
+
+#[test]
+fn a_burst_that_exceeds_the_budget_is_slowed_down_and_leaves_nothing_behind() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let server = start(config(dir.path(), &[SMALL]), rt.clone()).await.expect("started");
+        let kv = kv(&rt, &server);
+        let puts = (0..40).map(|n| (kv.clone(), put(format!("k{n}"), 400 << 10)));
+        let puts = puts.map(|(mut kv, put)| async move { kv.put(put).await });
+        futures_util::future::try_join_all(puts).await.expect("no put is rejected");
+        // The response is larger than the pool.
+        let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        assert_eq!(kv.clone().range(all).await.expect("a list").into_inner().kvs.len(), 40);
+
+        let budget = server.local().budget();
+        assert!(budget.usage(Pool::Requests).waits > 0);
+        while budget.used(Pool::Requests) > 0 {
+            rt.sleep(Duration::from_millis(10)).await;
+        }
+        server.stop().await;
+    });
+}
+
+#[test]
+fn a_transaction_is_charged_for_its_operations() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let server = start(config(dir.path(), &[SMALL]), rt.clone()).await.expect("started");
+        let mut keys = 0_u32..;
+        let mut leaf =
+            || Op::RequestPut(put(keys.next().expect("endless").to_be_bytes().to_vec(), 0));
+        let rejected =
+            kv(&rt, &server).txn(tree(&[30, 30, 30], &mut leaf)).await.expect_err("too many");
+        assert_eq!(rejected.code(), Code::ResourceExhausted);
+        assert!(rejected.message().contains("--memory-budget-bytes"), "{rejected}");
+        kv(&rt, &server).txn(tree(&[30, 30], &mut leaf)).await.expect("these fit");
+        server.stop().await;
+    });
+}
+
+#[test]
+fn the_check_of_a_transaction_does_not_compare_each_put_with_each_delete() {
+    let mut keys = 0_u32..;
+    let mut key = || bytes::Bytes::from(keys.next().expect("endless").to_be_bytes().to_vec());
+    let mut deletes = tree(&[2, 30, 30, 30], &mut || {
+        Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key(), ..Default::default() })
+    });
+    deletes.success.extend(tree(&[2, 30, 30, 30], &mut || Op::RequestPut(put(key(), 0))).success);
+    // That would be three billion comparisons.
+    assert!(mainstay_server::convert::txn(deletes.clone(), 128).is_ok());
+    let deleted = put(40_000_u32.to_be_bytes().to_vec(), 0);
+    deletes.success.push(pb::RequestOp { request: Some(Op::RequestPut(deleted)) });
+    assert!(mainstay_server::convert::txn(deletes, 128).is_err());
+}
