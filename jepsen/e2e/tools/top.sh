@@ -44,6 +44,7 @@ one_member() {
     writes &
     open
     shows one 'leader m1.*keys +6 +leases +2 .*HEALTHY.*m1 +leader.*pods/wild/' 'Healthy.*Keys</td><td>6<.*Leases</td><td>2<.*pods/wild/.*/&lt;b&gt;/'
+    soon "the budget and its heaviest client" 'budget [0-9.]+ ?[kKM]i?B of .* at m1 +heaviest client 127' screen 80
     t send-keys -t w80 s
     soon "sorted by bytes" 'by bytes.*configmaps/large/.*pods/wild/' screen 80
     soon "one view of one prefix" 'pods/wild/' c top --once --prefix=/registry/pods/
@@ -89,6 +90,7 @@ guarded_page() {
     soon "top over TLS" 'HEALTHY' c top --metrics-endpoints="${metrics[1]}"
     got=$(curl -s "${trusted[@]}" "${clients[1]}/metrics")
     for name in mainstay_version mainstay_leases mainstay_election_timeout_seconds mainstay_disk_wait_seconds mainstay_time_seconds \
+        mainstay_memory_budget_bytes mainstay_memory_used_bytes mainstay_memory_waits_total mainstay_memory_rejections_total mainstay_memory_client_bytes \
         mainstay_backup_last_timestamp_seconds mainstay_certificate_not_before_seconds mainstay_certificate_not_after_seconds; do
         like "the metric $name" $'\n'"$name[ {]" "$got"
     done

@@ -46,6 +46,8 @@ pub struct Stats {
     pub leases: Option<f64>,
     /// The resident memory in bytes.
     pub memory_bytes: Option<f64>,
+    /// The use of the memory budget. etcd has none.
+    pub budget: Option<Budget>,
     /// The number of CPUs that the member keeps busy.
     pub cpus: Option<f64>,
 }
@@ -79,8 +81,38 @@ impl Stats {
             watchers: now.value("etcd_debugging_mvcc_watcher_total"),
             leases: now.value("mainstay_leases"),
             memory_bytes: now.value("process_resident_memory_bytes"),
+            budget: Budget::of(now, rate("mainstay_memory_rejections_total")),
             cpus: rate("process_cpu_seconds_total"),
         }
+    }
+}
+
+/// The use of a member's memory budget.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Budget {
+    /// The size of all pools.
+    pub bytes: f64,
+    /// The bytes that are charged to them.
+    pub used_bytes: f64,
+    /// The user or address with the most bytes, if there is any client.
+    pub heaviest: Option<(String, f64)>,
+    /// The rate of requests and connections that get no memory.
+    pub rejections: Option<f64>,
+}
+
+impl Budget {
+    fn of(metrics: &Scrape, rejections: Option<f64>) -> Option<Self> {
+        const CLIENTS: &str = "mainstay_memory_client_bytes";
+        let total = |client: &str| {
+            Some((client.to_owned(), metrics.sum(CLIENTS, Some(("client", &[client])))?))
+        };
+        let clients = metrics.by_label(CLIENTS, "client").into_keys().filter_map(total);
+        Some(Self {
+            bytes: metrics.value("mainstay_memory_budget_bytes")?,
+            used_bytes: metrics.value("mainstay_memory_used_bytes")?,
+            heaviest: clients.max_by(|a, b| a.1.total_cmp(&b.1)),
+            rejections,
+        })
     }
 }
 

@@ -13,6 +13,7 @@
 //!
 //! `jepsen/e2e/api/metrics.sh` compares the page with that of a running etcd.
 
+mod memory;
 mod network;
 mod page;
 mod sending;
@@ -53,6 +54,7 @@ pub(super) fn text(local: &LocalMember) -> String {
     network::grpc(&mut page, metrics);
     health(&mut page, metrics);
     process(&mut page, local);
+    memory::budget(&mut page, local.budget());
     diagnosis(&mut page, local);
     page.into_text()
 }

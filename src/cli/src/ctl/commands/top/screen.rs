@@ -1,5 +1,6 @@
 //! Draws a view. It fits into 80 columns, and a wider terminal gets more columns.
 
+use mainstay_metrics::stats::Budget;
 use mainstay_metrics::stats::{Stats, units};
 use mainstay_runtime::timestamp;
 use ratatui::buffer::Buffer;
@@ -115,8 +116,31 @@ fn summary(view: &View) -> Vec<Line<'static>> {
             ("leases", units::number(view.leases)),
             ("watchers", sum(|it| it.watchers)),
         ]),
-        Line::default(),
+        budget(view),
     ]
+}
+
+/// Describes the memory budget of the member that uses the most, and its heaviest client.
+fn budget(view: &View) -> Line<'static> {
+    let budgets = view
+        .probe
+        .members
+        .iter()
+        .zip(&view.stats)
+        .filter_map(|(seen, stats)| Some((seen, stats.budget.as_ref()?)));
+    let Some((seen, budget)) = budgets.max_by(|a, b| a.1.used_bytes.total_cmp(&b.1.used_bytes))
+    else {
+        return Line::default();
+    };
+    let [used, all] = [budget.used_bytes, budget.bytes].map(|bytes| units::bytes(Some(bytes)));
+    let used = format!("{used} of {all} at {}", shortened(&seen.name(), 12));
+    let heaviest = heaviest(budget).map(|it| ["   heaviest client ".dim(), it.bold()]);
+    ["budget ".dim(), used.bold()].into_iter().chain(heaviest.into_iter().flatten()).collect()
+}
+
+fn heaviest(budget: &Budget) -> Option<String> {
+    let (client, bytes) = budget.heaviest.as_ref()?;
+    Some(format!("{} ({})", shortened(&units::printable(client), 24), units::bytes(Some(*bytes))))
 }
 
 /// Says at a glance whether the cluster is healthy. Words carry the meaning, and colours only repeat it.
@@ -146,6 +170,12 @@ fn notices(view: &View) -> Vec<Line<'static>> {
         }
         if let Some(seconds) = stats.disk_hangs {
             bad.push(format!("DISK  {name} has waited {} for one write", units::time(seconds)));
+        }
+        if let Some(budget) = stats.budget.as_ref().filter(|it| it.rejections > Some(0.0)) {
+            let (rate, most) =
+                (units::number(budget.rejections), heaviest(budget).unwrap_or_default());
+            doubtful
+                .push(format!("MEMORY  {name} rejects {rate} requests/s; heaviest client {most}"));
         }
         if seen.metric("mainstay_disk_short") == Some(1.0) {
             bad.push(format!("DISK  {name} has little space left"));

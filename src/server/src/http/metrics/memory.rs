@@ -1,0 +1,60 @@
+//! The metrics of the memory budget.
+
+use std::collections::BTreeMap;
+
+use mainstay_budget::{Budget, Pool, Usage};
+
+use super::page::Page;
+
+/// The number of identities that are listed for each pool. Clients choose how many there are.
+const IDENTITIES_MAX: usize = 5;
+/// A longer name is cut off.
+const NAME_CHARS_MAX: usize = 64;
+
+pub(super) fn budget(page: &mut Page, budget: &Budget) {
+    let pools = Pool::ALL.map(|pool| (pool.name(), budget.usage(pool)));
+    let mut by_pool = |metric, value: fn(&Usage) -> u64| {
+        page.family(metric, pools.iter().map(|(pool, usage)| ([("pool", *pool)], value(usage))));
+    };
+    by_pool(
+        ("mainstay_memory_budget_bytes", "gauge", "The size of each pool of the memory budget."),
+        |it| it.limit as u64,
+    );
+    by_pool(
+        ("mainstay_memory_used_bytes", "gauge", "The bytes that are charged to each pool."),
+        |it| it.used as u64,
+    );
+    by_pool(
+        ("mainstay_memory_waits_total", "counter", "How often a request waited for memory."),
+        |it| it.waits,
+    );
+    by_pool(
+        (
+            "mainstay_memory_rejections_total",
+            "counter",
+            "Requests and connections that were rejected for lack of memory.",
+        ),
+        |it| it.rejections,
+    );
+
+    let mut heaviest = BTreeMap::<_, u64>::new();
+    for (pool, usage) in &pools {
+        for (name, bytes) in usage.identities.iter().take(IDENTITIES_MAX) {
+            let plain = |letter: char| {
+                if letter.is_control() || r#"",\{}"#.contains(letter) { '_' } else { letter }
+            };
+            let name: String = name.chars().take(NAME_CHARS_MAX).map(plain).collect();
+            *heaviest.entry((*pool, name)).or_default() += *bytes as u64;
+        }
+    }
+    page.family(
+        (
+            "mainstay_memory_client_bytes",
+            "gauge",
+            "The bytes of the heaviest users and addresses in each pool.",
+        ),
+        heaviest
+            .iter()
+            .map(|((pool, name), bytes)| ([("pool", *pool), ("client", name.as_str())], *bytes)),
+    );
+}
