@@ -32,7 +32,6 @@ use neighbours::{NEIGHBOUR_CASE, Noise};
 use nodes::{Capacity, NODE_CASE};
 use pauses::{PAUSE_CASE, Pauses};
 use subject::Subject;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Measures Mainstay and etcd on one machine, alternately.
 #[derive(Parser)]
@@ -146,27 +145,12 @@ async fn run(mut options: Options) -> Result<bool> {
     // The end of the cases also ends their servers.
     let outcome = tokio::select! {
         biased;
-        () = interrupted() => Err(anyhow::anyhow!("interrupted")),
+        () = harness::interrupted() => Err(anyhow::anyhow!("interrupted")),
         outcome = bench.all(directory.path()) => outcome,
     };
     bench.table();
     outcome?;
     Ok(true)
-}
-
-/// Waits until somebody wants this program to end.
-async fn interrupted() {
-    let terminated = async {
-        match signal(SignalKind::terminate()) {
-            Ok(mut signals) => drop(signals.recv().await),
-            Err(_) => std::future::pending().await,
-        }
-    };
-    tokio::select! {
-        biased;
-        _ = tokio::signal::ctrl_c() => {}
-        () = terminated => {}
-    }
 }
 
 /// The name of the cases about a store with many keys, for `--only`.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use harness::{Channel, Endpoint};
+use harness::{Channel, Endpoint, set_priority};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
@@ -187,15 +187,6 @@ pub(super) fn each_thread(nice: i32) -> Result<()> {
         set_priority(id, nice);
     }
     Ok(())
-}
-
-/// Sets the priority of a thread. The number 0 means the calling one.
-fn set_priority(thread: libc::id_t, nice: i32) {
-    // SAFETY: The call gets no pointers.
-    #[allow(unsafe_code)]
-    unsafe {
-        libc::setpriority(libc::PRIO_PROCESS, thread, nice);
-    }
 }
 
 /// Measures the small client at one member while `noise` happens, for at least `time`.

@@ -37,22 +37,10 @@ impl Subject {
         })
     }
 
-    /// Starts three members. The channel leads to the leader.
+    /// Starts three members. The channel, the first plan and the first process are the leader's.
     pub async fn cluster(binary: &Path, directory: &Path) -> Result<Self> {
-        Self::cluster_with(binary, directory, &[]).await
-    }
-
-    /// Starts three members with further flags. The first plan and the first process are the leader's.
-    pub async fn cluster_with(binary: &Path, directory: &Path, extra: &[String]) -> Result<Self> {
-        let extra = [quota(), extra.to_vec()].concat();
-        let plan = |name| Plan::local(name, binary, &directory.join(name), &extra);
-        let mut plans = ["m0", "m1", "m2"].into_iter().map(plan).collect::<Result<Vec<_>>>()?;
-        let entries: Vec<_> = plans.iter().map(Plan::cluster_entry).collect();
-        let mut processes = Vec::new();
-        for plan in &mut plans {
-            plan.set_initial_cluster(&entries, "new");
-            processes.push(plan.start()?);
-        }
+        let mut plans = Plan::cluster(binary, directory, &quota())?;
+        let mut processes = plans.iter().map(Plan::start).collect::<Result<Vec<_>>>()?;
         let deadline = Instant::now() + Duration::from_secs(30);
         plans[0].wait_until_ready(&mut processes[0], deadline, Duration::from_millis(50)).await?;
         let mut leader = 0;

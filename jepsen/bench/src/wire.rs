@@ -12,26 +12,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use harness::Endpoint;
+use harness::{Endpoint, frame};
 use prost::Message;
-use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-
-/// The types of HTTP/2 frames that matter here.
-mod frame {
-    pub(super) const DATA: u8 = 0;
-    pub(super) const HEADERS: u8 = 1;
-    pub(super) const RST_STREAM: u8 = 3;
-    pub(super) const SETTINGS: u8 = 4;
-    pub(super) const PING: u8 = 6;
-    pub(super) const GOAWAY: u8 = 7;
-    pub(super) const WINDOW_UPDATE: u8 = 8;
-    /// The flag of the last frame on a stream, and of an acknowledgement.
-    pub(super) const END_STREAM: u8 = 1;
-    /// The flag of the last frame with headers.
-    pub(super) const END_HEADERS: u8 = 4;
-}
 
 /// The most bytes in one frame, because neither side asks for more.
 const FRAME_BYTES_MAX: usize = 16_384;
@@ -39,9 +23,6 @@ const FRAME_BYTES_MAX: usize = 16_384;
 const WINDOW: u32 = 1 << 30;
 /// The client reports after this many bytes.
 const REPORT_BYTES: u32 = 8 << 20;
-
-trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Socket for T {}
 
 /// The headers of the requests to one method.
 #[derive(Clone)]
@@ -58,9 +39,8 @@ struct Incoming {
 
 /// One connection.
 pub struct Wire {
-    socket: Box<dyn Socket>,
+    socket: TcpStream,
     authority: String,
-    is_encrypted: bool,
     /// Frames to send. Those after `allowed` have to wait until the server reads more.
     output: Vec<u8>,
     sent: usize,
@@ -76,26 +56,16 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// Connects.
+    /// Connects, without TLS.
     pub async fn connect(endpoint: &Endpoint) -> Result<Self> {
-        let tcp = TcpStream::connect(&endpoint.address).await.context("a connection")?;
-        tcp.set_nodelay(true)?;
-        let socket: Box<dyn Socket> = match &endpoint.tls {
-            None => Box::new(tcp),
-            Some(config) => {
-                let host = endpoint.address.rsplit_once(':').map_or("", |(host, _)| host);
-                let name = ServerName::try_from(host.to_owned())?;
-                let connector = tokio_rustls::TlsConnector::from(config.clone());
-                Box::new(connector.connect(name, tcp).await?)
-            }
-        };
+        let socket = TcpStream::connect(&endpoint.address).await.context("a connection")?;
+        socket.set_nodelay(true)?;
         let mut wire = Self {
             socket,
             authority: endpoint.address.clone(),
-            is_encrypted: endpoint.tls.is_some(),
-            output: b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
+            output: frame::PREFACE.to_vec(),
             sent: 0,
-            allowed: 24,
+            allowed: frame::PREFACE.len(),
             held: VecDeque::new(),
             window: 65_535,
             input: vec![0; 256 << 10].into(),
@@ -114,18 +84,7 @@ impl Wire {
 
     /// Prepares the headers for `/package.Service/Method`.
     pub fn method(&self, path: &str) -> Method {
-        // HPACK: Indexed fields have the highest bit set. The others have an index or a name, and are not remembered.
-        let mut block = vec![0x83, if self.is_encrypted { 0x87 } else { 0x86 }];
-        let mut field = |name: &[u8], value: &str| {
-            block.extend_from_slice(name);
-            block.push(u8::try_from(value.len()).expect("paths and addresses are short"));
-            block.extend_from_slice(value.as_bytes());
-        };
-        field(&[4], path);
-        field(&[1], &self.authority);
-        field(&[15, 16], "application/grpc");
-        field(b"\x00\x02te", "trailers");
-        Method(block)
+        Method(frame::grpc_headers(path, &self.authority, &[]))
     }
 
     /// Adds a request, which the next turn sends. Returns the number of its stream. `is_last` is false for a watch, whose
@@ -134,12 +93,11 @@ impl Wire {
         let stream = self.next_stream;
         self.next_stream += 2;
         let begin = self.output.len();
-        head(&mut self.output, method.0.len(), frame::HEADERS, frame::END_HEADERS, stream);
-        self.output.extend_from_slice(&method.0);
+        frame::write(&mut self.output, frame::HEADERS, frame::END_HEADERS, stream, &method.0);
         let length = message.encoded_len();
         assert!(length + 5 <= FRAME_BYTES_MAX, "a request of {length} bytes needs several frames");
         let flags = if is_last { frame::END_STREAM } else { 0 };
-        head(&mut self.output, length + 5, frame::DATA, flags, stream);
+        frame::head(&mut self.output, length + 5, frame::DATA, flags, stream);
         self.output.push(0);
         self.output.extend((length as u32).to_be_bytes());
         message.encode(&mut self.output).expect("a vector grows");
@@ -184,8 +142,6 @@ impl Wire {
             self.allowed -= self.sent;
             self.sent = 0;
         }
-        // TLS may still have bytes that it could not send.
-        let _ = Pin::new(&mut self.socket).poll_flush(context)?;
         let mut buffer = ReadBuf::new(&mut self.input[self.filled..]);
         ready!(Pin::new(&mut self.socket).poll_read(context, &mut buffer))?;
         Poll::Ready(Ok(buffer.filled().len()))
@@ -247,11 +203,10 @@ impl Wire {
 
     /// Adds a frame that does not wait for the server's window.
     fn control(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
-        let mut frame = Vec::new();
-        head(&mut frame, payload.len(), kind, flags, stream);
-        frame.extend_from_slice(payload);
-        let length = frame.len();
-        self.output.splice(self.allowed..self.allowed, frame);
+        let mut bytes = Vec::new();
+        frame::write(&mut bytes, kind, flags, stream, payload);
+        let length = bytes.len();
+        self.output.splice(self.allowed..self.allowed, bytes);
         self.allowed += length;
     }
 
@@ -265,13 +220,6 @@ impl Wire {
             self.window -= data;
         }
     }
-}
-
-/// Writes the head of a frame.
-fn head(output: &mut Vec<u8>, length: usize, kind: u8, flags: u8, stream: u32) {
-    output.extend_from_slice(&(length as u32).to_be_bytes()[1..]);
-    output.extend_from_slice(&[kind, flags]);
-    output.extend_from_slice(&stream.to_be_bytes());
 }
 
 /// Splits complete gRPC messages off. Returns the rest.

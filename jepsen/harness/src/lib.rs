@@ -9,18 +9,21 @@
 mod certificates;
 mod channel;
 mod flags;
+pub mod frame;
 mod plan;
 mod ports;
 mod process;
 
 use std::process::ExitCode;
 
+use tokio::signal::unix::{SignalKind, signal};
+
 pub use certificates::Authority;
 pub use channel::{Channel, Endpoint};
 pub use flags::{client_flags, flags, peer_flags};
 pub use plan::Plan;
 pub use ports::{Ports, free_ports};
-pub use process::{ENDS_WITH_PARENT, Process, command, cpu_time, cpu_time_of_all};
+pub use process::{ENDS_WITH_PARENT, Process, command, cpu_time, cpu_time_of_all, set_priority};
 
 /// Runs a test on a runtime with two threads.
 pub fn block_on<T>(test: impl Future<Output = T>) -> T {
@@ -33,6 +36,21 @@ pub fn block_on<T>(test: impl Future<Output = T>) -> T {
     // Watch streams may still be open.
     runtime.shutdown_background();
     outcome
+}
+
+/// Waits until somebody wants this program to end.
+pub async fn interrupted() {
+    let terminated = async {
+        match signal(SignalKind::terminate()) {
+            Ok(mut signals) => drop(signals.recv().await),
+            Err(_) => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = tokio::signal::ctrl_c() => {}
+        () = terminated => {}
+    }
 }
 
 /// Returns 0 if a test passed and 1 if it failed. If it could not run, prints the error and returns 2.

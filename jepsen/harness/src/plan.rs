@@ -60,6 +60,15 @@ impl Plan {
         })
     }
 
+    /// Plans a new cluster of three members, as [`Plan::local`] does.
+    pub fn cluster(binary: &Path, directory: &Path, extra: &[String]) -> Result<Vec<Self>> {
+        let plan = |name| Self::local(name, binary, &directory.join(name), extra);
+        let mut plans = ["m0", "m1", "m2"].into_iter().map(plan).collect::<Result<Vec<_>>>()?;
+        let entries: Vec<_> = plans.iter().map(Self::cluster_entry).collect();
+        plans.iter_mut().for_each(|plan| plan.set_initial_cluster(&entries, "new"));
+        Ok(plans)
+    }
+
     /// Returns this member's entry in `--initial-cluster`.
     pub fn cluster_entry(&self) -> String {
         format!("{}={}", self.name, self.peer_url)

@@ -34,6 +34,15 @@ pub fn cpu_time_of_all() -> Duration {
     ticks(fields.iter().enumerate().filter(|(place, _)| !matches!(place, 4 | 5)).map(|it| *it.1))
 }
 
+/// Sets the priority of a thread. The number 0 means the calling one. Without the permission, nothing changes.
+pub fn set_priority(thread: libc::id_t, nice: i32) {
+    // SAFETY: The call gets no pointers.
+    #[allow(unsafe_code)]
+    unsafe {
+        libc::setpriority(libc::PRIO_PROCESS, thread, nice);
+    }
+}
+
 /// Adds times in the kernel's unit.
 fn ticks<'a>(times: impl Iterator<Item = &'a str>) -> Duration {
     let ticks: u64 = times.flat_map(str::parse::<u64>).sum();
