@@ -11,10 +11,12 @@
 //! With `--replace-etcd`, the cluster begins as one of etcd, with many keys. Instead of the faults, its members are replaced by
 //! the server under test, one after the other. At the end, etcd continues from a backup of that server.
 //!
-//! The program has two more subcommands:
+//! The program has three more subcommands:
+//! - [`abuse`] attacks members that have little memory with many abusive clients at once.
 //! - [`differential`] sends one random stream of requests to Mainstay and to etcd, and compares the responses.
 //! - `corrupt` changes a value in a stopped member's store, for the end-to-end test of corruption checks.
 
+mod abuse;
 mod client;
 mod differential;
 mod failover_time;
@@ -54,6 +56,8 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Attack three members in small cgroups with abusive clients. A well-behaved client must see no error.
+    Abuse(abuse::Options),
     /// Send one random stream of requests to Mainstay and to an etcd. The responses must be equal.
     Differential(differential::Options),
     /// Run real clusters under load and faults, and check the histories.
@@ -85,6 +89,7 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     arguments.ports.install();
     harness::exit_code(match arguments.command {
+        Command::Abuse(options) => harness::block_on(abuse::run(options)),
         Command::Differential(options) => harness::block_on(differential::run(options)),
         Command::Cluster(options) => harness::block_on(run::run(options)),
         Command::Results(options) => results::run(&options),

@@ -1,0 +1,291 @@
+//! The abusive clients. Their requests are encoded once, because they share the CPUs with the members.
+
+use std::io::Write;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use harness::frame;
+use mainstay_proto::etcdserverpb as pb;
+use pb::request_op::Request;
+use prost::Message;
+
+use super::attack::{Attack, Calls, Port, Reader};
+
+/// The prefix of all keys that the abusers may use.
+pub const PREFIX: &str = "abuse/";
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const TXN: &str = "/etcdserverpb.KV/Txn";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+
+/// The number of requests in a flood of frames.
+const FLOOD: u32 = 200_000;
+
+/// An abusive client. It runs all its attacks at once, disconnects after `round`, and begins again.
+pub struct Abuser {
+    pub name: &'static str,
+    pub round: Duration,
+    pub attacks: Vec<Attack>,
+}
+
+/// Returns the requests that write the abusers' data: 30 values of 1 MB, and 20,000 small ones.
+pub fn data() -> impl Iterator<Item = pb::TxnRequest> {
+    let write = |key: String, bytes| Request::RequestPut(put(&key, bytes));
+    let large = (0..30).map(move |number| txn([write(format!("large/{number}"), 1_000_000)]));
+    let small = (0..200).map(move |hundred| {
+        txn((0..100).map(|number| write(format!("small/{number}/{hundred}"), 100)))
+    });
+    large.chain(small).chain([txn([write("previous".into(), 500_000)])])
+}
+
+/// Returns all abusers.
+pub fn all() -> Vec<Abuser> {
+    let abuser =
+        |name, seconds, attacks| Abuser { name, round: Duration::from_secs(seconds), attacks };
+    let calling = |name, seconds, calls: Vec<Calls>| {
+        abuser(name, seconds, calls.into_iter().map(Attack::Calls).collect())
+    };
+    let every = |millis| Some(Duration::from_millis(millis));
+    let lists = |prefix, streams| Calls { streams, ..plain(RANGE, &list(prefix)) };
+    let sorted = |prefix| {
+        let request = pb::RangeRequest { sort_order: 2, sort_target: 4, limit: 10, ..list(prefix) };
+        Calls { streams: 10, repeat: every(2000), ..plain(RANGE, &request) }
+    };
+    let watches = |prefix, count| {
+        let one = plain(WATCH, &watch(prefix));
+        Calls { body: one.body.repeat(count).into(), stays_open: true, ..one }
+    };
+    // No such lease exists, so even a user's put fails, but only when it is applied.
+    let zeros = pb::PutRequest { value: vec![0; 1_500_000].into(), lease: 1, ..put("rejected", 0) };
+    let read =
+        Request::RequestRange(pb::RangeRequest { key: key("large/0"), ..Default::default() });
+    let nested_reads = txn(vec![Request::RequestTxn(txn(vec![read; 63])); 63]);
+    let mut number = 0_u32;
+    let mut fan_out = || {
+        number += 1;
+        Request::RequestPut(put(&format!("fan/{number}"), 0))
+    };
+    let previous = pb::PutRequest { prev_kv: true, ignore_value: true, ..put("previous", 0) };
+    let upload = plain(PUT, &put("upload", 1_400_000));
+    // Field 15 is unknown, and has 2,000,000 bytes.
+    let padding = [&[0x7a, 0x80, 0x89, 0x7a][..], &vec![0; 2_000_000]].concat();
+    let range = frame::grpc_headers(RANGE, "a", &[]);
+    let opened_and = |kind, payload: [u8; 4]| {
+        flood(Port::Client, |bytes, stream| {
+            frame::write(bytes, frame::HEADERS, frame::END_HEADERS, stream, &range);
+            frame::write(bytes, kind, 0, stream, &payload);
+        })
+    };
+    let headers = |port, block: &[u8]| {
+        flood(port, |bytes, stream| {
+            frame::write(bytes, frame::HEADERS, frame::END_HEADERS, stream, block)
+        })
+    };
+    let idle =
+        |greeting: &[u8]| Attack::Idle { connections: 600, greeting: greeting.to_vec().into() };
+    let json =
+        |path, connections, body: String| Attack::Json { path, connections, body: body.into() };
+    let text = |bytes: &[u8]| BASE64_STANDARD.encode(bytes);
+    let large = list("large/");
+    vec![
+        abuser(
+            "unread-responses",
+            10,
+            vec![headers(Port::Metrics, b"\x82\x86\x84"), headers(Port::Client, b"\x83")],
+        ),
+        // The client cancels each stream, or makes the member reset it.
+        abuser(
+            "resets",
+            10,
+            vec![
+                opened_and(frame::RST_STREAM, [0, 0, 0, 8]),
+                opened_and(frame::WINDOW_UPDATE, [0; 4]),
+            ],
+        ),
+        abuser(
+            "idle-connections",
+            20,
+            vec![idle(b""), idle(&preface()), idle(b"GET /version HTTP/1.1\r\nHost: a\r\n")],
+        ),
+        abuser(
+            "json-bodies",
+            10,
+            vec![
+                json(
+                    "kv/put",
+                    20,
+                    format!(
+                        r#"{{"key":"{}","lease":1,"value":"{}"}}"#,
+                        text(&zeros.key),
+                        text(&zeros.value)
+                    ),
+                ),
+                json("kv/txn", 2, format!(r#"{{"compare":[{}{{}}]}}"#, "{},".repeat(500_000))),
+                json(
+                    "kv/range",
+                    10,
+                    format!(
+                        r#"{{"key":"{}","range_end":"{}"}}"#,
+                        text(&large.key),
+                        text(&large.range_end)
+                    ),
+                ),
+            ],
+        ),
+        calling(
+            "gzip-watches",
+            10,
+            vec![Calls { streams: 600, stays_open: true, ..gzip(WATCH, &padding) }],
+        ),
+        calling(
+            "rejected-puts",
+            10,
+            vec![Calls { repeat: every(250), ..gzip(PUT, &zeros.encode_to_vec()) }],
+        ),
+        calling("huge-txn", 5, vec![gzip(TXN, &huge_txn().encode_to_vec())]),
+        calling(
+            "unfinished-puts",
+            10,
+            vec![Calls {
+                body: upload.body.slice(..1_399_000),
+                streams: 100,
+                stays_open: true,
+                ..upload
+            }],
+        ),
+        calling("expired-lists", 5, vec![Calls { deadline: Some("20m"), ..lists("large/", 2000) }]),
+        calling("sorted-lists", 10, vec![sorted("large/"), sorted("small/")]),
+        calling(
+            "nested-reads",
+            5,
+            vec![Calls { reader: Reader::Slow, ..plain(TXN, &nested_reads) }],
+        ),
+        calling(
+            "large-values",
+            10,
+            vec![Calls { repeat: every(250), ..plain(PUT, &put("value", 1_000_000)) }],
+        ),
+        calling(
+            "previous-values",
+            10,
+            vec![Calls { streams: 100, reader: Reader::StallsStreams, ..plain(PUT, &previous) }],
+        ),
+        calling(
+            "lease-grants",
+            10,
+            vec![Calls {
+                streams: 50,
+                repeat: every(50),
+                ..plain("/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: 60, id: 0 })
+            }],
+        ),
+        calling(
+            "many-watchers",
+            10,
+            vec![
+                watches("fan/", 20_000),
+                Calls { repeat: every(4000), ..plain(TXN, &tree(&[30, 60], &mut fan_out)) },
+            ],
+        ),
+        calling(
+            "lagging-watch",
+            20,
+            vec![
+                Calls { reader: Reader::Slow, ..watches("busy", 2) },
+                Calls { repeat: every(100), ..plain(PUT, &put("busy", 100_000)) },
+            ],
+        ),
+        calling(
+            "stalled-readers",
+            15,
+            vec![
+                Calls { reader: Reader::StallsStreams, ..lists("large/", 50) },
+                Calls { reader: Reader::StallsStreams, ..lists("large/1", 50) },
+                Calls { reader: Reader::StallsSocket, ..lists("small/", 50) },
+                Calls { reader: Reader::StallsStreams, streams: 500, ..watches("", 1) },
+                Calls { reader: Reader::StallsSocket, streams: 500, ..watches("", 1) },
+            ],
+        ),
+    ]
+}
+
+fn key(name: &str) -> Bytes {
+    format!("{PREFIX}{name}").into()
+}
+
+fn put(name: &str, bytes: usize) -> pb::PutRequest {
+    let mut value = vec![0; bytes];
+    rand::fill(&mut value[..]);
+    pb::PutRequest { key: key(name), value: value.into(), ..Default::default() }
+}
+
+fn list(prefix: &str) -> pb::RangeRequest {
+    pb::RangeRequest {
+        key: key(prefix),
+        range_end: key(&format!("{prefix}~")),
+        ..Default::default()
+    }
+}
+
+fn watch(prefix: &str) -> pb::WatchRequest {
+    let pb::RangeRequest { key, range_end, .. } = list(prefix);
+    let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
+    pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)) }
+}
+
+fn txn(requests: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
+    let success = requests.into_iter().map(|request| pb::RequestOp { request: Some(request) });
+    pb::TxnRequest { success: success.collect(), ..Default::default() }
+}
+
+/// Returns nested transactions with this many operations on each level.
+fn tree(widths: &[usize], leaf: &mut dyn FnMut() -> Request) -> pb::TxnRequest {
+    let inner = &widths[1..];
+    txn((0..widths[0])
+        .map(|_| if inner.is_empty() { leaf() } else { Request::RequestTxn(tree(inner, leaf)) }))
+}
+
+/// Returns 108,000 deletes and 108,000 puts. A naive search for keys that are written twice compares all pairs.
+fn huge_txn() -> pb::TxnRequest {
+    let (widths, mut number) = ([4, 30, 30, 30], 0_u32);
+    let delete = pb::DeleteRangeRequest { key: "d".into(), ..Default::default() };
+    let mut all = tree(&widths, &mut || Request::RequestDeleteRange(delete.clone()));
+    let puts = tree(&widths, &mut || {
+        number += 1;
+        let key = Bytes::copy_from_slice(&number.to_be_bytes()[1..]);
+        Request::RequestPut(pb::PutRequest { key, ..Default::default() })
+    });
+    all.success.extend(puts.success);
+    all
+}
+
+/// Returns one call whose response is read.
+fn plain(method: &'static str, request: &impl Message) -> Calls {
+    let body = frame::grpc_message(&request.encode_to_vec(), false).into();
+    Calls { method, body, streams: 1, ..Default::default() }
+}
+
+fn gzip(method: &'static str, message: &[u8]) -> Calls {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+    let packed =
+        encoder.write_all(message).and_then(|()| encoder.finish()).expect("a vector grows");
+    Calls { body: frame::grpc_message(&packed, true).into(), ..plain(method, &()) }
+}
+
+/// Returns the beginning of an HTTP/2 connection, which acknowledges the member's settings unseen.
+fn preface() -> Vec<u8> {
+    let mut bytes = frame::PREFACE.to_vec();
+    frame::write(&mut bytes, frame::SETTINGS, 0, 0, &[]);
+    frame::write(&mut bytes, frame::SETTINGS, frame::END_STREAM, 0, &[]);
+    bytes
+}
+
+/// Returns a connection that has the frames of `request` for ever new streams.
+fn flood(port: Port, request: impl Fn(&mut Vec<u8>, u32)) -> Attack {
+    let mut bytes = preface();
+    (0..FLOOD).for_each(|number| request(&mut bytes, 2 * number + 1));
+    Attack::Frames { port, requests: FLOOD.into(), bytes: bytes.into() }
+}
