@@ -9,7 +9,7 @@
 //! | module | what it is |
 //! |---|---|
 //! | [`switch`] | turns mutants on |
-//! | [`runtime`] | simulated tasks, time, randomness, network and disks |
+//! | [`runtime`] | simulated tasks, time, randomness, network and disks; heaps and busy threads |
 //! | [`plan`] | everything that the seed decides before the run |
 //! | [`world`] | machines, the processes on them, and the connections of clients |
 //! | [`invariants`] | what must hold, besides what `jepsen/checker` checks |
@@ -21,6 +21,9 @@
 //! | [`crash_matrix`] | a power loss in every disk call of every operation |
 //! | [`raft_sim`] | the bare Raft core, with its own network, disks, faults and invariants |
 //! | [`mutation`] | mutation testing: how many seeds it takes to kill each mutant |
+//!
+//! Level 1 has two families of plans. Most have faults, and machines without limits. The others have no faults, but finite
+//! memory, CPUs, disks and links, and clients that abuse them ([`plan::Limits`]).
 //!
 //! A run is deterministic: it has its own thread and simulation, and takes all randomness from the seed.
 //! [`runtime::trace`] hashes every packet, disk call and client operation, so that two runs can be compared.

@@ -10,6 +10,7 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand};
+use sim::plan::Plan;
 use sim::runtime::recording::Recorder;
 use sim::{raft_sim, run, scenarios};
 
@@ -66,6 +67,9 @@ struct Run {
     /// Print the members' log lines as they come.
     #[arg(long)]
     log: bool,
+    /// Draw a plan with limits and abusive clients instead of faults.
+    #[arg(long)]
+    limits: bool,
     /// Write the clients' history (JSON lines) to this file.
     #[arg(long)]
     history: Option<std::path::PathBuf>,
@@ -209,14 +213,19 @@ fn run_one(args: &Run) -> bool {
             return false;
         }
     };
+    let plan = if args.limits { Plan::draw_with_limits(args.seed) } else { cuts.apply(args.seed) };
     if !args.hash {
-        println!("{}", cuts.apply(args.seed));
+        println!("{plan}");
     }
     quiet_panics();
-    let outcome = sim::run::shrink::run(args.seed, &cuts, &options);
+    let outcome = if args.limits {
+        run::run_plan(plan.clone(), &options)
+    } else {
+        run::shrink::run(args.seed, &cuts, &options)
+    };
     if let (Some(recorder), Some(path)) = (recorder, &args.timeline) {
         let failure = outcome.as_ref().err().map(|failure| &**failure);
-        let plan = cuts.apply(args.seed).to_string();
+        let plan = plan.to_string();
         match draw(&recorder, path, &plan, options.history.as_deref(), failure) {
             Ok(()) => println!("timeline: {}", path.display()),
             Err(error) => eprintln!("the timeline cannot be written: {error}"),

@@ -35,6 +35,9 @@ pub struct Swarm {
     /// Only run whole-server seeds whose members use TLS: one in sixteen.
     #[arg(long)]
     mtls: bool,
+    /// Give every whole-server seed a plan with limits and abusive clients. Otherwise, one in fifty has such a plan.
+    #[arg(long, conflicts_with = "mtls")]
+    limits: bool,
 }
 
 static STOP: AtomicBool = AtomicBool::new(false);
@@ -126,6 +129,7 @@ struct Campaign {
     stop: AtomicBool,
     keep_going: bool,
     mtls_only: bool,
+    limits_only: bool,
     from: u64,
 }
 
@@ -139,6 +143,7 @@ impl Campaign {
             stop: AtomicBool::new(false),
             keep_going,
             mtls_only: false,
+            limits_only: false,
             from,
         }
     }
@@ -147,12 +152,18 @@ impl Campaign {
         STOP.load(Ordering::SeqCst) || self.stop.load(Ordering::SeqCst)
     }
 
+    fn has_limits(&self, seed: u64) -> bool {
+        self.limits_only || seed % 50 == 49
+    }
+
     fn whole_server(&self, seed: u64) {
-        if self.mtls_only && !Plan::draw(seed).mtls {
+        let plan =
+            if self.has_limits(seed) { Plan::draw_with_limits(seed) } else { Plan::draw(seed) };
+        if self.mtls_only && !plan.mtls {
             self.sums.lock().expect("nobody panics while counting").passed_over += 1;
             return;
         }
-        let result = run::run(seed, &run::Options::default());
+        let result = run::run_plan(plan, &run::Options::default());
         let mut sums = self.sums.lock().expect("nobody panics while counting");
         match result {
             Ok(report) => sums.take(&report),
@@ -227,7 +238,7 @@ fn default_from() -> u64 {
 pub fn run(args: &Swarm) -> bool {
     let from = args.from.unwrap_or_else(default_from);
     let mut campaign = Campaign::new(from, args.keep_going);
-    campaign.mtls_only = args.mtls;
+    (campaign.mtls_only, campaign.limits_only) = (args.mtls, args.limits);
     let (seeds, raft_seeds) = match (args.seeds, args.raft_seeds) {
         (None, None) if args.seconds.is_some() => (u64::MAX, u64::MAX),
         (None, None) => (100, 1_000),
@@ -244,7 +255,8 @@ pub fn run(args: &Swarm) -> bool {
         );
     }
     for seed in &sums.failed {
-        println!("failed; replay: cargo run --bin sim -- run --seed {seed}");
+        let limits = if campaign.has_limits(*seed) { " --limits" } else { "" };
+        println!("failed; replay: cargo run --bin sim -- run{limits} --seed {seed}");
     }
     for seed in &sums.raft_failed {
         println!("failed; replay: cargo run --bin sim -- raft-sim --seed {seed}");

@@ -259,6 +259,38 @@ pub const CHECKS: &[Check] = &[
         "the network layer's own",
         "a member allocates no memory for a message that was only announced",
     ),
+    check(
+        "L1",
+        "heap-within-budget",
+        "the memory budget",
+        "a member never allocates more than its budget",
+    ),
+    check(
+        "L1",
+        "well-behaved-client",
+        "the memory budget",
+        "a client that asks for little is served in time, whatever its neighbours do",
+    ),
+    check("L1", "renewed-lease", ETCD, "a renewed lease survives any neighbour and any slow link"),
+    check(
+        "L1",
+        "control-before-data",
+        "the watch service's own",
+        "a stream's responses to requests do not wait for its backlog",
+    ),
+    check("L1", "large-write", "etcd's server", "the largest value can be written over slow links"),
+    check(
+        "L1",
+        "catches-up",
+        "Thesis, §5.1",
+        "a lagging member catches up over any link that is faster than the writes",
+    ),
+    check(
+        "L1",
+        "uses-long-link",
+        "RFC 7323, §1.1",
+        "a snapshot has megabytes in flight on a long link",
+    ),
     check("L1", "undialled-serves", ETCD, "a member that can dial the others serves"),
     check(
         "L1",

@@ -18,7 +18,7 @@ use std::sync::LazyLock;
 pub use mutants::{Level, Mutant};
 pub use tests_run::Tests;
 
-use crate::plan::Plan;
+use crate::plan::{Plan, Rare};
 use crate::raft_sim::{self, Interrupt};
 use crate::switch;
 
@@ -116,8 +116,12 @@ impl MutantResult {
     /// Returns the commands that run the killing seeds again.
     pub fn replays(&self) -> Vec<String> {
         let program = switch::program();
-        let (id, what) =
-            (&self.mutant.id, if self.level == Level::RaftSim { "raft-sim" } else { "run" });
+        let id = &self.mutant.id;
+        let what = match self.level {
+            Level::RaftSim => "raft-sim",
+            _ if needs_limits(self.mutant) => "run --limits",
+            _ => "run",
+        };
         let replay = |kill: &Kill| format!("{program} {what} --seed {} --mutant {id}", kill.seed);
         self.kills.iter().map(replay).collect()
     }
@@ -136,14 +140,20 @@ fn base(trial: u64) -> u64 {
     (trial + 1) * 10_000_000
 }
 
+/// Tells whether a mutant needs plans with limits. It does if the other plans do not know a situation that it needs.
+fn needs_limits(mutant: &Mutant) -> bool {
+    mutant.draws.iter().any(|name| Rare::default().has(name).is_none())
+}
+
+fn plan(mutant: &Mutant, seed: u64) -> Plan {
+    if needs_limits(mutant) { Plan::draw_with_limits(seed) } else { Plan::draw(seed) }
+}
+
 /// Tells whether a seed of whole servers draws all situations that a mutant needs.
-///
-/// # Panics
-/// If the plan knows no such situation.
 fn draws(mutant: &Mutant, seed: u64) -> bool {
+    let Plan { rare, limits, .. } = plan(mutant, seed);
     let drawn = |name: &String| {
-        let drawn = Plan::draw(seed).rare.has(name);
-        drawn.unwrap_or_else(|| panic!("{} needs {name:?}, which no plan has", mutant.id))
+        rare.has(name).unwrap_or_else(|| limits.as_ref().is_some_and(|limits| limits.has(name)))
     };
     mutant.draws.iter().all(drawn)
 }
@@ -202,7 +212,7 @@ fn run_trial(
             break;
         }
         run += 1;
-        let killed = try_seed(&mutant.id, level, seed, blind_to, over);
+        let killed = try_seed(mutant, level, seed, blind_to, over);
         if let Some((checker, simulated_millis)) = killed {
             return Ok(Kill { checker, seed, seeds: run, simulated_millis });
         }
@@ -212,7 +222,7 @@ fn run_trial(
 
 /// Runs a seed with a mutant. Returns the check that failed, and the simulated milliseconds until then.
 fn try_seed(
-    id: &str,
+    mutant: &Mutant,
     level: Level,
     seed: u64,
     blind_to: &[String],
@@ -221,15 +231,15 @@ fn try_seed(
     if level == Level::RaftSim {
         let (blind_to, interrupt) = (blind_to.to_vec(), over.clone());
         let options = raft_sim::Options { blind_to, interrupt, ..Default::default() };
-        switch::activate(&[id.to_owned()]);
+        switch::activate(std::slice::from_ref(&mutant.id));
         let result = raft_sim::run(seed, &options);
         switch::activate(&[]);
         let violation = result.err()?;
         let is_one = violation.name != raft_sim::INTERRUPTED;
         return is_one.then_some((violation.name, violation.at / 1_000));
     }
-    let options = crate::run::Options { mutants: vec![id.to_owned()], ..Default::default() };
-    let failure = crate::run::run(seed, &options).err()?;
+    let options = crate::run::Options { mutants: vec![mutant.id.clone()], ..Default::default() };
+    let failure = crate::run::run_plan(plan(mutant, seed), &options).err()?;
     let first = failure.violations.into_iter().next().expect("a failure names a violation");
     let millis = u64::try_from(failure.report.simulated.as_millis()).unwrap_or(u64::MAX);
     Some((first.checker, millis))

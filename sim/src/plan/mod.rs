@@ -17,6 +17,7 @@ use std::fmt;
 use std::time::Duration;
 
 pub use self::background_load::BackgroundLoad;
+pub use self::limits::{Abuse, Limits, Link, Trouble};
 pub use self::rare::Rare;
 use crate::runtime::network::Params;
 use crate::runtime::rng::Rng;
@@ -65,6 +66,8 @@ pub struct Plan {
     pub rare: Rare,
     /// The load that members must bear.
     pub background_load: BackgroundLoad,
+    /// The limits of the machines and links, and what strains them; `None` for a run with faults instead.
+    pub limits: Option<Limits>,
     /// The parts that are left out, to make a failing seed smaller. Usually empty.
     pub mask: Mask,
 }
@@ -171,6 +174,9 @@ macro_rules! kinds {
         }
     };
 }
+
+// After the macro, because the module uses it.
+mod limits;
 
 kinds! {
     /// How severe the faults of a run are.
@@ -427,6 +433,7 @@ impl Plan {
                 .then(|| machines.between(76, 95) << 20),
             rare: Rare::draw(seed, fault_level),
             background_load: BackgroundLoad::default(),
+            limits: None,
             mask: Mask::default(),
         };
         plan.background_load = BackgroundLoad::draw(seed, fault_level, plan.tuning.election);
@@ -485,6 +492,59 @@ impl Plan {
 
 /// The largest change of a rate by [`Fault::ClockRate`], in millionths.
 pub const CLOCK_RATE_CHANGE: u64 = 50_000;
+
+/// A plan without random faults.
+pub(crate) fn calm(members: u32, seed: u64) -> Plan {
+    Plan {
+        seed,
+        fault_level: FaultLevel::Calm,
+        members,
+        tuning: Tuning {
+            heartbeat: 100,
+            election: 1_000,
+            snapshot_count: 10_000,
+            catchup: 5_000,
+            batch_interval: 100,
+            compaction_rows: 1_000,
+            compaction_pause: 10,
+            progress_interval: 10_000,
+            pre_vote: true,
+            segment: 64 << 20,
+            auto_compaction: None,
+            quota: 0,
+        },
+        fault_duration: Duration::ZERO,
+        network: Params::default(),
+        clocks: Vec::new(),
+        disks: Vec::new(),
+        faults: Vec::new(),
+        overlap: false,
+        fault_pause: (0, 0),
+        fault_length: (0, 0),
+        load: Load {
+            clients: 0,
+            watchers: 0,
+            readers: 0,
+            keys: 1,
+            value_max: 8,
+            think: (1, 1),
+            timeout: 5_000,
+            mix: Vec::new(),
+            wander: 0,
+            lull: (0, 0),
+            ttl: (1, 1),
+        },
+        colliding_ids: false,
+        descriptors: None,
+        disk_size: None,
+        buggify: 0,
+        mtls: false,
+        rare: Rare::default(),
+        background_load: BackgroundLoad::default(),
+        limits: None,
+        mask: Mask::default(),
+    }
+}
 
 fn draw_network(rng: &mut Rng, brutal: bool) -> Params {
     // The members are in one machine room, in one city, or far apart.
@@ -583,6 +643,9 @@ fn list<T: fmt::Display>(f: &mut fmt::Formatter<'_>, items: &[(T, u64)]) -> fmt:
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(limits) = &self.limits {
+            return write!(f, "seed {}: {} members with limits\n{limits}", self.seed, self.members);
+        }
         let Tuning { heartbeat, election, snapshot_count, catchup, .. } = self.tuning;
         writeln!(
             f,

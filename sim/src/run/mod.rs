@@ -9,6 +9,7 @@
 //! to one another and to what the history says. A panic anywhere in the server is a violation as well. At the end,
 //! all members are killed and their disks are checked ([`invariants::storage`](crate::invariants::storage)).
 
+mod limits;
 pub mod shrink;
 mod timeline;
 mod verdict;
@@ -108,6 +109,8 @@ pub struct Report {
     pub fault_level: Option<FaultLevel>,
     /// Whether members and clients spoke TLS.
     pub mtls: bool,
+    /// The most bytes that a member had allocated, in a run with limits.
+    pub heap_peak: Option<usize>,
 }
 
 /// A run that failed.
@@ -132,8 +135,9 @@ pub fn run(seed: u64, options: &Options) -> Result<Report, Box<Failure>> {
 
 /// Runs a plan on a fresh thread.
 pub fn run_plan(plan: Plan, options: &Options) -> Result<Report, Box<Failure>> {
-    on_fresh_thread(plan, options, |world, base, logs, plan| {
-        Box::pin(faults_then_checks(world, base, logs, plan))
+    on_fresh_thread(plan, options, |world, base, logs, plan| match plan.limits.clone() {
+        Some(limits) => Box::pin(limits::run(world, base.found, limits)),
+        None => Box::pin(faults_then_checks(world, base, logs, plan)),
     })
 }
 
@@ -191,6 +195,7 @@ where
     let _guard = logs.install();
     let base = Base { max_wait: options.max_wait, ..Base::default() };
     let (text, seed) = (plan.to_string(), plan.seed);
+    let has_limits = plan.limits.is_some();
     let compacts = plan.tuning.auto_compaction.is_some();
     crate::runtime::crypto::begin(seed);
     crate::runtime::buggify::begin(seed, if plan.mask.no_buggify { 0 } else { plan.buggify });
@@ -272,10 +277,14 @@ where
     }
     let what = match &options.scenario {
         Some(name) => format!("scenario {name}"),
+        None if has_limits => format!("run --limits --seed {seed}"),
         None => format!("run --seed {seed}"),
     };
     let mutants: String = options.mutants.iter().map(|id| format!(" --mutant {id}")).collect();
-    let replay = format!("{} {what}{mutants}", crate::switch::program());
+    // A run with limits depends on the build profile, so the same program must replay it.
+    let this = std::env::current_exe().ok().filter(|path| has_limits && path.ends_with("sim"));
+    let program = this.map_or_else(crate::switch::program, |path| path.display().to_string());
+    let replay = format!("{program} {what}{mutants}");
     Err(Box::new(Failure { report, plan: text, violations, states, replay }))
 }
 

@@ -26,7 +26,8 @@ impl fmt::Display for Report {
             self.steps,
             self.hash.1,
             self.hash.0,
-        )
+        )?;
+        self.heap_peak.map_or(Ok(()), |bytes| write!(f, "; heaps up to {} KiB", bytes >> 10))
     }
 }
 

@@ -63,10 +63,11 @@ const EARLY_PASSES: u64 = 4;
 
 /// Sites that are active in at least half of the runs that have active sites at all. Their effects only show
 /// together with other rare events.
-const COMMON: [&str; 4] = [
+const COMMON: [&str; 5] = [
     "counts_have_small_buckets",
     "counts_have_small_groups",
     "deletion_is_deferred",
+    "driver_retains_nothing",
     "driver_trims_all",
 ];
 const COMMON_DENSITY: u32 = 500_000;
@@ -214,6 +215,7 @@ pub const SITES: &[&str] = &[
     "hub_drops_a_report",
     "hub_gives_little",
     "hub_has_many_events",
+    "hub_has_small_slices",
     "hub_holds_little_history",
     "hub_lets_fall_behind",
     "hub_serves_another_first",
@@ -252,6 +254,7 @@ pub const SITES: &[&str] = &[
     "room_looks_early",
     "snapshot_counts_each_key",
     "snapshot_ends_a_piece_early",
+    "snapshot_is_interrupted",
     "snapshot_is_rejected",
     "snapshot_is_thrown_away",
     "snapshot_loses_a_table_row",
@@ -259,7 +262,6 @@ pub const SITES: &[&str] = &[
     "snapshot_response_is_lost",
     "snapshot_sends_each_table_row",
     "snapshot_takes_too_long",
-    "snapshot_waits_for_each_piece",
     "store_begins_a_reader",
     "store_ends_a_reader",
     "store_flushes_early",
@@ -279,6 +281,7 @@ pub const SITES: &[&str] = &[
     "wal_is_not_sealed",
     "wal_keeps_no_buffer",
     "wal_prepares_no_segment",
+    "wal_reads_each_batch",
     "wal_syncs_each_hand_over",
     "wal_syncs_twice",
     "wal_trims_later",

@@ -46,6 +46,7 @@ use self::damage::ReadDamage;
 pub use self::damage::WriteDamage;
 pub use self::process::{SimDisk, SimFile};
 use self::undo::{Data, Fate, NameOp, Tracked, Undo, put_at};
+use crate::runtime::memory::Heap;
 use crate::runtime::rng::Rng;
 use crate::runtime::trace::{Trace, lock};
 
@@ -464,6 +465,7 @@ impl HostDisk {
 
     /// Tracks a file by its inode, under the epoch of the process that opened it last.
     fn track(self: &Arc<Self>, file: &File, epoch: u64) -> io::Result<Owner> {
+        let _simulator = Heap::NONE.enter();
         let meta = file.metadata()?;
         let id = (meta.dev(), meta.ino());
         let mut state = lock(&self.state);
@@ -496,6 +498,7 @@ impl Owner {
     }
 
     fn write(&self, file: &File, buf: &[u8], offset: u64, durable: bool) -> io::Result<()> {
+        let _simulator = Heap::NONE.enter();
         self.host.operation(self.epoch, true)?;
         self.host.trace.note("write", [self.host.machine(), offset, buf.len() as u64]);
         // A full disk still accepts writes that replace old data.
@@ -520,6 +523,7 @@ impl Owner {
     }
 
     fn resize(&self, file: &File, len: u64) -> io::Result<()> {
+        let _simulator = Heap::NONE.enter();
         self.host.operation(self.epoch, true)?;
         self.host.trace.note("resize", [self.host.machine(), len, 0]);
         let old = file.metadata()?.len();

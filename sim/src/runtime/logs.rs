@@ -11,6 +11,7 @@ use madsim::time::TimeHandle;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
+use crate::runtime::memory::Heap;
 use crate::runtime::trace::lock;
 
 /// How many lines are kept for each machine.
@@ -106,6 +107,7 @@ impl Subscriber for Catcher {
     fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
 
     fn event(&self, event: &Event<'_>) {
+        let _simulator = Heap::NONE.enter();
         let mut line = Line::default();
         event.record(&mut line);
         let metadata = event.metadata();

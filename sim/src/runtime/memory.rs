@@ -1,15 +1,102 @@
-//! Counts the large allocations of each thread, so that a run can see what a request costs the server.
+//! Counts the allocations of a run, so that it can see what a request costs the server.
 //!
-//! Every program that links the simulator uses this allocator. It passes each call on to the system's allocator.
-//! A run has a thread of its own, so it sees only its own allocations.
+//! Every program that links the simulator uses this allocator. It passes each call on to the system's allocator, and adds a
+//! tag behind each block. The tag names the [`Heap`] that was [entered](Heap::enter) when the block was allocated. So each
+//! member has a heap of its own, whoever frees its blocks. A run has its own thread, so it sees only its own allocations.
+//!
+//! Left out: what LMDB allocates with `malloc`, its memory map, and the overhead of a real allocator.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::ops::Range;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// The most heaps that a run can have.
+const HEAPS_MAX: usize = 8;
+
+/// To fill this many bytes takes about as long as an allocation. Each is one unit of work.
+const BYTES_PER_UNIT: usize = 256;
 
 thread_local! {
     /// The sizes that this thread counts, and how many allocations had one of them.
     static COUNTED: Cell<(usize, usize, u64)> = const { Cell::new((0, 0, 0)) };
+    /// The heap of new blocks.
+    static ENTERED: Cell<Heap> = const { Cell::new(Heap::NONE) };
+    /// The heaps of this thread.
+    static HEAPS: [Cell<Usage>; HEAPS_MAX] = const { [const { Cell::new(Usage::of(Heap::NONE)) }; HEAPS_MAX] };
+}
+
+/// The blocks that one member has allocated. It belongs to the thread that made it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Heap(u32);
+
+/// The counts of a heap.
+#[derive(Clone, Copy, Debug)]
+pub struct Usage {
+    heap: Heap,
+    /// The bytes that are allocated now.
+    pub bytes: usize,
+    /// The most bytes that were allocated at a time.
+    pub peak: usize,
+    /// The units of work of all allocations so far.
+    pub work: usize,
+}
+
+impl Usage {
+    const fn of(heap: Heap) -> Self {
+        Self { heap, bytes: 0, peak: 0, work: 0 }
+    }
+}
+
+impl Heap {
+    /// For blocks that belong to no member, such as packets, or what a disk must remember.
+    pub const NONE: Self = Self(0);
+
+    /// Makes an empty heap for the machine with this index.
+    pub fn new(machine: usize) -> Self {
+        // A block may outlive its run in a static variable. Its tag must not mean a heap of another run then.
+        static MADE: AtomicU32 = AtomicU32::new(1);
+        assert!(machine < HEAPS_MAX, "machine {machine}");
+        let tag = MADE.fetch_add(1, Ordering::Relaxed) as usize * HEAPS_MAX + machine;
+        let heap = Self(u32::try_from(tag).expect("no campaign has that many runs"));
+        HEAPS.with(|heaps| heaps[machine].set(Usage::of(heap)));
+        heap
+    }
+
+    /// Lets new blocks belong to this heap until the guard is dropped.
+    pub fn enter(self) -> Entered {
+        Entered(ENTERED.replace(self))
+    }
+
+    /// Returns its counts.
+    pub fn usage(self) -> Usage {
+        HEAPS.with(|heaps| heaps[self.0 as usize % HEAPS_MAX].get())
+    }
+
+    /// Notes that a block has changed its size. A block that does not exist has the size 0.
+    #[inline]
+    fn resize(self, from: usize, to: usize) {
+        if self == Self::NONE {
+            return;
+        }
+        let mut usage = self.usage();
+        if usage.heap == self {
+            usage.bytes = (usage.bytes + to).saturating_sub(from);
+            usage.peak = usage.peak.max(usage.bytes);
+            usage.work += usize::from(to > 0) + to.saturating_sub(from) / BYTES_PER_UNIT;
+            HEAPS.with(|heaps| heaps[self.0 as usize % HEAPS_MAX].set(usage));
+        }
+    }
+}
+
+/// Returns to the previous heap when it is dropped.
+#[must_use = "the heap is left at once"]
+pub struct Entered(Heap);
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        ENTERED.set(self.0);
+    }
 }
 
 /// Starts to count this thread's allocations of these sizes, and forgets what was counted before.
@@ -34,36 +121,93 @@ struct Counting;
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-// SAFETY: each method passes its arguments on to the system's allocator. `note` allocates nothing, and its
-// thread-local value needs neither initialisation nor a destructor.
+/// Returns the layout of a block of `size` bytes with its tag.
+#[inline]
+fn tagged(layout: Layout, size: usize) -> Option<Layout> {
+    Layout::from_size_align(size + size_of::<Heap>(), layout.align()).ok()
+}
+
+/// Writes the tag of a block that has changed its size, unless the allocation has failed.
+///
+/// # Safety
+/// The block is null, or it has room for `to` bytes and a tag.
+#[inline]
+unsafe fn tag(block: *mut u8, heap: Heap, from: usize, to: usize) -> *mut u8 {
+    if !block.is_null() {
+        note(to);
+        heap.resize(from, to);
+        // SAFETY: the caller's promise.
+        unsafe { block.add(to).cast::<Heap>().write_unaligned(heap) };
+    }
+    block
+}
+
+/// Returns the heap of a block, and the layout with which the system has allocated it.
+///
+/// # Safety
+/// This allocator has returned the block for this layout.
+#[inline]
+unsafe fn origin(block: *mut u8, layout: Layout) -> (Heap, Layout) {
+    // SAFETY: `tagged` has accepted this layout, and `tag` has written behind the block.
+    unsafe {
+        let heap = block.add(layout.size()).cast::<Heap>().read_unaligned();
+        (heap, tagged(layout, layout.size()).unwrap_unchecked())
+    }
+}
+
+// SAFETY: each method passes its arguments on to the system's allocator, always with room for the tag. The counting
+// allocates nothing, and its thread-local values need neither initialisation nor a destructor.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        note(layout.size());
-        // SAFETY: the caller's promise.
-        unsafe { System.alloc(layout) }
+        let Some(whole) = tagged(layout, layout.size()) else { return std::ptr::null_mut() };
+        // SAFETY: the layout is not empty, and has room for the tag.
+        unsafe { tag(System.alloc(whole), ENTERED.get(), 0, layout.size()) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         // SAFETY: the caller's promise.
-        unsafe { System.dealloc(block, layout) }
+        unsafe {
+            let (heap, whole) = origin(block, layout);
+            heap.resize(layout.size(), 0);
+            System.dealloc(block, whole);
+        }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        note(layout.size());
-        // SAFETY: the caller's promise.
-        unsafe { System.alloc_zeroed(layout) }
+        let Some(whole) = tagged(layout, layout.size()) else { return std::ptr::null_mut() };
+        // SAFETY: the layout is not empty, and has room for the tag.
+        unsafe { tag(System.alloc_zeroed(whole), ENTERED.get(), 0, layout.size()) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        note(size);
-        // SAFETY: the caller's promise.
-        unsafe { System.realloc(block, layout, size) }
+        let Some(new) = tagged(layout, size) else { return std::ptr::null_mut() };
+        // SAFETY: the caller's promise. The new size has room for the tag.
+        unsafe {
+            let (heap, whole) = origin(block, layout);
+            tag(System.realloc(block, whole, new.size()), heap, layout.size(), size)
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_block_belongs_to_the_heap_that_allocated_it_whoever_frees_it() {
+        let (one, other) = (Heap::new(0), Heap::new(1));
+        let allocate = |heap: Heap, bytes| {
+            let _entered = heap.enter();
+            std::hint::black_box(Vec::<u8>::with_capacity(bytes))
+        };
+        let (mut first, _second, _third) =
+            (allocate(one, 1_000), allocate(other, 70), allocate(Heap::NONE, 5));
+        let _entered = other.enter();
+        first.reserve_exact(3_000);
+        assert_eq!((one.usage().bytes, other.usage().bytes), (3_000, 70));
+        drop(std::hint::black_box(first));
+        assert_eq!((one.usage().bytes, one.usage().peak, other.usage().bytes), (0, 3_000, 70));
+    }
 
     #[test]
     fn a_thread_counts_its_own_allocations_of_the_wanted_sizes() {

@@ -8,9 +8,13 @@
 //! itself takes no simulated time. So only the disk's count of operations and the crash points decide where a
 //! crash interrupts it.
 //!
+//! A machine may also have limits. Then the work of its tasks and jobs takes time ([`cpu`]), its allocations are counted
+//! ([`memory`]), and its disk has a rate of operations.
+//!
 //! Invariant: nothing here asks the real machine for time, randomness or threads.
 
 pub mod buggify;
+pub mod cpu;
 pub mod crypto;
 pub mod disk;
 pub mod logs;
@@ -35,7 +39,9 @@ use mainstay_runtime::{
 };
 use tokio::sync::mpsc;
 
+use self::cpu::{Cpu, Thread};
 use self::disk::SimDisk;
+use self::memory::Heap;
 use self::network::Port;
 use self::rng::Rng;
 use self::time::Sleep;
@@ -67,12 +73,14 @@ pub struct DiskParams {
     pub job: (Duration, Duration),
     /// Until this moment, in the simulation's time, no job ends.
     pub stalled_until: Duration,
+    /// The time of each write and sync. No later job of any worker ends before it has passed.
+    pub operation: Duration,
 }
 
 impl Default for DiskParams {
     fn default() -> Self {
         let job = (Duration::from_micros(200), Duration::from_millis(3));
-        Self { job, stalled_until: Duration::ZERO }
+        Self { job, stalled_until: Duration::ZERO, operation: Duration::ZERO }
     }
 }
 
@@ -85,6 +93,8 @@ pub struct Machine {
     pub disk: DiskParams,
     /// The shortest and longest time of a long computation.
     pub computing: (Duration, Duration),
+    /// Its processors and its memory; `None` if work takes no time.
+    pub cpu: Option<Cpu>,
     /// The crash point at which the process must die, and how often the process passes it before.
     pub crash_at: Option<(String, u64)>,
     /// How many files and sockets a process may have open; `None` for no limit.
@@ -104,7 +114,15 @@ pub struct SimRuntime {
     rate: u64,
     /// Its tasks are also listed here, if no machine of their own ends them.
     tasks: Option<Tasks>,
+    /// The threads of the process, if its machine has limits: the engine, the one for peers, and those for clients.
+    threads: Arc<[Arc<Thread>]>,
+    /// The index of the thread of [`Executor::Serve`].
+    serving: usize,
 }
+
+const ENGINE_THREAD: usize = 0;
+const PEERS_THREAD: usize = 1;
+const FIRST_SERVING_THREAD: usize = 2;
 
 /// Tasks that must end with the run. Tasks that wait for one another would otherwise keep each other alive.
 pub type Tasks = Arc<Mutex<Vec<AbortHandle>>>;
@@ -123,13 +141,45 @@ impl SimRuntime {
     pub fn new(port: Port, disk: SimDisk, machine: Arc<Mutex<Machine>>, rng: Rng) -> Self {
         let rate = u64::from(lock(&machine).clock.rate_ppm.max(1));
         let rng = Arc::new(Mutex::new(rng));
-        Self { port, disk, machine, rng, time: TimeHandle::current(), rate, tasks: None }
+        let count = lock(&machine).cpu.map_or(0, |cpu| FIRST_SERVING_THREAD + cpu.serving_threads);
+        let threads = (0..count).filter_map(|_| Thread::new(&machine)).collect();
+        let (time, serving) = (TimeHandle::current(), FIRST_SERVING_THREAD);
+        Self { port, disk, machine, rng, time, rate, tasks: None, threads, serving }
     }
 
     /// Also lists its tasks in `tasks`, so that they can be ended with the run.
     #[must_use]
     pub fn noting(self, tasks: Tasks) -> Self {
         Self { tasks: Some(tasks), ..self }
+    }
+
+    /// Returns the thread of an executor, if the machine has limits.
+    pub fn thread(&self, executor: Executor) -> Option<Arc<Thread>> {
+        self.threads
+            .get(if executor == Executor::Engine { ENGINE_THREAD } else { self.serving })
+            .cloned()
+    }
+
+    fn spawn_on(&self, thread: Option<Arc<Thread>>, task: BoxFuture<'static, ()>) -> TaskHandle {
+        // madsim keeps some memory for each task that ever ran.
+        let _simulator = Heap::NONE.enter();
+        let handle = madsim::task::spawn(work::counted(cpu::run_on(thread, task)));
+        let abort = handle.abort_handle();
+        if let Some(tasks) = &self.tasks {
+            lock(tasks).push(handle.abort_handle());
+        }
+        // A dropped madsim handle leaves the task running, as the runtime's contract requires.
+        TaskHandle::new(move || abort.abort())
+    }
+
+    /// Runs a job, and keeps the disk busy for the time of its operations.
+    fn run_on_disk(&self, job: mainstay_runtime::Job) {
+        let operations = || self.disk.host().counters().operations;
+        let before = operations();
+        job();
+        let count = u32::try_from(operations() - before).unwrap_or(u32::MAX);
+        let disk = &mut lock(&self.machine).disk;
+        disk.stalled_until = disk.stalled_until.max(self.time.elapsed() + disk.operation * count);
     }
 }
 
@@ -177,33 +227,28 @@ impl System for SimRuntime {
 
     fn spawn_boxed(
         &self,
-        _executor: Executor,
+        executor: Executor,
         _name: &'static str,
         task: BoxFuture<'static, ()>,
     ) -> TaskHandle {
-        let handle = madsim::task::spawn(work::counted(task));
-        let abort = handle.abort_handle();
-        if let Some(tasks) = &self.tasks {
-            lock(tasks).push(handle.abort_handle());
-        }
-        // A dropped madsim handle leaves the task running, as the runtime's contract requires.
-        TaskHandle::new(move || abort.abort())
+        self.spawn_on(self.thread(executor), task)
     }
 
     fn for_peers(&self) -> Runtime {
-        Runtime::new(self.clone())
+        Runtime::new(Self { serving: PEERS_THREAD, ..self.clone() })
     }
 
     fn for_clients(&self) -> Vec<Runtime> {
-        vec![Runtime::new(self.clone()); SERVING_THREADS]
+        let count = lock(&self.machine).cpu.map_or(SERVING_THREADS, |cpu| cpu.serving_threads);
+        let runtime = |i| Runtime::new(Self { serving: FIRST_SERVING_THREAD + i, ..self.clone() });
+        (0..count).map(runtime).collect()
     }
 
-    fn worker(&self, name: &'static str) -> Worker {
+    fn worker(&self, _name: &'static str) -> Worker {
         let (queue, mut jobs) = mpsc::unbounded_channel::<mainstay_runtime::Job>();
         let runtime = self.clone();
-        drop(self.spawn_boxed(
-            Executor::Engine,
-            name,
+        drop(self.spawn_on(
+            Thread::new(&self.machine),
             Box::pin(async move {
                 while let Some(job) = jobs.recv().await {
                     let (low, high) = lock(&runtime.machine).disk.job;
@@ -217,7 +262,7 @@ impl System for SimRuntime {
                         }
                         Sleep::new(&runtime.time, stalled_until - now).await;
                     }
-                    job();
+                    runtime.run_on_disk(job);
                 }
             }),
         ));
@@ -227,12 +272,11 @@ impl System for SimRuntime {
         })
     }
 
-    fn computer(&self, name: &'static str, _quiet: bool) -> Worker {
+    fn computer(&self, _name: &'static str, _quiet: bool) -> Worker {
         let (queue, mut jobs) = mpsc::unbounded_channel::<mainstay_runtime::Job>();
         let runtime = self.clone();
-        drop(self.spawn_boxed(
-            Executor::Engine,
-            name,
+        drop(self.spawn_on(
+            Thread::new(&self.machine),
             Box::pin(async move {
                 while let Some(job) = jobs.recv().await {
                     let (low, high) = lock(&runtime.machine).computing;

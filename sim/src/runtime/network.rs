@@ -14,6 +14,8 @@
 //! - When a process is killed, its kernel closes its streams by FIN or RST, which travel like all packets.
 //! - A machine without power sends nothing. Its peers hear nothing until it has restarted and they send again.
 //!   Then they get an RST.
+//! - A link may have a [`Bandwidth`]. Then written data waits in the socket's buffer, and the link sends one packet of each
+//!   connection in turn. So a small message waits for the data of its own connection, but hardly for that of others.
 //!
 //! Invariants:
 //! - The bytes of a stream arrive in order, once and unchanged. After a reset, nothing more arrives.
@@ -21,7 +23,7 @@
 //! - In each direction, at most [`Params::window`] bytes are on their way or unread. A writer that has more must
 //!   wait.
 //!
-//! Left out: datagrams, which no server here uses; bandwidth; and duplicate packets, which TCP hides. The Raft
+//! Left out: datagrams, which no server here uses; slow start; and duplicate packets, which TCP hides. The Raft
 //! simulation at level 0 duplicates messages instead.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -37,6 +39,7 @@ use mainstay_runtime::{Address, BoxFuture, Listener, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 
+use crate::runtime::memory::Heap;
 use crate::runtime::rng::Rng;
 use crate::runtime::time::{Alarm, Sleep};
 use crate::runtime::trace::{Trace, lock};
@@ -79,6 +82,15 @@ impl Default for Params {
             segment: 1 << 16,
         }
     }
+}
+
+/// The limits of a link.
+#[derive(Clone, Copy, Debug)]
+pub struct Bandwidth {
+    /// The bytes per second, which all connections share.
+    pub rate: usize,
+    /// The bytes that each connection may have in its sockets and on their way. It replaces [`Params::window`].
+    pub window: usize,
 }
 
 /// Counts what happened on the network, so that a report can show which faults took effect.
@@ -132,15 +144,33 @@ struct State {
     listeners: BTreeMap<(Host, u16), mpsc::UnboundedSender<SimStream>>,
     cut: BTreeSet<(Host, Host)>,
     slow: BTreeMap<(Host, Host), Duration>,
+    links: BTreeMap<(Host, Host), Link>,
     silent: BTreeSet<Host>,
     /// Members that no other member can open a connection to.
     undialled: BTreeSet<Host>,
     connections: BTreeMap<u64, Connection>,
-    /// For each pipe with packets, its first packet, by the time when it is due.
-    due: BTreeMap<(Instant, u64), (u64, usize)>,
+    /// What the pump has to do, by the time when it is due.
+    due: BTreeMap<(Instant, u64), Due>,
     next: u64,
     pump: Arc<Alarm>,
     counters: Counters,
+}
+
+enum Due {
+    /// The first packet of a pipe arrives.
+    Arrival(u64, usize),
+    /// A link has sent a packet, and is free for the next one.
+    Free(Host, Host),
+}
+
+/// A link with a bandwidth.
+struct Link {
+    bandwidth: Bandwidth,
+    /// The pipes with unsent packets, in the order of their turns.
+    waiting: VecDeque<(u64, usize)>,
+    is_busy: bool,
+    /// The bytes that it has sent.
+    sent: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -164,6 +194,8 @@ struct Connection {
 
 #[derive(Default)]
 struct Pipe {
+    /// Packets that wait for a link with a bandwidth.
+    unsent: VecDeque<What>,
     /// Packets on their way.
     queue: VecDeque<Packet>,
     /// Bytes that have arrived and were not read.
@@ -234,8 +266,55 @@ impl State {
         if self.silent.contains(&from) {
             return;
         }
-        let now = self.now();
-        let due = now + self.delay(from, to);
+        let _simulator = Heap::NONE.enter();
+        let Some(link) = self.links.get_mut(&(from, to)) else {
+            return self.launch(id, side, what, Duration::ZERO);
+        };
+        let connection = self.connections.get_mut(&id).expect("it was there a moment ago");
+        let unsent = &mut connection.pipes[side].unsent;
+        if unsent.is_empty() {
+            link.waiting.push_back((id, side));
+        }
+        unsent.push_back(what);
+        if !link.is_busy {
+            self.transmit(from, to);
+        }
+    }
+
+    /// Lets a free link send a packet of the pipe whose turn it is.
+    fn transmit(&mut self, from: Host, to: Host) {
+        let Some(link) = self.links.get_mut(&(from, to)) else { return };
+        link.is_busy = false;
+        while let Some((id, side)) = link.waiting.pop_front() {
+            // A reset may have removed the packets.
+            let Some(connection) = self.connections.get_mut(&id) else { continue };
+            let unsent = &mut connection.pipes[side].unsent;
+            // A fast link has large packets, which saves the simulation time.
+            let most = (link.bandwidth.rate / 500).clamp(1_460, 64 << 10);
+            let what = match unsent.front_mut() {
+                Some(What::Data(data)) if data.len() > most => {
+                    Some(What::Data(data.split_to(most)))
+                }
+                _ => unsent.pop_front(),
+            };
+            let Some(what) = what else { continue };
+            if !unsent.is_empty() {
+                link.waiting.push_back((id, side));
+            }
+            let bytes = if let What::Data(data) = &what { data.len() } else { 0 };
+            let takes =
+                Duration::from_nanos(bytes as u64 * 1_000_000_000 / link.bandwidth.rate as u64);
+            (link.is_busy, link.sent) = (true, link.sent + bytes);
+            self.launch(id, side, what, takes);
+            self.schedule(self.now() + takes, Due::Free(from, to));
+            return;
+        }
+    }
+
+    /// Puts a packet on its way. Its last byte leaves after `takes`.
+    fn launch(&mut self, id: u64, side: usize, what: What, takes: Duration) {
+        let (hosts, now) = (self.connections[&id].hosts, self.now());
+        let due = now + takes + self.delay(hosts[side], hosts[1 - side]);
         let connection = self.connections.get_mut(&id).expect("it was there a moment ago");
         let pipe = &mut connection.pipes[side];
         let arrives = pipe.last_arrival.map_or(due, |last| last.max(due));
@@ -243,13 +322,13 @@ impl State {
         let first = pipe.queue.is_empty();
         pipe.queue.push_back(Packet { arrives, sent: now, backoff: Duration::ZERO, what });
         if first {
-            self.schedule(arrives, id, side);
+            self.schedule(arrives, Due::Arrival(id, side));
         }
     }
 
-    fn schedule(&mut self, at: Instant, id: u64, side: usize) {
+    fn schedule(&mut self, at: Instant, due: Due) {
         self.next += 1;
-        self.due.insert((at, self.next), (id, side));
+        self.due.insert((at, self.next), due);
         self.pump.ring_at(&self.time, at);
     }
 
@@ -259,8 +338,10 @@ impl State {
         while let Some(entry) = self.due.first_entry()
             && entry.key().0 <= now
         {
-            let (id, side) = entry.remove();
-            self.deliver(id, side, now);
+            match entry.remove() {
+                Due::Arrival(id, side) => self.deliver(id, side, now),
+                Due::Free(from, to) => self.transmit(from, to),
+            }
         }
     }
 
@@ -288,7 +369,7 @@ impl State {
             packet.arrives = now + packet.backoff;
             let at = packet.arrives;
             pipe.last_arrival = pipe.last_arrival.max(Some(at));
-            self.schedule(at, id, side);
+            self.schedule(at, Due::Arrival(id, side));
             return;
         }
         let packet = pipe.queue.pop_front().expect("it was just looked at");
@@ -321,7 +402,7 @@ impl State {
             self.send(id, 1 - side, What::Rst);
         }
         if let Some(next) = next {
-            self.schedule(next, id, side);
+            self.schedule(next, Due::Arrival(id, side));
         }
         if silence.is_some_and(|since| now - since > give_up) {
             self.give_up(id, side);
@@ -339,6 +420,7 @@ impl State {
     fn reset_side(&mut self, id: u64, side: usize) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.pipes[side].queue.clear();
+        connection.pipes[side].unsent.clear();
         if connection.sides[side] == Side::Open {
             connection.sides[side] = Side::Reset;
             self.counters.resets += 1;
@@ -365,7 +447,8 @@ impl State {
 
     fn remove_if_over(&mut self, id: u64) {
         let over = self.connections.get(&id).is_some_and(|c| {
-            !c.sides.contains(&Side::Open) && c.pipes.iter().all(|pipe| pipe.queue.is_empty())
+            !c.sides.contains(&Side::Open)
+                && c.pipes.iter().all(|pipe| pipe.queue.is_empty() && pipe.unsent.is_empty())
         });
         if over {
             self.connections.remove(&id);
@@ -394,6 +477,7 @@ impl Network {
             listeners: BTreeMap::new(),
             cut: BTreeSet::new(),
             slow: BTreeMap::new(),
+            links: BTreeMap::new(),
             silent: BTreeSet::new(),
             undialled: BTreeSet::new(),
             connections: BTreeMap::new(),
@@ -472,6 +556,17 @@ impl Network {
         lock(&self.state).slow.insert((from, to), by);
     }
 
+    /// Gives one direction between two hosts a bandwidth, for the rest of the run.
+    pub fn limit(&self, from: Host, to: Host, bandwidth: Bandwidth) {
+        let idle = Link { bandwidth, waiting: VecDeque::new(), is_busy: false, sent: 0 };
+        lock(&self.state).links.entry((from, to)).or_insert(idle).bandwidth = bandwidth;
+    }
+
+    /// Returns how many bytes a link has sent since it got a bandwidth.
+    pub fn sent(&self, from: Host, to: Host) -> usize {
+        lock(&self.state).links.get(&(from, to)).map_or(0, |link| link.sent)
+    }
+
     /// Changes the properties of the network from now on.
     pub fn set_params(&self, params: Params) {
         lock(&self.state).params = params;
@@ -512,6 +607,7 @@ impl Network {
             // A connection of a host to itself is listed twice, and may be over after its first side.
             let Some(connection) = state.connections.get_mut(&id) else { continue };
             connection.pipes[side].queue.clear();
+            connection.pipes[side].unsent.clear();
             connection.sides[side] = Side::Closed;
             state.remove_if_over(id);
         }
@@ -753,8 +849,13 @@ impl AsyncWrite for SimStream {
         cx: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
+        let _simulator = Heap::NONE.enter();
         let mut state = lock(&self.network.state);
-        let (window, segment) = (state.params.window, state.params.segment);
+        let hosts =
+            state.connections.get(&self.id).map(|c| (c.hosts[self.side], c.hosts[1 - self.side]));
+        let link = hosts.and_then(|hosts| state.links.get(&hosts));
+        let window = link.map_or(state.params.window, |link| link.bandwidth.window);
+        let segment = state.params.segment;
         let Some(connection) = state.connections.get_mut(&self.id) else {
             return Poll::Ready(Err(reset_error()));
         };

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use madsim::time::{Instant, TimeHandle};
 
+use crate::runtime::memory::Heap;
 use crate::runtime::trace::lock;
 
 /// Wakes the task that waits when the timer fires.
@@ -40,6 +41,8 @@ impl Alarm {
 
     /// Sets the timer. A moment in the past fires at once.
     pub(crate) fn ring_at(self: &Arc<Self>, time: &TimeHandle, at: Instant) {
+        // madsim keeps a timer until it fires, even if nobody waits for it any more.
+        let _simulator = Heap::NONE.enter();
         let waker = Waker::from(self.clone());
         let mut timer = time.sleep(Duration::ZERO);
         Pin::new(&mut timer).reset(at);
@@ -60,6 +63,7 @@ pub struct Sleep {
 impl Sleep {
     /// Sleeps until a moment.
     pub fn until(time: &TimeHandle, until: Instant) -> Self {
+        let _simulator = Heap::NONE.enter();
         Self { time: time.clone(), until, alarm: Arc::default(), armed: false }
     }
 

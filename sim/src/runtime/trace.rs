@@ -9,6 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use madsim::time::TimeHandle;
 
+use crate::runtime::memory::Heap;
+
 /// Locks a mutex, even after a panic elsewhere. That panic is already the run's verdict, and must not cause a
 /// second one here.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -46,6 +48,7 @@ impl Trace {
 
     /// Adds an event: its kind, and up to three numbers that describe it.
     pub fn note(&self, what: &str, numbers: [u64; 3]) {
+        let _simulator = Heap::NONE.enter();
         crate::runtime::recording::noted(what, numbers);
         let now = u64::try_from(self.time.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let mut state = lock(&self.state);

@@ -17,6 +17,7 @@ mod membership;
 mod new_token;
 mod read_then_watch;
 mod renewal_behind_slow_write;
+mod slow_links;
 mod slow_snapshot;
 mod snapshot;
 
@@ -29,10 +30,9 @@ use checker::verdict::FinalState;
 use checker::wire;
 
 use crate::invariants::{Found, Violation};
-use crate::plan::{BackgroundLoad, FaultLevel, Load, Mask, Plan, Rare, Tuning};
+use crate::plan::{Plan, calm};
 use crate::run::{self, Base, Failure, Options, Outcome, Report};
 use crate::runtime::disk::Persistence;
-use crate::runtime::network::Params;
 use crate::runtime::time::sleep;
 use crate::workload::history::History;
 use crate::workload::number;
@@ -60,6 +60,8 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("damaged-store", disks::damaged_store::run),
     ("forgotten-write", disks::forgotten_write::run),
     ("slow-snapshot", slow_snapshot::run),
+    ("large-write-on-slow-link", slow_links::large_write),
+    ("interrupted-snapshot", slow_links::interrupted_snapshot),
     ("long-entry", long_entry::run),
     ("renewal-behind-slow-write", renewal_behind_slow_write::run),
     ("read-then-watch", read_then_watch::run),
@@ -84,58 +86,6 @@ pub const LONG: &[(&str, fn(&Options) -> Held)] = &[("maintenance-week", disks::
 pub fn run(name: &str, options: &Options) -> Option<Held> {
     let (name, scenario) = ALL.iter().chain(LONG).find(|(known, _)| *known == name)?;
     Some(scenario(&Options { scenario: Some((*name).to_owned()), ..options.clone() }))
-}
-
-/// A plan without random faults.
-fn calm(members: u32, seed: u64) -> Plan {
-    Plan {
-        seed,
-        fault_level: FaultLevel::Calm,
-        members,
-        tuning: Tuning {
-            heartbeat: 100,
-            election: 1_000,
-            snapshot_count: 10_000,
-            catchup: 5_000,
-            batch_interval: 100,
-            compaction_rows: 1_000,
-            compaction_pause: 10,
-            progress_interval: 10_000,
-            pre_vote: true,
-            segment: 64 << 20,
-            auto_compaction: None,
-            quota: 0,
-        },
-        fault_duration: Duration::ZERO,
-        network: Params::default(),
-        clocks: Vec::new(),
-        disks: Vec::new(),
-        faults: Vec::new(),
-        overlap: false,
-        fault_pause: (0, 0),
-        fault_length: (0, 0),
-        load: Load {
-            clients: 0,
-            watchers: 0,
-            readers: 0,
-            keys: 1,
-            value_max: 8,
-            think: (1, 1),
-            timeout: 5_000,
-            mix: Vec::new(),
-            wander: 0,
-            lull: (0, 0),
-            ttl: (1, 1),
-        },
-        colliding_ids: false,
-        descriptors: None,
-        disk_size: None,
-        buggify: 0,
-        mtls: false,
-        rare: Rare::default(),
-        background_load: BackgroundLoad::default(),
-        mask: Mask::default(),
-    }
 }
 
 /// The members of a scenario, and the only client.

@@ -1,7 +1,7 @@
 //! A client that tries to cost a member more than it should. It does two things again and again:
 //!
 //! - It opens a stream with many watches, and reads nothing until the member's queue for the stream is full. Then
-//!   it disconnects. The hub asserts that it goes through the queue only once to close the stream.
+//!   it disconnects.
 //! - It announces large messages and never sends them. The member must not allocate memory for them.
 //!
 //! Nothing is recorded, because none of this may change a key.

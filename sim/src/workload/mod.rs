@@ -11,9 +11,11 @@ pub mod history;
 pub mod inspector;
 pub mod internal_ops;
 pub mod locker;
+pub mod neighbour;
 pub mod prober;
 pub mod users;
 pub mod watcher;
+pub mod well_behaved;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

@@ -26,15 +26,17 @@ use madsim::runtime::{Handle, NodeHandle};
 use madsim::task::NodeId;
 use madsim::time::TimeHandle;
 use mainstay_config as config;
-use mainstay_runtime::Runtime;
+use mainstay_runtime::{Executor, Runtime};
 use mainstay_server::{LocalMember, StopReason};
 use tokio::sync::oneshot;
 
 use self::endpoint::{CLIENT_PORT, Endpoint, PROBE_PORT, RootToken};
-use crate::plan::Plan;
+use crate::plan::{Link, Plan};
+use crate::runtime::cpu::{self, Cpu};
 use crate::runtime::crypto::Files;
 use crate::runtime::disk::{HostDisk, Persistence};
 use crate::runtime::logs::Logs;
+use crate::runtime::memory::Heap;
 use crate::runtime::network::{Host, Network, PEER_PORT};
 use crate::runtime::rng::Rng;
 use crate::runtime::time::{sleep, within};
@@ -275,6 +277,19 @@ impl World {
         connections.collect()
     }
 
+    /// Returns the machine of a client that has an [endpoint](World::endpoint).
+    pub fn client_host(&self, name: &str) -> Host {
+        lock(&self.clients)[name]
+    }
+
+    /// Limits both directions between two machines.
+    pub fn limit_link(&self, a: Host, b: Host, link: Link) {
+        for (from, to) in [(a, b), (b, a)] {
+            self.network.limit(from, to, link.bandwidth);
+            self.network.slow(from, to, link.round_trip / 2);
+        }
+    }
+
     /// Returns the machines of the clients.
     pub fn client_hosts(&self) -> Vec<Host> {
         lock(&self.clients).values().copied().collect()
@@ -482,7 +497,9 @@ impl World {
         let chance = Rng::new(self.plan.seed, &format!("member {} {starts}", slot.name));
         let in_process = self.in_process;
         drop(node.spawn(async move {
+            let thread = runtime.thread(Executor::Serve);
             let serving = serve(config, Runtime::new(runtime), stopped, &state, in_process, chance);
+            let serving = cpu::run_on(thread, Box::pin(serving));
             let end = crate::runtime::work::counted(serving).await;
             let mut state = lock(&state);
             // A scheduled crash has already set the phase. A dead process reports nothing.
@@ -561,7 +578,13 @@ impl World {
             args.push("--bcrypt-cost=4".to_owned());
             args.push(format!("--auth-token-ttl={}", self.plan.rare.token_ttl));
         }
-        if self.plan.seed % COMPARING == COMPARING_SEED {
+        if let Some(limits) = &self.plan.limits {
+            args.push(format!("--memory-budget-bytes={}", limits.budget));
+            args.push(format!("--max-request-bytes={}", limits.request_max));
+            args.push("--bcrypt-cost=4".to_owned());
+            // Tokens outlast the run.
+            args.push("--auth-token-ttl=86400".to_owned());
+        } else if self.plan.seed % COMPARING == COMPARING_SEED {
             let gate = "--feature-gates=CompactHashCheck=true";
             let flags = ["--corrupt-check-time=2s", "--compact-hash-check-time=3s", gate];
             args.extend(flags.map(str::to_owned));
@@ -683,6 +706,13 @@ fn machine_of(plan: &Plan, i: usize) -> Machine {
     machine.computing = (Duration::from_micros(20), Duration::from_micros(longest));
     if let Some((low, high)) = plan.disks.get(i) {
         machine.disk.job = (Duration::from_micros(*low), Duration::from_micros(*high));
+    }
+    if let Some(limits) = &plan.limits {
+        // The run sets the time of a unit when the members have started.
+        let (serving_threads, unit) = (limits.serving_threads, Duration::ZERO);
+        machine.cpu = Some(Cpu { heap: Heap::new(i), serving_threads, unit });
+        machine.computing = (Duration::from_micros(20), Duration::from_micros(200));
+        machine.disk.operation = Duration::from_secs(1) / limits.disk_rate;
     }
     machine
 }

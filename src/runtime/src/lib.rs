@@ -58,6 +58,7 @@ mod memory;
 mod process;
 pub mod secp521r1;
 pub mod tokio;
+pub mod work;
 mod yielding;
 
 pub use calendar::timestamp;

@@ -171,3 +171,26 @@ fn a_stream_that_no_listener_takes_is_rejected() {
         assert!(b.listen(82).is_ok());
     });
 }
+
+#[test]
+fn connections_share_the_bandwidth_of_a_link_and_take_turns() {
+    check(Params::default(), |network, a, mut near, mut far| async move {
+        let mut listener = network.boot(B).listen(81).unwrap();
+        let mut second_near = a.connect("b", 81).await.unwrap();
+        let mut second_far = listener.accept().await.unwrap();
+        network.limit(A, B, Bandwidth { rate: 100_000, window: 300_000 });
+        let began = elapsed();
+        near.write_all(&vec![1; 300_000]).await.unwrap();
+        second_near.write_all(&vec![2; 100_000]).await.unwrap();
+        second_far.read_exact(&mut [0; 10]).await.unwrap();
+        assert!(
+            elapsed() - began < Duration::from_millis(50),
+            "it does not wait for the other connection"
+        );
+        second_far.read_exact(&mut vec![0; 99_990]).await.unwrap();
+        assert_eq!((elapsed() - began).as_secs_f64().round(), 2.0);
+        far.read_exact(&mut vec![0; 300_000]).await.unwrap();
+        assert_eq!((elapsed() - began).as_secs_f64().round(), 4.0);
+        assert_eq!(network.sent(A, B), 400_000);
+    });
+}

@@ -1,0 +1,396 @@
+//! The abusive clients of a run with limits, one for each [`Abuse`]. Each asks for a multiple of the member's budget, or for
+//! seconds of a thread's time. They speak HTTP/2 themselves, because a gRPC library would not let them do this.
+//!
+//! A member may reject or disconnect them at any time, so they check only one thing:
+//!
+//! | checker | rule |
+//! |---|---|
+//! | `control-before-data` | a stream that is far behind creates a watch without sending its backlog first |
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use h2::client::{ResponseFuture, SendRequest};
+use h2::{RecvStream, SendStream};
+use madsim::task::JoinHandle;
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_runtime::{Address, Runtime, Stream};
+use pb::request_op::Request;
+use pb::watch_request::RequestUnion;
+use prost::Message;
+use tokio::io::AsyncWriteExt as _;
+use tonic::codegen::http;
+
+use crate::invariants::{Found, Violation};
+use crate::plan::{Abuse, Limits};
+use crate::runtime::rng::Rng;
+use crate::runtime::time::{sleep, within};
+use crate::world::endpoint::{CLIENT_PORT, PROBE_PORT};
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const TXN: &str = "/etcdserverpb.KV/Txn";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+
+/// The smallest and the largest window of HTTP/2.
+const WINDOW_MIN: u32 = 65_535;
+const WINDOW_MAX: u32 = (1 << 31) - 1;
+
+/// How long a client keeps its requests open after it has sent the last one.
+const HOLD: Duration = Duration::from_secs(2);
+
+/// The bytes that a lagging watch is behind, and how many of them may come before the response to a later request.
+const BACKLOG: usize = 12 << 20;
+const BACKLOG_BEFORE_CONTROL_MAX: usize = 3 << 20;
+
+/// An abusive client.
+pub struct Neighbour {
+    /// Its machine.
+    pub runtime: Runtime,
+    /// The member that it abuses.
+    pub member: String,
+    /// The token of its user, if authentication is on.
+    pub token: Option<String>,
+    /// The limits of the run.
+    pub limits: Limits,
+    /// Its random numbers.
+    pub rng: Rng,
+    /// Where violations go.
+    pub found: Found,
+}
+
+impl Neighbour {
+    /// Abuses the member once. Returns `None` if the member has ended a connection early.
+    pub async fn run(mut self, abuse: Abuse) -> Option<()> {
+        sleep(Duration::from_millis(self.rng.below(1_000))).await;
+        match abuse {
+            Abuse::GzipBombs => self.send_gzip_bombs().await,
+            Abuse::UnreadResponses => {
+                // `GET /` with the scheme `http`, from the static table of HPACK.
+                let port = *self.rng.pick(&[PROBE_PORT, CLIENT_PORT]);
+                self.send_without_reading(port, b"\x82\x86\x84").await
+            }
+            // A method, but no path.
+            Abuse::MalformedRequests => self.send_without_reading(CLIENT_PORT, b"\x83").await,
+            Abuse::RefusedPuts => {
+                self.token = None;
+                let put = pb::PutRequest {
+                    key: "refused".into(),
+                    value: vec![0; self.value_max()].into(),
+                    ..Default::default()
+                };
+                self.put_more_than_the_budget(compressed(&put.encode_to_vec())).await
+            }
+            Abuse::LargeValues => {
+                let put = put("large".to_owned(), self.value_max());
+                self.put_more_than_the_budget(message(&put)).await
+            }
+            Abuse::HugeTransactions => self.send_huge_transactions().await,
+            Abuse::ExpiredLists => self.list(WINDOW_MAX, Some("20m")).await,
+            Abuse::UnreadLists => self.list(WINDOW_MIN, None).await,
+            Abuse::NestedReads => self.read_in_nested_transactions().await,
+            Abuse::ManyWatchers => self.watch_many_times().await,
+            Abuse::LaggingWatch => self.lag_and_create().await,
+        }
+    }
+
+    fn value_max(&self) -> usize {
+        self.limits.request_max - 1_000
+    }
+
+    async fn send_gzip_bombs(&mut self) -> Option<()> {
+        self.token = None;
+        // The message has only an unknown field.
+        let mut padding = Vec::new();
+        prost::encoding::bytes::encode(15, &vec![0_u8; self.value_max()], &mut padding);
+        let (bomb, mut connection) = (compressed(&padding), self.connect(WINDOW_MAX).await?);
+        let path = *self.rng.pick(&[WATCH, WATCH, PUT, "/etcdserverpb.Lease/LeaseKeepAlive"]);
+        let mut open = Vec::new();
+        for _ in 0..2 * self.limits.budget / self.value_max() {
+            open.push(connection.open(path, bomb.clone(), false).await?);
+        }
+        sleep(HOLD).await;
+        Some(())
+    }
+
+    /// Sends requests with these encoded headers, until the member stops reading them.
+    async fn send_without_reading(&mut self, port: u16, headers: &[u8]) -> Option<()> {
+        const HEADERS: u8 = 1;
+        const SETTINGS: u8 = 4;
+        const ACK: u8 = 1;
+        const END_HEADERS: u8 = 4;
+        let mut socket = self.dial(port).await?;
+        let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+        put_frame(&mut bytes, SETTINGS, 0, 0, &[]);
+        socket.write_all(&std::mem::take(&mut bytes)).await.ok()?;
+        sleep(Duration::from_millis(50)).await;
+        put_frame(&mut bytes, SETTINGS, ACK, 0, &[]);
+        for stream in (1..300_000).step_by(2) {
+            put_frame(&mut bytes, HEADERS, END_HEADERS, stream, headers);
+            if bytes.len() > 16 << 10 {
+                within(HOLD, socket.write_all(&std::mem::take(&mut bytes))).await?.ok()?;
+            }
+        }
+        sleep(HOLD).await;
+        Some(())
+    }
+
+    async fn put_more_than_the_budget(&mut self, put: Bytes) -> Option<()> {
+        let mut connection = self.connect(WINDOW_MAX).await?;
+        for _ in 0..self.limits.budget / 4 * 5 / self.value_max() {
+            connection.call(PUT, put.clone()).await?;
+        }
+        Some(())
+    }
+
+    async fn send_huge_transactions(&mut self) -> Option<()> {
+        if self.rng.below(2) == 0 {
+            self.token = None;
+        }
+        // A delete and a put need about 20 bytes together.
+        let count = self.limits.request_max / *self.rng.pick(&[24, 100]);
+        let delete = pb::DeleteRangeRequest { key: "d".into(), ..Default::default() };
+        let deletes = (0..count).map(|_| Request::RequestDeleteRange(delete.clone()));
+        let puts = (0..count).map(|i| Request::RequestPut(put(format!("h{i:x}"), 0)));
+        let txn = compressed(&nested(deletes.chain(puts).collect()).encode_to_vec());
+        let mut connection = self.connect(WINDOW_MAX).await?;
+        for _ in 0..2 {
+            connection.call(TXN, txn.clone()).await?;
+        }
+        Some(())
+    }
+
+    /// Asks for a long list again and again. With a deadline, the client reads all that comes.
+    async fn list(&mut self, window: u32, deadline: Option<&'static str>) -> Option<()> {
+        let mut connection = self.connect(window).await?;
+        let size = *self.rng.pick(&[20_000, self.value_max()]);
+        for i in 0..*self.rng.pick(&[1 << 20, 3 << 20]) / size {
+            connection.call(PUT, message(&put(format!("list/{i}"), size))).await?;
+        }
+        let list = message(&pb::RangeRequest {
+            key: "list/".into(),
+            range_end: "list0".into(),
+            ..Default::default()
+        });
+        connection.deadline = deadline;
+        let mut unread = Vec::new();
+        for _ in 0..self.rng.between(200, 600) {
+            let (response, _) = connection.open(RANGE, list.clone(), true).await?;
+            match deadline {
+                Some(_) => connection.read_in_background(response),
+                None => unread.push(response),
+            }
+        }
+        sleep(HOLD).await;
+        Some(())
+    }
+
+    async fn read_in_nested_transactions(&mut self) -> Option<()> {
+        let mut connection = self.connect(WINDOW_MIN).await?;
+        let size = *self.rng.pick(&[30_000, self.value_max()]);
+        connection.call(PUT, message(&put("nested".to_owned(), size))).await?;
+        let get =
+            Request::RequestRange(pb::RangeRequest { key: "nested".into(), ..Default::default() });
+        let mut requests = vec![get; 3 * self.limits.budget / size];
+        if self.rng.below(2) == 0 {
+            // With a write, the transaction goes through the log.
+            requests.push(Request::RequestPut(put("nested too".to_owned(), 1)));
+        }
+        let _unread = connection.open(TXN, message(&nested(requests)), true).await?;
+        sleep(HOLD).await;
+        Some(())
+    }
+
+    async fn watch_many_times(&mut self) -> Option<()> {
+        let mut connection = self.connect(WINDOW_MAX).await?;
+        let watches = create_watch("watched/").repeat(1_000 + self.rng.index(5_000));
+        let (response, _requests) = connection.open(WATCH, watches.into(), false).await?;
+        connection.read_in_background(response);
+        sleep(Duration::from_secs(1)).await;
+        let puts = (0..self.rng.between(900, 1_800))
+            .map(|i| Request::RequestPut(put(format!("watched/{i}"), 0)));
+        self.connect(WINDOW_MAX).await?.call(TXN, message(&nested(puts.collect()))).await?;
+        sleep(HOLD).await;
+        Some(())
+    }
+
+    async fn lag_and_create(&mut self) -> Option<()> {
+        let (mut watching, mut writing) =
+            (self.connect(WINDOW_MIN).await?, self.connect(WINDOW_MAX).await?);
+        let (response, mut requests) = watching.open(WATCH, create_watch("busy/"), false).await?;
+        let mut responses =
+            Responses { body: response.await.ok()?.into_body(), buffer: BytesMut::new() };
+        responses.next().await?;
+        let put = message(&put("busy/key".to_owned(), 100_000));
+        for _ in 0..BACKLOG / put.len() {
+            writing.call(PUT, put.clone()).await?;
+        }
+        let mut read = 0;
+        while read < 1 << 20 {
+            read += responses.next().await?.encoded_len();
+        }
+        requests.send_data(create_watch("other/"), false).ok()?;
+        read = 0;
+        while read <= BACKLOG_BEFORE_CONTROL_MAX {
+            read += responses.next().await.filter(|response| !response.created)?.encoded_len();
+        }
+        let text = format!(
+            "{} sent {read} bytes of events after a request for a watch, but no response",
+            self.member
+        );
+        self.found.add(Violation::new("control-before-data", text));
+        Some(())
+    }
+
+    async fn dial(&self, port: u16) -> Option<Box<dyn Stream>> {
+        self.runtime.connect(&Address::tcp(&self.member, port)).await.ok()
+    }
+
+    /// Opens a connection whose streams accept `window` bytes before the client reads.
+    async fn connect(&self, window: u32) -> Option<Connection> {
+        let mut builder = h2::client::Builder::new();
+        builder.initial_window_size(window).initial_connection_window_size(WINDOW_MAX);
+        let (sender, connection) = builder.handshake(self.dial(CLIENT_PORT).await?).await.ok()?;
+        let tasks = vec![madsim::task::spawn_local(async move { drop(connection.await) })];
+        Some(Connection { sender, token: self.token.clone(), deadline: None, tasks })
+    }
+}
+
+/// A connection for gRPC calls. It closes when it is dropped.
+struct Connection {
+    sender: SendRequest<Bytes>,
+    token: Option<String>,
+    /// The header `grpc-timeout` of new calls.
+    deadline: Option<&'static str>,
+    tasks: Vec<JoinHandle<()>>,
+}
+
+impl Connection {
+    /// Opens a stream and sends messages on it.
+    async fn open(
+        &mut self,
+        path: &str,
+        messages: Bytes,
+        ends: bool,
+    ) -> Option<(ResponseFuture, SendStream<Bytes>)> {
+        let mut request = http::Request::post(format!("http://member{path}"))
+            .header("content-type", "application/grpc")
+            .header("te", "trailers");
+        let encoding = (messages[0] == 1).then_some("gzip");
+        for (name, value) in [
+            ("token", self.token.as_deref()),
+            ("grpc-timeout", self.deadline),
+            ("grpc-encoding", encoding),
+        ] {
+            if let Some(value) = value {
+                request = request.header(name, value);
+            }
+        }
+        let request = request.body(()).expect("the parts are well formed");
+        let mut sender = self.sender.clone().ready().await.ok()?;
+        let (response, mut stream) = sender.send_request(request, false).ok()?;
+        stream.send_data(messages, ends).ok()?;
+        Some((response, stream))
+    }
+
+    /// Sends a request, and waits for the end of its response, whatever it says.
+    async fn call(&mut self, path: &str, message: Bytes) -> Option<()> {
+        read(self.open(path, message, true).await?.0).await;
+        Some(())
+    }
+
+    fn read_in_background(&mut self, response: ResponseFuture) {
+        self.tasks.push(madsim::task::spawn_local(read(response)));
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.tasks.iter().for_each(JoinHandle::abort);
+    }
+}
+
+/// Reads a response, and forgets it.
+async fn read(response: ResponseFuture) {
+    let Ok(mut body) = response.await.map(http::Response::into_body) else { return };
+    while next_data(&mut body).await.is_some() {}
+}
+
+async fn next_data(body: &mut RecvStream) -> Option<Bytes> {
+    let data = body.data().await?.ok()?;
+    body.flow_control().release_capacity(data.len()).ok()?;
+    Some(data)
+}
+
+/// The responses of a watch stream.
+struct Responses {
+    body: RecvStream,
+    buffer: BytesMut,
+}
+
+impl Responses {
+    async fn next(&mut self) -> Option<pb::WatchResponse> {
+        self.take(1).await?;
+        let len = self.take(4).await?.get_u32();
+        pb::WatchResponse::decode(self.take(len as usize).await?).ok()
+    }
+
+    async fn take(&mut self, len: usize) -> Option<Bytes> {
+        while self.buffer.len() < len {
+            self.buffer.put(next_data(&mut self.body).await?);
+        }
+        Some(self.buffer.split_to(len).freeze())
+    }
+}
+
+/// Returns a put of a value with this size.
+pub(crate) fn put(key: String, size: usize) -> pb::PutRequest {
+    pb::PutRequest { key: key.into(), value: vec![b'v'; size].into(), ..Default::default() }
+}
+
+/// Returns a transaction with these requests. It nests them, to stay within `--max-txn-ops`.
+fn nested(requests: Vec<Request>) -> pb::TxnRequest {
+    const WIDTH: usize = 32;
+    if requests.len() > WIDTH {
+        return nested(
+            requests.chunks(WIDTH).map(|part| Request::RequestTxn(nested(part.to_vec()))).collect(),
+        );
+    }
+    let success =
+        requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
+    pb::TxnRequest { success, ..Default::default() }
+}
+
+/// Returns the message that creates a watch of a prefix.
+fn create_watch(prefix: &'static str) -> Bytes {
+    let create = pb::WatchCreateRequest {
+        key: prefix.into(),
+        range_end: format!("{prefix}~").into(),
+        ..Default::default()
+    };
+    message(&pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
+}
+
+fn message(content: &impl Message) -> Bytes {
+    with_prefix(false, &content.encode_to_vec())
+}
+
+fn compressed(content: &[u8]) -> Bytes {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(content).expect("it writes to memory");
+    with_prefix(true, &encoder.finish().expect("it writes to memory"))
+}
+
+fn with_prefix(is_compressed: bool, content: &[u8]) -> Bytes {
+    let len = u32::try_from(content.len()).expect("a message is small");
+    [&[u8::from(is_compressed)][..], &len.to_be_bytes(), content].concat().into()
+}
+
+/// Appends a frame of HTTP/2 (RFC 9113, section 4.1).
+fn put_frame(to: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+    to.put_uint(payload.len() as u64, 3);
+    to.put_slice(&[kind, flags]);
+    to.put_u32(stream);
+    to.put_slice(payload);
+}
