@@ -4,8 +4,9 @@ use std::fmt;
 
 use mainstay_types::{Index, LogPosition, NodeId};
 
-use super::entry::{Payload, SnapshotMeta};
+use super::entry::{Entry, Payload, SnapshotMeta};
 use super::message::Envelope;
+use super::ready::LogRead;
 
 /// One input. `Tick` stands for time. The time until `Persisted` arrives is the latency of the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,6 +56,11 @@ pub enum Input {
     /// The node may drop the log up to and including this index from memory. It keeps entries that are not
     /// applied. Peers that still need dropped entries get a snapshot.
     Trim(Index),
+    /// The driver keeps the entries from this index onwards on disk. Peers that need nothing older get them instead of a
+    /// snapshot.
+    Retained(Option<Index>),
+    /// The driver has done a read from `Ready::log_reads`. If there are fewer than two entries, the peer gets a snapshot.
+    LogRead(LogRead, Vec<Entry>),
 }
 
 /// A request to append an entry to the log.

@@ -76,9 +76,11 @@ pub use entry::{Entry, HardState, Payload, SnapshotMeta};
 pub use input::{Input, Proposal, ProposalId, ReadId, Ticket};
 pub use membership::{ConfChange, ConfChangeItem, ConfChangeKind, ConfState};
 pub use message::{AppendResponse, Envelope, Message};
-pub use node::Node;
+pub use node::{Node, PeerStatus};
+pub use progress::PeerState;
 pub use quorum::{Tally, tally};
 pub use ready::{
-    ReadFailure, Ready, RejectedProposal, Rejection, Role, SnapshotRequest, SoftState, Violation,
+    LogRead, ReadFailure, Ready, RejectedProposal, Rejection, Role, SnapshotRequest, SoftState,
+    Violation,
 };
 pub use rng::Random;

@@ -1,5 +1,5 @@
 //! The part of the log that is in memory: all entries after the last trim. The disk has the same entries and
-//! older ones, and the core never reads them back.
+//! older ones. The core only asks for those if a peer needs them.
 //!
 //! ```text
 //!   trimmed │ base+1 ……………… handed │ handed+1 ……… last
@@ -22,6 +22,8 @@ use super::entry::{Entry, Payload};
 pub(crate) struct Log {
     base: LogPosition,
     entries: VecDeque<Entry>,
+    /// For each entry, the sum of the sizes of earlier ones. Only differences have a meaning.
+    offsets: VecDeque<u64>,
     bytes: u64,
     handed: Index,
     truncate_from: Option<Index>,
@@ -34,6 +36,7 @@ impl Log {
         let mut log = Self {
             base,
             entries: VecDeque::with_capacity(entries.len()),
+            offsets: VecDeque::with_capacity(entries.len()),
             bytes: 0,
             handed: base.index,
             truncate_from: None,
@@ -59,6 +62,12 @@ impl Log {
     /// Returns the size of the entries in memory.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Returns the size of the entries in memory that follow `index`.
+    pub(crate) fn bytes_after(&self, index: Index) -> u64 {
+        let next = self.slot(index).map_or(0, |slot| slot + 1);
+        self.offsets.get(next).map_or(0, |offset| self.bytes - (offset - self.offsets[0]))
     }
 
     fn slot(&self, index: Index) -> Option<usize> {
@@ -102,6 +111,7 @@ impl Log {
         let last = self.last();
         assert_eq!(entry.index, last.index.next(), "a hole after {last}");
         assert!(entry.term >= last.term, "term regression {last} → {}", entry.position());
+        self.offsets.push_back(self.offsets.front().map_or(0, |first| first + self.bytes));
         self.bytes += entry.bytes();
         if matches!(entry.payload, Payload::ConfChange(_)) {
             self.conf.push_back(entry.index);
@@ -114,6 +124,7 @@ impl Log {
         assert!(from > self.base.index, "truncation at {from} reaches into the trimmed log");
         while self.entries.back().is_some_and(|entry| entry.index >= from) {
             let entry = self.entries.pop_back().expect("there is a last one");
+            self.offsets.pop_back();
             self.bytes -= entry.bytes();
         }
         while self.conf.back().is_some_and(|index| *index >= from) {
@@ -133,6 +144,7 @@ impl Log {
         let term = self.term_at(upto).expect("the trim's end is in the log");
         while self.entries.front().is_some_and(|entry| entry.index <= upto) {
             let entry = self.entries.pop_front().expect("there is a first one");
+            self.offsets.pop_front();
             self.bytes -= entry.bytes();
         }
         while self.conf.front().is_some_and(|index| *index <= upto) {

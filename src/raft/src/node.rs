@@ -87,6 +87,8 @@ pub struct Node {
     /// The leader proposes no configuration change before this index is applied.
     conf_pending: Index,
     uncommitted_bytes: u64,
+    /// The first entry that the driver keeps on disk for peers.
+    retained: Option<Index>,
     transfer: Option<Transfer>,
     reads: Reads,
     installing: Option<SnapshotMeta>,
@@ -133,6 +135,7 @@ impl Node {
             peers: BTreeMap::new(),
             conf_pending: Index(0),
             uncommitted_bytes: 0,
+            retained: None,
             transfer: None,
             reads,
             installing: None,
@@ -168,6 +171,8 @@ impl Node {
             Input::SnapshotSent { to, ok, at } => self.on_snapshot_sent(to, ok, at),
             Input::SnapshotInstalled(meta) => self.on_snapshot_installed(meta),
             Input::StateReplaced(meta) => self.on_state_replaced(meta),
+            Input::Retained(from) => self.retained = from,
+            Input::LogRead(read, entries) => self.on_log_read(read, entries),
             Input::Trim(index) => self.log.trim(index.min(self.applied)),
         }
     }
@@ -413,6 +418,16 @@ impl Node {
     /// Returns the size of the log in memory. The driver uses it to decide on [`Input::Trim`].
     pub fn log_bytes(&self) -> u64 {
         self.log.bytes()
+    }
+
+    /// Returns the size of the entries in memory that follow `index`.
+    pub fn log_bytes_after(&self, index: Index) -> u64 {
+        self.log.bytes_after(index)
+    }
+
+    /// Returns each peer of a leader with the last index that is known to be durable there.
+    pub fn matched(&self) -> impl Iterator<Item = (NodeId, Index)> {
+        self.peers.iter().map(|(id, progress)| (*id, progress.matched()))
     }
 
     /// Returns the state of the node for operators.

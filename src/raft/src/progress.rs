@@ -17,6 +17,10 @@
 //! - *Snapshot*: the peer needs entries that the log does not have any more. The leader sends only heartbeats
 //!   until the driver reports the end of the transfer.
 //!
+//! Heartbeats overtake appends, so a response to a heartbeat does not show that an append is lost. The append may
+//! just need many heartbeat intervals on a slow link. So the leader only asks, with an empty append that follows the
+//! others. It sends entries again when the response shows that the peer lacks them.
+//!
 //! Responses have to open the window for the following reason. If the network reorders messages, the peer rejects
 //! each append that arrives before its predecessor. These rejections may arrive after the leader has found out
 //! that the logs agree again. If each rejection made the leader send the whole window again, a larger window
@@ -30,6 +34,8 @@
 use std::collections::VecDeque;
 
 use mainstay_types::Index;
+
+use crate::log::Log;
 
 /// How appends to a peer are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,11 +58,17 @@ pub(crate) struct Progress {
     next: Index,
     state: PeerState,
     window: Window,
+    /// Whether the entries from `next` on were sent in *Probe*.
+    probed: bool,
+    /// Entries for this peer that the driver has read back, because the log in memory begins after them.
+    pub(crate) backlog: Option<Log>,
+    /// Whether the driver is reading the next backlog.
+    pub(crate) reading: bool,
     /// Whether the leader has heard from the peer since the last quorum check.
     pub(crate) active: bool,
     /// The latest read round that the peer has acknowledged.
     pub(crate) round: u64,
-    /// The highest commit index that was sent to the peer.
+    /// The highest commit index that an append has told the peer. It is at most the end of that append.
     pub(crate) commit_sent: Index,
     /// Whether a heartbeat of the clock still awaits its response.
     pub(crate) asked: bool,
@@ -72,6 +84,9 @@ impl Progress {
             next,
             state: PeerState::Probe { waiting: false },
             window: Window::default(),
+            probed: false,
+            backlog: None,
+            reading: false,
             active: false,
             round: 0,
             commit_sent: Index(0),
@@ -103,7 +118,7 @@ impl Progress {
     /// Tells whether an append with entries may go now.
     pub(crate) fn may_send(&self, inflight_max: usize, inflight_bytes_max: u64) -> bool {
         match self.state {
-            PeerState::Probe { waiting } => !waiting,
+            PeerState::Probe { waiting } => !waiting && !self.probed,
             PeerState::Replicate => {
                 let most = inflight_max.min(self.window.earned);
                 self.window.sent.len() < most && self.window.bytes < inflight_bytes_max
@@ -120,7 +135,10 @@ impl Progress {
     /// Notes that entries up to `last` were sent.
     pub(crate) fn on_sent(&mut self, last: Index, bytes: u64) {
         match &mut self.state {
-            PeerState::Probe { waiting } => *waiting = true,
+            PeerState::Probe { waiting } => {
+                *waiting = true;
+                self.probed |= last >= self.next;
+            }
             PeerState::Replicate => {
                 if last >= self.next {
                     self.next = last.next();
@@ -171,12 +189,10 @@ impl Progress {
         }
     }
 
-    /// Handles a response to a heartbeat. The peer is alive, so an unacknowledged append may be lost.
+    /// Handles a response to a heartbeat. The peer is alive, so the leader may ask it again.
     pub(crate) fn on_heartbeat(&mut self) {
-        match &mut self.state {
-            PeerState::Probe { waiting } => *waiting = false,
-            PeerState::Replicate => self.window.free_one(),
-            PeerState::Snapshot => {}
+        if let PeerState::Probe { waiting } = &mut self.state {
+            *waiting = false;
         }
     }
 
@@ -190,6 +206,7 @@ impl Progress {
     /// Begins to wait for a snapshot.
     pub(crate) fn become_snapshot(&mut self) {
         self.window.clear();
+        self.backlog = None;
         self.state = PeerState::Snapshot;
     }
 
@@ -210,6 +227,7 @@ impl Progress {
         self.window.narrow();
         self.state = PeerState::Probe { waiting: false };
         self.next = next;
+        self.probed = false;
         self.poke = true;
     }
 

@@ -43,6 +43,8 @@ pub struct Ready {
     pub rejected: Vec<RejectedProposal>,
     /// Peers that need a snapshot.
     pub snapshots_to_send: Vec<SnapshotRequest>,
+    /// Entries that peers need, and that only the disk has. Always step `Input::LogRead` for each of them.
+    pub log_reads: Vec<LogRead>,
     /// Well-formed messages that a correct peer would not send. The node has rejected them. Log them at ERROR.
     pub violations: Vec<Violation>,
 }
@@ -139,6 +141,17 @@ pub enum Rejection {
     ConfChangeInvalid,
 }
 
+/// A peer that needs entries from the log on disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogRead {
+    /// The peer.
+    pub to: NodeId,
+    /// The leader's term.
+    pub term: Term,
+    /// The first entry to read. The peer has it, and the leader needs its term. The driver chooses how many follow.
+    pub from: Index,
+}
+
 /// A peer that needs a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotRequest {
@@ -215,6 +228,7 @@ impl Ready {
             && self.failed_reads.is_empty()
             && self.rejected.is_empty()
             && self.snapshots_to_send.is_empty()
+            && self.log_reads.is_empty()
             && self.violations.is_empty()
     }
 }

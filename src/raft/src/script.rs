@@ -11,6 +11,7 @@
 //! | `lead 1` | makes n1 the leader without output |
 //! | `propose 1 x`, `change 1 +4 ~5 -2`, `update 1 x` | proposes a command, a change, an update |
 //! | `read 1 7`, `transfer 1 2`, `trim 1 5` | starts read 7 at n1; transfers leadership to n2; trims the log up to 5 |
+//! | `retain 1 3`, `fetch 1`, `fetch 1 fail` | n1 keeps the entries from 3 onwards on disk; reads three that the core has asked for; cannot read them |
 //! | `hold 1`, `release 1` | n1's disk stops writing; writes everything again |
 //! | `write 1`, `persist 1 2` | n1's disk writes its oldest hand-over; reports only ticket 2 |
 //! | `reject 1`, `lag 1`, `apply 1` | n1's machine rejects changes; stops applying; applies everything now |
@@ -41,6 +42,7 @@ struct Host {
     applied: LogPosition,
     /// Hand-overs that the disk has not written yet.
     queue: VecDeque<Ready>,
+    log_reads: Vec<crate::LogRead>,
     holds: bool,
     lags: bool,
     rejects: bool,
@@ -102,6 +104,7 @@ impl Stage {
             conf: restored.conf_state,
             applied: restored.base,
             queue: VecDeque::new(),
+            log_reads: Vec::new(),
             holds: false,
             lags: false,
             rejects: false,
@@ -164,6 +167,10 @@ impl Stage {
         }
         for rejected in &ready.rejected {
             self.say(format!("{id} rejected: {}", rejected.reason));
+        }
+        for read in &ready.log_reads {
+            self.say(format!("{id} must read its log from {} for {}", read.from, read.to));
+            self.host(id).log_reads.push(*read);
         }
         for request in &ready.snapshots_to_send {
             let SnapshotRequest { to, at_least, .. } = request;
@@ -368,6 +375,16 @@ impl Interpreter for Stage {
             ("trim", [node, index]) => {
                 let index = Index(number(index));
                 self.step(id(node), Input::Trim(index));
+            }
+            ("retain", [node, index]) => {
+                self.step(id(node), Input::Retained(Some(Index(number(index)))))
+            }
+            ("fetch", [node, fails @ ..]) => {
+                let host = self.host(id(node));
+                let read = host.log_reads.remove(0);
+                let entries = host.entries.iter().filter(|entry| entry.index >= read.from);
+                let entries = entries.take(if fails.is_empty() { 3 } else { 0 }).cloned().collect();
+                self.step(id(node), Input::LogRead(read, entries));
             }
             ("hold", [node]) => self.host(id(node)).holds = true,
             ("release", [node]) => {

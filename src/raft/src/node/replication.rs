@@ -3,6 +3,9 @@
 //! A proposal is only appended to the log when it arrives. The appends to the peers are built when the driver
 //! asks for work, so one append contains all entries that arrived in the meantime.
 //!
+//! A peer may need entries that have left the memory. If the driver has kept them on disk, the leader asks for them
+//! page by page ([`LogRead`]). Otherwise, the peer gets a snapshot.
+//!
 //! An entry is committed when a quorum has it on disk *and the entry is of this leader's term* (Ongaro &
 //! Ousterhout 2014, §5.4.2, figure 8). Earlier entries are then committed too. The leader's own disk counts
 //! like the disk of any other voter.
@@ -17,7 +20,7 @@ use crate::log::Log;
 use crate::message::{AppendResponse, Envelope, Message};
 use crate::progress::{PeerState, Progress};
 use crate::quorum;
-use crate::ready::{RejectedProposal, Rejection, Role, SnapshotRequest, Violation};
+use crate::ready::{LogRead, RejectedProposal, Rejection, Role, SnapshotRequest, Violation};
 
 impl Node {
     pub(super) fn on_propose(&mut self, proposal: Proposal) {
@@ -98,9 +101,10 @@ impl Node {
         if self.role != Role::Leader {
             return;
         }
-        let Self { peers, log, config, term, commit, out, .. } = self;
+        let Self { peers, log, config, term, commit, retained, out, .. } = self;
         for (to, peer) in peers {
-            let mut sender = Sender { to: *to, log, config, commit: *commit, peer };
+            let mut sender =
+                Sender { to: *to, log, config, commit: *commit, retained: *retained, peer };
             while let Some(sent) = sender.next() {
                 let to = *to;
                 match sent {
@@ -108,6 +112,7 @@ impl Node {
                         let (from, term) = (config.id, *term);
                         out.messages_now.push(Envelope { from, to, term, message });
                     }
+                    Sent::ReadNeeded(from) => out.log_reads.push(LogRead { to, term: *term, from }),
                     Sent::SnapshotNeeded => {
                         let at_least = log.base().index;
                         let request = SnapshotRequest { to, term: *term, at_least };
@@ -115,6 +120,22 @@ impl Node {
                     }
                 }
             }
+        }
+    }
+
+    pub(super) fn on_log_read(&mut self, read: LogRead, mut entries: Vec<Entry>) {
+        let (is_current, base) = (read.term == self.term, self.log.base().index);
+        let Some(peer) = self.peers.get_mut(&read.to).filter(|_| is_current) else { return };
+        peer.reading = false;
+        entries.retain(|entry| entry.index <= base);
+        let follows = (read.from.get()..).zip(&entries).all(|(at, entry)| entry.index.get() == at);
+        if follows && entries.len() > 1 {
+            let prev = entries.remove(0).position();
+            peer.backlog = Some(Log::new(prev, entries));
+        } else if peer.next() == read.from.next() && peer.state() != PeerState::Snapshot {
+            peer.become_snapshot();
+            let request = SnapshotRequest { to: read.to, term: self.term, at_least: base };
+            self.out.snapshots_to_send.push(request);
         }
     }
 
@@ -290,11 +311,13 @@ struct Sender<'a> {
     log: &'a Log,
     config: &'a Config,
     commit: Index,
+    retained: Option<Index>,
     peer: &'a mut Progress,
 }
 
 enum Sent {
     Append(Message),
+    ReadNeeded(Index),
     SnapshotNeeded,
 }
 
@@ -303,26 +326,34 @@ impl Sender<'_> {
         let next = self.peer.next();
         let news = next <= self.log.last().index;
         let may_send = self.peer.may_send(self.config.inflight_max, self.config.inflight_bytes_max);
-        let idle_news = self.peer.poke || self.peer.commit_sent < self.commit;
+        let before = next.prev().expect("the first index is 1");
+        // A peer cannot use a commit index beyond the entries that it was sent.
+        let idle_news = self.peer.poke || self.peer.commit_sent < self.commit.min(before);
         let carries = news && may_send;
         let pokes = idle_news && self.peer.may_poke();
         if !carries && !pokes {
             return None;
         }
-        let before = next.prev().expect("the first index is 1");
-        let Some(term) = self.log.term_at(before) else {
+        let in_memory = before >= self.log.base().index;
+        let fits = |page: &mut Log| {
+            page.term_at(before).is_some() && (!carries || before < page.last().index)
+        };
+        self.peer.backlog.take_if(|page| in_memory || !fits(page));
+        let log = self.peer.backlog.as_ref().unwrap_or(self.log);
+        let Some(term) = log.term_at(before) else {
+            if self.retained.is_some_and(|retained| retained <= before) {
+                let is_asked = std::mem::replace(&mut self.peer.reading, true);
+                return (!is_asked).then_some(Sent::ReadNeeded(before));
+            }
             self.peer.become_snapshot();
             return Some(Sent::SnapshotNeeded);
         };
-        let (entries, bytes) = if carries {
-            self.log.slice(next, self.config.append_bytes_max)
-        } else {
-            (Vec::new(), 0)
-        };
+        let (entries, bytes) =
+            if carries { log.slice(next, self.config.append_bytes_max) } else { (Vec::new(), 0) };
         let last = entries.last().map_or(before, |entry| entry.index);
         self.peer.on_sent(last, bytes);
         self.peer.poke = false;
-        self.peer.commit_sent = self.commit;
+        self.peer.commit_sent = self.commit.min(last);
         let prev = LogPosition::new(before, term);
         debug_assert_ne!(self.to, self.config.id, "a node appends to itself");
         Some(Sent::Append(Message::Append { prev, entries, commit: self.commit }))
