@@ -6,9 +6,7 @@
 //! - The WAL writer gets the node's hand-overs in the order of their tickets, and reports them in the same order.
 //! - Promises (`messages_after_persist`) wait here until the WAL writer has reported their ticket as durable.
 //! - The log on disk keeps every entry that the store's file lacks.
-//! - The entries after a sent snapshot stay in memory until the peer has caught up, the connection breaks, or the
-//!   entries take too much memory. Otherwise, the log could be trimmed during a long transfer, and the peer would
-//!   need another snapshot again and again. That can happen in etcd.
+//! - The log on disk also keeps the entries that lagging peers need ([`Retention`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,24 +15,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_metrics::Metrics;
 use mainstay_raft::{
-    ConfChange, Envelope, Input, Node, Proposal, ReadId, Ready, Role, SnapshotMeta, Ticket,
+    ConfChange, Entry, Envelope, Input, LogRead, Node, Proposal, ReadId, Ready, Role, SnapshotMeta,
+    Ticket,
 };
-use mainstay_runtime::buggify;
+use mainstay_runtime::{Instant, Worker, buggify};
 use mainstay_store::command::Rejection;
 use mainstay_store::wal::Mark;
 use mainstay_types::{Index, NodeId};
 use tracing::{info, warn};
 
 use super::Settings;
+use super::log_memory::LogMemory;
+use super::retention::Retention;
 use super::wal_writer::{HandOver, WalWriter};
 use crate::common::error::ServeError;
 use crate::transport::Transport;
-
-/// If the log in memory is larger than this, it is trimmed as soon as possible.
-const LOG_BYTES_MAX: u64 = 64 << 20;
-
-/// The maximum size of the log in memory while it keeps entries for peers that were sent a snapshot.
-const KEPT_BYTES_MAX: u64 = 256 << 20;
 
 /// The node and everything that its promises depend on. See the module docs.
 pub(super) struct Consensus {
@@ -48,12 +43,12 @@ pub(super) struct Consensus {
     durable: u64,
     /// Promises that are sent once their ticket is durable, by the ticket's number.
     held: BTreeMap<u64, Vec<Envelope>>,
-    /// The peers that were sent a snapshot and have not caught up, each with the last index in its snapshot.
-    behind: BTreeMap<NodeId, Index>,
+    retention: Retention,
     /// The snapshot that is in use already, while the log still has to start again after it.
     installing: Option<SnapshotMeta>,
     /// The applied index at the time when the log in memory was last trimmed.
     trimmed_at: Index,
+    memory: LogMemory,
 }
 
 impl Consensus {
@@ -62,8 +57,10 @@ impl Consensus {
         wal: WalWriter,
         transport: Transport,
         metrics: Arc<Metrics>,
+        memory: LogMemory,
     ) -> Self {
         Self {
+            memory,
             node,
             wal,
             transport,
@@ -71,7 +68,7 @@ impl Consensus {
             submitted: 0,
             durable: 0,
             held: BTreeMap::new(),
-            behind: BTreeMap::new(),
+            retention: Retention::default(),
             installing: None,
             trimmed_at: Index(0),
         }
@@ -80,6 +77,11 @@ impl Consensus {
     /// Returns the node, whose state everybody may read.
     pub(super) fn node(&self) -> &Node {
         &self.node
+    }
+
+    /// Returns the decisions about the memory of the log.
+    pub(super) fn memory(&self) -> &LogMemory {
+        &self.memory
     }
 
     /// Returns the connections to the other members.
@@ -93,8 +95,13 @@ impl Consensus {
     }
 
     /// Tells the node that the time between two heartbeats has passed.
-    pub(super) fn tick(&mut self) {
+    pub(super) fn tick(&mut self, now: Instant) {
         self.node.step(Input::Tick);
+        self.retention.update(&self.node.status().peers, self.node.base().index, now);
+        self.node.step(Input::Retained(
+            self.retention.first().filter(|_| !buggify!("driver_retains_nothing")),
+        ));
+        self.memory.tick(&self.node);
         if buggify!("driver_loses_the_leader")
             && let Some(leader) = self.node.leader()
             && leader != self.node.id()
@@ -106,6 +113,7 @@ impl Consensus {
     /// Passes messages from other members to the node.
     pub(super) fn receive(&mut self, messages: impl IntoIterator<Item = Envelope>) {
         for message in messages {
+            self.memory.heard(message.from);
             self.node.step(Input::Message(message));
         }
     }
@@ -129,12 +137,13 @@ impl Consensus {
 
     /// Notes that messages to a peer were lost.
     pub(super) fn peer_unreachable(&mut self, peer: NodeId) {
+        self.memory.lost(peer);
         self.node.step(Input::PeerUnreachable(peer));
     }
 
-    /// Notes that the connection to a peer broke, and stops keeping entries for it.
+    /// Notes that the connection to a peer broke.
     pub(super) fn connection_lost(&mut self, peer: NodeId) {
-        self.behind.remove(&peer);
+        self.memory.lost(peer);
         self.node.step(Input::PeerConnectionLost(peer));
     }
 
@@ -219,15 +228,25 @@ impl Consensus {
         self.node.step(Input::Applied(last));
     }
 
-    /// Keeps the entries after `at` in memory for a peer that is being sent a snapshot up to there.
+    /// Keeps the entries after `at` for a peer that is being sent a snapshot up to there.
     pub(super) fn keep_entries_for(&mut self, peer: NodeId, at: Index) {
-        self.behind.insert(peer, at);
+        self.retention.snapshot_begun(peer, at);
+    }
+
+    /// Reads entries for a peer from the WAL, on the worker `reading`.
+    pub(super) fn read_log(&self, read: LogRead, reading: Worker) {
+        self.wal.read(read, reading);
+    }
+
+    /// Passes the result of [`Consensus::read_log`] to the node.
+    pub(super) fn log_read(&mut self, read: LogRead, entries: Vec<Entry>) {
+        self.node.step(Input::LogRead(read, entries));
     }
 
     /// Handles the end of a snapshot's transfer.
-    pub(super) fn snapshot_sent(&mut self, to: NodeId, ok: bool, at: Index) {
+    pub(super) fn snapshot_sent(&mut self, to: NodeId, ok: bool, at: Index, now: Instant) {
+        self.retention.snapshot_ended(to, ok, now);
         if !ok {
-            self.behind.remove(&to);
             warn!(to = format!("{:x}", to.0), index = at.0, "a snapshot was not taken");
         }
         self.node.step(Input::SnapshotSent { to, ok, at });
@@ -254,32 +273,23 @@ impl Consensus {
             return false;
         }
         assert!(below <= applied, "the store's file has {below}, and only {applied} is applied");
-        self.wal.trim(below);
-        let (steps, bytes) = (settings.trim_every, self.node.log_bytes());
+        self.wal.trim(below, self.retention.first());
+
         let all = buggify!("driver_trims_all");
-        if !all && !trim_is_due(applied, self.trimmed_at, steps, bytes) {
+        if !all && applied.0.saturating_sub(self.trimmed_at.0) < settings.trim_every {
             return false;
         }
         self.trimmed_at = applied;
         let memory = Index(applied.0.saturating_sub(settings.catchup_entries));
-        let memory = if all { applied } else { self.without_kept(memory) };
+        let memory = if all { applied } else { memory };
         self.node.step(Input::Trim(memory.min(below)));
         true
     }
 
-    /// Returns the index up to which the log in memory may be trimmed. This is `wanted`, or less while a peer
-    /// catches up after a snapshot.
-    fn without_kept(&mut self, wanted: Index) -> Index {
-        if self.behind.is_empty() {
-            return wanted;
-        }
-        let status = self.node.status();
-        let may_wait = status.role == Role::Leader && status.log_bytes <= KEPT_BYTES_MAX;
-        self.behind.retain(|peer, _| {
-            let peer = status.peers.get(peer);
-            may_wait && peer.is_some_and(|peer| peer.matched < wanted)
-        });
-        self.behind.values().copied().min().map_or(wanted, |at| at.min(wanted))
+    /// Trims the log in memory as far as its pool demands, of which `other_bytes` are in other use. Returns whether it did.
+    pub(super) fn trim_excess(&mut self, other_bytes: usize) -> bool {
+        let excess = self.memory.excess(&self.node, other_bytes);
+        excess.map(|upto| self.node.step(Input::Trim(upto))).is_some()
     }
 
     /// Returns the last index up to which a member's log is known to match this leader's log, and the commit
@@ -328,25 +338,5 @@ impl Consensus {
             let installing = self.node.status().installing;
             assert_eq!(installing, Some(meta.position), "the node does not wait for the log");
         }
-    }
-}
-
-/// Tells whether to trim the log in memory. This is due after every `steps` applied entries, and at once if the
-/// log is large.
-fn trim_is_due(applied: Index, trimmed_at: Index, steps: u64, log_bytes: u64) -> bool {
-    applied.0.saturating_sub(trimmed_at.0) >= steps || log_bytes > LOG_BYTES_MAX
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_log_in_memory_is_trimmed_in_steps_unless_it_is_large() {
-        let due = |applied, bytes| trim_is_due(Index(applied), Index(100), 50, bytes);
-        assert!(!due(149, 0));
-        assert!(due(150, 0));
-        assert!(!due(101, LOG_BYTES_MAX));
-        assert!(due(101, LOG_BYTES_MAX + 1));
     }
 }

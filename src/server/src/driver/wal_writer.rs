@@ -13,7 +13,7 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mainstay_metrics::Metrics;
-use mainstay_raft::{Entry, HardState, Ticket};
+use mainstay_raft::{Entry, HardState, LogRead, Ticket};
 use mainstay_runtime::{Runtime, Worker, buggify};
 use mainstay_store::codec::records;
 use mainstay_store::wal::{Mark, Wal, WalBatch, WalError, WalRecord};
@@ -37,6 +37,8 @@ pub(crate) struct HandOver {
 pub(crate) enum WalReport {
     /// These tickets are durable. The flag tells whether the WAL has started again at a mark.
     Durable(Vec<Ticket>, bool),
+    /// These entries were read back for a peer.
+    Read(LogRead, Vec<Entry>),
     /// A write failed. The WAL cannot be used until a restart.
     Failed(WalError),
 }
@@ -45,7 +47,7 @@ pub(crate) enum WalReport {
 struct QueuedWal {
     wal: Mutex<Wal>,
     queue: Mutex<Queue>,
-    report: Box<dyn Fn(WalReport) + Send + Sync>,
+    report: Arc<dyn Fn(WalReport) + Send + Sync>,
     runtime: Runtime,
     preallocator: Worker,
     disk_space: Arc<DiskSpace>,
@@ -89,7 +91,7 @@ impl WalWriter {
         let shared = Arc::new(QueuedWal {
             wal: Mutex::new(wal),
             queue: Mutex::new(Queue::default()),
-            report: Box::new(report),
+            report: Arc::new(report),
             runtime: runtime.clone(),
             preallocator: runtime.worker("preallocate"),
             disk_space,
@@ -110,17 +112,41 @@ impl WalWriter {
         }
     }
 
-    /// Deletes the WAL's entries up to `index`. They must be durable in the store.
-    pub(crate) fn trim(&self, index: Index) {
+    /// Deletes the WAL's entries up to `index`. They must be durable in the store. Those from `retained` onwards stay
+    /// readable, as long as the WAL takes less than half of the space that is available to it.
+    pub(crate) fn trim(&self, index: Index, retained: Option<Index>) {
         if buggify!("wal_trims_later") {
             return;
         }
         let shared = self.shared.clone();
         self.worker.run(move || {
-            let trimmed = shared.timed(|| lock(&shared.wal).trim(index));
+            let trimmed = shared.timed(|| {
+                let (mut wal, space) = (lock(&shared.wal), &shared.disk_space);
+                let spare = space
+                    .free_bytes()
+                    .unwrap_or(u64::MAX)
+                    .saturating_sub(2 * space.reserve_bytes());
+                let fits = wal.size().1 < spare;
+                wal.retain(retained.filter(|_| fits));
+                wal.trim(index)
+            });
             if let Err(error) = trimmed {
                 fail(&shared, error);
             }
+        });
+    }
+
+    /// Reads entries back and reports them. `reading` does the work, so that no sync waits for it.
+    pub(crate) fn read(&self, read: LogRead, reading: Worker) {
+        let shared = self.shared.clone();
+        self.worker.run(move || {
+            let job = lock(&shared.wal).read_job(read.from);
+            // NB: The job must not keep the WAL, because its lock file has to be free when the member has stopped.
+            let report = shared.report.clone();
+            reading.run(move || {
+                let entries = job.run().into_iter().map_while(|record| records::entry(record).ok());
+                report(WalReport::Read(read, entries.collect()));
+            });
         });
     }
 

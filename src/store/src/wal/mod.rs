@@ -61,11 +61,14 @@
 //! one at the end of the file. So after an orderly stop, recovery finds every flipped bit and every lost
 //! sector. The log alone cannot notice that its whole last segment is missing. Only rule 6 can.
 //!
-//! **Left out.** Compression, encryption, and reading entries back. The core keeps all entries after the mark
-//! in memory.
+//! **Entries for peers.** The log can keep segments before its mark ([`Wal::retain`]) and read their entries back
+//! ([`Wal::read_job`]). A start only returns the entries after the mark.
+//!
+//! **Left out.** Compression and encryption.
 
 mod error;
 mod preallocate;
+mod read_back;
 mod record;
 mod recover;
 #[cfg(test)]
@@ -83,6 +86,8 @@ use mainstay_runtime::{Disk, DiskFile, FileId, Lock, OpenMode, buggify};
 use mainstay_types::{Index, LogPosition};
 pub use preallocate::PreallocateJob;
 use preallocate::PreallocatedFiles;
+pub use read_back::ReadJob;
+use read_back::Spans;
 use record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, SegmentHeader, TERMINATOR};
 pub use record::{HardState, Mark, Metadata, WalRecord};
 use recover::Tail;
@@ -136,6 +141,9 @@ pub struct Wal {
     records: u32,
     /// The highest index of an entry in `pending`.
     pending_max: Index,
+    spans: Spans,
+    /// The segments with this entry and later ones are not recycled.
+    retained: Option<Index>,
     /// The first position of each term among the entries after the mark. The first element may be before the
     /// mark.
     terms: VecDeque<LogPosition>,
@@ -228,6 +236,8 @@ impl Wal {
             pending,
             records: 0,
             pending_max: Index(0),
+            spans: Spans::default(),
+            retained: None,
             terms: VecDeque::new(),
             preallocated,
             poisoned: None,
@@ -275,6 +285,8 @@ impl Wal {
             pending: new_pending(),
             records: 0,
             pending_max: Index(0),
+            spans: Spans::default(),
+            retained: None,
             terms,
             preallocated,
             poisoned: None,
@@ -323,6 +335,7 @@ impl Wal {
         if let Some(from) = batch.truncate_from.filter(|&from| from <= self.next.last) {
             assert!(from > self.next.marked(), "a truncation from {from}, at or below the mark");
             record::put_truncate(&mut self.pending, from);
+            self.spans.forget();
             self.records += 1;
             self.next.last = from.prev().expect("an index above the mark is not 0");
             while self.terms.back().is_some_and(|run| run.index >= from) {
@@ -336,6 +349,7 @@ impl Wal {
             self.records += 1;
             self.next.last = entry.index;
             self.pending_max = self.pending_max.max(entry.index);
+            self.spans.add(entry.index);
             note_term(&mut self.terms, entry);
         }
         if let Some(hard_state) = batch.hard_state {
@@ -363,6 +377,7 @@ impl Wal {
         if mark.installed {
             self.next.last = at;
             self.terms.clear();
+            self.spans.forget();
         }
         while self.terms.get(1).is_some_and(|run| run.index <= at.next()) {
             self.terms.pop_front();
@@ -427,15 +442,29 @@ impl Wal {
             self.mark(Mark { position, conf: Bytes::new(), installed: false })?;
         }
         let mut count = 0;
-        while self.segments.len() > 1 && self.segments[0].max <= self.synced.marked() {
+        while self.segments.len() > 1
+            && self.segments[0].max <= self.synced.marked()
+            && self.retained.is_none_or(|from| self.segments[0].max < from)
+        {
             let path = segment_path(&self.dir, self.segments[0].number);
             let bytes = self.options.segment_bytes;
             let result = self.preallocated.recycle(&*self.disk, &self.dir, &path, bytes);
             self.keep(result)?;
+            self.spans.recycled(self.segments[0].number);
             self.segments.pop_front();
             count += 1;
         }
         Ok(count)
+    }
+
+    /// Lets later trims keep the segments with the entries from `from` onwards, although the mark passes them.
+    pub fn retain(&mut self, from: Option<Index>) {
+        self.retained = from;
+    }
+
+    /// Returns the job that reads durable entries, beginning with `from`.
+    pub fn read_job(&self, from: Index) -> ReadJob {
+        self.spans.job(self.disk.clone(), &self.dir, from)
     }
 
     /// Returns the job that prepares the next segment, or `None` if one is ready. The caller must run it on a
@@ -487,6 +516,7 @@ impl Wal {
     }
 
     fn write_pending(&mut self) -> Result<(), WalError> {
+        let mut offset = self.current.tail;
         let end = self.current.tail + u64::try_from(self.pending.len()).expect("fits");
         if end <= self.current.end && !buggify!("wal_begins_a_segment_early") {
             let Current { seed, tail, .. } = self.current;
@@ -533,10 +563,12 @@ impl Wal {
             self.segments.push_back(SegmentInfo { number, max: Index(0) });
             self.current = begun.current;
             self.chain = begun.chain;
+            offset = SEGMENT_HEADER as u64;
         }
         self.check_current()?;
         self.seq += 1;
         let written = self.segments.back_mut().expect("one is being written");
+        self.spans.written(written.number, self.current.seed, offset..self.current.tail);
         // This may include entries that were truncated since. A value that is too high only delays the
         // recycling of the segment.
         written.max = written.max.max(std::mem::take(&mut self.pending_max));

@@ -459,3 +459,31 @@ fn segments_with_old_names_are_renamed_in_spite_of_a_power_loss() {
         }
     }
 }
+
+#[test]
+fn retained_entries_are_read_back_from_before_the_mark() {
+    let disk = MemDisk::default();
+    let mut log = Wal::create(&disk, dir(), OPTIONS, (1, 2), 3, None).expect("created");
+    let write = |log: &mut Wal, truncate_from, entries: &[WalRecord]| {
+        log.append(WalBatch { hard_state: None, truncate_from, entries }).expect("appended");
+        log.sync().expect("synced");
+        log.seal().expect("sealed");
+    };
+    log.retain(Some(Index(20)));
+    for index in 1..=60 {
+        write(&mut log, None, &[entry(index, 1, 500)]);
+        log.trim(Index(index - 1)).expect("trimmed");
+    }
+    assert_eq!(log.read_job(Index(2)).run(), [], "its segment is recycled");
+    for from in 20..60 {
+        let read = log.read_job(Index(from)).run();
+        let wanted: Vec<_> = (from..).take(read.len().max(2)).map(|at| entry(at, 1, 500)).collect();
+        assert_eq!(read, wanted);
+    }
+    let late = log.read_job(Index(20));
+    log.retain(None);
+    assert!(log.trim(Index(59)).expect("trimmed") > 0);
+    assert_eq!(late.run(), [], "its segment was recycled meanwhile");
+    write(&mut log, Some(Index(60)), &[entry(60, 2, 8)]);
+    assert_eq!(log.read_job(Index(59)).run(), [], "a replaced entry is never returned");
+}

@@ -1,0 +1,128 @@
+//! Reads entries back from the segments, for a peer that needs more than the memory has.
+//!
+//! The log remembers where it has written its entries, in spans of about [`SPAN_BYTES`]. It forgets all spans at a
+//! truncation, at the installation of a snapshot, and at a restart. So no span has an entry that was replaced.
+//!
+//! A read runs beside the writes and takes no lock. Its segment may be recycled meanwhile. Then the checksums do not
+//! match, and the read fails.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use mainstay_runtime::{Disk, OpenMode, buggify};
+use mainstay_types::Index;
+
+use super::record::{BATCH_HEADER, BatchHeader, Record, WalRecord, take};
+use super::segment_path;
+
+/// A span ends with the batch that makes it this long.
+const SPAN_BYTES: u64 = 1 << 20;
+
+/// Consecutive batches of one segment.
+#[derive(Clone)]
+struct Span {
+    /// The index of the first entry.
+    first: Index,
+    segment: u64,
+    seed: u32,
+    bytes: Range<u64>,
+}
+
+/// The places of the entries that can be read back.
+#[derive(Default)]
+pub(super) struct Spans {
+    /// The oldest is first. Their entries have no gap.
+    written: VecDeque<Span>,
+    /// The first entry of the pending batch.
+    pending: Option<Index>,
+    /// Whether the pending batch replaces entries.
+    replaces: bool,
+}
+
+impl Spans {
+    /// Notes an entry of the pending batch.
+    pub(super) fn add(&mut self, index: Index) {
+        self.pending.get_or_insert(index);
+    }
+
+    /// Notes that the pending batch replaces entries.
+    pub(super) fn forget(&mut self) {
+        self.written.clear();
+        self.replaces = true;
+    }
+
+    /// Notes where the pending batch was written.
+    pub(super) fn written(&mut self, segment: u64, seed: u32, bytes: Range<u64>) {
+        let first = self.pending.take();
+        let (false, Some(first)) = (std::mem::take(&mut self.replaces), first) else { return };
+        let most = buggify!("wal_reads_each_batch", 1, SPAN_BYTES);
+        match self.written.back_mut() {
+            Some(span) if span.segment == segment && bytes.start - span.bytes.start < most => {
+                span.bytes.end = bytes.end;
+            }
+            _ => self.written.push_back(Span { first, segment, seed, bytes }),
+        }
+    }
+
+    /// Forgets the spans of the oldest segment.
+    pub(super) fn recycled(&mut self, segment: u64) {
+        let count = self.written.partition_point(|span| span.segment <= segment);
+        self.written.drain(..count);
+    }
+
+    pub(super) fn job(&self, disk: Arc<dyn Disk>, dir: &Path, from: Index) -> ReadJob {
+        let at = self.written.partition_point(|span| span.first <= from).checked_sub(1);
+        let spans = at.into_iter().flat_map(|at| self.written.range(at..).take(2));
+        ReadJob { disk, dir: dir.to_owned(), spans: spans.cloned().collect(), from }
+    }
+}
+
+/// A read of some entries. It can run on any worker.
+pub struct ReadJob {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    spans: Vec<Span>,
+    from: Index,
+}
+
+impl ReadJob {
+    /// Returns the requested entry and some that follow it, at least one if there is one. Returns nothing if the log
+    /// does not have the entry, or cannot read it.
+    pub fn run(self) -> Vec<WalRecord> {
+        let mut entries = Vec::new();
+        for span in &self.spans {
+            if entries.len() < 2 && self.read(span, &mut entries).is_none() {
+                return Vec::new();
+            }
+        }
+        entries
+    }
+
+    fn read(&self, span: &Span, entries: &mut Vec<WalRecord>) -> Option<()> {
+        let file = self.disk.open(&segment_path(&self.dir, span.segment), OpenMode::Read).ok()?;
+        let mut bytes = vec![0; usize::try_from(span.bytes.end - span.bytes.start).ok()?];
+        let mut filled = 0;
+        while filled < bytes.len() {
+            let read = file.read_at(&mut bytes[filled..], span.bytes.start + filled as u64);
+            filled += read.ok().filter(|read| *read > 0)?;
+        }
+        let mut rest = &bytes[..];
+        while !rest.is_empty() {
+            let header = BatchHeader::decode(rest, span.seed, span.bytes.end - rest.len() as u64)?;
+            let mut payload;
+            (payload, rest) =
+                rest[BATCH_HEADER..].split_at_checked(usize::try_from(header.payload_len).ok()?)?;
+            header.covers(span.seed, payload).then_some(())?;
+            for _ in 0..header.records {
+                if let Record::Entry(entry) = take(&mut payload)?
+                    && entry.index >= self.from
+                {
+                    entries.push(entry);
+                }
+            }
+        }
+        Some(())
+    }
+}
