@@ -45,6 +45,8 @@ scenarios! {
     a_member_with_a_damaged_store_stops = "damaged-store",
     a_member_that_lost_what_it_acknowledged_says_so = "forgotten-write",
     a_follower_catches_up_by_a_snapshot_that_takes_long = "slow-snapshot",
+    a_large_write_on_a_slow_link_causes_no_election = "large-write-on-slow-link",
+    a_long_snapshot_continues_after_broken_connections = "interrupted-snapshot",
     an_entry_that_takes_long_causes_no_election = "long-entry",
     a_slow_write_delays_no_renewal = "renewal-behind-slow-write",
     a_watch_begins_after_what_its_client_has_read = "read-then-watch",

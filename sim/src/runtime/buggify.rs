@@ -63,11 +63,10 @@ const EARLY_PASSES: u64 = 4;
 
 /// Sites that are active in at least half of the runs that have active sites at all. Their effects only show
 /// together with other rare events.
-const COMMON: [&str; 5] = [
+const COMMON: [&str; 4] = [
     "counts_have_small_buckets",
     "counts_have_small_groups",
     "deletion_is_deferred",
-    "driver_retains_nothing",
     "driver_trims_all",
 ];
 const COMMON_DENSITY: u32 = 500_000;
@@ -202,6 +201,7 @@ pub const SITES: &[&str] = &[
     "driver_polls_leases_later",
     "driver_pumps_once",
     "driver_responds_early",
+    "driver_retains_nothing",
     "driver_stops_without_handing_over",
     "driver_ticks_late",
     "driver_trims_all",

@@ -16,20 +16,19 @@
 //! - A copy of the old store never replaces the snapshot. So the installation first ends a defragmentation.
 //! - A replaced store is deleted when its last reader is done. Nothing else waits for that.
 //! - An arriving snapshot does not take the disk space that the log needs.
-//! - Each peer gets one transfer at a time, with a time limit. The limit is necessary because superseded rows
-//!   cannot be deleted during a transfer.
+//! - Each peer gets one transfer at a time. It ends when it stalls, or when this member does not lead any more.
 //!
 //! [`consensus`](super::consensus) keeps the entries after a sent snapshot, and lets the log start again after an installed
 //! one.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_metrics::Metrics;
+use mainstay_metrics::{Metrics, Transfer};
 use mainstay_raft::{Envelope, Message, SnapshotMeta, SnapshotRequest};
-use mainstay_runtime::{Disk, Executor, Runtime, Worker, buggify, timeout};
+use mainstay_runtime::{Disk, Executor, LogLimit, Runtime, Worker, buggify};
 use mainstay_store::machine::snapshot::{Chunk, ReceiveError, Receiver, Sender};
 use mainstay_store::storage::{Storage, StorageOptions, generations};
 use mainstay_types::{ClusterId, Index, NodeId};
@@ -41,12 +40,10 @@ use super::consensus::Consensus;
 use super::event::Event;
 use crate::common::disk_space::DiskSpace;
 use crate::common::store_cleanup::remove_when_closed;
+use crate::transport::snapshot;
 
-/// The time limit for one transfer.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// The maximum number of pieces that wait for the network.
-const CHUNKS_MAX: usize = 4;
+/// How often the log repeats why a snapshot has not arrived.
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A snapshot that has arrived completely.
 pub(crate) struct Arrived {
@@ -79,7 +76,9 @@ pub(super) struct Snapshots {
     reading: Worker,
     events: mpsc::UnboundedSender<Event>,
     metrics: Arc<Metrics>,
-    sending: BTreeSet<NodeId>,
+    /// The running transfers. Dropping the value cancels one.
+    sending: BTreeMap<NodeId, Option<oneshot::Sender<()>>>,
+    problems: Arc<LogLimit>,
     staged: Option<Staged>,
 }
 
@@ -97,7 +96,8 @@ impl Snapshots {
             reading,
             events,
             metrics,
-            sending: BTreeSet::new(),
+            sending: BTreeMap::new(),
+            problems: Arc::new(LogLimit::new(runtime, WARN_INTERVAL)),
             staged: None,
         }
     }
@@ -111,15 +111,17 @@ impl Snapshots {
         consensus: &mut Consensus,
     ) {
         let to = request.to;
-        if !self.sending.insert(to) {
+        if self.sending.contains_key(&to) {
             return;
         }
+        let (cancel, cancelled) = oneshot::channel();
+        self.sending.insert(to, Some(cancel));
         if is_corrupt {
             // Another member leads soon and sends its own state.
             self.sent(to, false, Index(0), consensus);
             return;
         }
-        let mut sender = Sender::new(applier.machine());
+        let sender = Sender::new(applier.machine());
         let header = sender.header();
         let at = header.position.index;
         consensus.keep_entries_for(to, at);
@@ -127,43 +129,51 @@ impl Snapshots {
             SnapshotMeta { position: header.position, conf_state: header.conf_state.clone() };
         let envelope = request.envelope(consensus.node().id(), meta);
         info!(to = format!("{:x}", to.0), index = at.0, "sending a snapshot");
-        let (chunks, received) =
-            mpsc::channel(buggify!("snapshot_waits_for_each_piece", 1, CHUNKS_MAX));
-        let reading = self.reading.clone();
-        let read = async move {
-            loop {
-                let read = reading.ask(move || {
-                    let chunk = sender.next_chunk();
-                    (sender, chunk)
-                });
-                let Some((back, Some(chunk))) = read.await else { return };
-                sender = back;
-                if chunks.send(chunk).await.is_err() {
-                    return;
-                }
-            }
-        };
-        let sent = consensus.transport().send_snapshot(envelope, received);
+        let (transport, reading) = (consensus.transport().clone(), self.reading.clone());
         let (runtime, events) = (self.runtime.clone(), self.events.clone());
-        let metrics = self.metrics.clone();
-        let limit = Duration::from_millis(20);
-        let limit = buggify!("snapshot_takes_too_long", limit, TRANSFER_TIMEOUT);
+        let (metrics, problems) = (self.metrics.clone(), self.problems.clone());
         let task = async move {
-            let both = async { tokio::join!(biased; sent, read).0 };
-            let began = runtime.now();
-            let ok = timeout(&runtime, limit, both).await.unwrap_or(false);
+            let (began, transfer) =
+                (runtime.now(), Transfer::begin(&metrics.peer(to).snapshots_sent));
+            let sent = tokio::select! {
+                biased;
+                _ = cancelled => Err("this member does not lead any more".to_owned()),
+                sent = snapshot::send(&transport, envelope, sender, reading) => {
+                    sent.map_err(|status| status.message().to_owned())
+                }
+            };
             metrics.backup.observe(runtime.now() - began);
-            let ok = ok && !buggify!("snapshot_response_is_lost");
+            let peer = format!("{:x}", to.0);
+            match &sent {
+                Ok(()) => transfer.succeed(runtime.now() - began),
+                Err(error) => problems.log(&peer, error, |since, left_out| {
+                    warn!(peer, error, since, left_out, "snapshot rejected");
+                }),
+            }
+            let ok = sent.is_ok() && !buggify!("snapshot_response_is_lost");
             // An error means that the driver has ended, so nobody needs the report.
             let _ = events.send(Event::SnapshotSent { to, ok, at });
         };
         drop(self.runtime.for_peers().spawn(Executor::Serve, "send snapshot", task));
     }
 
+    /// Returns the worker that reads for peers.
+    pub(super) fn reading(&self) -> Worker {
+        self.reading.clone()
+    }
+
+    /// Ends all transfers. Their receivers would ignore the snapshot of an earlier leader.
+    pub(super) fn cancel_transfers(&mut self) {
+        self.sending.values_mut().for_each(|cancel| *cancel = None);
+    }
+
     /// Handles the end of a transfer.
     pub(super) fn sent(&mut self, to: NodeId, ok: bool, at: Index, consensus: &mut Consensus) {
-        assert!(self.sending.remove(&to), "a transfer to {to} has ended that did not begin");
-        consensus.snapshot_sent(to, ok, at);
+        assert!(
+            self.sending.remove(&to).is_some(),
+            "a transfer to {to} has ended that did not begin"
+        );
+        consensus.snapshot_sent(to, ok, at, self.runtime.now());
     }
 
     /// Keeps an arrived snapshot until the core decides whether to install it.
@@ -302,10 +312,12 @@ impl Incoming {
             free if free < bytes.saturating_add(kept) => Err(IncomingError::NoSpace(free)),
             _ => Ok(()),
         });
+        let dirty_bytes_max = runtime.memory().usable() / 16;
+        let options = StorageOptions { dirty_bytes_max, ..StorageOptions::default() };
         let begun = worker.ask(move || -> Result<_, IncomingError> {
             let dir = generations::fresh(&*disk, &stores)?;
             let directory = Directory::new(disk, dir.clone());
-            let receiver = Receiver::create(&dir, StorageOptions::default(), cluster_id)?;
+            let receiver = Receiver::create(&dir, options, cluster_id)?;
             Ok((receiver, directory))
         });
         let (receiver, directory) = begun.await.ok_or(IncomingError::Stopped)??;

@@ -23,10 +23,11 @@ use tracing::{info, warn};
 use super::{Certificates, StartError, hex};
 use crate::common::ServeError;
 use crate::frontend::LocalMember;
-use crate::transport::grpc::client_at;
+use crate::transport::STALL_MAX;
+use crate::transport::grpc::{client_at, show_life};
 
-/// How long to wait for the next part of a copy.
-const PART_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for the beginning of a copy.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause before the member asks all others again.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -110,19 +111,23 @@ async fn copy(
     };
     let late = |_| "it sends nothing".to_owned();
     let response =
-        timeout(runtime, PART_TIMEOUT, client.copy_state(request)).await.map_err(late)?;
+        timeout(runtime, BEGIN_TIMEOUT, client.copy_state(request)).await.map_err(late)?;
     let mut parts = response.map_err(text)?.into_inner();
     let disk = runtime.disk();
     let mut copy = Copy::begin(&*disk, paths, identity.cluster_id).map_err(|e| e.to_string())?;
     let received = async {
         loop {
-            let part = timeout(runtime, PART_TIMEOUT, parts.message()).await.map_err(late)?;
+            let part = timeout(runtime, STALL_MAX, parts.message()).await.map_err(late)?;
             let Some(part) = part.map_err(text)? else { return Ok(()) };
             let (part, _) = decode_chunk(part).map_err(|error| error.to_string())?;
             copy.take(part).map_err(|error| error.to_string())?;
         }
     };
-    let received: Result<(), String> = received.await;
+    let received: Result<(), String> = tokio::select! {
+        biased;
+        received = received => received,
+        never = show_life(runtime, client) => never,
+    };
     match received {
         Ok(()) => {
             runtime.crash_point("copy_complete");

@@ -1,22 +1,22 @@
 //! The transport between members: `mainstay.internal.Peer` over HTTP/2.
 //!
-//! Each member dials each other one and sends on its own stream. So each pair has two connections. If a
-//! member cannot dial a peer, it sends on the stream that the peer opened, in the other direction. So two
-//! members reach each other while at least one of them can dial.
+//! Each member dials each other one twice, once for each [`Lane`], and sends on its own streams. If a member cannot dial a
+//! peer, it sends on the streams that the peer opened, in the other direction. So two members reach each other while at
+//! least one of them can dial. An older release opens one stream for both lanes, and accepts any number.
 //!
 //! ```text
-//!   send() → queue of the peer → its task ──── dial, hello, batches ──────→ Exchange handler → Inbox
+//!   send() → queue of the lane → its task ──── dial, hello, batches ──────→ Exchange handler → Inbox
 //!                                       └─ batches, if dialling fails ──→ the peer's own task → Inbox
 //! ```
 //!
 //! Invariants:
-//! - [`send`](Transport::send) never waits. If the queue is full, the message is lost, and the inbox is
-//!   notified.
+//! - [`send`](Transport::send) never waits. If the queue is full, a proposal is rejected. Any other message is lost, and
+//!   the inbox is notified.
 //! - Before the hello of a stream was accepted ([`Inbox::admit`]), nothing else is read from the stream, in
 //!   either direction. The hello is checked again when the members have changed. Its version must fit too ([`protocol`]).
 //! - Both sides close a connection after a time without data from the other side ([`Silence`]). Otherwise, the
 //!   kernel could deliver a request long after its caller was told that it failed.
-//! - Each side reports a broken stream to its inbox once.
+//! - Each side reports a broken stream to its inbox once. Only the control lane suggests that the peer has crashed.
 //! - If this member cannot reach a peer, the log names the URL and the reason at once, and again every [`WARN_INTERVAL`].
 //! - Messages that wait for a lost connection are dropped. They are not sent on the next one, because they are
 //!   outdated, and a proposal must not be delivered twice.
@@ -30,37 +30,35 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use mainstay_budget::Budget;
 use mainstay_config::Url;
-use mainstay_metrics::{Metrics, PeerMetrics, Transfer};
+use mainstay_metrics::{Metrics, PeerMetrics};
 use mainstay_net::tls::ClientTls;
 use mainstay_net::{Channel, ChannelOptions, Http2};
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_client::PeerClient;
-use mainstay_raft::Envelope;
+use mainstay_raft::{Envelope, Message, Rejection};
 use mainstay_runtime::{
     Address, BoxFuture, Executor, Instant, LogLimit, Runtime, TaskHandle, buggify, timeout,
 };
-use mainstay_store::codec::chunks::encode_chunk;
 use mainstay_store::codec::messages::{self, CodecError};
-use mainstay_store::machine::snapshot::Chunk;
 use mainstay_types::{ClusterId, NodeId};
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
-use super::{Hello, Inbox, PeerAddress, REMOVED, protocol};
+use super::queue::{self, Lane, Queues, WINDOW_BYTES_MAX};
+use super::{Hello, Inbox, PeerAddress, REMOVED, SIGN_OF_LIFE_INTERVAL, STALL_MAX, protocol};
 use crate::common::hex;
 
-/// The maximum number of messages that wait for one peer. Further messages are lost.
-const QUEUE_MESSAGES_MAX: usize = 4096;
-
-/// The maximum number of messages in one batch.
-const BATCH_MESSAGES_MAX: usize = 256;
+/// The header that names the lane of a stream.
+const LANE_HEADER: &str = "mainstay-lane";
 
 /// The maximum number of batches that wait in one connection.
-const CONNECTION_BATCHES_MAX: usize = 16;
+const CONNECTION_BATCHES_MAX: usize = 2;
 
 /// The pause before a lost connection is dialled again: the first value, and the maximum.
 const REDIAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
@@ -100,7 +98,7 @@ const BACK_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the round-trip time to a peer is measured.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The maximum size of a message. It is enough for the entries of an append.
+/// The maximum size of a message. Peers may allow larger requests than this member, and older releases send large batches.
 pub(crate) const PEER_MESSAGE_BYTES_MAX: usize = 512 << 20;
 
 /// The transport. See the documentation of the module. Clones share the connections.
@@ -115,16 +113,17 @@ struct Inner {
     tls: Option<Arc<ClientTls>>,
     silence: Silence,
     metrics: Arc<Metrics>,
-    /// The log lines about peers that do not follow the protocol or reject snapshots.
+    /// The log lines about peers that do not follow the protocol.
     problems: LogLimit,
     /// The number of changes of the members. After a change, a peer may not be allowed any more.
     changes: AtomicU64,
     inbox: Arc<dyn Inbox>,
+    queues: Arc<Queues>,
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     /// Members that have connected but are not yet in a configuration that this member knows.
     introduced: Mutex<BTreeMap<NodeId, PeerAddress>>,
     /// The opposite direction of the streams that peers have opened.
-    backs: Mutex<BTreeMap<NodeId, BackLink>>,
+    backs: Mutex<BTreeMap<(NodeId, Lane), BackLink>>,
 }
 
 /// The opposite direction of a stream that a peer has opened.
@@ -135,8 +134,15 @@ struct BackLink {
 
 impl Inner {
     /// Returns the sender for a stream that the peer has opened, if there is one.
-    fn back(&self, id: NodeId) -> Option<mpsc::Sender<Result<wire::PeerBatch, Status>>> {
-        lock(&self.backs).get(&id).map(|back| back.batches.clone())
+    fn back(
+        &self,
+        id: NodeId,
+        lane: Lane,
+    ) -> Option<mpsc::Sender<Result<wire::PeerBatch, Status>>> {
+        lock(&self.backs)
+            .get(&(id, lane))
+            .map(|back| back.batches.clone())
+            .filter(|back| !back.is_closed())
     }
 
     /// Returns the hello for a stream to a peer.
@@ -169,6 +175,27 @@ impl Inner {
         })?;
         self.metrics.peer(hello.member_id).set_release(&wire.release);
         Ok(hello)
+    }
+
+    /// Reports a broken stream.
+    fn broken(&self, peer: NodeId, lane: Lane) {
+        match lane {
+            Lane::Control => self.inbox.connection_lost(peer),
+            Lane::Bulk => self.inbox.unreachable(peer),
+        }
+    }
+
+    /// Reports a message that has not fitted into its queue.
+    fn refused(&self, envelope: Envelope) {
+        let Envelope { from, to, term, message } = envelope;
+        let Message::Propose { proposals } = message else { return self.inbox.unreachable(to) };
+        // They are certainly in no log, so their clients need not wait for a timeout.
+        let rejections = proposals.into_iter().map(|proposal| {
+            let message =
+                Message::ProposeRejected { id: proposal.id, reason: Rejection::Overloaded };
+            Envelope { from: to, to: from, term, message }
+        });
+        self.inbox.messages(rejections.collect());
     }
 
     /// Passes a peer's batch on to the inbox.
@@ -221,32 +248,33 @@ fn read_hello(hello: &wire::PeerHello) -> Hello {
     }
 }
 
-fn encode_batch(messages: &mut Vec<Envelope>) -> wire::PeerBatch {
-    let messages = messages.drain(..).map(|message| messages::encode(&message)).collect();
+fn encode_batch(messages: &[Envelope]) -> wire::PeerBatch {
+    let messages = messages.iter().map(messages::encode).collect();
     wire::PeerBatch { hello: None, messages }
 }
 
 struct Peer {
     address: PeerAddress,
-    queue: mpsc::Sender<Envelope>,
-    link: Arc<Mutex<Link>>,
+    /// The queue and the task of each lane.
+    lanes: [(queue::Sender, TaskHandle); 2],
+    link: Arc<Mutex<Option<Link>>>,
     peer_metrics: Arc<PeerMetrics>,
-    task: TaskHandle,
 }
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        self.task.abort();
+        self.lanes.iter().for_each(|(_, task)| task.abort());
     }
 }
 
-/// The current connection.
+/// The connection of the control lane.
 struct Link {
-    since: Option<Instant>,
-    channel: Option<Channel>,
+    since: Instant,
+    url: String,
+    channel: Channel,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("a panic with this lock held ends the process")
 }
 
@@ -258,6 +286,7 @@ impl Transport {
         tls: Option<Arc<ClientTls>>,
         silence: Silence,
         metrics: Arc<Metrics>,
+        budget: Budget,
         inbox: Arc<dyn Inbox>,
     ) -> Self {
         let (peers, introduced) = (Mutex::new(BTreeMap::new()), Mutex::new(BTreeMap::new()));
@@ -272,6 +301,7 @@ impl Transport {
                 metrics,
                 changes: AtomicU64::new(0),
                 inbox,
+                queues: Queues::new(budget),
                 peers,
                 introduced,
                 backs,
@@ -292,27 +322,53 @@ impl Transport {
     }
 
     fn start_peer(&self, id: NodeId, address: PeerAddress) -> Peer {
-        let (queue, messages) = mpsc::channel(QUEUE_MESSAGES_MAX);
-        let link = Arc::new(Mutex::new(Link { since: None, channel: None }));
-        let peer_metrics = self.inner.metrics.peer(id);
-        let dialer = Dialer {
-            inner: self.inner.clone(),
-            id,
-            urls: address.urls.clone(),
-            link: link.clone(),
-            peer_metrics: peer_metrics.clone(),
-            messages,
-            problems: LogLimit::new(&self.inner.runtime, WARN_INTERVAL),
-        };
-        let task = self.inner.runtime.spawn(Executor::Serve, "peer", dialer.run());
-        Peer { address, queue, link, peer_metrics, task }
+        let (link, peer_metrics) = (Arc::new(Mutex::new(None)), self.inner.metrics.peer(id));
+        let lanes = Lane::BOTH.map(|lane| {
+            let (queue, messages) = self.inner.queues.open(lane);
+            let dialer = Dialer {
+                inner: self.inner.clone(),
+                id,
+                lane,
+                urls: address.urls.clone(),
+                link: link.clone(),
+                peer_metrics: peer_metrics.clone(),
+                messages,
+                problems: LogLimit::new(&self.inner.runtime, WARN_INTERVAL),
+            };
+            (queue, self.inner.runtime.spawn(Executor::Serve, "peer", dialer.run()))
+        });
+        Peer { address, lanes, link, peer_metrics }
     }
 
     /// Returns a client for calls to a peer, if there is a connection at the moment.
     pub(crate) fn client(&self, id: NodeId) -> Option<Client> {
         let peers = lock(&self.inner.peers);
-        let channel = lock(&peers.get(&id)?.link).channel.clone()?;
+        let channel = lock(&peers.get(&id)?.link).as_ref()?.channel.clone();
         Some(limited(PeerClient::new(channel)))
+    }
+
+    /// Returns a client with a connection of its own. The peer may be silent for `patience` longer than usual.
+    pub(super) fn dial_again(&self, id: NodeId, patience: Duration) -> Result<Client, Status> {
+        let Inner { runtime, tls, silence, peers, .. } = &*self.inner;
+        // The control lane may still wait for its next attempt, or it has found a URL that works.
+        let url = lock(peers).get(&id).and_then(|peer| {
+            let working = lock(&peer.link).as_ref().map(|link| link.url.clone());
+            working.or_else(|| peer.address.urls.first().cloned())
+        });
+        let url = url.ok_or_else(|| Status::unavailable("the peer has no address"))?;
+        let silence = Silence { respond_within: silence.respond_within + patience, ..*silence };
+        Ok(limited(PeerClient::new(dial(
+            runtime,
+            &url,
+            tls.as_ref(),
+            silence,
+            self.window_bytes(),
+        )?)))
+    }
+
+    /// Returns how many bytes of appends may be in flight to one peer.
+    pub(crate) fn window_bytes(&self) -> usize {
+        self.inner.queues.window_bytes()
     }
 
     /// Returns the cluster's id.
@@ -372,12 +428,13 @@ fn dial(
     url: &str,
     tls: Option<&Arc<ClientTls>>,
     silence: Silence,
+    window_bytes: usize,
 ) -> Result<Channel, Status> {
     let (address, tls) = target(url, tls)?;
     let mut options = ChannelOptions { tls, ..ChannelOptions::new(address) };
     silence.limit(&mut options.http2);
     // Only this runtime knows from which address this member has to connect.
-    Ok(Channel::new(&runtime.for_peers(), options))
+    Ok(Channel::new(&runtime.for_peers(), options.with_window(window_bytes)))
 }
 
 fn limited(client: Client) -> Client {
@@ -394,9 +451,9 @@ pub async fn describe(
     cluster_id: Option<ClusterId>,
 ) -> Result<wire::DescribeResponse, Status> {
     let call = async {
-        let channel = dial(runtime, url, tls, Silence::default())?;
+        let mut client = client_at(runtime, url, tls)?;
         let request = wire::DescribeRequest { cluster_id: cluster_id.map_or(0, |id| id.0) };
-        limited(PeerClient::new(channel)).describe(request).await
+        client.describe(request).await
     };
     in_time(runtime, call).await
 }
@@ -413,7 +470,21 @@ pub(crate) fn client_at(
     url: &str,
     tls: Option<&Arc<ClientTls>>,
 ) -> Result<Client, Status> {
-    Ok(limited(PeerClient::new(dial(runtime, url, tls, Silence::default())?)))
+    Ok(limited(PeerClient::new(dial(runtime, url, tls, Silence::default(), WINDOW_BYTES_MAX)?)))
+}
+
+/// Shows a member that this one is alive, while it sends a long response. It never completes.
+pub(crate) async fn show_life<T>(runtime: &Runtime, client: Client) -> T {
+    loop {
+        runtime.sleep(SIGN_OF_LIFE_INTERVAL).await;
+        let (clock, mut client) = (runtime.clone(), client.clone());
+        // The responses wait behind the data, so the calls overlap.
+        drop(runtime.spawn(Executor::Serve, "sign of life", async move {
+            drop(
+                timeout(&clock, STALL_MAX, client.describe(wire::DescribeRequest::default())).await,
+            );
+        }));
+    }
 }
 
 impl Transport {
@@ -421,15 +492,16 @@ impl Transport {
     /// its messages are lost, and the driver gets an event.
     pub(crate) fn send(&self, messages: Vec<Envelope>) {
         let peers = lock(&self.inner.peers);
-        for message in messages {
-            let (to, peer) = (message.to, peers.get(&message.to));
-            let peer = peer.filter(|_| !buggify!("transport_queue_is_full"));
-            let sent = peer.map(|peer| peer.queue.try_send(message));
-            if !matches!(sent, Some(Ok(()))) {
-                if let Some(peer) = peer {
-                    peer.peer_metrics.sent_failures.inc();
-                }
-                self.inner.inbox.unreachable(to);
+        let mut refused = Vec::new();
+        for envelope in messages {
+            let Some(peer) = peers.get(&envelope.to) else {
+                self.inner.inbox.unreachable(envelope.to);
+                continue;
+            };
+            peer.lanes[Lane::of(&envelope.message) as usize].0.push(envelope, &mut refused);
+            for envelope in refused.drain(..) {
+                peer.peer_metrics.sent_failures.inc();
+                self.inner.refused(envelope);
             }
         }
     }
@@ -448,53 +520,13 @@ impl Transport {
         }
     }
 
-    /// Sends a snapshot to the peer that `envelope` names: the parts, and this message. Returns true if the peer
-    /// has received and staged everything.
-    pub(crate) fn send_snapshot(
-        &self,
-        envelope: Envelope,
-        mut chunks: mpsc::Receiver<Chunk>,
-    ) -> impl Future<Output = bool> + Send + 'static {
-        let client = self.client(envelope.to);
-        let (runtime, peer_metrics) =
-            (self.inner.runtime.clone(), self.inner.metrics.peer(envelope.to));
-        let inner = self.inner.clone();
-        async move {
-            let (began, transfer) = (runtime.now(), Transfer::begin(&peer_metrics.snapshots_sent));
-            let Some(mut client) = client else { return false };
-            let (pieces, stream) = mpsc::channel(2);
-            let feed = async {
-                while let Some(chunk) = chunks.recv().await {
-                    if pieces.send(encode_chunk(chunk, &envelope)).await.is_err() {
-                        break;
-                    }
-                }
-                drop(pieces);
-            };
-            let response = tokio::join!(biased; client.install_snapshot(Batches(stream)), feed).0;
-            match response {
-                Ok(_) => {
-                    transfer.succeed(runtime.now() - began);
-                    true
-                }
-                Err(status) => {
-                    let (peer, error) = (hex(envelope.to), status.message());
-                    inner.problems.log(&peer, error, |since, left_out| {
-                        warn!(peer, error, since, left_out, "snapshot rejected");
-                    });
-                    false
-                }
-            }
-        }
-    }
-
     /// Returns the connected peers, each with the start of its connection.
     pub(crate) fn connected(&self) -> BTreeMap<NodeId, Instant> {
         let peers = lock(&self.inner.peers);
         let backs = lock(&self.inner.backs);
         let since = |id: &NodeId, peer: &Peer| {
-            let dialled = lock(&peer.link).since;
-            dialled.into_iter().chain(backs.get(id).map(|back| back.since)).min()
+            let dialled = lock(&peer.link).as_ref().map(|link| link.since);
+            dialled.into_iter().chain(backs.get(&(*id, Lane::Control)).map(|back| back.since)).min()
         };
         peers.iter().filter_map(|(id, peer)| Some((*id, since(id, peer)?))).collect()
     }
@@ -504,10 +536,11 @@ impl Transport {
 struct Dialer {
     inner: Arc<Inner>,
     id: NodeId,
+    lane: Lane,
     urls: Vec<String>,
-    link: Arc<Mutex<Link>>,
+    link: Arc<Mutex<Option<Link>>>,
     peer_metrics: Arc<PeerMetrics>,
-    messages: mpsc::Receiver<Envelope>,
+    messages: queue::Receiver,
     /// The log lines about failed connections.
     problems: LogLimit,
 }
@@ -515,18 +548,31 @@ struct Dialer {
 impl Dialer {
     async fn run(mut self) {
         let (mut pause, mut attempt) = (REDIAL.0, 0);
+        if self.lane == Lane::Control {
+            self.peer_metrics.dialled.set(0);
+        }
         while !self.urls.is_empty() {
             let url = self.urls[attempt % self.urls.len()].clone();
             attempt += 1;
-            self.peer_metrics.dialled.set(0);
-            match self.exchange(&url).await {
+            let is_control = self.lane == Lane::Control;
+            let ended = self.exchange(&url).await;
+            if is_control {
+                *lock(&self.link) = None;
+                self.peer_metrics.dialled.set(0);
+            }
+            match &ended {
                 Ok(()) => {
                     pause = REDIAL.0;
-                    self.peer_metrics.disconnected.inc();
-                    self.inner.inbox.connection_lost(self.id);
+                    if is_control {
+                        self.peer_metrics.disconnected.inc();
+                    }
+                    self.inner.broken(self.id, self.lane);
                 }
                 Err(status) => {
-                    self.warn(&url, &status);
+                    // If both lanes fail, one line is enough.
+                    if is_control || lock(&self.link).is_some() {
+                        self.warn(&url, status);
+                    }
                     if status.code() == tonic::Code::FailedPrecondition
                         && status.message() == REMOVED
                     {
@@ -534,9 +580,9 @@ impl Dialer {
                     }
                 }
             }
-            *lock(&self.link) = Link { since: None, channel: None };
-            // The messages that waited for the lost connection are outdated.
-            while self.messages.try_recv().is_ok() {
+            // The messages that waited for the lost connection are outdated. Others may wait for the peer's stream.
+            let is_outdated = ended.is_ok() || self.inner.back(self.id, self.lane).is_none();
+            while is_outdated && self.messages.discard() {
                 self.peer_metrics.sent_failures.inc();
             }
             let wait = self.inner.runtime.sleep(pause);
@@ -563,25 +609,26 @@ impl Dialer {
     /// on the stream that the peer has opened, if there is one.
     async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
-        let mut waiting = Vec::new();
         loop {
-            let back = self.inner.back(self.id);
+            let back = self.inner.back(self.id, self.lane);
+            let Some(back) = back else {
+                match timeout(&self.inner.runtime, BACK_INTERVAL, &mut work).await {
+                    Ok(done) => return done,
+                    Err(_) => continue,
+                }
+            };
             tokio::select! {
                 biased;
                 done = &mut work => return done,
-                n = self.messages.recv_many(&mut waiting, BATCH_MESSAGES_MAX), if back.is_some() => {
-                    if n == 0 {
-                        return work.await;
+                next = next_batch(&mut self.messages, &back) => match next {
+                    Some((place, mut batch)) => {
+                        batch.hello = Some(self.inner.hello(self.id));
+                        self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
+                        place.send(Ok(batch));
                     }
-                    let mut batch = encode_batch(&mut waiting);
-                    batch.hello = Some(self.inner.hello(self.id));
-                    self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
-                    if back.is_none_or(|back| back.try_send(Ok(batch)).is_err()) {
-                        self.peer_metrics.sent_failures.inc();
-                        self.inner.inbox.unreachable(self.id);
-                    }
-                }
-                () = self.inner.runtime.sleep(BACK_INTERVAL), if back.is_none() => {}
+                    None if back.is_closed() => {}
+                    None => return work.await,
+                },
             }
         }
     }
@@ -590,7 +637,13 @@ impl Dialer {
     /// opened.
     async fn exchange(&mut self, url: &str) -> Result<(), Status> {
         let runtime = self.inner.runtime.clone();
-        let channel = dial(&runtime, url, self.inner.tls.as_ref(), self.inner.silence)?;
+        let channel = dial(
+            &runtime,
+            url,
+            self.inner.tls.as_ref(),
+            self.inner.silence,
+            self.inner.queues.window_bytes(),
+        )?;
         let room = buggify!("transport_waits_for_each_batch", 1, CONNECTION_BATCHES_MAX);
         let (batches, stream) = mpsc::channel(room);
         let hello =
@@ -598,16 +651,21 @@ impl Dialer {
         batches.try_send(hello).expect("the channel is new");
         let client = limited(PeerClient::new(channel.clone()));
         let mut opener = client.clone();
-        let open = timeout(&runtime, CALL_TIMEOUT, opener.exchange(Batches(stream)));
+        let mut request = Request::new(Batches(stream));
+        request.metadata_mut().insert(LANE_HEADER, MetadataValue::from_static(self.lane.name()));
+        let open = timeout(&runtime, CALL_TIMEOUT, opener.exchange(request));
         let opened = self.meanwhile(open).await;
         let mut back = opened
             .map_err(|_| Status::unavailable("the stream was not opened in time"))??
             .into_inner();
         self.problems.clear();
-        self.peer_metrics.dialled.set(1);
-        info!(peer = hex(self.id), url, "established the stream to a peer");
-        *lock(&self.link) = Link { since: Some(runtime.now()), channel: Some(channel) };
-        let mut waiting = Vec::new();
+        let is_control = self.lane == Lane::Control;
+        if is_control {
+            self.peer_metrics.dialled.set(1);
+            info!(peer = hex(self.id), url, "established the stream to a peer");
+            *lock(&self.link) = Some(Link { since: runtime.now(), url: url.to_owned(), channel });
+        }
+        let mut sign_of_life = runtime.sleep(SIGN_OF_LIFE_INTERVAL);
         let mut probing: Option<Probe> = None;
         let mut probe_at = Box::pin(runtime.sleep(PROBE_INTERVAL));
         loop {
@@ -618,34 +676,22 @@ impl Dialer {
                     Ok(Some(batch)) => self.hear(batch),
                     end => {
                         let reason = end.err().map(|status| status.message().to_owned());
-                        info!(peer = hex(self.id), url, error = reason, "lost the stream to a peer");
+                        let (peer, lane) = (hex(self.id), self.lane.name());
+                        info!(peer, url, lane, error = reason, "lost the stream to a peer");
                         return Ok(());
                     }
                 },
-                n = self.messages.recv_many(
-                    &mut waiting,
-                    buggify!("transport_sends_one_by_one", 1, BATCH_MESSAGES_MAX),
-                ) => {
-                    if n == 0 || buggify!("transport_hangs_up") {
+                next = next_batch(&mut self.messages, &batches) => {
+                    let Some((place, batch)) = next.filter(|_| !buggify!("transport_hangs_up")) else {
                         return Ok(());
-                    }
-                    let batch = encode_batch(&mut waiting);
+                    };
                     self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
-                    // If the stream accepts no more data, it may end. So also wait for its end here.
-                    let mut send = std::pin::pin!(batches.send(batch));
-                    loop {
-                        tokio::select! {
-                            biased;
-                            sent = &mut send => match sent {
-                                Ok(()) => break,
-                                Err(_) => return Ok(()),
-                            },
-                            said = back.message() => match said {
-                                Ok(Some(batch)) => self.hear(batch),
-                                _ => return Ok(()),
-                            },
-                        }
-                    }
+                    place.send(batch);
+                }
+                () = &mut sign_of_life, if !is_control => {
+                    // If the stream is full, its data is the sign.
+                    let _ = batches.try_send(wire::PeerBatch::default());
+                    sign_of_life = runtime.sleep(SIGN_OF_LIFE_INTERVAL);
                 }
                 took = async { probing.as_mut().expect("the arm's condition").await },
                     if probing.is_some() =>
@@ -658,7 +704,7 @@ impl Dialer {
                     let pause = buggify!("transport_probes_early", pause, PROBE_INTERVAL);
                     probe_at = Box::pin(runtime.sleep(pause));
                 }
-                () = &mut probe_at, if probing.is_none() => {
+                () = &mut probe_at, if is_control && probing.is_none() => {
                     probing = Some(probe(&runtime, client.clone(), self.inner.own.cluster_id));
                 }
             }
@@ -678,6 +724,20 @@ impl Dialer {
     }
 }
 
+/// Waits until a stream has room and there are messages for it. Returns `None` if the stream or the queue has ended. The wait
+/// can be cancelled without a loss.
+async fn next_batch<'a, T>(
+    messages: &mut queue::Receiver,
+    stream: &'a mpsc::Sender<T>,
+) -> Option<(mpsc::Permit<'a, T>, wire::PeerBatch)> {
+    let place = stream.reserve().await.ok()?;
+    tokio::select! {
+        biased;
+        () = stream.closed() => None,
+        batch = messages.batch() => Some((place, encode_batch(&batch?))),
+    }
+}
+
 /// A running measurement of the round-trip time. Returns `None` if there was no response.
 type Probe = Pin<Box<dyn Future<Output = Option<Duration>> + Send>>;
 
@@ -692,7 +752,7 @@ fn probe(runtime: &Runtime, mut client: PeerClient<Channel>, cluster_id: Cluster
 }
 
 /// Turns the receiver of a channel into the stream that tonic requires.
-struct Batches<T>(mpsc::Receiver<T>);
+pub(super) struct Batches<T>(pub(super) mpsc::Receiver<T>);
 
 impl<T> Stream for Batches<T> {
     type Item = T;
@@ -714,6 +774,10 @@ pub(crate) async fn serve_exchange(
     inbox: &Arc<dyn Inbox>,
     request: Request<Streaming<wire::PeerBatch>>,
 ) -> Result<Response<Back>, Status> {
+    let named = request.metadata().get(LANE_HEADER);
+    let lanes = Lane::BOTH.into_iter().filter(|lane| named.is_none_or(|name| name == lane.name()));
+    let lanes: Vec<Lane> = lanes.collect();
+    let lane = lanes.first().copied().unwrap_or(Lane::Bulk);
     let mut batches = request.into_inner();
     let first = batches.message().await?;
     let hello = first.as_ref().and_then(|batch| batch.hello.as_ref());
@@ -725,14 +789,23 @@ pub(crate) async fn serve_exchange(
     let peer_metrics = transport.inner.metrics.peer(from);
     let (alive, back) = mpsc::channel(CONNECTION_BATCHES_MAX);
     let (inbox, inner) = (inbox.clone(), transport.inner.clone());
-    let link = BackLink { since: inner.runtime.now(), batches: alive.clone() };
-    lock(&inner.backs).insert(from, link);
+    for lane in lanes {
+        let link = BackLink { since: inner.runtime.now(), batches: alive.clone() };
+        lock(&inner.backs).insert((from, lane), link);
+    }
     let reader: BoxFuture<'static, ()> = Box::pin(async move {
         let mut changes = inner.changes.load(Ordering::Relaxed);
+        let mut sign_of_life = inner.runtime.sleep(SIGN_OF_LIFE_INTERVAL);
         loop {
             let batch = tokio::select! {
                 biased;
                 () = alive.closed() => break,
+                () = &mut sign_of_life, if lane == Lane::Bulk => {
+                    // If the stream is full, its data is the sign.
+                    let _ = alive.try_send(Ok(wire::PeerBatch::default()));
+                    sign_of_life = inner.runtime.sleep(SIGN_OF_LIFE_INTERVAL);
+                    continue;
+                }
                 batch = batches.message() => batch,
             };
             let batch = match batch {
@@ -755,13 +828,9 @@ pub(crate) async fn serve_exchange(
             }
             inner.deliver(from, &peer_metrics, batch);
         }
-        let mut backs = lock(&inner.backs);
         // The peer may have opened a newer stream in the meantime.
-        if backs.get(&from).is_some_and(|back| back.batches.same_channel(&alive)) {
-            backs.remove(&from);
-        }
-        drop(backs);
-        inbox.connection_lost(from);
+        lock(&inner.backs).retain(|_, back| !back.batches.same_channel(&alive));
+        inner.broken(from, lane);
         drop(alive);
     });
     drop(transport.runtime().spawn(Executor::Serve, "peer stream", reader));

@@ -5,18 +5,45 @@
 //! [`Propose`](mainstay_raft::Message::Propose) would append its proposals twice, so the transport never sends a
 //! message again.
 //!
-//! [`codec`](mainstay_store::codec) converts the messages to protobuf and back. [`grpc`] is the implementation. Each member opens an HTTP/2 connection to each other one and sends batches
-//! on a stream. It uses `net`, so it works with TLS and in the simulated network.
+//! [`codec`](mainstay_store::codec) converts the messages to protobuf and back. [`grpc`] is the implementation. It uses
+//! `net`, so it works with TLS and in the simulated network.
 //!
-//! While a connection exists, messages from one member to another arrive in the order in which they were sent.
-//! There is no guarantee that they arrive.
+//! A small message must not wait behind a large one, and TCP delivers in order. So a member has several connections to
+//! each peer:
+//!
+//! | connection | transports |
+//! |---|---|
+//! | control lane | heartbeats, votes, read indexes, all responses, and calls such as lease renewals |
+//! | bulk lane | appends and proposals |
+//! | one for each [`snapshot`] | its parts |
+//!
+//! While a connection exists, its messages arrive in the order in which they were sent. There is no guarantee that they
+//! arrive.
 
 pub mod grpc;
 mod protocol;
+mod queue;
+pub(crate) mod snapshot;
+
+use std::time::Duration;
 
 pub(crate) use grpc::Transport;
 use mainstay_raft::Envelope;
 use mainstay_types::{ClusterId, NodeId};
+
+/// A transfer of a whole state ends if no part has moved for this time. It needs an end, because the sender cannot delete
+/// compacted rows meanwhile.
+pub(crate) const STALL_MAX: Duration = Duration::from_secs(300);
+
+/// How long both sides keep an interrupted snapshot.
+pub(crate) const RESUME_WITHIN: Duration = Duration::from_secs(60);
+
+/// How often a member that receives much data shows that it is alive. The sender's pings cannot find that out, because they
+/// wait behind the data.
+pub(crate) const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The header with the id of a snapshot's transfer.
+pub(crate) const TRANSFER_HEADER: &str = "mainstay-transfer";
 
 /// The address of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +86,7 @@ pub trait Inbox: Send + Sync + 'static {
     /// A message to this peer was lost.
     fn unreachable(&self, peer: NodeId);
 
-    /// A connection from or to this peer has broken.
+    /// A control connection from or to this peer has broken.
     fn connection_lost(&self, peer: NodeId);
 
     /// A peer has sent an entry or a snapshot that this program does not understand. The member must stop.

@@ -10,7 +10,7 @@
 //! **Sending** ([`Sender`]) reads the small tables in one view at the start, and the rows in many short views.
 //! The result is still consistent, because rows never change, and rows that are written later come after the
 //! last row of the start. Only physical compaction could delete rows that are needed. The sender prevents that as long as
-//! it exists, so drop a sender that takes too long.
+//! it exists, so drop a sender whose transfer stalls.
 //!
 //! **Receiving** ([`Receiver`]) builds a store in a separate directory. The index of keys, the counts and the
 //! keys of leases are not sent, because the receiver computes them from the rows. The store is used only after
@@ -24,8 +24,8 @@
 //! - If a part is missing, repeated, in the wrong place or damaged, the whole snapshot is rejected.
 //! - A rejected or unfinished snapshot only leaves a directory that must be deleted.
 //!
-//! Left out: the transfer of the parts (`transport` does it), and continuing an interrupted transfer. It starts
-//! again from the beginning.
+//! Left out: the transfer of the parts, which `transport` does. After an interruption, it lets the sender go back to the
+//! first part that has not arrived ([`Sender::rewind`]).
 
 mod receiver;
 mod sender;

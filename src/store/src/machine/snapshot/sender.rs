@@ -17,21 +17,37 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// The maximum number of rows that are read in one view.
 const VIEW_ROWS_MAX: usize = 1000;
 
+/// How many parts a sender can go back. Far fewer fit into the buffers of a connection.
+const REWIND_CHUNKS_MAX: usize = 4096;
+
 /// The size of a row in addition to its bytes.
 const ROW_OVERHEAD: usize = 32;
 
 /// A snapshot that is being sent. The sending member cannot delete compacted rows while it exists, so drop it
-/// if the receiver takes too long.
+/// if the transfer stalls.
 pub struct Sender {
     store: Store,
     _hold: CompactionGuard,
     header: Header,
+    tables: Vec<TableRow>,
+    /// The last possible key of a row of the snapshot.
+    last: Bytes,
+    cursor: Cursor,
+    /// The beginnings of the latest parts.
+    earlier: VecDeque<Cursor>,
+}
+
+/// The beginning of a part.
+#[derive(Clone)]
+struct Cursor {
+    /// The number of parts before it.
+    chunks: u64,
     tally: Tally,
     stage: Stage,
-    tables: VecDeque<TableRow>,
-    /// Where the next rows begin, and the last possible key of a row of the snapshot.
+    /// The number of rows of small tables before it.
+    table_rows: usize,
+    /// Where the next rows begin.
     next: Bound<Bytes>,
-    last: Bytes,
     gap_check: GapCheck,
 }
 
@@ -64,12 +80,12 @@ impl Sender {
         };
         let view = store.storage().view();
         assert!(view.applied() == header.position, "entries are applied while a snapshot begins");
-        let mut tables = VecDeque::new();
+        let mut tables = Vec::new();
         for table in SMALL_TABLES {
             for (key, value) in view.scan(table, Bound::Unbounded, Bound::Unbounded) {
                 if !stays(table, &key) {
                     let key = Bytes::copy_from_slice(&key);
-                    tables.push_back(TableRow { table, key, value: value.to_bytes() });
+                    tables.push(TableRow { table, key, value: value.to_bytes() });
                 }
             }
         }
@@ -78,17 +94,9 @@ impl Sender {
         let tally = Tally::begin(&header);
         let next = Bound::Unbounded;
         let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
-        Self {
-            store,
-            _hold: hold,
-            header,
-            tally,
-            stage: Stage::Header,
-            tables,
-            next,
-            last,
-            gap_check,
-        }
+        let cursor =
+            Cursor { chunks: 0, tally, stage: Stage::Header, table_rows: 0, next, gap_check };
+        Self { store, _hold: hold, header, tables, last, cursor, earlier: VecDeque::new() }
     }
 
     /// Returns the first part. It is also used to offer the snapshot to the receiver.
@@ -101,28 +109,51 @@ impl Sender {
     ///
     /// If a row is damaged or missing, this member must stop. The snapshot then ends without a trailer, so nobody installs it.
     pub fn next_chunk(&mut self) -> Option<Chunk> {
+        let before = self.cursor.clone();
+        let chunk = self.read_chunk()?;
+        if self.earlier.len() == REWIND_CHUNKS_MAX {
+            self.earlier.pop_front();
+        }
+        self.earlier.push_back(before);
+        self.cursor.chunks += 1;
+        Some(chunk)
+    }
+
+    /// Goes back, so that the next part is the one after the first `chunks` parts. Returns false if that is too far back,
+    /// or if there were not so many parts.
+    pub fn rewind(&mut self, chunks: u64) -> bool {
+        if let Some(at) = self.earlier.iter().position(|cursor| cursor.chunks == chunks) {
+            self.cursor = self.earlier[at].clone();
+            self.earlier.truncate(at);
+        }
+        self.cursor.chunks == chunks
+    }
+
+    fn read_chunk(&mut self) -> Option<Chunk> {
         loop {
-            match self.stage {
+            match self.cursor.stage {
                 Stage::Header => {
-                    self.stage = Stage::Tables;
+                    self.cursor.stage = Stage::Tables;
                     return Some(Chunk::Header(self.header.clone()));
                 }
-                Stage::Tables if self.tables.is_empty() => self.stage = Stage::Rows,
+                Stage::Tables if self.cursor.table_rows == self.tables.len() => {
+                    self.cursor.stage = Stage::Rows
+                }
                 Stage::Tables => return Some(Chunk::Tables(self.next_tables())),
                 Stage::Rows => {
                     let rows = match self.next_rows() {
                         Ok(rows) => rows,
                         Err(damage) => {
                             self.store.damaged(damage);
-                            self.stage = Stage::Done;
+                            self.cursor.stage = Stage::Done;
                             return None;
                         }
                     };
                     if !rows.is_empty() {
                         return Some(Chunk::Rows(rows));
                     }
-                    self.stage = Stage::Done;
-                    return Some(Chunk::Trailer(self.tally.trailer()));
+                    self.cursor.stage = Stage::Done;
+                    return Some(Chunk::Trailer(self.cursor.tally.trailer()));
                 }
                 Stage::Done => return None,
             }
@@ -133,10 +164,11 @@ impl Sender {
         let mut rows = Vec::new();
         let mut bytes = 0;
         while bytes < buggify!("snapshot_sends_each_table_row", 1, CHUNK_BYTES)
-            && let Some(row) = self.tables.pop_front()
+            && let Some(row) = self.tables.get(self.cursor.table_rows).cloned()
         {
+            self.cursor.table_rows += 1;
             bytes += row.key.len() + row.value.len() + ROW_OVERHEAD;
-            self.tally.add(&row.key, &row.value);
+            self.cursor.tally.add(&row.key, &row.value);
             // The receiver must reject this snapshot, as if it had been damaged on its way.
             if buggify!("snapshot_loses_a_table_row") {
                 continue;
@@ -147,7 +179,7 @@ impl Sender {
     }
 
     fn next_rows(&mut self) -> Result<Vec<(Bytes, Bytes)>, Corruption> {
-        let from = self.next.as_ref().map(|key| &key[..]);
+        let from = self.cursor.next.as_ref().map(|key| &key[..]);
         // Rows never change, so it does not matter that the view has later entries.
         let storage = self.store.storage();
         let view = storage.view();
@@ -155,10 +187,10 @@ impl Sender {
         let mut bytes = 0;
         let most = buggify!("snapshot_reads_each_row", 1, VIEW_ROWS_MAX);
         for (key, value) in view.scan(Table::Rows, from, Bound::Included(&self.last)).take(most) {
-            self.gap_check.see(ImportedRow::read(&key, &value)?.id())?;
+            self.cursor.gap_check.see(ImportedRow::read(&key, &value)?.id())?;
             let (key, value) = (Bytes::copy_from_slice(&key), value.to_bytes());
             bytes += key.len() + value.len() + ROW_OVERHEAD;
-            self.tally.add(&key, &value);
+            self.cursor.tally.add(&key, &value);
             rows.push((key, value));
             if bytes >= CHUNK_BYTES || buggify!("snapshot_ends_a_piece_early") {
                 break;
@@ -166,8 +198,8 @@ impl Sender {
         }
         drop(view);
         match rows.last() {
-            Some((key, _)) => self.next = Bound::Excluded(key.clone()),
-            None => self.gap_check.end(self.header.revision)?,
+            Some((key, _)) => self.cursor.next = Bound::Excluded(key.clone()),
+            None => self.cursor.gap_check.end(self.header.revision)?,
         }
         Ok(rows)
     }

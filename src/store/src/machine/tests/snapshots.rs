@@ -60,6 +60,18 @@ fn sample() -> World {
 }
 
 #[test]
+fn a_sender_continues_after_any_part() {
+    let mut world = sample();
+    let mut sender = Sender::new(world.machine());
+    let sent = chunks(&mut sender);
+    for arrived in 0..=sent.len() {
+        assert!(sender.rewind(arrived as u64));
+        assert_eq!(chunks(&mut sender), sent[arrived..]);
+    }
+    assert!(!sender.rewind(sent.len() as u64 + 1));
+}
+
+#[test]
 fn a_snapshot_arrives_whole_and_goes_on_from_there() {
     let mut world = sample();
     let dir = TempDir::new().unwrap();

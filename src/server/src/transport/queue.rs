@@ -1,0 +1,222 @@
+//! The messages that wait for one connection.
+//!
+//! Invariants:
+//! - A queue takes no large message once it has its limit in bytes, and no message at twice the limit. So small requests
+//!   still pass when large ones fill the link.
+//! - A batch has at most [`BATCH_BYTES`], or one message. The receiver needs memory for a whole batch.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use mainstay_budget::{Budget, Pool};
+use mainstay_raft::{Envelope, Message, Payload};
+use mainstay_runtime::buggify;
+use tokio::sync::mpsc;
+
+/// See the invariants.
+const BATCH_BYTES: usize = 256 << 10;
+
+/// The memory of a message or an entry beside its payload.
+const OVERHEAD_BYTES: usize = 64;
+
+/// A message up to this size is small.
+const SMALL_BYTES: usize = 64 << 10;
+
+/// The most bytes in flight on a connection. They fill a link of 1 Gbit/s with a round trip of 130 ms.
+pub(super) const WINDOW_BYTES_MAX: usize = 16 << 20;
+
+/// One of the two connections to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Lane {
+    /// For small messages that must not wait.
+    Control,
+    /// For messages with entries. Empty appends use it too, because they must not overtake the others.
+    Bulk,
+}
+
+impl Lane {
+    pub(super) const BOTH: [Self; 2] = [Self::Control, Self::Bulk];
+
+    pub(super) fn of(message: &Message) -> Self {
+        match message {
+            Message::Append { .. } | Message::Propose { .. } => Self::Bulk,
+            _ => Self::Control,
+        }
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Control => "control",
+            Self::Bulk => "bulk",
+        }
+    }
+}
+
+/// The memory of all queues of a member.
+pub(super) struct Queues {
+    budget: Budget,
+    bytes: AtomicUsize,
+}
+
+impl Queues {
+    pub(super) fn new(budget: Budget) -> Arc<Self> {
+        Arc::new(Self { budget, bytes: AtomicUsize::new(0) })
+    }
+
+    /// Returns how many bytes may be in flight to one peer. They fit into its queue.
+    pub(super) fn window_bytes(&self) -> usize {
+        (self.budget.limit(Pool::Peers) / 4).min(WINDOW_BYTES_MAX)
+    }
+
+    pub(super) fn open(self: &Arc<Self>, lane: Lane) -> (Sender, Receiver) {
+        let limit = match lane {
+            Lane::Control => self.window_bytes() / 16,
+            Lane::Bulk => self.budget.limit(Pool::Peers) / 2,
+        };
+        let (messages, waiting) = mpsc::unbounded_channel();
+        let level = Arc::new(Level { all: self.clone(), bytes: AtomicUsize::new(0) });
+        (Sender { messages, level, limit }, Receiver { waiting, next: None })
+    }
+}
+
+/// The memory of one queue.
+struct Level {
+    all: Arc<Queues>,
+    bytes: AtomicUsize,
+}
+
+/// The memory of one waiting message.
+struct Held {
+    level: Arc<Level>,
+    bytes: usize,
+}
+
+impl Held {
+    fn new(level: &Arc<Level>, bytes: usize) -> Self {
+        level.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let all = level.all.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        level.all.budget.report(Pool::Peers, all);
+        Self { level: level.clone(), bytes }
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        let Self { level, bytes } = self;
+        level.bytes.fetch_sub(*bytes, Ordering::Relaxed);
+        let all = level.all.bytes.fetch_sub(*bytes, Ordering::Relaxed) - *bytes;
+        level.all.budget.report(Pool::Peers, all);
+    }
+}
+
+/// The end of a queue that the driver fills.
+pub(super) struct Sender {
+    messages: mpsc::UnboundedSender<(Envelope, Held)>,
+    level: Arc<Level>,
+    limit: usize,
+}
+
+impl Sender {
+    /// Queues a message. Adds what does not fit to `refused`.
+    pub(super) fn push(&self, mut envelope: Envelope, refused: &mut Vec<Envelope>) {
+        let bytes = bytes(&envelope.message);
+        if let Message::Propose { proposals } = &mut envelope.message
+            && proposals.len() > 1
+            && bytes > SMALL_BYTES
+        {
+            for proposal in std::mem::take(proposals) {
+                let message = Message::Propose { proposals: vec![proposal] };
+                self.push(Envelope { message, ..envelope }, refused);
+            }
+            return;
+        }
+        let limit = if bytes > SMALL_BYTES { self.limit } else { 2 * self.limit };
+        if self.level.bytes.load(Ordering::Relaxed) >= limit || buggify!("transport_queue_is_full")
+        {
+            refused.push(envelope);
+        } else if let Err(closed) = self.messages.send((envelope, Held::new(&self.level, bytes))) {
+            refused.push(closed.0.0);
+        }
+    }
+}
+
+/// The end of a queue that the connection empties.
+pub(super) struct Receiver {
+    waiting: mpsc::UnboundedReceiver<(Envelope, Held)>,
+    /// The message that did not fit into the last batch.
+    next: Option<(Envelope, Held)>,
+}
+
+impl Receiver {
+    /// Waits for a message, and returns it with those that follow. The wait can be cancelled without a loss.
+    pub(super) async fn batch(&mut self) -> Option<Vec<Envelope>> {
+        let (first, held) = match self.next.take() {
+            Some(next) => next,
+            None => self.waiting.recv().await?,
+        };
+        let (mut batch, mut bytes) = (vec![first], held.bytes);
+        while let Ok((message, held)) = self.waiting.try_recv() {
+            bytes += held.bytes;
+            if bytes > BATCH_BYTES || buggify!("transport_sends_one_by_one") {
+                self.next = Some((message, held));
+                break;
+            }
+            batch.push(message);
+        }
+        Some(batch)
+    }
+
+    /// Drops the next message. Returns false if there is none.
+    pub(super) fn discard(&mut self) -> bool {
+        self.next.take().is_some() || self.waiting.try_recv().is_ok()
+    }
+}
+
+fn bytes(message: &Message) -> usize {
+    let of = |payload: &Payload| {
+        OVERHEAD_BYTES + usize::try_from(payload.bytes()).expect("it is in memory")
+    };
+    OVERHEAD_BYTES
+        + match message {
+            Message::Append { entries, .. } => entries.iter().map(|entry| of(&entry.payload)).sum(),
+            Message::Propose { proposals } => proposals.iter().map(|one| of(&one.payload)).sum(),
+            _ => 0,
+        }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_raft::{Proposal, ProposalId};
+    use mainstay_runtime::Runtime;
+    use mainstay_runtime::tokio::{Settings, Tokio};
+    use mainstay_types::{NodeId, Term};
+
+    use super::*;
+
+    fn propose(count: usize, bytes: usize) -> Envelope {
+        let (id, payload) =
+            (ProposalId { boot: 1, sequence: 1 }, Payload::Command(vec![0; bytes].into()));
+        let message = Message::Propose { proposals: vec![Proposal { id, payload }; count] };
+        Envelope { from: NodeId(1), to: NodeId(2), term: Term(1), message }
+    }
+
+    #[test]
+    fn a_queue_and_its_batches_are_limited_in_bytes() {
+        let test = async |runtime: Runtime| {
+            let budget = Budget::new(&runtime, 128 << 20, 0);
+            let (sender, mut receiver) = Queues::new(budget.clone()).open(Lane::Bulk);
+            let mut refused = Vec::new();
+            sender.push(propose(30, 1 << 20), &mut refused);
+            sender.push(propose(1, 10), &mut refused);
+            sender.push(propose(1, 20), &mut refused);
+            assert_eq!(refused.len(), 20, "half of the pool has ten, and small ones still fit");
+            assert_eq!(budget.used(Pool::Peers) >> 20, 10);
+            for _ in 0..10 {
+                assert!(receiver.batch().await == Some(vec![propose(1, 1 << 20)]));
+            }
+            assert_eq!(receiver.batch().await, Some(vec![propose(1, 10), propose(1, 20)]));
+            assert_eq!(budget.used(Pool::Peers), 0);
+        };
+        Tokio::start(Settings::default(), test).expect("a runtime");
+    }
+}

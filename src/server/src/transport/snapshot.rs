@@ -1,0 +1,155 @@
+//! Sends a snapshot to a peer, on a connection of its own.
+//!
+//! The receiver reports how many parts it has. After a broken connection, the sender dials again and continues there.
+//! Only a stall ends a transfer: no part has moved for [`STALL_MAX`], or the peer was away for [`RESUME_WITHIN`].
+//!
+//! Left out: continuing after a restart of either member. An older release cannot continue at all.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use mainstay_proto::internal as wire;
+use mainstay_raft::Envelope;
+use mainstay_runtime::{Instant, Worker, buggify, timeout};
+use mainstay_store::codec::chunks::encode_chunk;
+use mainstay_store::machine::snapshot::Sender;
+use tokio::sync::{Notify, mpsc};
+use tonic::{Code, Request, Status};
+
+use super::grpc::{Batches, Transport, lock};
+use super::{RESUME_WITHIN, STALL_MAX, TRANSFER_HEADER};
+
+/// The pause before the sender dials again.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Sends the parts of a snapshot, and its message. `reading` reads the store. Returns when the peer has staged everything.
+///
+/// # Errors
+/// If the peer rejects the snapshot, or the transfer stalls.
+pub(crate) async fn send(
+    transport: &Transport,
+    envelope: Envelope,
+    sender: Sender,
+    reading: Worker,
+) -> Result<(), Status> {
+    let runtime = transport.runtime();
+    let outgoing = Outgoing {
+        transport,
+        id: runtime.random_u64(),
+        envelope,
+        sender: Arc::new(Mutex::new(sender)),
+        reading,
+        moved: Notify::new(),
+    };
+    let limit = buggify!("snapshot_takes_too_long", Duration::from_millis(20), STALL_MAX);
+    let stalled =
+        async { while timeout(runtime, limit, outgoing.moved.notified()).await.is_ok() {} };
+    tokio::select! {
+        biased;
+        sent = outgoing.run() => sent,
+        () = stalled => Err(Status::deadline_exceeded("the transfer has stalled")),
+    }
+}
+
+struct Outgoing<'a> {
+    transport: &'a Transport,
+    /// The name by which the receiver recognises this transfer.
+    id: u64,
+    envelope: Envelope,
+    /// Only the jobs of `reading` lock it.
+    sender: Arc<Mutex<Sender>>,
+    reading: Worker,
+    /// Notified when a part has left or arrived.
+    moved: Notify,
+}
+
+impl Outgoing<'_> {
+    async fn run(&self) -> Result<(), Status> {
+        let runtime = self.transport.runtime();
+        let (mut arrived, mut gives_up_at) = (0, Instant::default());
+        loop {
+            let before = arrived;
+            let Err(status) = self.attempt(&mut arrived).await else { return Ok(()) };
+            if arrived > before {
+                gives_up_at = runtime.now() + RESUME_WITHIN;
+            }
+            match status.code() {
+                Code::Unimplemented if arrived == 0 => return self.send_to_older_release().await,
+                Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented => {
+                    return Err(status);
+                }
+                _ if runtime.now() >= gives_up_at => return Err(status),
+                _ => runtime.sleep(PAUSE).await,
+            }
+        }
+    }
+
+    /// Sends parts until the connection breaks. `arrived` is the number of parts that the receiver has reported.
+    async fn attempt(&self, arrived: &mut u64) -> Result<(), Status> {
+        let mut client = self.transport.dial_again(self.envelope.to, Duration::ZERO)?;
+        let (parts, stream) = mpsc::channel(1);
+        let mut request = Request::new(Batches(stream));
+        request.metadata_mut().insert(TRANSFER_HEADER, self.id.into());
+        let mut reports = client.transfer_snapshot(request).await?.into_inner();
+        let ended = || Status::unavailable("the receiver has ended the transfer");
+        let from = reports.message().await?.ok_or_else(ended)?.chunks;
+        let sender = self.sender.clone();
+        // If the receiver has restarted, a new snapshot is better than the same one again.
+        if from < *arrived
+            || self.reading.ask(move || lock(&sender).rewind(from)).await != Some(true)
+        {
+            return Err(Status::failed_precondition("the transfer cannot be continued"));
+        }
+        *arrived = from;
+        let staged = async {
+            loop {
+                let report = reports.message().await?.ok_or_else(ended)?;
+                if report.staged {
+                    return Ok(());
+                }
+                if report.chunks > *arrived {
+                    *arrived = report.chunks;
+                    self.moved.notify_one();
+                    if buggify!("snapshot_is_interrupted") {
+                        return Err(ended());
+                    }
+                }
+            }
+        };
+        self.feed_until(parts, staged).await
+    }
+
+    async fn send_to_older_release(&self) -> Result<(), Status> {
+        // This receiver says nothing until the end, and a ping waits behind the parts.
+        let mut client = self.transport.dial_again(self.envelope.to, STALL_MAX)?;
+        let (parts, stream) = mpsc::channel(1);
+        self.feed_until(parts, async { client.install_snapshot(Batches(stream)).await.map(drop) })
+            .await
+    }
+
+    /// Sends the remaining parts, and waits for the outcome.
+    async fn feed_until(
+        &self,
+        parts: mpsc::Sender<wire::SnapshotChunk>,
+        outcome: impl Future<Output = Result<(), Status>>,
+    ) -> Result<(), Status> {
+        let feed = async move {
+            loop {
+                let sender = self.sender.clone();
+                let chunk = self.reading.ask(move || lock(&sender).next_chunk()).await;
+                let Some(chunk) = chunk.flatten() else { break };
+                if parts.send(encode_chunk(chunk, &self.envelope)).await.is_err() {
+                    break;
+                }
+                self.moved.notify_one();
+            }
+            drop(parts);
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            outcome = outcome => outcome,
+            never = feed => never,
+        }
+    }
+}
