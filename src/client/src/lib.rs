@@ -55,6 +55,9 @@ pub use self::endpoint::{BadEndpoint, Endpoint};
 pub use self::error::Error;
 pub use self::watch::WatchSpec;
 
+/// How much of a backup or a list may be in flight. It fills a link of 1 Gbit/s with a round trip of 130 ms.
+const WINDOW_BYTES: usize = 16 << 20;
+
 /// The connection settings of a client.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -193,7 +196,7 @@ impl Client {
                 })),
                 ..ChannelOptions::new(endpoint.address)
             };
-            Channel::new(runtime, channel_options)
+            Channel::new(runtime, channel_options.with_window(WINDOW_BYTES))
         });
         Ok(Self {
             shared: Arc::new(Channels {
