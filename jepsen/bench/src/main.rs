@@ -11,10 +11,12 @@
 mod cas_txn;
 mod cases;
 mod disks;
+mod links;
 mod load;
 mod neighbours;
 mod nodes;
 mod pauses;
+mod relay;
 mod store;
 mod subject;
 mod watchers;
@@ -27,6 +29,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use disks::{CLOUD_CASE, DISK_CASE};
+use links::LINK_CASE;
 use load::{Done, has_light_client};
 use neighbours::{NEIGHBOUR_CASE, Noise};
 use nodes::{Capacity, NODE_CASE};
@@ -176,7 +179,8 @@ impl Bench {
     async fn all(&mut self, directory: &Path) -> Result<()> {
         self.neighbours(directory).await?;
         self.disks(directory).await?;
-        let others = [STORE_CASE, NEIGHBOUR_CASE, DISK_CASE, CLOUD_CASE, PAUSE_CASE, NODE_CASE];
+        let others =
+            [STORE_CASE, NEIGHBOUR_CASE, DISK_CASE, CLOUD_CASE, PAUSE_CASE, NODE_CASE, LINK_CASE];
         if !self.is_only_of(&["3 members"]) && !self.is_only_of(&others) {
             let ours =
                 Subject::single(&self.options.server, &directory.join("single-server")).await?;
@@ -205,6 +209,7 @@ impl Bench {
             self.pauses(directory).await?;
         }
         self.nodes(directory).await?;
+        self.links(directory).await?;
         let measured = !self.lines.is_empty()
             || !self.facts.is_empty()
             || !self.noises.is_empty()
