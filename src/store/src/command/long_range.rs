@@ -24,6 +24,11 @@ pub trait LongRange: Send + Sync {
 
     /// Returns the current revision that the result contains.
     fn revision(&self) -> Revision;
+
+    /// Returns the most bytes that the read keeps between its chunks. Only a sorted read keeps any.
+    fn working_bytes(&self) -> usize {
+        0
+    }
 }
 
 /// The next part of a result.

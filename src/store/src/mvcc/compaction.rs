@@ -34,7 +34,7 @@ use mainstay_runtime::buggify;
 use mainstay_types::Revision;
 
 use super::codec::{self, Body, KeyState};
-use super::hash::{HashKv, Present, Remembered, Rows};
+use super::hash::{HashKv, Present, Remembered, Rows, step_weight};
 use super::read_view::{Corruption, decode_row};
 use super::store::{Inner, Store};
 use crate::command::RowId;
@@ -400,7 +400,10 @@ impl Store {
                 rows.push(id);
             }
             next = RowId::new(id.main, id.sub + 1);
-            seen += 1;
+            seen += step_weight(stored);
+            if seen >= rows_max {
+                break;
+            }
         }
         // Some of these rows are gone already, because two rows can name the same one. So count what is left.
         let before = txn.rows(Table::Rows);
@@ -422,7 +425,7 @@ impl Store {
         let mut physical_compaction = self.inner.physical_compaction();
         physical_compaction.removed += removed;
         physical_compaction.removed_now += removed;
-        if seen == rows_max {
+        if seen >= rows_max {
             physical_compaction.work = Some(Work::Delete(next));
             return Ok(CompactionProgress::More);
         }

@@ -216,6 +216,11 @@ impl HashJob {
     }
 }
 
+/// Returns as how many rows a stored row counts in a step. So large values do not make a step long.
+pub(super) fn step_weight(stored: &[u8]) -> usize {
+    1 + stored.len() / (8 << 10)
+}
+
 /// The scan of the rows. The first pass finds out which rows were replaced by later ones. The second pass
 /// computes the hash.
 #[derive(Debug)]
@@ -317,10 +322,13 @@ impl Rows {
                 self.feed(id, &row)?
             }
             next = RowId::new(id.main, id.sub + 1);
-            seen += 1;
+            seen += step_weight(&stored);
+            if seen >= rows_max {
+                break;
+            }
         }
         self.next = Some(next);
-        if seen == rows_max {
+        if seen >= rows_max {
             return Ok(false);
         }
         self.gap_check.end(upto)?;

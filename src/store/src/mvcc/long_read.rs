@@ -7,6 +7,7 @@ use super::compaction::Reading;
 use super::read::{Begun, OnCompaction, Stop};
 use super::read_view::ALL_ROWS;
 use super::scan::Scan;
+use super::sorting::Order;
 use super::store::Store;
 use crate::command::{KeyRange, KeyValue, LongRange, Range, RangeChunk, Rejection};
 
@@ -39,7 +40,7 @@ impl Allowance {
 }
 
 /// A read keeps about this much in memory to sort a result. See `sorting.rs`.
-const SORTING_BYTES: usize = 32 << 20;
+const SORTING_BYTES: usize = 4 << 20;
 
 /// Returns how much a long read keeps in memory to sort its result.
 pub(super) fn sorting_bytes() -> usize {
@@ -106,6 +107,15 @@ impl LongRange for LongRead {
 
     fn revision(&self) -> Revision {
         self.current
+    }
+
+    fn working_bytes(&self) -> usize {
+        let Self { store, request, .. } = self;
+        Order::of(request).filter(|_| !request.count_only).map_or(0, |order| {
+            let keys = usize::try_from(store.about(&request.range)).unwrap_or(usize::MAX);
+            let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
+            order.working_bytes(keys, limit.unwrap_or(usize::MAX), SORTING_BYTES)
+        })
     }
 }
 

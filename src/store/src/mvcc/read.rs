@@ -25,7 +25,8 @@ fn keys_in_view() -> usize {
     buggify!("read_takes_one_key", 1, BATCH_KEYS)
 }
 
-/// The number of batches in one chunk of a read. They take a few milliseconds.
+/// The number of batches in one chunk of a read. They take a few milliseconds. A chunk also ends after
+/// [`BATCH_BYTES`].
 const CHUNK_BATCHES: usize = 8;
 
 /// The maximum number of keys of a sorted result in one chunk.
@@ -237,6 +238,7 @@ impl Store {
         if walks {
             let read_view = ReadView { count_check: count_check.as_ref(), ..entered.read_view(at) };
             scan.step(request, &read_view, keys_in_view(), BATCH_BYTES)?;
+            scan.read_ahead(request, &read_view)?;
         }
         if scan.done && !scan.full() {
             counting = None;
@@ -287,10 +289,11 @@ impl Begun {
         on_compaction: OnCompaction,
     ) -> Result<RangeChunk, Stop> {
         for _ in 0..buggify!("read_chunk_is_short", 1, CHUNK_BATCHES) {
-            if self.scan.done {
+            let room = BATCH_BYTES.saturating_sub(self.scan.unread_bytes());
+            if self.scan.done || room == 0 {
                 break;
             }
-            store.next_step(request, &mut self.scan, at, BATCH_BYTES, on_compaction)?;
+            store.next_step(request, &mut self.scan, at, room, on_compaction)?;
         }
         if self.scan.done && self.total.is_none() {
             self.total = Some((self.count(request, at), self.scan.has_more(request)));

@@ -30,7 +30,7 @@ pub(super) struct Scan {
     want: usize,
     /// Whether the read only counts.
     discard: bool,
-    /// The keys that were read and not taken yet, if the walk has the order of the result.
+    /// The keys of the result that were read and not taken yet.
     kvs: Vec<KeyValue>,
     /// The keys so far, if the result has another order.
     selection: Option<Box<Selection>>,
@@ -104,9 +104,9 @@ impl Scan {
         usize::try_from(request.limit).is_ok_and(|limit| limit > 0 && self.matched > limit)
     }
 
-    /// Tells whether a sorted result needs further rounds.
+    /// Tells whether a sorted result has keys whose rows are not read yet.
     pub(super) fn is_partial(&self) -> bool {
-        self.selection.as_ref().is_some_and(|selection| selection.is_partial())
+        self.selection.as_ref().is_some_and(|it| it.is_partial() || it.has_next())
     }
 
     /// Returns the numbers of keys that the next batch must find.
@@ -211,6 +211,9 @@ impl Scan {
         keys_max: usize,
         bytes_max: usize,
     ) -> Result<Vec<KeyValue>, Corruption> {
+        if !self.kvs.is_empty() {
+            return Ok(std::mem::take(&mut self.kvs));
+        }
         let (mut kvs, mut copier) = (Vec::new(), Copier::default());
         let Some(selection) = self.selection.as_mut().filter(|_| self.done) else {
             return Ok(kvs);
@@ -227,6 +230,23 @@ impl Scan {
             kvs.push(kv);
         }
         Ok(kvs)
+    }
+
+    /// Reads the first rows of a [sorted](Self::is_sorted) result in advance. Only they show whether it is small.
+    pub(super) fn read_ahead(
+        &mut self,
+        request: &Range,
+        read_view: &ReadView<'_, '_>,
+    ) -> Result<(), Corruption> {
+        if self.is_sorted() {
+            self.kvs = self.read_sorted(request, read_view, BATCH_KEYS, BATCH_BYTES)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the weight of the keys that were read and not taken yet.
+    pub(super) fn unread_bytes(&self) -> usize {
+        KeyValue::weight(&self.kvs)
     }
 
     /// Starts to walk the range again for the next part of a sorted result. Returns `false` if the result is

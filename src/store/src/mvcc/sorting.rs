@@ -69,6 +69,15 @@ impl Order {
         self.target == SortTarget::Value
     }
 
+    /// Returns the most memory that a [`Selection`] needs for the first `limit` of so many keys.
+    pub(super) fn working_bytes(self, keys: usize, limit: usize, bytes_max: usize) -> usize {
+        if self.needs_values() {
+            // A few values come on top: the newest one, and the two that delimit a round.
+            return 3 * bytes_max;
+        }
+        keys.min(entries_max(limit)).saturating_mul(size_of::<Entry>()).min(2 * bytes_max)
+    }
+
     /// Returns the place of the `nth` key of the walk. The value is only necessary if the order [needs
     /// it](Order::needs_values).
     pub(super) fn place<'v>(self, nth: usize, found: &Found<'_>, value: &'v [u8]) -> Place<'v> {
@@ -97,6 +106,11 @@ impl Order {
     fn compare_entries(self, a: &Entry, b: &Entry) -> Ordering {
         self.compare(&a.place(), &b.place())
     }
+}
+
+/// Returns the number of entries at which a selection of `wanted` keys drops the others.
+fn entries_max(wanted: usize) -> usize {
+    wanted.saturating_mul(2).saturating_add(64)
 }
 
 /// This many entries are sorted at a time. It takes a few milliseconds.
@@ -148,6 +162,11 @@ impl Selection {
         self.is_partial
     }
 
+    /// Tells whether this round has keys that were not [taken](Self::next) yet.
+    pub(super) fn has_next(&self) -> bool {
+        !self.next.as_slice().is_empty() || self.left.min(self.kept.len()) > 0
+    }
+
     /// Sees the next key of the walk.
     pub(super) fn see(&mut self, place: Place<'_>, id: RowId) {
         let compare = |entry: &Entry| self.order.compare(&place, &entry.place());
@@ -160,8 +179,7 @@ impl Selection {
         let entry = Entry { number, value: value.into(), nth, id };
         self.bytes += entry.bytes();
         self.kept.push(entry);
-        let enough = self.left.saturating_mul(2).saturating_add(64);
-        if self.kept.len() >= enough || self.bytes / 2 > self.bytes_max {
+        if self.kept.len() >= entries_max(self.left) || self.bytes / 2 > self.bytes_max {
             self.drop_last();
         }
     }
