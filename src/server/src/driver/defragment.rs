@@ -40,6 +40,9 @@ use crate::common::store_cleanup::remove_when_closed;
 /// the log more often.
 const PIECE_BYTES: usize = 4 << 20;
 
+/// The longest pause between two pieces. The copy keeps the changes of a pause in memory, and they make the next piece longer.
+const PAUSE_MAX: Duration = Duration::from_millis(20);
+
 /// The pause before the next attempt to begin while a snapshot is being installed.
 const INSTALL_PAUSE: Duration = Duration::from_millis(50);
 
@@ -221,10 +224,10 @@ impl Run {
                 Copied::All => break,
                 Copied::Ended => return Ok(false),
             }
-            let took = self.parts.runtime.now() - began;
+            let pause = (self.parts.runtime.now() - began).min(PAUSE_MAX);
             self.parts
                 .runtime
-                .sleep(buggify!("defragment_waits", Duration::from_secs(1), took))
+                .sleep(buggify!("defragment_waits", Duration::from_secs(1), pause))
                 .await;
         }
         let (disk, stores) = (self.parts.runtime.disk(), self.parts.stores.clone());

@@ -26,6 +26,8 @@ pub struct BulkLoader {
     /// The data that is not written yet.
     pub(super) batch: Memtable,
     batch_bytes_max: usize,
+    /// See [`StorageOptions::dirty_bytes_max`].
+    dirty_bytes_max: usize,
     /// Whether even the last transaction is left to the kernel.
     unsynced: bool,
 }
@@ -36,11 +38,11 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 impl BulkLoader {
     /// Creates the store in a directory that has none.
     pub fn create(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
-        let unsynced = options.unsynced;
+        let StorageOptions { unsynced, dirty_bytes_max, .. } = options;
         let storage = Storage::create_with(dir, options, true)?;
         storage.shared.read().lmdb.sync_commits(false)?;
         let (batch, batch_bytes_max) = (Memtable::default(), BATCH_BYTES_MAX);
-        Ok(Self { storage, batch, batch_bytes_max, unsynced })
+        Ok(Self { storage, batch, batch_bytes_max, dirty_bytes_max, unsynced })
     }
 
     /// Changes how many bytes are collected before they are written.
@@ -57,8 +59,11 @@ impl BulkLoader {
     pub fn add(&mut self, write: Write) -> Result<(), StorageError> {
         check_write(&write).map_err(StorageError::BadWrite)?;
         self.batch.put(write.table, write.key, write.value);
-        if self.batch.bytes()
-            >= mainstay_runtime::buggify!("bulk_writes_each", 1, self.batch_bytes_max)
+        let is_dirty = self.batch.index_page_bytes() >= self.dirty_bytes_max
+            && self.storage.index_bytes() >= self.dirty_bytes_max;
+        if is_dirty
+            || self.batch.bytes()
+                >= mainstay_runtime::buggify!("bulk_writes_each", 1, self.batch_bytes_max)
         {
             self.write(|_| ())?;
         }

@@ -49,6 +49,9 @@ use super::{OpenStore, Storage, StorageOptions, generations};
 /// The size of a piece while nobody else uses the store.
 const ALONE_BYTES: usize = 16 << 20;
 
+/// A piece that has to catch up with many changes is written in transactions of this size.
+const TRANSACTION_BYTES: usize = 2 << 20;
+
 /// Whether a copy is being made.
 #[derive(Default)]
 pub(super) enum Defrag {
@@ -173,9 +176,17 @@ impl Storage {
         let Some(mut copy) = defrag.take() else { return Ok(Copied::Ended) };
         let lmdb = self.shared.read().lmdb.clone();
         let changed = copy.add_changes();
-        copy.add_rows(&lmdb, bytes_max.max(2 * changed))
-            .inspect_err(|error| self.shared.poison_if_damaged(error))?;
-        copy.loader.write(|_| ())?;
+        let mut left = bytes_max.max(2 * changed);
+        loop {
+            let bytes = left.min(bytes_max.max(TRANSACTION_BYTES));
+            copy.add_rows(&lmdb, bytes)
+                .inspect_err(|error| self.shared.poison_if_damaged(error))?;
+            copy.loader.write(|_| ())?;
+            left -= bytes;
+            if left == 0 || copy.tables.is_empty() {
+                break;
+            }
+        }
         let all = copy.tables.is_empty();
         *defrag = Defrag::Yes(copy);
         Ok(if all { Copied::All } else { Copied::Piece })

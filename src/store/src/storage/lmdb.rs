@@ -44,8 +44,9 @@ mod cursor;
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::ops::Bound;
+use std::ops::Range;
 use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
@@ -62,6 +63,7 @@ use super::error::StorageError;
 use super::long_keys::{self, Place, ROW_KEY_MAX};
 use super::map_size::map_bytes;
 use super::neighbours::Tree;
+use super::overlay::INDEXES;
 use super::overlay::Memtable;
 use super::schema::Table;
 use super::view::outlive_views;
@@ -72,6 +74,9 @@ const PLAIN_KEY_MAX: usize = ROW_KEY_MAX - 1;
 
 /// The name of the database for the layers of the long keys of all tables.
 pub(super) const LAYERS: &str = "long_keys";
+
+/// How far a scan of the history reads ahead while the kernel does not.
+const READ_AHEAD_BYTES: usize = 128 << 10;
 
 /// The most idle read transactions in the pool. Further ones are ended after use.
 const POOL_MAX: usize = 64;
@@ -89,6 +94,10 @@ pub(super) struct Lmdb {
     pool: Mutex<Pool>,
     /// The number of read transactions, with the idle ones.
     begun: Arc<AtomicUsize>,
+    /// The size of the [`INDEXES`] and of the layers of long keys, at the last call of [`Lmdb::used_bytes`].
+    index_bytes: AtomicUsize,
+    /// Whether the kernel's read-ahead is off. Then large values and scans of the history ask for their pages.
+    is_random: AtomicBool,
 }
 
 /// The place of LMDB's file in memory.
@@ -122,6 +131,32 @@ impl Map {
             (map.start, map.len) = (page.addr() - number * page_bytes, env.info().map_size);
         }
         Ok(map)
+    }
+
+    /// Starts to read the pages of a value, and at least `bytes_min` from its beginning. Returns their addresses.
+    fn read_ahead(self, value: &[u8], bytes_min: usize) -> Range<usize> {
+        let start = value.as_ptr().addr();
+        let ahead = start >> self.page_shift << self.page_shift..start + value.len().max(bytes_min);
+        // The kernel reads only a limited number of pages for each call.
+        for at in ahead.clone().step_by(READ_AHEAD_BYTES) {
+            self.advise(at, READ_AHEAD_BYTES.min(ahead.end - at), libc::MADV_WILLNEED);
+        }
+        ahead
+    }
+
+    /// Gives the kernel advice about reading a part of the map. A failure only costs time, so it is ignored.
+    fn advise(self, address: usize, len: usize, advice: libc::c_int) {
+        let offset = address.wrapping_sub(self.start);
+        if offset < self.len {
+            // SAFETY: the addresses are in the map, and advice about reading changes no content.
+            unsafe {
+                libc::madvise(
+                    std::ptr::without_provenance_mut(address),
+                    len.min(self.len - offset),
+                    advice,
+                )
+            };
+        }
     }
 
     /// Returns the number and the bytes of the page that contains a key from LMDB. Returns `None` if the key is not in
@@ -246,7 +281,16 @@ impl Lmdb {
         let tables: [Db; Table::COUNT] = tables.try_into().expect("one database a table");
         let layers = layers.map_or_else(OnceLock::new, OnceLock::from);
         let map = Map::find(&env, tables[Table::Meta.slot()], opaque_rows)?;
-        Ok(Self { env, tables, layers, map, pool: Mutex::default(), begun: Arc::default() })
+        Ok(Self {
+            env,
+            tables,
+            layers,
+            map,
+            pool: Mutex::default(),
+            begun: Arc::default(),
+            index_bytes: AtomicUsize::new(0),
+            is_random: AtomicBool::new(false),
+        })
     }
 
     /// See [`StorageOptions::opaque_rows`].
@@ -344,7 +388,12 @@ impl Lmdb {
             Some(stored) if has_checksum(table, key) => {
                 strip_checksum(table, key, stored).map(Some)
             }
-            Some(plain) => Ok(Some(plain)),
+            Some(plain) => {
+                if plain.len() > READ_AHEAD_BYTES / 8 && self.is_random.load(Ordering::Relaxed) {
+                    self.map.read_ahead(plain, 0);
+                }
+                Ok(Some(plain))
+            }
             None => self.tree(Some(table), txn)?.check_place(key).map(|()| None),
         }
     }
@@ -434,11 +483,30 @@ impl Lmdb {
         let mut pages = 2; // LMDB's own two meta pages.
         let main = self.env.unnamed_database_stat();
         pages += main.branch_pages + main.leaf_pages + main.overflow_pages;
-        for db in self.tables.iter().chain(self.layers.get()) {
+        let mut index_pages = 0;
+        for (slot, db) in self.tables.iter().chain(self.layers.get()).enumerate() {
             let stat = db.stat(&txn)?;
-            pages += stat.branch_pages + stat.leaf_pages + stat.overflow_pages;
+            let own = stat.branch_pages + stat.leaf_pages + stat.overflow_pages;
+            pages += own;
+            if slot == Table::COUNT || INDEXES.iter().any(|table| table.slot() == slot) {
+                index_pages += own;
+            }
         }
+        self.index_bytes.store(index_pages * main.page_size as usize, Ordering::Relaxed);
         Ok(u64::try_from(pages).expect("page counts fit") * u64::from(main.page_size))
+    }
+
+    /// See the field of this name.
+    pub(super) fn index_bytes(&self) -> usize {
+        self.index_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Tells the kernel whether to read only the pages that are needed.
+    pub(super) fn advise(&self, is_random: bool) {
+        if self.is_random.swap(is_random, Ordering::Relaxed) != is_random {
+            let advice = if is_random { libc::MADV_RANDOM } else { libc::MADV_NORMAL };
+            self.map.advise(self.map.start, self.map.len, advice);
+        }
     }
 
     /// Determines whether commits wait for the disk. Without that, a power loss may destroy the store. Nobody else may use

@@ -78,7 +78,7 @@ pub use lmdb::{Closing, WriteTxn, closing};
 use lmdb::{Found, Lmdb, Order};
 use mainstay_runtime::buggify;
 use mainstay_types::{Index, LogPosition};
-pub use overlay::{ChangeSet, Write};
+pub use overlay::{ChangeSet, Unwritten, Write};
 use overlay::{Layers, Memtable, Overlay};
 pub use schema::Table;
 use schema::{FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING};
@@ -95,6 +95,8 @@ pub struct StorageOptions {
     pub map_bytes: usize,
     /// The size of the data that a new store will get, as far as it is known.
     pub data_bytes: u64,
+    /// A bulk load ends a transaction before it changes more than this size of index pages, which it keeps in memory.
+    pub dirty_bytes_max: usize,
     /// The most views that may be held at the same time by all threads.
     pub max_readers: u32,
     /// Whether the kernel decides when a commit reaches the disk. A power loss may then destroy the store.
@@ -112,6 +114,7 @@ impl Default for StorageOptions {
         Self {
             map_bytes: 1 << 40,
             data_bytes: 0,
+            dirty_bytes_max: usize::MAX,
             max_readers: 1024,
             unsynced: false,
             opaque_rows: false,
@@ -405,6 +408,27 @@ impl Storage {
     /// Returns the approximate memory of the changes that are not durable yet.
     pub fn overlay_bytes(&self) -> usize {
         self.shared.read().overlay.bytes()
+    }
+
+    /// Estimates the memory that these changes need until they are durable.
+    pub fn unwritten(&self) -> Unwritten {
+        let state = self.shared.read();
+        state.overlay.unwritten(state.lmdb.index_bytes())
+    }
+
+    /// Returns the size of the tables that find keys and leases, as of the last commit.
+    pub fn index_bytes(&self) -> usize {
+        self.shared.read().lmdb.index_bytes()
+    }
+
+    /// Turns the kernel's read-ahead off if the data does not fit into a page cache of this size. Call it regularly, because
+    /// the data grows, and a defragmentation replaces the file.
+    ///
+    /// The kernel reads up to several megabytes around each missing page. That warms a large cache quickly. In a small cache, it
+    /// evicts the pages that the same request needs next.
+    pub fn fit_read_ahead(&self, cache_bytes: usize) {
+        let state = self.shared.read();
+        state.lmdb.advise(state.used_bytes > cache_bytes as u64);
     }
 
     /// Freezes the overlay and returns the job that writes it. Returns `None` if there is nothing to

@@ -204,6 +204,11 @@ impl Memtable {
         }
     }
 
+    /// Returns the size of the pages that the entries would change in very large [`INDEXES`].
+    pub(super) fn index_page_bytes(&self) -> usize {
+        INDEXES.iter().map(|table| self.tables[table.slot()].len() * PAGE_BYTES).sum()
+    }
+
     /// Returns the position of the newest change set, or `None` if there is none.
     pub(super) fn last(&self) -> Option<LogPosition> {
         self.last
@@ -224,6 +229,23 @@ const MERGED_BYTES_MAX: usize = 1 << 20;
 
 /// How often a change set looks whether the views have ended. A pause takes 10 to 50 ns, depending on the CPU.
 const SHORT_VIEW_SPINS: u32 = 256;
+
+/// The large tables whose keys clients choose, so that each write may change another page.
+pub(super) const INDEXES: [Table; 3] = [Table::Keys, Table::LeaseKeys, Table::Leases];
+
+/// The usual size of LMDB's pages.
+const PAGE_BYTES: usize = 4096;
+
+/// The memory of the changes that are not durable yet, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Unwritten {
+    /// All memtables, and the dirty pages of the largest batch. It does not include the deferred parts.
+    pub total: usize,
+    /// The memtables that are not frozen, and the pages that they will make dirty.
+    pub next_batch: usize,
+    /// The deferred parts, once they are computed.
+    pub deferred: usize,
+}
 
 /// All changes that are not in LMDB. See the documentation of the module.
 #[derive(Default)]
@@ -253,6 +275,24 @@ impl Overlay {
     /// Returns the approximate memory of the entries.
     pub(super) fn bytes(&self) -> usize {
         self.layers.iter().map(|layer| layer.bytes()).sum()
+    }
+
+    /// Estimates the memory that the changes need until they are durable. `index_bytes` is the size of the [`INDEXES`] in LMDB.
+    pub(super) fn unwritten(&self, index_bytes: usize) -> Unwritten {
+        let mut deferred = 0;
+        let [frozen, open] =
+            [&self.layers[..self.frozen], &self.layers[self.frozen..]].map(|layers| {
+                let (mut bytes, mut pages) = (0, 0);
+                for layer in layers {
+                    *(if layer.deferred.is_some() { &mut deferred } else { &mut bytes }) +=
+                        layer.bytes();
+                    pages += layer.index_page_bytes();
+                }
+                // A transaction keeps a copy of each page that it changes.
+                (bytes, bytes + pages.min(index_bytes))
+            });
+        let total = frozen.0 + open.0 + frozen.1.max(open.1);
+        Unwritten { total, next_batch: open.0 + open.1, deferred }
     }
 
     /// Adds the next change set. The caller checks its position.

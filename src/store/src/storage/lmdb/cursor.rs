@@ -1,6 +1,7 @@
 //! Scans the logical keys of a table. The cursor descends into the rows of long keys and verifies what it passes.
 
 use std::ops::Bound;
+use std::sync::atomic::Ordering;
 
 use heed::types::Bytes as Raw;
 use heed::{RoRange, RoRevRange, RoTxn};
@@ -22,6 +23,8 @@ pub(in crate::storage) struct Cursor<'t> {
     layers: Vec<Level<'t>>,
     layers_db: Option<Db>,
     map: Map,
+    /// The addresses that were read ahead, if this scan does that. The rows of the history mostly follow each other in the file.
+    ahead: Option<std::ops::Range<usize>>,
     /// The current list, and its entries that the scan has not returned yet.
     open: Option<(LongKeyList<'t>, std::ops::Range<usize>)>,
     from: Bound<Vec<u8>>,
@@ -84,6 +87,7 @@ impl<'t> Cursor<'t> {
             layers: Vec::new(),
             layers_db,
             map,
+            ahead: (table == Table::Rows && lmdb.is_random.load(Ordering::Relaxed)).then_some(0..0),
             open: None,
             from,
             to,
@@ -117,6 +121,12 @@ impl<'t> Cursor<'t> {
             let Some((key, stored)) = self.top.next(self.order)? else {
                 return Ok(None);
             };
+            if let Some(ahead) = &mut self.ahead
+                && !(ahead.contains(&stored.as_ptr().addr())
+                    && stored.as_ptr_range().end.addr() <= ahead.end)
+            {
+                *ahead = self.map.read_ahead(stored, super::READ_AHEAD_BYTES);
+            }
             if key.len() > PLAIN_KEY_MAX {
                 self.open_row(key, stored)?;
             } else if has_checksum(self.table, key) {
