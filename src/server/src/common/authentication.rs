@@ -80,6 +80,14 @@ impl Authentication {
         Self { tokens, bcrypt_cost, workers: WorkerPool::new(workers) }
     }
 
+    /// Returns the memory of the simple tokens. With a time, it first deletes those that have expired by then.
+    pub(crate) fn token_bytes(&self, now: Option<Instant>) -> usize {
+        let TokenKind::Simple(tokens) = &self.tokens else { return 0 };
+        let mut tokens = lock(tokens);
+        now.into_iter().for_each(|now| tokens.sweep(now.0));
+        tokens.bytes()
+    }
+
     /// Adds the tokens that entries have made.
     pub(crate) fn on(&self, changes: &[Change], now: Instant) {
         if let TokenKind::Simple(tokens) = &self.tokens

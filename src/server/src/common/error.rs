@@ -36,6 +36,14 @@ pub enum ServeError {
     /// Too many requests are waiting.
     #[error("too many requests")]
     TooManyRequests,
+    /// The memory budget has no room for the request.
+    #[error("{0}")]
+    NoMemory(#[from] mainstay_budget::Shortage),
+    /// The tables in memory are full, and the request would add to this kind of row.
+    #[error(
+        "there is no memory for further {0}; remove some, or raise the server's --memory-budget-bytes"
+    )]
+    TablesFull(&'static str),
     /// The encoded command is larger than the configured maximum.
     #[error("the request is too large")]
     TooLarge,

@@ -51,9 +51,18 @@ impl<T> FairQueue<T> {
         Some((of, item))
     }
 
-    /// Tells whether a connection has items.
-    pub(crate) fn has(&self, of: Origin) -> bool {
-        self.queues.contains_key(&of)
+    /// Takes the items that are not wanted any more.
+    pub(crate) fn remove(&mut self, is_unwanted: impl Fn(&T) -> bool) -> Vec<T> {
+        let mut removed = Vec::new();
+        for queue in self.queues.values_mut().filter(|queue| queue.iter().any(&is_unwanted)) {
+            let (unwanted, wanted): (Vec<T>, Vec<T>) = queue.drain(..).partition(&is_unwanted);
+            *queue = wanted.into();
+            removed.extend(unwanted);
+        }
+        self.queues.retain(|_, queue| !queue.is_empty());
+        self.order.retain(|of| self.queues.contains_key(of));
+        self.len -= removed.len();
+        removed
     }
 
     /// Returns the number of items.

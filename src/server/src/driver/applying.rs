@@ -4,7 +4,7 @@
 //! [`Machine::apply_inline`]) goes to the `apply` worker, together with the machine. On a machine with many CPUs, so do
 //! pages of [`PAGE_ENTRIES_MIN`] entries, because writes would otherwise use one CPU only. Meanwhile, the driver still
 //! handles proposals, heartbeats, appends, elections and deadlines. Everything else that needs the machine waits in a queue until
-//! the worker returns it.
+//! the worker returns it. The worker also takes over if the events of some entries have more watchers than fit into a slice of work.
 //!
 //! ```text
 //!   committed ─┐                    few short entries: applied here
@@ -90,19 +90,28 @@ pub(super) struct Applier {
     metrics: Arc<Metrics>,
 }
 
-/// Publishes the events of applied entries to the watchers.
+/// Publishes the events of applied entries to the watchers, for one slice of work. The others stay in `applied`.
 fn publish(hub: &Mutex<Hub>, applied: &mut Applied) {
-    if !applied.events.is_empty() {
-        let mut hub = lock(hub);
-        for (revision, changes) in std::mem::take(&mut applied.events) {
-            match changes {
-                Changes::Listed(events) => hub.publish(revision, &events),
-                Changes::LazyDeleted(lazily_deleted) => {
-                    hub.publish_many(revision, &lazily_deleted.range)
-                }
-            }
-        }
+    if applied.events.is_empty() {
+        return;
     }
+    let mut hub = lock(hub);
+    let (mut steps, mut done) = (0, 0);
+    while steps < hub.steps_max()
+        && let Some((revision, changes)) = applied.events.get(done)
+    {
+        if !hub.is_settled() {
+            steps += hub.settle();
+            continue;
+        }
+        steps += match changes {
+            Changes::Listed(events) => hub.publish(*revision, events),
+            Changes::LazyDeleted(deleted) => hub.publish_many(*revision, &deleted.range),
+        };
+        done += 1;
+    }
+    drop(hub);
+    applied.events.drain(..done);
 }
 
 fn lock(hub: &Mutex<Hub>) -> MutexGuard<'_, Hub> {
@@ -167,12 +176,30 @@ impl Applier {
         self.tasks.push_back(task);
     }
 
-    /// Returns the next task, unless the worker has the machine.
-    pub(super) fn next_task(&mut self) -> Option<Task> {
-        if self.is_lent() { None } else { self.tasks.pop_front() }
+    /// Puts entries back that are to be applied before all other tasks.
+    pub(super) fn put_back(&mut self, entries: VecDeque<Entry>) {
+        if !entries.is_empty() {
+            self.tasks.push_front(Task::Apply(entries));
+        }
     }
 
-    /// Applies entries up to the first one that may take long, and publishes their events. Returns the number of entries,
+    /// Tells whether the machine is here, and no task waits for it.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.is_lent() && self.tasks.is_empty()
+    }
+
+    /// Tells whether a task can run now. Entries also wait while the store's file is behind.
+    pub(super) fn has_work(&self) -> bool {
+        let waits = |task: &Task| matches!(task, Task::Apply(_)) && self.store_writer.is_behind();
+        !self.is_lent() && self.tasks.front().is_some_and(|task| !waits(task))
+    }
+
+    /// Returns the next task, if it can run now.
+    pub(super) fn next_task(&mut self) -> Option<Task> {
+        if self.has_work() { self.tasks.pop_front() } else { None }
+    }
+
+    /// Applies entries up to the first one that may take long, and publishes a slice of their events. Returns the number of entries,
     /// their results, and the time that they took. It applies nothing if the worker should get all of them.
     pub(super) fn apply_inline(&mut self, entries: &[Entry]) -> (usize, Applied, Duration) {
         if entries.len() >= self.page_entries_min {
@@ -229,15 +256,44 @@ impl Applier {
         });
     }
 
-    /// Takes the machine back from the worker, with its entries and their results.
-    pub(super) fn take_back(&mut self, back: ApplyFinished) -> (Vec<Entry>, Applied, Duration) {
+    /// Lends the machine to the worker, which publishes the remaining events of the first `done` entries.
+    pub(super) fn publish_rest(
+        &mut self,
+        mut entries: VecDeque<Entry>,
+        done: usize,
+        applied: Applied,
+        took: Duration,
+    ) {
+        let machine = self.machine.take().expect("tasks run while the machine is here");
+        let left = entries.split_off(done);
+        self.publish_slice(ApplyFinished { machine, done: entries.into(), left, applied, took });
+    }
+
+    /// Lets the worker publish one slice. It reports to the driver after each, so that the streams get the hub's lock in between.
+    fn publish_slice(&self, mut back: ApplyFinished) {
+        let (hub, events) = (Arc::clone(&self.hub), self.events.clone());
+        self.worker.run(move || {
+            publish(&hub, &mut back.applied);
+            // An error means that the driver has ended, so nobody needs the machine.
+            let _ = events.send(Event::ApplyFinished(Box::new(back)));
+        });
+    }
+
+    /// Takes the machine back from the worker, with its entries and their results. Returns `None` if the worker has to publish
+    /// more events first.
+    pub(super) fn take_back(
+        &mut self,
+        back: ApplyFinished,
+    ) -> Option<(Vec<Entry>, Applied, Duration)> {
+        if !back.applied.events.is_empty() {
+            self.publish_slice(back);
+            return None;
+        }
         let ApplyFinished { machine, done, left, applied, took } = back;
         assert!(self.is_lent(), "the worker returns a second machine");
         self.machine = Some(machine);
-        if !left.is_empty() {
-            self.tasks.push_front(Task::Apply(left));
-        }
-        (done, applied, took)
+        self.put_back(left);
+        Some((done, applied, took))
     }
 
     /// Notes that the driver has handled the results of the entries up to `position`. Returns whether they began a term.
@@ -254,12 +310,12 @@ impl Applier {
             position <= applied,
             "the store's file has {position}, and only {applied} is applied"
         );
-        self.store_writer.flushed();
+        self.store_writer.flushed(&self.reader);
     }
 
     /// Lets the store's file follow the applied entries.
-    pub(super) fn note_changes(&mut self, now: Instant) {
-        self.store_writer.applied(&self.reader, now);
+    pub(super) fn note_changes(&mut self, entries: &[Entry], now: Instant) {
+        self.store_writer.applied(&self.reader, entries.iter().map(Entry::bytes).sum(), now);
     }
 
     /// Wakes all watch streams, because the permissions of their users may have changed.
@@ -355,11 +411,7 @@ impl Applier {
     /// Asserts the invariants of the module, and those of the store writer.
     pub(super) fn check(&self) {
         self.store_writer.check();
-        assert!(
-            self.is_lent() || self.tasks.is_empty(),
-            "{} tasks wait, although the machine is here",
-            self.tasks.len()
-        );
+        assert!(!self.has_work(), "{} tasks wait, although the machine is here", self.tasks.len());
         if let Some(machine) = &self.machine {
             let at = machine.applied();
             assert_eq!(

@@ -2,19 +2,18 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use mainstay_raft::Envelope;
 use mainstay_runtime::Instant;
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::{Change, Member};
-use mainstay_store::command::RequestId;
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::storage::{FlushJob, StorageError};
 use mainstay_types::{Index, LeaseId, LogPosition, NodeId, Origin};
 use tokio::sync::oneshot;
 
+use super::reads;
+use super::requests::Proposed;
 use super::wal_writer::WalReport;
-use super::{proposals, reads};
 use crate::common::error::ServeError;
 
 /// The members after a change. `None` means that Raft did not accept the change, so it is in no log.
@@ -25,9 +24,8 @@ pub(crate) type MembersReply = oneshot::Sender<MembersResult>;
 
 /// One event.
 pub(crate) enum Event {
-    /// A client or the member itself proposes a command. `data` is the encoded command. It is `urgent` if it helps against
-    /// overload.
-    Propose { of: Origin, id: RequestId, data: Bytes, urgent: bool, reply: proposals::Reply },
+    /// A client or the member itself proposes a command.
+    Propose { of: Origin, proposed: Proposed },
     /// A linearizable read waits until this member has applied everything that is committed now.
     Read { reply: reads::Reply },
     /// A client renews a lease. Only the leader's clock can respond.

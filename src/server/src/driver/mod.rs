@@ -26,8 +26,10 @@
 //! # Parts
 //!
 //! - [`consensus`] steps the Raft node. [`wal_writer`] has the queue in front of the write-ahead log.
+//! - [`requests`] lets proposals wait until [`log_memory`] finds room for them.
 //! - [`applying`] applies entries and publishes events. [`store_writer`] writes the changes to the store's file.
 //! - [`pending_requests`] keeps the callers that wait. [`replies`] delivers their responses.
+//! - [`retention`] decides which entries stay on disk for lagging peers.
 //! - [`transfer`] hands leadership over. [`member_state`] knows why a member ends.
 //! - [`snapshots`] transfers snapshots between members. [`defragment`] replaces the store with a compact copy.
 //! - [`imported`] brings members that were taken over from etcd to one state.
@@ -39,6 +41,7 @@ pub(crate) mod event;
 mod file_check;
 mod imported;
 pub(crate) mod leases;
+mod log_memory;
 mod member_state;
 mod membership_changes;
 mod membership_logging;
@@ -48,6 +51,7 @@ mod proposals;
 mod reads;
 pub(crate) mod replies;
 mod requests;
+mod retention;
 mod settings;
 mod snapshots;
 mod store_writer;
@@ -59,7 +63,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 pub(crate) use event::Event;
-use mainstay_raft::{self as raft, Entry, Role, SnapshotRequest};
+use mainstay_budget::Pool;
+use mainstay_raft::{self as raft, Entry, Envelope, Message, Role, SnapshotRequest};
 use mainstay_runtime::{Instant, Runtime, buggify, latest, timeout};
 use mainstay_store::auth;
 use mainstay_store::command::Op;
@@ -67,10 +72,11 @@ use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::machine::{Applied, Machine};
 use mainstay_store::wal::Wal;
 use mainstay_store::watch::Hub;
-use mainstay_types::{Index, NodeId, Origin};
+use mainstay_types::{Index, NodeId};
 pub(crate) use membership_logging::log_changes;
 pub(crate) use peer_inbox::PeerInbox;
 pub(crate) use pending_requests::CHANGE_TIMEOUT;
+pub(crate) use requests::Proposed;
 pub(crate) use settings::{Settings, peer_addresses};
 pub(crate) use snapshots::{Incoming, IncomingError};
 use tokio::sync::{mpsc, oneshot};
@@ -81,9 +87,10 @@ use self::consensus::Consensus;
 use self::defragment::Defragmentation;
 use self::file_check::FileCheck;
 use self::imported::{Imported, Step};
+use self::log_memory::LogMemory;
 use self::member_state::MemberState;
 use self::pending_requests::PendingRequests;
-use self::requests::Proposed;
+use self::requests::{Admitted, Load};
 use self::snapshots::{Arrived, Opened, Snapshots, Staged};
 use self::store_writer::StoreWriter;
 use self::transfer::Transfers;
@@ -146,12 +153,18 @@ impl Driver {
         requests: mpsc::UnboundedReceiver<Event>,
         status: latest::Sender<NodeStatus>,
     ) -> Result<Self, raft::RestoreError> {
+        let log_bytes = settings.budget.limit(Pool::Log);
+        let memory = LogMemory::new(log_bytes, settings.election_ticks);
+        let defaults = raft::Config::new(settings.id);
         let config = raft::Config {
             election_ticks: settings.election_ticks,
             pre_vote: settings.pre_vote,
             initial_election_tick_advance: settings.initial_election_tick_advance,
             committed_entries_max: ENTRIES_PER_PAGE_MAX,
-            ..raft::Config::new(settings.id)
+            uncommitted_bytes_max: log_bytes as u64,
+            inflight_bytes_max: transport.window_bytes().min(log_bytes / 2) as u64,
+            committed_bytes_max: defaults.committed_bytes_max.min(log_bytes as u64 / 8),
+            ..defaults
         };
         let node = raft::Node::new(config, restored)?;
         let reports = events.clone();
@@ -187,7 +200,7 @@ impl Driver {
                 &settings,
             ),
             snapshots: Snapshots::new(runtime, stores, reading, events.clone(), metrics.clone()),
-            consensus: Consensus::new(node, wal, transport, metrics),
+            consensus: Consensus::new(node, wal, transport, metrics, memory),
             imported: machine.imported_from().map(Imported::new),
             transfers: Transfers::default(),
             member: MemberState::new(settings.id, &machine.reader(), status),
@@ -212,7 +225,8 @@ impl Driver {
             }
             let now = self.runtime.now();
             let wake = self.wake_at();
-            if wake > now && is_done && self.pending_requests.requests().is_empty() {
+            let load = self.load();
+            if wake > now && is_done && !self.pending_requests.requests().has_next(load) {
                 let sleep = self.runtime.sleep(wake - now);
                 tokio::select! {
                     biased;
@@ -332,9 +346,14 @@ impl Driver {
     /// Lets the store's file follow. Returns whether the log was trimmed, so that the node may have new requests.
     fn write_store(&mut self, now: Instant) -> bool {
         let below = self.applier.write_store(now);
-        below.is_some_and(|below| {
+        let trimmed = below.is_some_and(|below| {
             self.consensus.trim(below, self.applier.applied().index, &self.settings)
-        })
+        });
+        let forwarded = self.pending_requests.requests().forwarded_bytes();
+        let trimmed = self.consensus.trim_excess(forwarded) || trimmed;
+        let entries = log_memory::bytes_after(self.consensus.node(), Index(0));
+        self.settings.budget.report(Pool::Log, entries + forwarded);
+        trimmed
     }
 
     /// Does what is due at each heartbeat interval.
@@ -345,7 +364,7 @@ impl Driver {
         // immediately believe that all other members had been silent.
         let late = buggify!("driver_ticks_late", 2, 1);
         self.next_tick = now + interval * late;
-        self.consensus.tick();
+        self.consensus.tick(now);
         self.pending_requests.expire(now, || TimeoutCause {
             own: self.settings.id,
             leader: self.consensus.node().leader(),
@@ -359,7 +378,13 @@ impl Driver {
         if self.file_check.start_if_due(now) {
             self.consensus.check_wal_files();
         }
-        let store = self.applier.reader().store();
+        let (reader, tokens) =
+            (self.applier.reader(), self.settings.authentication.token_bytes(None));
+        self.settings
+            .budget
+            .report(Pool::Tables, reader.lease_bytes() + reader.auth_bytes() + tokens);
+        let store = reader.store();
+        store.storage().fit_read_ahead(self.settings.cache_bytes);
         let damage = store.damage().map(ToString::to_string);
         if let Some(damage) = damage.or_else(|| store.storage().damage().map(str::to_owned)) {
             self.fail(&format!("the store is damaged: {damage}"));
@@ -399,19 +424,74 @@ impl Driver {
             let Ok(request) = self.requests.try_recv() else { break };
             self.on(request);
         }
-        while let Some((of, proposed)) = self.pending_requests.requests().next() {
-            self.propose_for(of, proposed, self.runtime.now());
+        loop {
+            let load = self.load();
+            match self.pending_requests.requests().next(load) {
+                Some(Admitted::Own(proposed)) => self.propose_for(proposed, self.runtime.now()),
+                Some(Admitted::Forwarded(message)) => self.consensus.receive([message]),
+                None => break,
+            }
         }
         self.pending_requests.requests().end_turn();
     }
 
-    fn propose_for(&mut self, of: Origin, proposed: Proposed, now: Instant) {
+    fn load(&mut self) -> Load {
+        let room = self.consensus.memory().room(self.consensus.node());
+        Load { room, proposed: self.pending_requests.proposals().proposed() }
+    }
+
+    /// Passes messages from other members to the node, as far as the log has room for their entries.
+    fn receive(&mut self, messages: Vec<Envelope>) {
+        for Envelope { from, to, term, message } in messages {
+            // An imported member may need further entries before it can apply any.
+            let is_full = || {
+                self.imported.is_none() && self.consensus.memory().is_full(self.consensus.node())
+            };
+            match message {
+                // The leader takes it for a lost message, and tries again after its next heartbeat.
+                Message::Append { entries, .. } if !entries.is_empty() && is_full() => {}
+                Message::Propose { proposals } => {
+                    for proposal in proposals {
+                        if self.pending_requests.requests().is_crowded() {
+                            let message = Message::ProposeRejected {
+                                id: proposal.id,
+                                reason: raft::Rejection::Overloaded,
+                            };
+                            self.consensus.transport().send(vec![Envelope {
+                                from: to,
+                                to: from,
+                                term,
+                                message,
+                            }]);
+                            continue;
+                        }
+                        let (message, load) =
+                            (Message::Propose { proposals: vec![proposal] }, self.load());
+                        let message = Envelope { from, to, term, message };
+                        self.consensus.receive(
+                            self.pending_requests.requests().enqueue_forwarded(message, load),
+                        );
+                    }
+                }
+                message => self.consensus.receive([Envelope { from, to, term, message }]),
+            }
+        }
+    }
+
+    /// Notes that messages to a peer may be lost.
+    fn messages_lost(&mut self, peer: NodeId) {
+        if self.consensus.node().leader() == Some(peer) {
+            self.pending_requests.proposals().open_window();
+        }
+    }
+
+    fn propose_for(&mut self, proposed: Proposed, now: Instant) {
         if self.transfers.is_stopping() {
             proposed.reply.send(Err(ServeError::Stopped));
             return;
         }
         let term = self.consensus.node().term();
-        self.consensus.propose(self.pending_requests.propose(of, proposed, now, term));
+        self.consensus.propose(self.pending_requests.propose(proposed, now, term));
     }
 
     /// Proposes an operation that no client waits for.
@@ -428,13 +508,11 @@ impl Driver {
     fn on(&mut self, event: Event) {
         let now = self.runtime.now();
         match event {
-            Event::Propose { of, id, data, urgent, reply } => {
-                let proposed = Proposed { id, data, urgent, reply };
-                if let Some(proposed) = self.pending_requests.requests().enqueue(of, proposed) {
-                    self.propose_for(of, proposed, now);
-                }
-            }
-            Event::Read { reply } => {
+            Event::Propose { of, proposed } => {
+let load = self.load();
+if let Some(proposed) = self.pending_requests.requests().enqueue(of, proposed, load) { self.propose_for(proposed, now); }
+}
+Event::Read { reply } => {
                 self.pending_requests.reads().add(reply, now + self.settings.request_timeout);
             }
             Event::Renew { id, arrived, reply } => {
@@ -461,20 +539,21 @@ impl Driver {
                 self.transfers.start(to, reply, now, &self.settings, &mut self.consensus);
             }
             Event::CopyState { reply } => self.with_machine(Task::Copy(reply)),
-            Event::Messages(messages) => self.consensus.receive(messages),
-            Event::Unreachable(peer) => self.consensus.peer_unreachable(peer),
+            Event::Messages(messages) => self.receive(messages),
+            Event::Unreachable(peer) => { self.messages_lost(peer); self.consensus.peer_unreachable(peer); }
             Event::ToldRemoved => self.member.removed(now),
             Event::Unreadable(what) => self.fail(&format!(
                 "{what}. Another member probably runs a newer release. Upgrade this member to that release"
             )),
-            Event::ConnectionLost(peer) => self.consensus.connection_lost(peer),
+            Event::ConnectionLost(peer) => { self.messages_lost(peer); self.consensus.connection_lost(peer); }
             Event::Wal(WalReport::Durable(tickets, marked)) => {
                 self.consensus.written(tickets, marked);
             }
-            Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
+            Event::Wal(WalReport::Read(read, entries)) => self.consensus.log_read(read, entries),
+Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
             Event::FilesGone(reason) => self.fail(&reason),
             Event::ApplyFinished(back) => {
-                let (entries, applied, took) = self.applier.take_back(*back);
+                let Some((entries, applied, took)) = self.applier.take_back(*back) else { return };
                 self.finish(&entries, applied, took);
                 self.write_store(now);
                 self.work();
@@ -518,8 +597,9 @@ impl Driver {
         let clock = self.runtime.clone();
         let until = clock.now() + PUMP_TIME;
         let enough = |long| buggify!("driver_pumps_once") || (long && clock.now() >= until);
+        self.work();
         self.apply_parked(until);
-        self.pump_until(enough) && !self.has_parked_work()
+        self.pump_until(enough) && !self.has_parked_work() && !self.applier.has_work()
     }
 
     /// Carries out the node's requests until `enough` returns true. The argument of `enough` tells whether the
@@ -580,6 +660,9 @@ impl Driver {
         for rejected in ready.rejected {
             self.pending_requests.rejected(rejected, now);
         }
+        for read in ready.log_reads {
+            self.consensus.read_log(read, self.snapshots.reading());
+        }
         for request in ready.snapshots_to_send {
             self.with_machine(Task::Send(request));
         }
@@ -600,6 +683,7 @@ impl Driver {
         if soft.role != Role::Leader {
             self.publish_status();
             self.pending_requests.leases().follow();
+            self.snapshots.cancel_transfers();
             self.transfers.lost_leadership_to(soft.leader, now, &self.settings);
         }
     }
@@ -610,11 +694,15 @@ impl Driver {
         self.work();
     }
 
-    /// Runs the waiting tasks, unless the worker has the machine.
+    /// Runs the tasks that can run now. If there are many, the rest waits for the next call.
     fn work(&mut self) {
-        while self.member.failure().is_none()
-            && let Some(task) = self.applier.next_task()
-        {
+        let mut until = None;
+        while self.member.failure().is_none() && self.applier.has_work() {
+            let now = self.runtime.now();
+            if now >= *until.get_or_insert(now + PUMP_TIME) {
+                break;
+            }
+            let Some(task) = self.applier.next_task() else { break };
             match task {
                 Task::Apply(entries) => self.apply(entries),
                 Task::Install(opened) => self.install(opened),
@@ -633,11 +721,15 @@ impl Driver {
     fn apply(&mut self, mut entries: VecDeque<Entry>) {
         debug_assert!(!self.member.barrier_is_open(), "reads do not wait for committed entries");
         let (done, applied, took) = self.applier.apply_inline(entries.make_contiguous());
-        if done > 0 {
-            self.finish(&entries.as_slices().0[..done], applied, took);
+        if !applied.events.is_empty() {
+            return self.applier.publish_rest(entries, done, applied, took);
         }
+        if done == 0 {
+            return self.applier.offload(entries);
+        }
+        self.finish(&entries.as_slices().0[..done], applied, took);
         drop(entries.drain(..done));
-        self.applier.offload(entries);
+        self.applier.put_back(entries);
     }
 
     /// Handles the results of applied entries, whose events are already published.
@@ -666,7 +758,7 @@ impl Driver {
         if applied.alarms_changed {
             self.alarms_changed();
         }
-        self.applier.note_changes(now);
+        self.applier.note_changes(entries, now);
         self.pending_requests.open_reads(last);
     }
 
@@ -760,7 +852,7 @@ impl Driver {
 
     /// Tells whether there are parked entries that can be applied now.
     fn has_parked_work(&self) -> bool {
-        !self.applier.is_lent() && self.imported.as_ref().is_some_and(Imported::is_settled)
+        self.applier.is_idle() && self.imported.as_ref().is_some_and(Imported::is_settled)
     }
 
     /// Applies parked entries until `until`.

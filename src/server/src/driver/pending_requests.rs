@@ -14,16 +14,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_budget::Pool;
 use mainstay_metrics::Metrics;
 use mainstay_raft::{
-    Entry, Node, Payload, Proposal, ReadFailure, ReadId, Ready, RejectedProposal, Rejection, Role,
+    Entry, Node, Payload, Proposal, ReadFailure, ReadId, Ready, RejectedProposal, Role,
 };
 use mainstay_runtime::{Instant, Runtime, buggify};
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::Change;
 use mainstay_store::command::{Command, Op};
 use mainstay_store::machine::{Applied, Reader};
-use mainstay_types::{Index, Origin, Term};
+use mainstay_types::{Index, Term};
 
 use super::Settings;
 use super::event::MembersReply;
@@ -63,7 +64,7 @@ impl PendingRequests {
     pub(super) fn new(runtime: &Runtime, settings: &Settings) -> Self {
         Self {
             ids: Arc::new(RequestIds::new(settings.id, settings.boot)),
-            requests: Requests::new(settings),
+            requests: Requests::new(settings.budget.limit(Pool::Log), settings.priority_requests),
             proposals: Proposals::default(),
             reads: Reads::default(),
             membership_changes: MembershipChanges::default(),
@@ -79,9 +80,14 @@ impl PendingRequests {
         self.ids.clone()
     }
 
-    /// Returns the proposals of clients that the node has not got yet.
+    /// Returns the proposals that the node has not got yet.
     pub(super) fn requests(&mut self) -> &mut Requests {
         &mut self.requests
+    }
+
+    /// Returns the proposals that the node has got.
+    pub(super) fn proposals(&mut self) -> &mut Proposals {
+        &mut self.proposals
     }
 
     /// Returns the read barriers.
@@ -94,26 +100,22 @@ impl PendingRequests {
         &mut self.leases
     }
 
-    /// Returns a client's proposal for the node, which must get it in `term`. Returns `None` if the caller has given up or
-    /// too many others wait.
+    /// Returns a client's proposal for the node, which must get it in `term`. Returns `None` if the caller has given up.
     pub(super) fn propose(
         &mut self,
-        of: Origin,
         proposed: Proposed,
         now: Instant,
         term: Term,
     ) -> Option<Proposal> {
-        let Proposed { id, data, urgent, reply } = proposed;
-        if reply.is_closed() {
+        if proposed.reply.is_closed() {
             // The caller gave up while this member was busy. It may already have reported an error to its client.
             return None;
         }
-        let most = self.requests.most(urgent);
-        if !self.proposals.has_room(of, most) || buggify!("driver_is_overloaded") {
-            reply.send(Err(ServeError::TooManyRequests));
+        if buggify!("driver_is_overloaded") {
+            proposed.reply.send(Err(ServeError::TooManyRequests));
             return None;
         }
-        Some(self.proposals.add(of, id, data, reply, now + self.request_timeout, term))
+        Some(self.proposals.add(proposed, now + self.request_timeout, term))
     }
 
     /// Returns the proposal for an operation that no client waits for.
@@ -152,15 +154,8 @@ impl PendingRequests {
         if self.membership_changes.rejected(id, rejected.reason) {
             return;
         }
-        let for_good = match rejected.reason {
-            Rejection::Overloaded => Some(ServeError::TooManyRequests),
-            _ => None,
-        };
         self.leases.rejected(id, now);
-        if for_good.is_some() {
-            self.metrics.proposals_failed.inc();
-        }
-        self.proposals.rejected(id, for_good);
+        self.proposals.rejected(id);
     }
 
     /// Returns the request for a read index that all new read barriers and renewals share, if there are any.
@@ -262,7 +257,7 @@ impl PendingRequests {
             let since = Instant(deadline.0.saturating_sub(self.request_timeout));
             timeout_cause.get_or_insert_with(&seen).reason(since)
         });
-        self.metrics.proposals_failed.add_len(late);
+        self.metrics.proposals_failed.add_len(late + self.requests.expire(now));
         self.metrics.reads_late.add_len(self.reads.expire(now));
         self.membership_changes.expire(now);
     }

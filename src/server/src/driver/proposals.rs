@@ -25,12 +25,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use mainstay_budget::Charge;
 use mainstay_raft::{Payload, Proposal};
 use mainstay_runtime::Instant;
 use mainstay_store::command::{Outcome, RequestId};
-use mainstay_types::{Origin, Term};
+use mainstay_types::Term;
 
 use super::replies::{self, Replies};
+use super::requests::{Lanes, PROPOSAL_BYTES, Proposed};
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 
@@ -38,12 +40,14 @@ use crate::common::request_ids::RequestIds;
 pub(crate) type Reply = replies::Reply<Outcome>;
 
 struct Waiter {
-    /// The connection of the client, or 0 for the member itself.
-    of: Origin,
     id: RequestId,
     reply: Reply,
     data: Bytes,
     fate: Fate,
+    _charge: Charge,
+    weight: usize,
+    /// The number of the window in which it counts.
+    window: u64,
 }
 
 /// What is known about a proposal without an outcome.
@@ -62,8 +66,9 @@ enum Fate {
 pub(crate) struct Proposals {
     /// The waiters by the sequence number of their request id. The rest of the id is the same for all.
     waiting: BTreeMap<u64, Waiter>,
-    /// The number of waiters of each connection.
-    by_connection: BTreeMap<Origin, usize>,
+    /// The bytes of the waiters that count in the current window, and its number.
+    proposed: Lanes<usize>,
+    window: u64,
     deadlines: VecDeque<(Instant, u64)>,
     /// The proposals to repeat. They are certainly in no log.
     again: Vec<u64>,
@@ -75,30 +80,28 @@ impl Proposals {
         self.waiting.len()
     }
 
-    /// Tells whether a connection may have another waiter if there should be at most `most` together. When there are
-    /// too many, each connection still has an equal share. So one client cannot take the places of all others.
-    pub(crate) fn has_room(&self, of: Origin, most: usize) -> bool {
-        if self.len() < most || of == Origin::Internal {
-            return true;
-        }
-        let own = self.by_connection.get(&of).copied().unwrap_or(0);
-        own < most / (self.by_connection.len() + 1) && self.len() < most.saturating_mul(2)
+    /// Returns the bytes that are proposed and not applied yet. See [`requests`](super::requests).
+    pub(super) fn proposed(&self) -> Lanes<usize> {
+        self.proposed
+    }
+
+    /// Stops counting the current waiters in the window. They may never get an outcome, and must not block others until their
+    /// deadline.
+    pub(crate) fn open_window(&mut self) {
+        self.proposed = Lanes::default();
+        self.window += 1;
     }
 
     /// Adds a waiter and returns its proposal. The node must get the proposal in `term`.
-    pub(crate) fn add(
-        &mut self,
-        of: Origin,
-        id: RequestId,
-        data: Bytes,
-        reply: Reply,
-        deadline: Instant,
-        term: Term,
-    ) -> Proposal {
-        let waiter = Waiter { of, id, reply, data: data.clone(), fate: Fate::Taken(term) };
+    pub(crate) fn add(&mut self, proposed: Proposed, deadline: Instant, term: Term) -> Proposal {
+        let weight = proposed.weight();
+        let Proposed { id, data, charge, reply, .. } = proposed;
+        let (fate, window) = (Fate::Taken(term), self.window);
+        let waiter =
+            Waiter { id, reply, data: data.clone(), fate, _charge: charge, weight, window };
         let before = self.waiting.insert(id.sequence, waiter);
         assert!(before.is_none(), "two callers wait for {id}");
-        *self.by_connection.entry(of).or_default() += 1;
+        *self.proposed.of(weight) += weight + PROPOSAL_BYTES;
         self.deadlines.push_back((deadline, id.sequence));
         Proposal { id: RequestIds::proposal(id), payload: Payload::Command(data) }
     }
@@ -116,23 +119,13 @@ impl Proposals {
         }
     }
 
-    /// Handles a proposal that Raft did not accept. With an error, the waiter gets that error. Otherwise, the
-    /// proposal will be repeated.
-    pub(crate) fn rejected(&mut self, id: RequestId, for_good: Option<ServeError>) {
-        match for_good {
-            Some(error) => {
-                if let Some(waiter) = self.remove(id.sequence) {
-                    waiter.reply.send(Err(error));
-                }
-            }
-            None => {
-                // Several rejections of one proposal cause only one repetition.
-                let waiter = self.waiting.get_mut(&id.sequence);
-                if let Some(waiter) = waiter.filter(|waiter| waiter.fate != Fate::Lost) {
-                    waiter.fate = Fate::Lost;
-                    self.again.push(id.sequence);
-                }
-            }
+    /// Handles a proposal that Raft did not accept. It will be repeated.
+    pub(crate) fn rejected(&mut self, id: RequestId) {
+        // Several rejections of one proposal cause only one repetition.
+        let waiter = self.waiting.get_mut(&id.sequence);
+        if let Some(waiter) = waiter.filter(|waiter| waiter.fate != Fate::Lost) {
+            waiter.fate = Fate::Lost;
+            self.again.push(id.sequence);
         }
     }
 
@@ -150,6 +143,7 @@ impl Proposals {
     pub(crate) fn snapshot_installed(&mut self) {
         let taken = self.waiting.values_mut().filter(|waiter| waiter.fate != Fate::Lost);
         taken.for_each(|waiter| waiter.fate = Fate::InDoubt);
+        self.open_window();
     }
 
     /// Returns the proposals to repeat, and deletes those whose callers have given up. The node must get them in `term`.
@@ -198,18 +192,21 @@ impl Proposals {
 
     fn remove(&mut self, sequence: u64) -> Option<Waiter> {
         let waiter = self.waiting.remove(&sequence)?;
-        let count = self.by_connection.get_mut(&waiter.of).expect("each waiter is counted");
-        *count -= 1;
-        if *count == 0 {
-            self.by_connection.remove(&waiter.of);
+        if waiter.window == self.window {
+            *self.proposed.of(waiter.weight) -= waiter.weight + PROPOSAL_BYTES;
         }
         Some(waiter)
     }
 
     /// Asserts the invariants.
     pub(crate) fn check(&self) {
-        let counted: usize = self.by_connection.values().sum();
-        assert_eq!(counted, self.waiting.len(), "the waiters are counted wrongly");
+        let counted = self.waiting.values().filter(|waiter| waiter.window == self.window);
+        let bytes: usize = counted.map(|waiter| waiter.weight + PROPOSAL_BYTES).sum();
+        assert_eq!(
+            bytes,
+            self.proposed.small + self.proposed.large,
+            "the window is counted wrongly"
+        );
         assert!(
             self.deadlines.iter().map(|(at, _)| at).is_sorted(),
             "a late proposal waits behind another one"
@@ -223,7 +220,7 @@ impl Proposals {
 
     /// Responds to all waiters, because the member stops.
     pub(crate) fn stop(&mut self) {
-        self.by_connection.clear();
+        self.open_window();
         for (_, waiter) in std::mem::take(&mut self.waiting) {
             waiter.reply.send(Err(ServeError::Stopped));
         }
@@ -239,10 +236,6 @@ mod tests {
 
     use super::*;
 
-    fn client(connection: u64) -> Origin {
-        Origin::Client(mainstay_types::ConnectionId(connection))
-    }
-
     fn at(seconds: u64) -> Instant {
         Instant(Duration::from_secs(seconds))
     }
@@ -253,7 +246,16 @@ mod tests {
 
     fn add(p: &mut Proposals, sequence: u64) -> oneshot::Receiver<Result<Outcome, ServeError>> {
         let (reply, result) = oneshot::channel();
-        p.add(client(1), id(sequence), Bytes::from_static(b"x"), reply.into(), at(7), Term(3));
+        let (data, charge) = (Bytes::from_static(b"x"), Charge::default());
+        let proposed = Proposed {
+            id: id(sequence),
+            data,
+            charge,
+            urgent: false,
+            deadline: at(7),
+            reply: reply.into(),
+        };
+        p.add(proposed, at(7), Term(3));
         result
     }
 
@@ -269,7 +271,7 @@ mod tests {
         p.term_began(Term(3));
         assert!(again(&mut p, 3).is_empty(), "its term still lasts");
         p.term_began(Term(4));
-        p.rejected(id(2), None);
+        p.rejected(id(2));
         assert_eq!(again(&mut p, 5), [2], "a late rejection changes nothing");
         p.term_began(Term(5));
         assert!(again(&mut p, 5).is_empty());
@@ -281,31 +283,30 @@ mod tests {
     fn what_a_snapshot_may_contain_is_never_proposed_again() {
         let mut p = Proposals::default();
         let (_waits, _rejected) = (add(&mut p, 1), add(&mut p, 2));
-        p.rejected(id(2), None);
+        p.rejected(id(2));
         p.snapshot_installed();
         p.term_began(Term(4));
         assert_eq!(again(&mut p, 4), [2]);
     }
 
     #[test]
-    fn a_client_with_many_proposals_leaves_room_for_others() {
+    fn a_proposal_counts_in_the_window_until_its_outcome_or_until_that_is_doubtful() {
         let mut p = Proposals::default();
-        let _waits: Vec<_> = (0..10).map(|sequence| add(&mut p, sequence)).collect();
-        assert!(p.has_room(client(1), 11));
-        assert!(!p.has_room(client(1), 10));
-        assert!(p.has_room(client(2), 10), "another client has its share");
-        assert!(p.has_room(Origin::Internal, 5), "the member itself is never rejected");
-        assert!(!p.has_room(client(2), 5), "there is a limit for all together");
+        let _waits = (add(&mut p, 1), add(&mut p, 2));
+        p.resolve(id(1), Outcome::Compact { revision: Revision(4) }, &mut Replies::on_the_spot());
+        assert_eq!(p.proposed(), Lanes { small: 1 + PROPOSAL_BYTES, large: 0 });
+        p.snapshot_installed();
+        assert_eq!(p.proposed(), Lanes::default());
         p.expire(at(7), |_| ServeError::Timeout);
-        assert!(p.has_room(client(1), 1) && p.by_connection.is_empty());
+        p.check();
     }
 
     #[test]
     fn nothing_is_proposed_again_for_a_caller_that_has_gone() {
         let mut p = Proposals::default();
         let (gone, _waits) = (add(&mut p, 1), add(&mut p, 2));
-        p.rejected(id(1), None);
-        p.rejected(id(2), None);
+        p.rejected(id(1));
+        p.rejected(id(2));
         drop(gone);
         assert_eq!(again(&mut p, 3), [2]);
         assert_eq!(p.len(), 1, "the other one is forgotten");
@@ -315,7 +316,7 @@ mod tests {
     fn a_taken_proposal_times_out_in_doubt_and_a_rejected_one_does_not() {
         let mut p = Proposals::default();
         let (mut taken, mut rejected) = (add(&mut p, 1), add(&mut p, 2));
-        p.rejected(id(2), None);
+        p.rejected(id(2));
         let late = |deadline| {
             assert_eq!(deadline, at(7));
             ServeError::Timeout
@@ -332,7 +333,7 @@ mod tests {
     fn a_rejected_proposal_is_put_again_once_and_gets_one_response() {
         let mut p = Proposals::default();
         let mut result = add(&mut p, 1);
-        p.rejected(id(1), None);
+        p.rejected(id(1));
         assert_eq!(again(&mut p, 3), [1]);
         assert!(again(&mut p, 3).is_empty());
         let mut replies = Replies::on_the_spot();

@@ -21,13 +21,15 @@ pub(crate) struct Settings {
     pub(crate) heartbeat_interval: Duration,
     /// The longest time that a request may wait.
     pub(crate) request_timeout: Duration,
-    /// How many applied entries stay in memory for slow peers.
+    /// How many applied entries stay in memory for slow peers, as far as the budget allows.
     pub(crate) catchup_entries: u64,
     /// The number of applied entries after which the log in memory is trimmed again.
     pub(crate) trim_every: u64,
-    /// The maximum number of waiting proposals. More are rejected.
-    pub(crate) proposals_max: usize,
-    /// Whether urgent proposals are accepted when others are rejected.
+    /// The most memory that applying one entry should take.
+    pub(crate) entry_bytes_max: usize,
+    /// About how much of the store's file the kernel can keep in memory.
+    pub(crate) cache_bytes: usize,
+    /// Whether urgent proposals overtake others.
     pub(crate) priority_requests: bool,
     /// The number of ticks in an election timeout.
     pub(crate) election_ticks: u32,

@@ -1,9 +1,13 @@
-//! Writes applied changes to the store's file, and deletes compacted revisions from it. No request waits for this.
+//! Writes applied changes to the store's file, and deletes compacted revisions from it. A request waits for
+//! this only if the disk cannot keep up.
 //!
 //! A batch is closed after [`Settings::flush_interval`](super::Settings), or when the changes in memory reach
 //! [`FLUSH_BYTES`]. The `store` worker writes the batch in one transaction, together with the applied index. The
 //! same worker runs physical compaction in steps of [`Settings::compaction_rows`](super::Settings), with a
 //! pause between them.
+//!
+//! The changes in memory and the dirty pages of their transaction share [`Pool::Store`]. A batch is also closed when it needs half
+//! of that. While the pool is full, the driver applies no entries, which slows the clients down.
 //!
 //! Invariants:
 //! - The worker runs one batch or compaction step at a time. All write transactions run on the worker.
@@ -14,11 +18,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_budget::{Budget, Pool};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Instant, Worker, buggify};
 use mainstay_store::machine::{Machine, Reader};
 use mainstay_store::mvcc::{CompactionProgress, Corruption};
-use mainstay_store::storage::{FlushJob, StorageError};
+use mainstay_store::storage::{FlushJob, Storage, StorageError, Unwritten};
 use mainstay_types::Index;
 use tokio::sync::mpsc;
 
@@ -29,11 +34,8 @@ use super::event::Event;
 /// Here, no request waits for the file. With a longer interval, fewer pages are written twice.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// If more than this is only in memory, the batch is closed early.
+/// A batch is closed when its entries or its changes have this size, even if the pool has room. That keeps commits and replays short.
 const FLUSH_BYTES: usize = 8 << 20;
-
-/// On a full disk, the changes of a batch stay in memory up to this size.
-const KEPT_BYTES: usize = 64 << 20;
 
 /// The time before the next attempt on a full disk.
 const FULL_PAUSE: Duration = Duration::from_millis(500);
@@ -61,6 +63,14 @@ pub(crate) struct StoreWriter {
     /// When the first step of the current compaction began.
     compacting_since: Option<Instant>,
     trim: Option<Index>,
+    /// Whether the last job was a batch. Then a due compaction step comes next, so that constant writes cannot starve it.
+    has_flushed: bool,
+    budget: Budget,
+    deferred_bytes_max: usize,
+    /// The memory of the changes after the last applied entry or written batch.
+    unwritten: Unwritten,
+    /// The size of the entries that are applied and not in a closed batch. A start would have to read them.
+    entry_bytes: u64,
 }
 
 /// A successful compaction step.
@@ -116,11 +126,38 @@ impl StoreWriter {
             compaction_at: Some(Instant::default()),
             compacting_since: None,
             trim: None,
+            has_flushed: false,
+            budget: settings.budget.clone(),
+            deferred_bytes_max: settings.entry_bytes_max,
+            unwritten: Unwritten::default(),
+            entry_bytes: 0,
         }
     }
 
-    /// Notes that entries were applied.
-    pub(crate) fn applied(&mut self, reader: &Reader, now: Instant) {
+    /// Tells whether the changes in memory fill their pool, so that applying has to wait for a batch.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.unwritten.total >= self.budget.limit(Pool::Store)
+            || self.unwritten.deferred > self.deferred_bytes_max
+    }
+
+    /// Tells whether the next batch should not wait for its time.
+    fn is_large(&self, storage: &Storage) -> bool {
+        let limit = self.budget.limit(Pool::Store);
+        self.is_behind()
+            || self.unwritten.next_batch >= limit / 2
+            || self.entry_bytes >= FLUSH_BYTES.min(limit / 2) as u64
+            || storage.overlay_bytes() >= FLUSH_BYTES
+    }
+
+    fn measure(&mut self, unwritten: Unwritten) {
+        self.unwritten = unwritten;
+        self.budget.report(Pool::Store, unwritten.total + unwritten.deferred);
+    }
+
+    /// Notes that entries of this size were applied.
+    pub(crate) fn applied(&mut self, reader: &Reader, entry_bytes: u64, now: Instant) {
+        self.entry_bytes += entry_bytes;
+        self.measure(reader.store().storage().unwritten());
         self.dirty_since.get_or_insert(now);
         if self.compaction_at.is_none() && reader.store().compaction_pending() {
             self.compaction_at = Some(now);
@@ -129,13 +166,16 @@ impl StoreWriter {
 
     /// Notes that a snapshot replaced the store. The snapshot's file is complete, so there is nothing to flush.
     pub(crate) fn replaced(&mut self) {
+        self.measure(Unwritten::default());
         self.kept = None;
         self.dirty_since = None;
         self.compaction_at = Some(Instant::default());
     }
 
     /// Notes that a batch is in the file.
-    pub(crate) fn flushed(&mut self) {
+    pub(crate) fn flushed(&mut self, reader: &Reader) {
+        self.measure(reader.store().storage().unwritten());
+        self.has_flushed = true;
         self.end_job();
         self.trim = Some(Index(0)).filter(|_| !buggify!("store_forgets_to_trim"));
         // A compaction may have become durable with this batch. Its rows can be deleted only now.
@@ -193,7 +233,12 @@ impl StoreWriter {
         let is_free = !self.busy && now >= self.resume_at;
         let due = self.dirty_since.is_some_and(|since| now >= since + self.flush_interval)
             || (self.dirty_since.is_some()
-                && (storage.overlay_bytes() >= FLUSH_BYTES || buggify!("store_flushes_early")));
+                && (self.is_large(&storage) || buggify!("store_flushes_early")));
+        let compacts = is_free
+            && std::mem::take(&mut self.has_flushed)
+            && self.compaction_at.is_some_and(|at| now >= at)
+            && machine.reader().store().compaction_pending();
+        let due = due && !compacts;
         if is_free && due && buggify!("store_flushes_late") {
             self.dirty_since = Some(now);
         } else if is_free && due {
@@ -203,9 +248,10 @@ impl StoreWriter {
                 self.busy = true;
                 let (events, metrics) = (self.events.clone(), self.metrics.clone());
                 let (clock, is_full) = (self.clock.clone(), self.is_full.clone());
-                let bytes = storage.overlay_bytes();
+                let (bytes, may_wait) = (storage.overlay_bytes(), !self.is_behind());
+                (self.entry_bytes, self.unwritten.next_batch) = (0, 0);
                 self.worker.run(move || {
-                    if bytes < KEPT_BYTES && is_full(bytes) {
+                    if may_wait && is_full(bytes) {
                         let _ = events.send(Event::DiskFull(Some(job)));
                         return;
                     }

@@ -7,14 +7,15 @@ use mainstay_store::watch::Hub;
 
 use super::background::Background;
 use super::compaction_backlog::CompactionBacklog;
-use super::response_memory::{ResponseMemory, UnfinishedResponse};
+use super::proposing::FullLeases;
 use crate::common::Authentication;
 
 /// The watch hub, the worker threads, and the limits on what slow clients may hold.
 pub(crate) struct ClientResources {
     hub: Arc<Mutex<Hub>>,
     background: Background,
-    response_memory: Arc<ResponseMemory>,
+    full_leases: FullLeases,
+
     compaction_backlog: CompactionBacklog,
     authentication: Arc<Authentication>,
 }
@@ -26,9 +27,15 @@ impl ClientResources {
         hub: Arc<Mutex<Hub>>,
         authentication: Arc<Authentication>,
     ) -> Self {
-        let (response_memory, compaction_backlog) = Default::default();
+        let compaction_backlog = CompactionBacklog::default();
         let background = Background::new(runtime);
-        Self { hub, background, response_memory, compaction_backlog, authentication }
+        Self {
+            full_leases: FullLeases::default(),
+            hub,
+            background,
+            compaction_backlog,
+            authentication,
+        }
     }
 
     /// Locks the watch hub.
@@ -40,8 +47,9 @@ impl ClientResources {
         &self.background
     }
 
-    pub(super) fn begin_response(&self) -> UnfinishedResponse {
-        self.response_memory.begin()
+    /// Returns the leases that take no further keys.
+    pub(super) fn full_leases(&self) -> &FullLeases {
+        &self.full_leases
     }
 
     pub(super) fn compaction_backlog(&self) -> &CompactionBacklog {

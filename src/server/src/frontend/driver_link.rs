@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use mainstay_budget::Charge;
 use mainstay_runtime::Runtime;
 use mainstay_store::auth::Identity;
 use mainstay_store::command::{Command, Op, Outcome, Sender};
@@ -14,8 +15,8 @@ use tokio::sync::{mpsc, oneshot};
 use super::facts::Facts;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
-use crate::driver::Event;
 use crate::driver::replies::Reply;
+use crate::driver::{Event, Proposed};
 
 /// The driver's queues, as one serving thread uses them.
 #[derive(Clone)]
@@ -60,41 +61,48 @@ impl DriverLink {
         Reply::new(self.thread, to)
     }
 
-    /// Proposes a command if the store has space for it. The machine checks the permissions of a client.
-    pub(super) async fn propose_as(
-        &self,
-        of: Origin,
-        sender: Sender,
-        who: Identity,
-        op: Op,
-    ) -> Result<Outcome, ServeError> {
-        super::quota::check_write(&self.facts, self, &op).await?;
-        self.submit(of, sender, who, op).await
+    /// Rejects a write that the store's quota or the disk has no space for.
+    pub(super) async fn check_space(&self, op: &Op) -> Result<(), ServeError> {
+        super::quota::check_write(&self.facts, self, op).await
     }
 
-    /// Proposes a command without checking the quota and the disk space.
+    /// Makes a command with a new id. The machine checks the permissions of a client.
+    pub(super) fn command(&self, sender: Sender, who: Identity, op: Op) -> Command {
+        Command { id: self.ids.next(), sender, user: who.user, auth_revision: who.revision, op }
+    }
+
+    /// Proposes a command of the member itself.
+    pub(super) async fn submit_own(&self, op: Op) -> Result<Outcome, ServeError> {
+        let command = self.command(Sender::Member, Identity::default(), op);
+        self.submit(Origin::Internal, &command, command.encode(), Charge::default()).await
+    }
+
+    /// Proposes a command without checking the quota and the disk space. `data` is its encoding, for which `charge` pays.
     pub(super) async fn submit(
         &self,
         of: Origin,
-        sender: Sender,
-        who: Identity,
-        op: Op,
+        command: &Command,
+        data: Bytes,
+        charge: Charge,
     ) -> Result<Outcome, ServeError> {
-        let id = self.ids.next();
+        let (id, op) = (command.id, &command.op);
         // As in etcd, because the end of a lease can free much.
         let urgent = matches!(op, Op::LeaseRevoke { .. });
         let kind = op.kind();
         // An operator must be able to list and clear alarms in an overloaded cluster.
         let is_alarm = matches!(op, Op::Alarm { .. });
-        let command = Command { id, sender, user: who.user, auth_revision: who.revision, op };
-        let data: Bytes = command.encode();
         if data.len() > self.facts.limits.request_bytes_max {
             return Err(ServeError::TooLarge);
         }
         let began = self.runtime.now();
         let of = if is_alarm { Origin::Internal } else { of };
         let queue = if of == Origin::Internal { &self.events } else { &self.requests };
-        let propose = |reply| Event::Propose { of, id, data, urgent, reply: self.reply(reply) };
+        let deadline = began + self.facts.limits.request_timeout;
+        let propose = |reply| {
+            let proposed =
+                Proposed { id, data, charge, urgent, deadline, reply: self.reply(reply) };
+            Event::Propose { of, proposed }
+        };
         let outcome = call(queue, propose).await;
         let took = self.runtime.now() - began;
         // As in etcd, a request that has a result is successful, even if the result is a rejection.

@@ -16,6 +16,8 @@ use crate::common::{DiskSpace, NodeStatus};
 pub struct Limits {
     /// The largest encoded command, in bytes.
     pub request_bytes_max: usize,
+    /// The most memory that applying one command may take.
+    pub entry_bytes_max: usize,
     /// The most operations in a transaction.
     pub txn_ops_max: usize,
     /// The maximum number of learners.

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use mainstay_budget::{Charge, Claim, Pool};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Runtime, latest, timeout};
 use mainstay_store::auth::{Auth, Identity, LeaseKeys, Permissions, Principal};
@@ -13,6 +14,7 @@ use mainstay_store::cluster::{Alarm, Member, Membership};
 use mainstay_store::command::{
     AuthOp, KeyRange, Op, Outcome, Range, RangeOutcome, Rejection, Secret, Sender, Txn, TxnOutcome,
 };
+use mainstay_store::command::{KeyValue, LongRange};
 use mainstay_store::machine::LeaseInfo;
 use mainstay_store::mvcc::Read;
 use mainstay_types::{ClusterId, LeaseId, NodeId, Origin, Revision, Term};
@@ -23,7 +25,6 @@ use super::backup_stream::BackupStream;
 use super::chunked::Chunked;
 use super::facts::{Availability, Limits};
 use super::local_member::LocalMember;
-use super::response_memory::UnfinishedResponse;
 use super::watch_stream::WatchStream;
 use crate::common::apply_metrics::count_read_only;
 use crate::common::authentication::{Authentication, Credentials};
@@ -33,6 +34,10 @@ use crate::common::status::NodeStatus;
 /// A transaction that reads at most this many keys takes a few milliseconds.
 const CHUNK_KEYS: u64 = 4096;
 
+/// The usual size of a chunk of a long read.
+const CHUNK_BYTES: usize = 1 << 20;
+/// The memory for listing a lease.
+const LEASE_BYTES: usize = 64;
 /// The serving thread reads at most this many keys of leases for a request.
 const LEASE_KEYS_MAX: usize = 100;
 
@@ -48,6 +53,8 @@ pub struct Caller {
     credentials: Credentials,
     /// Where requests have to wait, their origins are served round-robin.
     pub(super) origin: Origin,
+    /// The memory of the request.
+    pub(crate) claim: Claim,
 }
 
 /// The properties of a request that are checked before its content.
@@ -63,6 +70,8 @@ pub struct Admission {
     pub credentials: Credentials,
     /// The connection of the client.
     pub origin: Origin,
+    /// The memory of the request.
+    pub claim: Claim,
 }
 
 /// The interface for the services that clients call. See the module docs.
@@ -105,7 +114,11 @@ impl Handle {
             // Another member issued this token a moment ago, and the driver here has not caught up yet.
             self.local.read_barrier().await?;
         }
-        Ok(Caller { credentials: request.credentials, origin: request.origin })
+        Ok(Caller {
+            credentials: request.credentials,
+            origin: request.origin,
+            claim: request.claim,
+        })
     }
 
     /// Identifies the caller with a table of users.
@@ -124,7 +137,7 @@ impl Handle {
         let who = self.identify(caller, &auth)?;
         let known = auth.recognise(&who, range).map_err(|rejection| self.rejected(rejection))?;
         let credentials = known.map_or_else(|| caller.credentials.clone(), Credentials::Known);
-        Ok(Caller { credentials, origin: caller.origin })
+        Ok(Caller { credentials, ..caller.clone() })
     }
 
     /// Rejects a caller without permission. Returns the users and roles that the decision is based on, for
@@ -214,6 +227,31 @@ impl Handle {
         Ok(StreamGuard { handle: self.clone(), caller: caller.clone(), user })
     }
 
+    /// Tells whether this member knows that authentication is on.
+    pub fn is_auth_enabled(&self) -> bool {
+        self.local.reader().auth().is_enabled()
+    }
+
+    /// Returns the user of credentials, as far as this member knows. Use it only for accounting.
+    pub fn user(&self, credentials: &Credentials) -> Option<String> {
+        let (auth, authentication) =
+            (self.local.reader().auth(), self.local.resources().authentication());
+        let who = authentication.identify(credentials, &auth, self.local.runtime()).ok()?;
+        auth.user(&who.user).map(|_| who.user)
+    }
+
+    /// Rejects a caller who has not authenticated, before costly work. This member may lag, so it catches up before it rejects.
+    ///
+    /// # Errors
+    /// When authentication is on and the caller has not authenticated.
+    pub async fn authenticated(&self, caller: &Caller) -> Result<(), ServeError> {
+        if self.anybody(caller).is_ok() {
+            return Ok(());
+        }
+        self.read_barrier(caller).await?;
+        self.anybody(caller)
+    }
+
     /// Rejects a caller who has not authenticated.
     fn anybody(&self, caller: &Caller) -> Result<(), ServeError> {
         self.permit(caller, |auth, who| auth.permits_anybody(who)).map(drop)
@@ -292,6 +330,9 @@ impl Handle {
     /// Reads a range. A linearizable read first waits until this member has applied everything that was committed
     /// when the read came in.
     ///
+    /// The size of a result is unknown before it is read. So if its first batch does not fit into the budget, that is dropped, and
+    /// read again when there is room. The charge covers the result, or the first chunk of a long one.
+    ///
     /// # Errors
     /// When the store rejects the range, or when the wait fails.
     pub async fn range(
@@ -299,7 +340,7 @@ impl Handle {
         caller: &Caller,
         range: &Range,
         linearizable: bool,
-    ) -> Result<Read, ServeError> {
+    ) -> Result<(Read, Charge), ServeError> {
         if linearizable {
             self.read_barrier(caller).await?;
         }
@@ -308,17 +349,30 @@ impl Handle {
         let check = |auth: &Auth, who: &Identity| auth.permits_read(who, &range.range);
         let auth = self.permit(caller, check)?;
         let store = self.local.reader().store();
-        let read = match store.try_read(range).transpose() {
-            Some(read) => read,
-            None => {
-                let (store, range) = (store.clone(), range.clone());
-                self.job(caller, move || store.read(&range)).await?
+        let mut charge = caller.claim.charge(0);
+        loop {
+            let read = match store.try_read(range).transpose() {
+                Some(read) => read,
+                None => {
+                    charge.cover(self.chunk_bytes()).await?;
+                    let (store, range) = (store.clone(), range.clone());
+                    self.job(caller, move || store.read(&range)).await?
+                }
+            };
+            let read =
+                read.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
+            let bytes = match &read {
+                Read::Done(outcome) => 2 * KeyValue::weight(&outcome.kvs),
+                Read::Long(read) => read.working_bytes() + self.chunk_bytes(),
+            };
+            if charge.try_cover(bytes) {
+                // The result stays at its revision, so later changes of permissions do not matter.
+                self.still_permit(caller, &auth, check)?;
+                return Ok((read, charge));
             }
-        };
-        let read = read.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
-        // The result stays at its revision, so later changes of permissions do not matter.
-        self.still_permit(caller, &auth, check)?;
-        Ok(read)
+            drop(read);
+            charge.cover(bytes).await?;
+        }
     }
 
     /// Reads one piece of a longer response. It does not wait for a read barrier, and metrics do not count it as a
@@ -357,9 +411,18 @@ impl Handle {
         Chunked::new(&self.local, caller.origin, task)
     }
 
-    /// Returns the account for a response that the client has not read yet.
-    pub fn unfinished_response(&self) -> UnfinishedResponse {
-        self.local.resources().begin_response()
+    /// Charges memory to a request before it is allocated. Waits while the budget is short.
+    ///
+    /// # Errors
+    /// When the request gets no memory.
+    pub async fn reserve(&self, caller: &Caller, bytes: usize) -> Result<Charge, ServeError> {
+        Ok(caller.claim.reserve(bytes).await?)
+    }
+
+    /// Returns the memory for one chunk of a long read, as keys and in its encoded form. A chunk ends with the value that makes it
+    /// full. If that is a very large one, the rest is charged afterwards.
+    pub fn chunk_bytes(&self) -> usize {
+        2 * CHUNK_BYTES.min(self.local.budget().limit(Pool::Requests) / 8)
     }
 
     /// Runs long work on a background thread, if the work cannot be split.
@@ -384,10 +447,11 @@ impl Handle {
         caller: &Caller,
         txn: Txn,
         linearizable: bool,
-    ) -> Result<TxnOutcome, ServeError> {
+    ) -> Result<(TxnOutcome, Charge), ServeError> {
+        let mut charge = caller.claim.charge(0);
         if !txn.is_read_only() {
             return match self.propose(caller, Op::Txn(txn)).await? {
-                Outcome::Txn(outcome) => Ok(outcome),
+                Outcome::Txn(outcome) => Ok((outcome, charge)),
                 other => unreachable!("a transaction came to {other:?}"),
             };
         }
@@ -401,26 +465,41 @@ impl Handle {
         let auth = self.permit(caller, check)?;
         let store = self.local.reader().store();
         let reading = || (store.clone(), txn.clone());
-        let prompt = if txn.has_only_single_keys() {
-            store.try_txn_read_only(&txn)
-        } else if store.about_txn(&txn) <= CHUNK_KEYS {
-            let (store, txn) = reading();
-            self.chunk(caller, move || store.try_txn_read_only(&txn)).await?
-        } else {
-            Ok(None)
-        };
-        let outcome = match prompt.transpose() {
-            Some(outcome) => outcome,
-            None => {
+        loop {
+            let prompt = if txn.has_only_single_keys() {
+                store.try_txn_read_only(&txn)
+            } else {
+                charge.cover(self.chunk_bytes()).await?;
                 let (store, txn) = reading();
-                self.job(caller, move || store.txn_read_only(&txn)).await?
+                let try_read = move || {
+                    if store.about_txn(&txn) <= CHUNK_KEYS {
+                        store.try_txn_read_only(&txn)
+                    } else {
+                        Ok(None)
+                    }
+                };
+                self.chunk(caller, try_read).await?
+            };
+            let outcome = match prompt.transpose() {
+                Some(outcome) => outcome,
+                None => {
+                    charge.cover(self.chunk_bytes()).await?;
+                    let (store, txn) = reading();
+                    self.job(caller, move || store.txn_read_only(&txn)).await?
+                }
+            };
+            let outcome =
+                outcome.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
+            let bytes = 2 * outcome.data_bytes();
+            if charge.try_cover(bytes) {
+                self.still_permit(caller, &auth, check)?;
+                count_read_only(self.local.metrics(), &outcome);
+                charge.set(bytes);
+                return Ok((outcome, charge));
             }
-        };
-        let outcome =
-            outcome.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
-        self.still_permit(caller, &auth, check)?;
-        count_read_only(self.local.metrics(), &outcome);
-        Ok(outcome)
+            drop(outcome);
+            charge.cover(bytes).await?;
+        }
     }
 
     /// Proposes a command and returns its outcome. The machine checks the caller's permissions.
@@ -431,19 +510,28 @@ impl Handle {
     ///
     /// # Errors
     /// As for [`LocalMember::propose`], and when the caller has no permission.
-    pub async fn propose(&self, caller: &Caller, op: Op) -> Result<Outcome, ServeError> {
+    pub async fn propose(&self, caller: &Caller, mut op: Op) -> Result<Outcome, ServeError> {
         let identify = |auth: &Auth| -> Result<_, ServeError> {
             let who = self.identify(caller, auth)?;
             Ok((auth.credential(&who.user), who))
         };
         let mut auth = self.local.reader().auth();
+        let is_anonymous = matches!(caller.credentials, Credentials::Nothing) && auth.is_enabled();
+        if is_anonymous && matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_)) {
+            // Otherwise, anybody could fill the logs of all members.
+            self.authenticated(caller).await?;
+            auth = self.local.reader().auth();
+        }
         let (mut credential, mut who) = identify(&auth)?;
         loop {
             // A member of an earlier release would take such a command without a user for that of a member.
             auth.permits_anybody_to(&who, &op).map_err(|rejection| self.rejected(rejection))?;
             let (of, sender) = (caller.origin, Sender::Client { credential });
-            let proposed = self.local.driver().propose_as(of, sender, who.clone(), op.clone());
-            let outdated = match proposed.await {
+            let driver = self.local.driver();
+            driver.check_space(&op).await?;
+            let command = Arc::new(driver.command(sender, who.clone(), op));
+            let (data, charge) = super::proposing::encode(&self.local, caller, &command).await?;
+            let outdated = match driver.submit(of, &command, data, charge).await {
                 Err(ServeError::Rejected(why, at)) if is_about_identity(&why) => (why, at),
                 result => return result,
             };
@@ -453,6 +541,7 @@ impl Handle {
                 return Err(ServeError::Rejected(outdated.0, outdated.1));
             }
             (credential, who) = now;
+            op = Arc::unwrap_or_clone(command).op;
         }
     }
 
@@ -674,6 +763,9 @@ impl Handle {
     pub async fn leases(&self, caller: &Caller) -> Result<Vec<LeaseId>, ServeError> {
         self.read_barrier(caller).await?;
         self.anybody(caller)?;
+        self.reserve(caller, LEASE_BYTES * self.local.reader().with_leases(|leases| leases.len()))
+            .await?
+            .keep();
         let leases = self.local.leases(caller.origin).await?;
         self.permit_leases(caller, &leases, Auth::permits_lease_read).await?;
         Ok(leases)

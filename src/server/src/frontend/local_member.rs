@@ -13,8 +13,7 @@ use std::time::Duration;
 use mainstay_budget::Budget;
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Runtime, latest};
-use mainstay_store::auth::Identity;
-use mainstay_store::command::{Op, Outcome, Sender};
+use mainstay_store::command::{Op, Outcome};
 use mainstay_store::lease::{self, Lease, Leases};
 use mainstay_store::machine::Reader;
 use mainstay_types::{ClusterId, LeaseId, NodeId, Origin};
@@ -134,6 +133,15 @@ impl LocalMember {
         &self.facts().metrics
     }
 
+    /// Runs long work for a client's connection on a background thread.
+    pub(crate) async fn job<T: Send + 'static>(
+        &self,
+        of: Origin,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ServeError> {
+        self.resources().background().job(of, work).await
+    }
+
     /// Returns the memory budget.
     pub fn budget(&self) -> &Budget {
         &self.facts().budget
@@ -174,7 +182,9 @@ impl LocalMember {
     /// [`ServeError::Stopped`], the command may still be applied. A write is rejected when the store has reached
     /// its quota or the disk is nearly full.
     pub async fn propose(&self, op: Op) -> Result<Outcome, ServeError> {
-        self.driver().propose_as(Origin::Internal, Sender::Member, Identity::default(), op).await
+        super::proposing::check_tables(self, &op)?;
+        self.driver().check_space(&op).await?;
+        self.driver().submit_own(op).await
     }
 
     /// Waits until this member has applied everything that was committed when it was called.

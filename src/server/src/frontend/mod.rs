@@ -14,8 +14,8 @@ mod driver_link;
 mod facts;
 mod handle;
 mod local_member;
+mod proposing;
 pub(crate) mod quota;
-mod response_memory;
 mod stream_waker;
 mod watch_stream;
 
@@ -29,6 +29,5 @@ pub(crate) use facts::{Facts, Limits};
 pub use handle::{Admission, Caller, Handle, StreamGuard};
 pub use local_member::LocalMember;
 pub(crate) use local_member::WeakMember;
-pub use response_memory::UnfinishedResponse;
 pub(crate) use stream_waker::YieldNow;
 pub use watch_stream::{WatchError, WatchStream};

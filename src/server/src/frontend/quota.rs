@@ -1,9 +1,7 @@
 //! Rejects writes that the store's quota or the disk has no space for. `common/disk_space.rs` has the rules.
 
-use mainstay_store::auth::Identity;
 use mainstay_store::cluster::alarms::NOSPACE;
-use mainstay_store::command::{AlarmAction, Op, Put, Rejection, Sender, Txn, TxnOp};
-use mainstay_types::Origin;
+use mainstay_store::command::{AlarmAction, Op, Put, Rejection, Txn, TxnOp};
 use tracing::warn;
 
 use super::{DriverLink, Facts};
@@ -79,6 +77,6 @@ pub(super) async fn check_write(
         warn!(quota, "message exceeded backend quota; raising alarm");
     }
     let alarm = Op::Alarm { action: AlarmAction::ActivateAutomatic, member: own, alarm: NOSPACE };
-    driver.submit(Origin::Internal, Sender::Member, Identity::default(), alarm).await?;
+    driver.submit_own(alarm).await?;
     rejected
 }

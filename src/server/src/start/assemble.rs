@@ -12,7 +12,7 @@ use mainstay_store::command::Rejection;
 use mainstay_store::datadir::{Booted, DataDirPaths};
 use mainstay_store::lease::ClockOptions;
 use mainstay_store::machine::Reader;
-use mainstay_store::watch::{CatchUpBatch, Hub, HubOptions, catch_up};
+use mainstay_store::watch::{BatchBuilder, CatchUpBatch, Hub, catch_up};
 use mainstay_types::Revision;
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -24,10 +24,6 @@ use crate::driver::{Driver, Event, PeerInbox, Settings};
 use crate::frontend::{ClientResources, DriverLink, Facts, Limits, LocalMember, PeerCalls};
 use crate::transport::grpc::Silence;
 use crate::transport::{Hello, Inbox, Transport};
-
-/// The number of proposals that may wait for Raft. In etcd, the number of committed entries that are not applied
-/// yet has the same limit.
-const PROPOSALS_MAX: usize = 5000;
 
 /// A synced watcher that falls behind has at least this long to catch up before a compaction cancels it, and at most twice as
 /// long.
@@ -77,11 +73,12 @@ pub(super) fn assemble(
         tls.dial.clone(),
         silence(config),
         metrics.clone(),
+        budget.clone(),
         inbox.clone(),
     );
     transport.set_peers(crate::driver::peer_addresses(&reader.members(), id));
     let unsynced = Arc::new(Notify::new());
-    let mut hub = Hub::new(reader.store().revision(), HubOptions::default(), unsynced.clone());
+    let mut hub = Hub::with_budget(reader.store().revision(), &budget, unsynced.clone());
     let history = reader.clone();
     hub.guard_history_with(Box::new(move |from| {
         Some(Box::new(history.store().guard_history(from)?))
@@ -94,8 +91,12 @@ pub(super) fn assemble(
     let alarm =
         disk_space::is_alarm_raised(id, &reader.alarms(), ahead.map(|entry| &entry.payload));
     let disk_space = Arc::new(DiskSpace::new(alarm, Shares::of(&*runtime.disk(), paths)));
+    let spare_bytes = runtime.memory().usable().saturating_sub(budget.bytes());
+    // An entry cannot be applied in parts, so a large one may borrow from the memory outside the budget.
+    let entry_bytes_max = (spare_bytes / 4).max(budget.limit(mainstay_budget::Pool::Store));
     let limits = Limits {
         request_bytes_max: config.max_request_bytes,
+        entry_bytes_max,
         txn_ops_max: config.max_txn_ops,
         learners_max: u32::try_from(config.max_learners).unwrap_or(u32::MAX),
         strict_reconfig: config.strict_reconfig_check,
@@ -119,7 +120,8 @@ pub(super) fn assemble(
             request_timeout: config.request_timeout(),
             catchup_entries: config.snapshot_catchup_entries,
             trim_every: config.snapshot_count,
-            proposals_max: PROPOSALS_MAX,
+            entry_bytes_max,
+            cache_bytes: spare_bytes / 2,
             priority_requests: config.feature_gates.enabled(Feature::PriorityRequest),
             election_ticks: config.election_ticks(),
             pre_vote: config.pre_vote,
@@ -227,10 +229,11 @@ fn start_expiring_guards(runtime: &Runtime, hub: &Arc<Mutex<Hub>>) {
 
 fn read_history(reader: &Reader, from: Revision) -> Result<CatchUpBatch, Revision> {
     let store = reader.store();
-    match store.retained_history(from, mainstay_store::mvcc::Budget::default()) {
-        Ok(batch) => {
+    let (budget, mut batch) = (mainstay_store::mvcc::Budget::default(), BatchBuilder::default());
+    match store.retained_history(from, budget, &mut |event| batch.push(event)) {
+        Ok(next) => {
             let compact = store.compact_revision().unwrap_or_default();
-            Ok(CatchUpBatch::new(batch.revisions, batch.next).compacted_at(compact))
+            Ok(batch.finish(next).compacted_at(compact))
         }
         Err(Rejection::Compacted(revision)) => Err(revision),
         // The store is damaged. It has already told the driver, so the member is stopping.

@@ -29,6 +29,12 @@ impl Permissions {
 }
 
 impl Permissions {
+    /// Estimates the memory of the ranges. They share their starts with the roles.
+    pub(super) fn bytes(&self) -> usize {
+        let of = |(start, _): &(Bytes, RangeEnd)| size_of::<(Bytes, RangeEnd)>() + start.len();
+        self.read.0.iter().chain(&self.write.0).map(of).sum()
+    }
+
     /// Returns the number of ranges that the user may read or write.
     pub fn count(&self) -> usize {
         self.read.0.len() + self.write.0.len()

@@ -85,6 +85,33 @@ impl Default for Auth {
 }
 
 impl Auth {
+    /// Estimates the memory of the table. It passes all users and roles.
+    pub fn bytes(&self) -> usize {
+        const ITEM: usize = 128;
+        let user = |(name, user): (&String, &User)| {
+            let roles: usize = user.roles.iter().map(|role| ITEM + role.len()).sum();
+            4 * ITEM + 2 * name.len() + user.password.0.len() + roles
+        };
+        let permission = |it: &Permission| match &it.range {
+            KeyRange::Span { start, end: crate::command::RangeEnd::Before(end) } => {
+                ITEM + start.len() + end.len()
+            }
+            range => ITEM + range.start().len(),
+        };
+        let role = |(name, all): (&String, &Vec<Permission>)| {
+            ITEM + name.len() + all.iter().map(permission).sum::<usize>()
+        };
+        let merged = self.by_user.values().map(Permissions::bytes);
+        // A change is made in a copy of the table.
+        2 * self
+            .users
+            .iter()
+            .map(user)
+            .chain(self.roles.iter().map(role))
+            .chain(merged)
+            .sum::<usize>()
+    }
+
     /// Reads the table from its stored rows. If a row is not valid, `Err` contains its table and key.
     pub fn load(rows: impl Iterator<Item = (Table, Bytes, Bytes)>) -> Result<Self, (Table, Bytes)> {
         let mut auth = Self::default();

@@ -67,6 +67,7 @@ pub struct Tokens {
     ttl: Duration,
     users: BTreeMap<Bytes, Owner>,
     swept: Duration,
+    bytes: usize,
 }
 
 struct Owner {
@@ -75,10 +76,16 @@ struct Owner {
     until: Duration,
 }
 
+impl Owner {
+    fn bytes(&self) -> usize {
+        256 + self.user.len()
+    }
+}
+
 impl Tokens {
     /// Makes an empty table.
     pub fn new(ttl: Duration) -> Self {
-        Self { ttl, users: BTreeMap::new(), swept: Duration::ZERO }
+        Self { ttl, users: BTreeMap::new(), swept: Duration::ZERO, bytes: 0 }
     }
 
     /// Adds the token of an authentication.
@@ -86,6 +93,7 @@ impl Tokens {
         if let Change::SignedIn { user, token, epoch } = change {
             self.sweep(now);
             let owner = Owner { user: user.clone(), epoch: epoch.clone(), until: now + self.ttl };
+            self.bytes += owner.bytes();
             self.users.insert(token.0.clone(), owner);
         }
     }
@@ -100,11 +108,17 @@ impl Tokens {
         })
     }
 
+    /// Estimates the memory of the tokens.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Deletes expired tokens, so that memory does not grow with every authentication.
-    fn sweep(&mut self, now: Duration) {
+    pub fn sweep(&mut self, now: Duration) {
         if now.saturating_sub(self.swept) >= SWEEP_INTERVAL {
             self.swept = now;
             self.users.retain(|_, owner| now < owner.until);
+            self.bytes = self.users.values().map(Owner::bytes).sum();
         }
     }
 }

@@ -39,6 +39,9 @@ pub enum CodecError {
 const NORMAL: i32 = raftpb::EntryType::EntryNormal as i32;
 const CONF_CHANGE: i32 = raftpb::EntryType::EntryConfChange as i32;
 
+/// A smaller payload gets an allocation of its own.
+const COPIED_BYTES: usize = 8 << 10;
+
 /// Encodes the payload of an entry. Returns its type in `raftpb` and its data.
 pub fn encode_payload(payload: &Payload) -> (i32, Bytes) {
     match payload {
@@ -52,6 +55,8 @@ pub fn encode_payload(payload: &Payload) -> (i32, Bytes) {
 pub fn decode_payload(kind: i32, data: Bytes) -> Result<Payload, CodecError> {
     match kind {
         NORMAL if data.is_empty() => Ok(Payload::Empty),
+        // The log keeps the payload for a long time, and a slice would keep the whole buffer in which it arrived.
+        NORMAL if data.len() < COPIED_BYTES => Ok(Payload::Command(Bytes::copy_from_slice(&data))),
         NORMAL => Ok(Payload::Command(data)),
         CONF_CHANGE => decode_change(data).map(Payload::ConfChange),
         // The third type changes several members at once. Neither etcd nor Mainstay writes it.

@@ -230,7 +230,7 @@ pub enum Outcome {
         /// The previous states of the keys, if they were requested.
         prevs: Vec<KeyValue>,
     },
-    /// The result of a delete whose previous states are read later.
+    /// The result of a put or a delete whose previous states are read later.
     Later(Later),
     /// The result of a transaction.
     Txn(TxnOutcome),
@@ -313,7 +313,8 @@ impl Outcome {
                 Ok(OpOutcome::DeleteRange { revision, deleted, prevs }) => {
                     Self::DeleteRange { revision, deleted, prevs }
                 }
-                other => panic!("a delete came to {other:?}"),
+                Ok(OpOutcome::Put { revision, prev }) => Self::Put { revision, prev },
+                other => panic!("a write came to {other:?}"),
             },
             other => other,
         }

@@ -11,12 +11,15 @@ use super::{Applied, Changes, Machine, UnknownEntry, conf, tables};
 use crate::auth::{self, Auth, Identity};
 use crate::cluster::{self, Alarm, ChangeError, MembershipError, Version, alarms};
 use crate::command::{
-    AlarmAction, AuthOp, Command, DeleteRange, KeyRange, LeaseMark, LeaseRemaining, Op, Outcome,
-    Rejection, RequestId, Sender, Txn, TxnOp,
+    AlarmAction, AuthOp, Command, DeleteRange, Event, KeyRange, KeyValue, LeaseMark,
+    LeaseRemaining, Op, Outcome, Rejection, RequestId, Sender, Txn, TxnOp,
 };
 use crate::lease::{self, Change, GrantError};
 use crate::mvcc::{Defer, Finished, LeaseChange, Store, Writer};
 use crate::storage::Write;
+
+/// The least work that applying an entry takes in a simulation.
+const ENTRY_WORK: usize = 50;
 
 impl Machine {
     /// Applies committed entries in order. It skips entries that are already applied.
@@ -41,7 +44,8 @@ impl Machine {
         unknown.map_or(Ok(applied), Err)
     }
 
-    /// Applies committed entries up to the first one that may take longer than a few milliseconds. Returns how
+    /// Applies committed entries up to the first one that may take longer than a few milliseconds, or until they
+    /// have written about a megabyte. Returns how
     /// many were applied. This number differs between members, but the effect of an entry never depends on it. It also stops
     /// before an entry that this program does not understand, which [`Machine::try_apply`] then reports.
     ///
@@ -69,17 +73,27 @@ impl Machine {
             store: &store,
             defer: &defer,
             group: None,
+            read_bytes: 0,
             out: &mut applied,
         };
+        let (mut written_bytes, mut weighed) = (0, 0);
         for (at, entry) in entries.iter().enumerate() {
             let last = step.machine.applied;
             if entry.index <= last.index {
                 continue;
             }
+            written_bytes +=
+                step.out.events[weighed..].iter().map(|(_, it)| weight(it)).sum::<usize>();
+            weighed = step.out.events.len();
+            if short && written_bytes >= PAGE_BYTES {
+                done = at;
+                break;
+            }
             let next = last.index.next();
             assert!(entry.index == next, "entry {} where {next} should be", entry.position());
             assert!(entry.term >= last.term, "term regression at {}", entry.position());
             step.position = entry.position();
+            mainstay_runtime::work::count(ENTRY_WORK);
             let ran = step.run(&entry.payload, short);
             if ran != Ok(true) {
                 done = at;
@@ -97,6 +111,20 @@ impl Machine {
         }
         (applied, done, unknown)
     }
+}
+
+/// The entries that are applied together write about this many bytes at most, and read as many for their outcomes. The size of
+/// the entries does not limit that, because a small put can copy or return a large value.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// Returns the bytes of the keys and values that a revision has written.
+fn weight(changes: &Changes) -> usize {
+    let Changes::Listed(events) = changes else { return 0 };
+    let of = |event: &Event| match event {
+        Event::Put { kv, .. } => kv.key.len() + kv.value.len(),
+        Event::Delete { key, .. } => key.len(),
+    };
+    events.iter().map(of).sum()
 }
 
 /// An entry is short if it needs at most this many keys.
@@ -151,6 +179,8 @@ struct Step<'m> {
     rules: Rules,
     /// The previous entries, if they are not committed yet.
     group: Option<Writer<'m>>,
+    /// The bytes of keys and values in the outcomes so far.
+    read_bytes: usize,
     /// The current entry.
     position: LogPosition,
     out: &'m mut Applied,
@@ -353,7 +383,16 @@ impl Step<'_> {
         let begin = || self.store.deferring_writer(self.position, self.defer);
         let writer = self.group.get_or_insert_with(begin);
         writer.respond(self.machine.responds_to == Some((id.member, id.boot)));
+        if self.read_bytes >= PAGE_BYTES {
+            writer.respond_later();
+        }
         let outcome = write(writer, &|id| self.machine.shared.read().leases.get(id).is_some());
+        self.read_bytes += match &outcome {
+            Outcome::Put { prev, .. } => KeyValue::weight(prev.as_slice()),
+            Outcome::DeleteRange { prevs, .. } => KeyValue::weight(prevs),
+            Outcome::Txn(txn) => txn.data_bytes(),
+            _ => 0,
+        };
         match joins.then(|| writer.pause()).flatten() {
             Some(events) => self.out.list(events),
             None => self.commit_group(),
@@ -550,6 +589,10 @@ impl Step<'_> {
             // Readers need the lock, and the change of a role may concern thousands of users. So this changes a copy.
             op => Arc::make_mut(&mut auth).apply(index, op, &mut writes, &mut changes),
         };
+        if !writes.is_empty() {
+            let bytes = auth.bytes();
+            self.machine.shared.write().auth_bytes = bytes;
+        }
         let auth_revision = auth.revision();
         let before = std::mem::replace(&mut self.machine.shared.write().auth, auth);
         drop(before);

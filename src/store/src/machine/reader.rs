@@ -13,6 +13,7 @@ use crate::cluster::alarms::CORRUPT;
 use crate::cluster::{Alarm, Membership};
 use crate::command::KeyRange;
 use crate::lease::{self, Leases};
+use crate::mvcc::WriteCost;
 use crate::mvcc::{LeaseChange, Store};
 use crate::storage::Table;
 
@@ -68,6 +69,16 @@ impl Reader {
         self.shared.read().auth.clone()
     }
 
+    /// Estimates the memory of the users and roles.
+    pub fn auth_bytes(&self) -> usize {
+        self.shared.read().auth_bytes
+    }
+
+    /// Estimates the memory of the leases, with their deadlines on a leader.
+    pub fn lease_bytes(&self) -> usize {
+        256 * self.shared.read().leases.len()
+    }
+
     /// Returns all alarms that are on.
     pub fn alarms(&self) -> Vec<Alarm> {
         self.shared.read().alarms.list(0)
@@ -111,6 +122,25 @@ impl Reader {
     /// Tells whether a lease has at most `most` keys.
     pub fn has_lease_keys_up_to(&self, id: LeaseId, most: usize) -> bool {
         lease_keys_up_to(&self.store(), id, most as u64) <= most as u64
+    }
+
+    /// Tells whether the end of a lease would need more memory than `bytes_max`. It may pass all keys of the lease.
+    pub fn is_lease_heavier(&self, id: LeaseId, bytes_max: usize) -> bool {
+        let (store, (from, to)) = (self.store(), lease::keys::rows(id));
+        let (mut bytes, mut after) = (0, None::<Vec<u8>>);
+        while bytes <= bytes_max {
+            // A view keeps old pages in use, so each one reads only some keys.
+            let (view, start) = (store.storage().view(), after.take());
+            let start = start.as_deref().map_or(as_slice(&from), Bound::Excluded);
+            for (row, _) in view.scan(Table::LeaseKeys, start, as_slice(&to)).take(1000) {
+                bytes += WriteCost::deleted_key_bytes(row.len());
+                after = Some(row.to_vec());
+            }
+            if after.is_none() {
+                return false;
+            }
+        }
+        true
     }
 
     /// Finds the first key of a lease that does not come before `from`.

@@ -31,6 +31,8 @@ pub(super) struct State {
     pub membership: Arc<Membership>,
     pub alarms: Alarms,
     pub auth: Arc<Auth>,
+    /// The result of [`Auth::bytes`].
+    pub auth_bytes: usize,
     pub conf_state: ConfState,
     /// See [`Machine::imported_from`](super::Machine::imported_from).
     pub imported: Option<NodeId>,
@@ -97,7 +99,16 @@ impl State {
         };
         drop(view);
         let (membership, auth) = (Arc::new(membership), Arc::new(auth));
-        Ok(Self { store, leases, membership, alarms, auth, conf_state, imported })
+        Ok(Self {
+            store,
+            leases,
+            membership,
+            alarms,
+            auth_bytes: auth.bytes(),
+            auth,
+            conf_state,
+            imported,
+        })
     }
 
     /// Compares the stored id of the cluster with the expected one. Returns whether the id still has to be

@@ -139,6 +139,103 @@ fn only_the_member_with_the_client_reads_for_a_response_and_little_of_it_at_once
     assert_eq!(respond(1), (0, 0), "the entry is from another start");
 }
 
+/// Returns a world with so many keys, whose values have a megabyte.
+fn large_values(keys: u32) -> World {
+    let mut world = World::new();
+    world.machine().respond_to(mainstay_types::NodeId(0), 0);
+    for n in 0..keys {
+        let (key, value) = (bytes(&format!("k{n}")), vec![7; 1 << 20].into());
+        world.apply_op(Op::Put(crate::command::Put { key, value, ..Default::default() }));
+    }
+    world
+}
+
+/// Returns the next entries: one put for each key of [`large_values`].
+fn puts(world: &mut World, keys: u32, put: &crate::command::Put) -> Vec<Entry> {
+    let entry = |n| {
+        let put = crate::command::Put { key: bytes(&format!("k{n}")), ..put.clone() };
+        let entry = world.entry(world.command(Op::Put(put)));
+        world.log.push(entry.clone());
+        entry
+    };
+    (0..keys).map(entry).collect()
+}
+
+#[test]
+fn a_page_of_small_puts_reads_few_previous_values_at_once() {
+    use crate::command::{Outcome, Put};
+    let mut world = large_values(5);
+    let entries = puts(&mut world, 5, &Put { prev_kv: true, ..Put::default() });
+    let (applied, done) = world.machine().apply_inline(&entries);
+    let later = applied.outcomes.iter().filter(|(_, it)| matches!(it, Outcome::Later(_)));
+    assert_eq!((done, later.count()), (5, 4));
+    for (_, outcome) in applied.outcomes {
+        assert!(
+            matches!(outcome.settled(), Outcome::Put { prev: Some(prev), .. } if prev.value.len() == 1 << 20)
+        );
+    }
+}
+
+#[test]
+fn a_page_of_small_puts_ends_when_they_have_copied_large_values() {
+    let mut world = large_values(3);
+    let entries =
+        puts(&mut world, 3, &crate::command::Put { ignore_value: true, ..Default::default() });
+    assert_eq!(world.machine().apply_inline(&entries).1, 1);
+}
+
+#[test]
+fn no_chunk_of_a_read_has_many_large_values() {
+    use crate::command::{KeyRange, LongRange, Range, RangeChunk, SortOrder, SortTarget};
+    let mut world = large_values(5);
+    let store = world.machine().reader().store();
+    for target in [SortTarget::Key, SortTarget::Mod] {
+        let range = Range { sort: (SortOrder::Ascend, target), ..Range::newest(KeyRange::all()) };
+        let Ok(crate::mvcc::Read::Long(mut read)) = store.read(&range) else {
+            panic!("all values are read at once")
+        };
+        let mut sizes = Vec::new();
+        while let RangeChunk::Keys(kvs) = read.next_chunk().expect("nothing is damaged") {
+            sizes.extend(Some(kvs.len()).filter(|keys| *keys > 0));
+        }
+        assert_eq!(sizes, [1; 5]);
+    }
+}
+
+#[test]
+fn a_lease_weighs_as_much_as_the_deletion_of_its_keys() {
+    let (mut world, lease) = (World::new(), LeaseId(7));
+    world.apply_op(Op::LeaseGrant { id: lease, ttl: 10 });
+    for n in 0..1500 {
+        world.apply_op(Op::Put(crate::command::Put {
+            key: bytes(&format!("k{n}")),
+            lease,
+            ..Default::default()
+        }));
+    }
+    let reader = world.machine().reader();
+    assert!(
+        reader.is_lease_heavier(lease, 1500 * 512) && !reader.is_lease_heavier(lease, 1500 * 600)
+    );
+    assert!(!reader.is_lease_heavier(LeaseId(6), 0));
+}
+
+#[test]
+fn the_cost_of_a_small_command_follows_the_state() {
+    use crate::command::{DeleteRange, KeyRange, Put, Txn, TxnOp};
+    let mut world = large_values(3);
+    let store = world.machine().reader().store();
+    let keep = |key| TxnOp::Put(Put { key: bytes(key), ignore_value: true, ..Put::default() });
+    let copies = Op::Txn(Txn { success: vec![keep("k0"), keep("k1")], ..Txn::default() });
+    assert!(store.write_cost(&copies).bytes > 4 << 20);
+    let delete = Op::DeleteRange(DeleteRange { range: KeyRange::all(), prev_kv: false });
+    assert_eq!(store.write_cost(&delete).bytes, 3 * 512);
+    assert!(store.storage().unwritten().total > 6 << 20, "memtables and dirty pages count");
+    world.apply_op(delete.clone());
+    world.flush();
+    assert_eq!((store.write_cost(&delete).bytes, store.storage().unwritten().total), (0, 0));
+}
+
 #[test]
 fn an_entry_that_may_take_long_is_left_to_somebody_else_and_does_the_same_there() {
     let put = |n: u32| {

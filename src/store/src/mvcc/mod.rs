@@ -56,6 +56,7 @@ mod codec;
 mod compaction;
 #[cfg(feature = "corrupt")]
 pub mod corrupt;
+mod cost;
 mod count_check;
 mod counting;
 mod counts;
@@ -79,6 +80,7 @@ mod tests;
 
 pub use codec::last_row_key;
 pub use compaction::{CompactionGuard, CompactionProgress, HistoryGuard};
+pub use cost::WriteCost;
 pub use etcd_compat::{EtcdRow, EtcdRowError, RowImporter, facts as etcd_facts};
 pub use hash::{HashJob, HashKv};
 pub use history::Budget;

@@ -168,11 +168,13 @@ impl Writer<'_> {
     /// Writes a key.
     pub fn put(&mut self, put: &Put, leases: &dyn LeaseLookup) -> Outcome {
         let result = match check_lease(put, leases) {
-            Ok(()) => self.do_put(put, true),
+            Ok(()) => self.put_op(put),
             Err(rejection) => Err(rejection.into()),
         };
         match result {
-            Ok(prev) => Outcome::Put { revision: self.revision(), prev },
+            Ok(OpOutcome::Put { revision, prev }) => Outcome::Put { revision, prev },
+            Ok(OpOutcome::Later(later)) => Outcome::Later(later),
+            Ok(other) => unreachable!("a put came to {other:?}"),
             Err(failure) => self.rejected(failure),
         }
     }

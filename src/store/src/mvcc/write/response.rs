@@ -26,6 +26,11 @@ impl Writer<'_> {
         self.allowance = is_awaited.then(Allowance::new);
     }
 
+    /// Leaves all keys of the current entry's outcome for later, because earlier entries have read enough.
+    pub fn respond_later(&mut self) {
+        self.allowance.iter_mut().for_each(Allowance::spend_all);
+    }
+
     /// Runs a range of a transaction. `rest` are the operations after it.
     pub(super) fn range_op(
         &mut self,
@@ -47,7 +52,7 @@ impl Writer<'_> {
         self.read_key(request, position.0).map(OpOutcome::Range)
     }
 
-    /// Runs a put of a transaction.
+    /// Runs a put.
     pub(super) fn put_op(&mut self, put: &Put) -> Result<OpOutcome, Failure> {
         let before = self.position();
         let is_later = put.prev_kv && self.allowance.is_some_and(Allowance::is_spent);

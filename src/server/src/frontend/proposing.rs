@@ -1,0 +1,190 @@
+//! Decides whether the member can afford a command, and encodes it at its caller's expense.
+//!
+//! Nothing local may influence an entry's outcome. So every limit that depends on this member's memory applies here, before the command
+//! is proposed.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use mainstay_budget::{Charge, Pool, Shortage};
+use mainstay_runtime::Instant;
+use mainstay_store::command::{AuthOp, Command, KeyRange, Op, Put, Rejection, Txn, TxnOp};
+use mainstay_store::mvcc::{Store, WriteCost};
+use mainstay_types::LeaseId;
+
+use super::handle::Caller;
+use super::local_member::LocalMember;
+use crate::common::ServeError;
+
+/// A transaction with more operations and compares is examined and encoded on another thread.
+const INLINE_OPS_MAX: usize = 128;
+
+/// The compares of one write may pass this many keys, or all keys twice if that is more. All later writes wait for them.
+const COMPARED_KEYS_MAX: u64 = 1_000_000;
+
+/// Comparing a key takes about as long as writing this many bytes.
+const COMPARED_KEY_BYTES: usize = 16;
+
+/// See [`FullLeases::check`].
+const LEASE_SAMPLES: usize = 8;
+
+/// A lease counts as full for this long before it is weighed again.
+const FULL_LEASE_TIME: Duration = Duration::from_secs(1);
+
+/// Returns the encoded command, and the charge for it and for applying it.
+pub(super) async fn encode(
+    local: &LocalMember,
+    caller: &Caller,
+    command: &Arc<Command>,
+) -> Result<(Bytes, Charge), ServeError> {
+    check_tables(local, &command.op)?;
+    let Size { ops, bytes, leases } = Size::of(&command.op);
+    for (id, added) in leases {
+        local.resources().full_leases().check(local, caller, id, added).await?;
+    }
+    let mut charge = caller.claim.reserve(bytes).await?;
+    let (data, cost) = if matches!(
+        command.op,
+        Op::Txn(_) | Op::DeleteRange(_) | Op::Put(Put { ignore_value: true, .. })
+    ) {
+        let (store, most) = (local.reader().store(), local.limits().entry_bytes_max);
+        if ops <= INLINE_OPS_MAX {
+            examine(&store, command, most)?
+        } else {
+            let (command, background) = (command.clone(), local.resources().background());
+            background.job(caller.origin, move || examine(&store, &command, most)).await??
+        }
+    } else {
+        (command.encode(), 0)
+    };
+    // A large entry borrows memory from outside the budget. The charge keeps a client from having many of them, and the
+    // driver weighs the proposal by it.
+    let bytes = data.len() + cost.min(local.facts().budget.limit(Pool::Requests) / 4);
+    charge.cover(bytes).await?;
+    charge.set(bytes);
+    Ok((data, charge))
+}
+
+/// Returns an encoded command and the cost of applying it in bytes, if it needs at most `most` bytes of memory.
+fn examine(store: &Store, command: &Command, most: usize) -> Result<(Bytes, usize), ServeError> {
+    let cost = store.write_cost(&command.op);
+    if cost.bytes > most {
+        return Err(Shortage::TooLarge { needed: cost.bytes, most }.into());
+    }
+    if cost.compared_keys > COMPARED_KEYS_MAX
+        && cost.compared_keys > 2 * store.about(&KeyRange::all())
+    {
+        return Err(ServeError::Rejected(Rejection::TooManyOps, store.revision()));
+    }
+    let compared = usize::try_from(cost.compared_keys).unwrap_or(usize::MAX);
+    Ok((command.encode(), cost.bytes.saturating_add(compared.saturating_mul(COMPARED_KEY_BYTES))))
+}
+
+/// Rejects a command that would add to the tables in memory while they fill their pool. Each table may have an eighth of the pool in
+/// any case. So a flood of leases does not keep users from logging in.
+pub(super) fn check_tables(local: &LocalMember, op: &Op) -> Result<(), ServeError> {
+    let (kind, name) = match op {
+        Op::LeaseGrant { .. } => (0, "leases"),
+        Op::Auth(
+            AuthOp::UserAdd { .. }
+            | AuthOp::UserGrantRole { .. }
+            | AuthOp::RoleAdd { .. }
+            | AuthOp::RoleGrantPermission { .. },
+        ) => (1, "users, roles and permissions"),
+        Op::Auth(AuthOp::Authenticate { .. }) => (2, "tokens"),
+        _ => return Ok(()),
+    };
+    let (reader, authentication) = (local.reader(), local.resources().authentication());
+    let used = [
+        reader.lease_bytes(),
+        reader.auth_bytes(),
+        authentication.token_bytes(Some(local.runtime().now())),
+    ];
+    let limit = local.facts().budget.limit(Pool::Tables);
+    if used.iter().sum::<usize>() >= limit && used[kind] >= limit / 8 {
+        return Err(ServeError::TablesFull(name));
+    }
+    Ok(())
+}
+
+/// The leases that take no further keys, each with the time at which that was found.
+///
+/// One entry deletes all keys of a lease, and nobody can reject an expiry. So a lease must not grow beyond what one entry may cost.
+#[derive(Default)]
+pub(super) struct FullLeases(Mutex<BTreeMap<LeaseId, Instant>>);
+
+impl FullLeases {
+    /// Rejects a write that makes the end of a full lease cost `added` more bytes.
+    ///
+    /// Weighing a lease passes all its keys. So only random writes do it, about [`LEASE_SAMPLES`] while a lease fills.
+    async fn check(
+        &self,
+        local: &LocalMember,
+        caller: &Caller,
+        id: LeaseId,
+        added: usize,
+    ) -> Result<(), ServeError> {
+        let (runtime, most) = (local.runtime(), local.limits().entry_bytes_max);
+        let found = self.lock().get(&id).copied();
+        let is_due = match found {
+            Some(at) => runtime.now() >= at + FULL_LEASE_TIME,
+            None => runtime.random_u64() % ((most / LEASE_SAMPLES).max(1) as u64) < added as u64,
+        };
+        let mut is_full = found.is_some();
+        if is_due {
+            let (reader, background) = (local.reader().clone(), local.resources().background());
+            is_full =
+                background.job(caller.origin, move || reader.is_lease_heavier(id, most)).await?;
+            let mut full = self.lock();
+            full.retain(|other, _| *other != id && local.reader().lease(*other).is_some());
+            full.extend(is_full.then(|| (id, runtime.now())));
+        }
+        if is_full { Err(ServeError::TablesFull("keys on this lease")) } else { Ok(()) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<LeaseId, Instant>> {
+        self.0.lock().expect("a panic with this lock held ends the process")
+    }
+}
+
+/// The size of a command, as far as it is known before it is encoded.
+#[derive(Default)]
+struct Size {
+    ops: usize,
+    bytes: usize,
+    /// For each lease, the memory for deleting the keys that the command attaches to it.
+    leases: BTreeMap<LeaseId, usize>,
+}
+
+impl Size {
+    fn of(op: &Op) -> Self {
+        let mut size = Self::default();
+        match op {
+            Op::Put(put) => size.add_put(put),
+            Op::Txn(txn) => size.add(txn),
+            _ => {}
+        }
+        size
+    }
+
+    fn add_put(&mut self, put: &Put) {
+        self.bytes += put.key.len() + put.value.len();
+        if put.lease != LeaseId(0) {
+            *self.leases.entry(put.lease).or_default() +=
+                WriteCost::deleted_key_bytes(put.key.len());
+        }
+    }
+
+    fn add(&mut self, txn: &Txn) {
+        self.ops += txn.compares.len() + txn.success.len() + txn.failure.len();
+        for op in txn.success.iter().chain(&txn.failure) {
+            match op {
+                TxnOp::Put(put) => self.add_put(put),
+                TxnOp::Txn(inner) => self.add(inner),
+                TxnOp::Range(_) | TxnOp::DeleteRange(_) => {}
+            }
+        }
+    }
+}
