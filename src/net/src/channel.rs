@@ -45,6 +45,7 @@ use super::http2::cork::{Cork, cork};
 use super::http2::frames::{Frames, SETTINGS};
 use super::http2::hyper_rt::{Clock, Tasks};
 use super::options::{Http2, WINDOW_MIN};
+use super::silence::Watched;
 use super::tls::{self, ClientTls};
 
 /// The longest page that is fetched.
@@ -52,6 +53,9 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// A server that does not respond to a ping within this time is silent.
 const PONG_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// hyper's limit for the response to a ping. [`Watched`] has the real one.
+const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// The server and the settings of a channel.
 #[derive(Clone)]
@@ -86,6 +90,19 @@ impl ChannelOptions {
             backoff_max: Duration::from_secs(2),
             on_change: None,
         }
+    }
+
+    /// Lets the server send this many bytes on a stream before the caller has read them.
+    ///
+    /// TCP adapts its own window to the bandwidth-delay product, so a large window here only takes a limit away. It costs
+    /// memory while the caller reads more slowly than the link delivers. The window of the connection keeps its ratio.
+    #[must_use]
+    pub fn with_window(mut self, bytes: usize) -> Self {
+        let Http2 { stream_window, connection_window, .. } = &mut self.http2;
+        let (streams, most) = (*connection_window / *stream_window, u32::MAX / 2);
+        *stream_window = u32::try_from(bytes).unwrap_or(most).clamp(WINDOW_MIN, most);
+        *connection_window = stream_window.saturating_mul(streams).min(most);
+        self
     }
 }
 
@@ -351,6 +368,9 @@ impl Connector {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
+        let Http2 { keepalive_interval, keepalive_timeout, .. } = self.options.http2;
+        let limit = keepalive_interval.saturating_add(keepalive_timeout).min(NEVER);
+        let socket = Watched::new(&self.runtime, socket, limit);
         let (cork, corked) = cork(socket, Bytes::new());
         let greeted = self.listen(&cork);
         let cork = Arc::new(cork);
@@ -435,7 +455,7 @@ impl Connector {
             // As in the server, the late frames of abandoned calls must not end the connection.
             .max_local_error_reset_streams(None)
             .keep_alive_interval(settings.keepalive_interval)
-            .keep_alive_timeout(settings.keepalive_timeout)
+            .keep_alive_timeout(NEVER)
             .keep_alive_while_idle(true);
         builder
     }

@@ -28,8 +28,8 @@ pub(super) fn stream(
     guard: StreamGuard,
 ) -> Receiver<Message> {
     let (messages, stream) = mpsc::channel(MESSAGES_MAX);
-    let send_timeout = SendTimeout::new(handle.runtime());
-    let mut sending = Sending { messages, version: backup.version(), send_timeout, guard };
+    let runtime = handle.runtime().clone();
+    let mut sending = Sending { messages, version: backup.version(), runtime, guard };
     handle.runtime().spawn(Executor::Serve, "backup", async move {
         if let Err(Some(status)) = sending.run(backup).await {
             // The client may be gone.
@@ -42,7 +42,7 @@ pub(super) fn stream(
 struct Sending {
     messages: mpsc::Sender<Message>,
     version: String,
-    send_timeout: SendTimeout,
+    runtime: mainstay_runtime::Runtime,
     guard: StreamGuard,
 }
 
@@ -94,9 +94,11 @@ impl Sending {
             blob: bytes::Bytes::copy_from_slice(blob),
             version: self.version.clone(),
         };
+        // Each message has its own limit, so a backup over a slow link ends only if it stalls.
+        let mut send_timeout = SendTimeout::new(&self.runtime);
         tokio::select! {
             biased;
-            sent = self.send_timeout.send(&self.messages, blob.len(), Ok(response)) => sent,
+            sent = send_timeout.send(&self.messages, blob.len(), Ok(response)) => sent,
             () = backup.must_end() => Err(Some(too_slow())),
         }
     }

@@ -1,46 +1,38 @@
 //! `mainstay.internal.Peer`: the calls between members.
 //!
 //! - Raft messages go to the inbox of the transport.
-//! - Snapshots go to [`crate::driver::Incoming`].
+//! - Snapshots go to [`Arrivals`].
 //! - Calls that only a leader can serve use the same [`crate::frontend::LocalMember`] as this member's own clients.
 
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use mainstay_config::ETCD_VERSION;
-use mainstay_metrics::Transfer;
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_server::Peer;
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::UnsafeChange;
-use mainstay_store::codec::chunks::decode_chunk;
-use mainstay_store::machine::snapshot::ReceiveError;
 use mainstay_types::{Index, LeaseId, NodeId};
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
-use tracing::warn;
 
+use super::snapshot::{Arrivals, Target};
 use super::watch::Receiver;
 use super::{state_copy, status};
 use crate::common::ServeError;
-use crate::driver::{Event, Incoming, IncomingError};
+use crate::driver::Event;
 use crate::frontend::{HashOf, LocalMember, PeerHash};
-use crate::transport::Inbox;
 use crate::transport::grpc::{Back, Transport, serve_exchange};
-
-/// How long the response to a snapshot waits if the disk has no space for it.
-const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);
+use crate::transport::{Inbox, TRANSFER_HEADER};
 
 /// The service.
 pub struct PeerApi {
     local: LocalMember,
     transport: Transport,
     inbox: Arc<dyn Inbox>,
-    events: mpsc::UnboundedSender<Event>,
-    stores: PathBuf,
+    arrivals: Arrivals,
 }
 
 impl PeerApi {
@@ -52,63 +44,9 @@ impl PeerApi {
         events: mpsc::UnboundedSender<Event>,
         stores: PathBuf,
     ) -> Self {
-        Self { local, transport, inbox, events, stores }
-    }
-
-    /// Receives a snapshot until it is staged. Sets `transfer` as soon as the sender is known.
-    async fn take_snapshot(
-        &self,
-        mut chunks: Streaming<wire::SnapshotChunk>,
-        transfer: &mut Option<Transfer>,
-    ) -> Result<(), Status> {
-        let mut incoming = Incoming::begin(
-            self.transport.runtime(),
-            self.stores.clone(),
-            self.local.disk_space(),
-            self.local.cluster_id(),
-            self.events.clone(),
-        )
-        .await
-        .map_err(|error| Status::unavailable(error.to_string()))?;
-        let mut message = None;
-        while let Some(chunk) = chunks.message().await? {
-            let (chunk, envelope) = decode_chunk(chunk).map_err(|error| {
-                self.unreadable(transfer.as_ref(), &error);
-                Status::invalid_argument(error.to_string())
-            })?;
-            message = message.or(envelope);
-            if let (None, Some(message)) = (&transfer, &message) {
-                let peer = self.local.metrics().known_peer(message.from);
-                *transfer = peer.map(|peer| Transfer::begin(&peer.snapshots_received));
-            }
-            if let Err(error) = incoming.take(chunk).await {
-                if let IncomingError::Receive(ReceiveError::Format(_) | ReceiveError::Table(_)) =
-                    error
-                {
-                    self.unreadable(transfer.as_ref(), &error);
-                }
-                if let IncomingError::NoSpace(free) = error {
-                    warn!(free, "the disk has no space for a snapshot from the leader");
-                    drop(incoming);
-                    // The leader tries again as soon as it has the response.
-                    self.local.runtime().sleep(NO_SPACE_PAUSE).await;
-                }
-                return Err(Status::failed_precondition(error.to_string()));
-            }
-        }
-        let message =
-            message.ok_or_else(|| Status::invalid_argument("a snapshot without a header"))?;
-        incoming
-            .finish(message)
-            .await
-            .map_err(|error| Status::failed_precondition(error.to_string()))
-    }
-
-    /// Stops this member if it does not understand the snapshot of a known peer. It could never catch up.
-    fn unreadable(&self, transfer: Option<&Transfer>, error: &dyn std::error::Error) {
-        if transfer.is_some() {
-            self.inbox.unreadable(format!("the leader's snapshot cannot be decoded: {error}"));
-        }
+        let arrivals =
+            Arrivals::new(Target { local: local.clone(), inbox: inbox.clone(), events, stores });
+        Self { local, transport, inbox, arrivals }
     }
 
     fn same_cluster(&self, cluster_id: u64) -> Result<(), Status> {
@@ -138,21 +76,25 @@ impl Peer for PeerApi {
         &self,
         request: Request<Streaming<wire::SnapshotChunk>>,
     ) -> Result<Response<wire::SnapshotResult>, Status> {
-        let (clock, mut transfer) = (self.local.runtime(), None);
-        let began = clock.now();
-        let taken = self.take_snapshot(request.into_inner(), &mut transfer).await;
-        match (&taken, transfer) {
-            (Ok(()), Some(transfer)) => transfer.succeed(clock.now() - began),
-            (Err(_), None) => self.local.metrics().snapshots_of_nobody.inc(),
-            // Dropping the transfer counts its failure.
-            _ => {}
-        }
-        taken?;
+        self.arrivals.receive_whole(request.into_inner()).await?;
         Ok(Response::new(wire::SnapshotResult {
             outcome: wire::snapshot_result::Outcome::Installed as i32,
             applied_index: self.local.status().applied.index.0,
             reason: String::new(),
         }))
+    }
+
+    type TransferSnapshotStream =
+        Pin<Box<dyn Stream<Item = Result<wire::SnapshotProgress, Status>> + Send>>;
+
+    async fn transfer_snapshot(
+        &self,
+        request: Request<Streaming<wire::SnapshotChunk>>,
+    ) -> Result<Response<Self::TransferSnapshotStream>, Status> {
+        let id =
+            request.metadata().get(TRANSFER_HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
+        let id = id.ok_or_else(|| Status::invalid_argument("the transfer has no id"))?;
+        Ok(Response::new(Box::pin(Receiver(self.arrivals.receive(id, request.into_inner())))))
     }
 
     async fn describe(

@@ -1,8 +1,6 @@
 //! Sends the whole state of this member to a member that replaces its own state. The parts are those of a snapshot
 //! from the leader.
 
-use std::time::Duration;
-
 use mainstay_proto::internal as wire;
 use mainstay_runtime::Executor;
 use mainstay_store::codec::chunks::{copy_envelope, encode_chunk};
@@ -12,13 +10,10 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use crate::frontend::{Chunked, LocalMember};
+use crate::transport::STALL_MAX;
 
 /// The number of parts that may wait for the network.
 const PARTS_MAX: usize = 2;
-
-/// The time after which the copy ends if the other member reads no part. The limit is needed because superseded rows
-/// cannot be deleted meanwhile.
-const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// Starts to send a copy. It fetches the next part only when the other member has read an earlier one.
 pub(super) fn stream(

@@ -1,0 +1,273 @@
+//! Receives the snapshots of a leader. [`transport::snapshot`](crate::transport::snapshot) is the other side.
+//!
+//! A transfer has a task of its own, so it outlives its connection. The sender's next call is another *attempt* of the same
+//! transfer. It replaces the earlier one, which may not know yet that its connection is broken.
+//!
+//! Invariants:
+//! - The first report of an attempt has exactly the number of parts that were taken before it.
+//! - Only the latest transfer can be continued, and only for [`RESUME_WITHIN`]. So at most one unfinished store waits on disk.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use mainstay_metrics::Transfer;
+use mainstay_proto::internal as wire;
+use mainstay_raft::Envelope;
+use mainstay_runtime::{Executor, Instant, timeout};
+use mainstay_store::codec::chunks::decode_chunk;
+use mainstay_store::machine::snapshot::{Chunk, ReceiveError};
+use tokio::sync::mpsc;
+use tonic::{Status, Streaming};
+use tracing::warn;
+
+use crate::driver::{Event, Incoming, IncomingError};
+use crate::frontend::LocalMember;
+use crate::transport::{Inbox, RESUME_WITHIN, SIGN_OF_LIFE_INTERVAL, STALL_MAX};
+
+/// How long the response to a snapshot waits if the disk has no space for it.
+const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);
+
+type Report = Result<wire::SnapshotProgress, Status>;
+
+/// The snapshots that arrive at a member.
+pub(super) struct Arrivals {
+    target: Target,
+    /// The id of the latest transfer, and the way to its task.
+    latest: Mutex<Option<(u64, mpsc::Sender<Attempt>)>>,
+}
+
+/// Where snapshots go.
+#[derive(Clone)]
+pub(super) struct Target {
+    pub(super) local: LocalMember,
+    pub(super) inbox: Arc<dyn Inbox>,
+    pub(super) events: mpsc::UnboundedSender<Event>,
+    pub(super) stores: PathBuf,
+}
+
+/// One call of the sender.
+struct Attempt {
+    chunks: Streaming<wire::SnapshotChunk>,
+    reports: mpsc::Sender<Report>,
+}
+
+impl Arrivals {
+    pub(super) fn new(target: Target) -> Self {
+        Self { target, latest: Mutex::new(None) }
+    }
+
+    /// Receives a snapshot from an older release. Returns when it is staged.
+    pub(super) async fn receive_whole(
+        &self,
+        mut chunks: Streaming<wire::SnapshotChunk>,
+    ) -> Result<(), Status> {
+        let mut arrival = Arrival::new(self.target.clone());
+        while let Some(chunk) = chunks.message().await? {
+            arrival.take(chunk).await?;
+        }
+        arrival.finish().await
+    }
+
+    /// Begins or continues the transfer with this id. Returns the reports for the sender.
+    pub(super) fn receive(
+        &self,
+        id: u64,
+        chunks: Streaming<wire::SnapshotChunk>,
+    ) -> mpsc::Receiver<Report> {
+        let (reports, stream) = mpsc::channel(2);
+        let attempt = Attempt { chunks, reports };
+        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, attempts)) =
+            latest.as_ref().filter(|(known, attempts)| *known == id && !attempts.is_closed())
+        {
+            // If another attempt waits already, this one ends, and the sender tries again.
+            drop(attempts.try_send(attempt));
+            return stream;
+        }
+        let (attempts, later) = mpsc::channel(1);
+        *latest = Some((id, attempts));
+        let (arrival, driver) = (Arrival::new(self.target.clone()), self.target.events.clone());
+        let runtime = self.target.local.runtime().for_peers();
+        drop(runtime.spawn(Executor::Serve, "receive snapshot", async move {
+            tokio::select! {
+                biased;
+                () = driver.closed() => {}
+                () = arrival.run(attempt, later) => {}
+            }
+        }));
+        stream
+    }
+}
+
+/// One snapshot that arrives. Dropping it deletes what has arrived, and counts the failure.
+struct Arrival {
+    target: Target,
+    began: Instant,
+    incoming: Option<Incoming>,
+    message: Option<Envelope>,
+    /// Set as soon as the sender is known.
+    transfer: Option<Transfer>,
+    has_trailer: bool,
+    is_staged: bool,
+}
+
+/// The end of an attempt.
+enum End {
+    Staged,
+    Broken,
+    Replaced(Box<Attempt>),
+}
+
+impl Arrival {
+    fn new(target: Target) -> Self {
+        let began = target.local.runtime().now();
+        Self {
+            target,
+            began,
+            incoming: None,
+            message: None,
+            transfer: None,
+            has_trailer: false,
+            is_staged: false,
+        }
+    }
+
+    async fn run(mut self, mut attempt: Attempt, mut later: mpsc::Receiver<Attempt>) {
+        let (runtime, taken) = (self.target.local.runtime().clone(), AtomicU64::new(0));
+        let progress =
+            |staged| Ok(wire::SnapshotProgress { chunks: taken.load(Ordering::Relaxed), staged });
+        loop {
+            let Attempt { chunks, reports } = attempt;
+            let report = async {
+                loop {
+                    // If the stream is full, a later report has the news.
+                    let _ = reports.try_send(progress(false));
+                    runtime.sleep(SIGN_OF_LIFE_INTERVAL).await;
+                }
+            };
+            let end = tokio::select! {
+                biased;
+                never = report => never,
+                end = self.pull(chunks, &mut later, &taken) => end,
+            };
+            attempt = match end {
+                Ok(End::Replaced(next)) => *next,
+                Ok(End::Broken) => {
+                    drop(reports);
+                    let Ok(Some(next)) = timeout(&runtime, RESUME_WITHIN, later.recv()).await
+                    else {
+                        return;
+                    };
+                    next
+                }
+                Ok(End::Staged) | Err(_) => {
+                    drop(self);
+                    let last = reports.send(end.and_then(|_| progress(true)));
+                    return drop(timeout(&runtime, RESUME_WITHIN, last).await);
+                }
+            };
+        }
+    }
+
+    /// Takes the parts of one attempt, and counts them in `taken`.
+    async fn pull(
+        &mut self,
+        mut chunks: Streaming<wire::SnapshotChunk>,
+        later: &mut mpsc::Receiver<Attempt>,
+        taken: &AtomicU64,
+    ) -> Result<End, Status> {
+        while !self.has_trailer {
+            let chunk = tokio::select! {
+                biased;
+                Some(next) = later.recv() => return Ok(End::Replaced(Box::new(next))),
+                chunk = timeout(self.target.local.runtime(), STALL_MAX, chunks.message()) => chunk,
+            };
+            let Ok(Ok(Some(chunk))) = chunk else { return Ok(End::Broken) };
+            self.take(chunk).await?;
+            taken.fetch_add(1, Ordering::Relaxed);
+        }
+        self.finish().await.map(|()| End::Staged)
+    }
+
+    async fn take(&mut self, chunk: wire::SnapshotChunk) -> Result<(), Status> {
+        let (chunk, envelope) = decode_chunk(chunk).map_err(|error| {
+            self.unreadable(&error);
+            Status::invalid_argument(error.to_string())
+        })?;
+        let Target { local, events, stores, .. } = &self.target;
+        if let (None, Some(message)) = (&self.message, envelope) {
+            let peer = local.metrics().known_peer(message.from);
+            self.transfer = peer.map(|peer| Transfer::begin(&peer.snapshots_received));
+            self.message = Some(message);
+        }
+        self.has_trailer |= matches!(chunk, Chunk::Trailer(_));
+        let mut incoming = match self.incoming.take() {
+            Some(incoming) => incoming,
+            None => {
+                let (runtime, space) = (local.runtime().for_peers(), local.disk_space());
+                let begun = Incoming::begin(
+                    &runtime,
+                    stores.clone(),
+                    space,
+                    local.cluster_id(),
+                    events.clone(),
+                );
+                begun.await.map_err(|error| rejected(&error))?
+            }
+        };
+        let Err(error) = incoming.take(chunk).await else {
+            self.incoming = Some(incoming);
+            return Ok(());
+        };
+        drop(incoming);
+        match error {
+            IncomingError::Receive(ReceiveError::Format(_) | ReceiveError::Table(_)) => {
+                self.unreadable(&error)
+            }
+            IncomingError::NoSpace(free) => {
+                warn!(free, "the disk has no space for a snapshot from the leader");
+                // The leader tries again as soon as it has the response.
+                local.runtime().sleep(NO_SPACE_PAUSE).await;
+            }
+            _ => {}
+        }
+        Err(rejected(&error))
+    }
+
+    /// Checks the snapshot, and waits until the driver has staged it.
+    async fn finish(&mut self) -> Result<(), Status> {
+        let (Some(incoming), Some(message)) = (self.incoming.take(), self.message.take()) else {
+            return Err(Status::invalid_argument("a snapshot without a header"));
+        };
+        incoming.finish(message).await.map_err(|error| rejected(&error))?;
+        self.is_staged = true;
+        Ok(())
+    }
+
+    /// Stops this member if it does not understand the snapshot of a known peer. It could never catch up.
+    fn unreadable(&self, error: &dyn std::error::Error) {
+        if self.transfer.is_some() {
+            self.target
+                .inbox
+                .unreadable(format!("the leader's snapshot cannot be decoded: {error}"));
+        }
+    }
+}
+
+impl Drop for Arrival {
+    fn drop(&mut self) {
+        let local = &self.target.local;
+        match (self.is_staged, self.transfer.take()) {
+            (true, Some(transfer)) => transfer.succeed(local.runtime().now() - self.began),
+            (false, None) => local.metrics().snapshots_of_nobody.inc(),
+            // Dropping the transfer counts its failure.
+            _ => {}
+        }
+    }
+}
+
+fn rejected(error: &IncomingError) -> Status {
+    Status::failed_precondition(error.to_string())
+}
