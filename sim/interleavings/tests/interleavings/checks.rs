@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 
+use mainstay_budget::Claim;
 use mainstay_runtime::{Instant, Job, Worker};
 use mainstay_store::command::{Event, KeyRange, KeyValue};
 use mainstay_store::watch::{CatchUpBatch, Delivery, Hub, HubOptions, WatchSpec, catch_up};
@@ -185,7 +186,8 @@ fn watch(hub: &RealMutex<Hub>, start: i64) {
     let (due, streams_due) = channels::unbounded_channel();
     let waking = thread::spawn(move || block_on(wake_round_robin(streams_due)));
     let woken = Arc::new(Notify::new());
-    let stream = hub().open_stream(Arc::new(StreamWaker::new(woken.clone(), due)));
+    let stream =
+        hub().open_stream(Arc::new(StreamWaker::new(woken.clone(), due)), &Claim::default());
     let spec = WatchSpec {
         range: KeyRange::One("a".into()),
         start,

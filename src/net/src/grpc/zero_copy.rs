@@ -5,6 +5,8 @@
 //!
 //! A service returns a [`Messages`] as its stream, and adds [`Messages::zero_copy`] to the extensions of its response.
 //! `replace_body` then replaces tonic's body. A compressed response keeps tonic's body.
+//!
+//! Each message comes with the charge for its memory. The body frees it piece by piece, as the connection takes them.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -15,6 +17,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::Response;
 use http_body::Frame;
+use mainstay_budget::Charge;
 use tokio::sync::mpsc;
 use tonic::Status;
 use tonic::codegen::tokio_stream::Stream;
@@ -34,6 +37,8 @@ pub struct Parts {
     whole: VecDeque<Bytes>,
     /// The bytes after `whole`.
     small: Vec<u8>,
+    /// The memory of all parts.
+    charge: Charge,
 }
 
 impl Parts {
@@ -60,12 +65,14 @@ impl Parts {
 }
 
 /// The messages of a stream, as they arrive from a channel.
-pub struct Messages<T>(Arc<Mutex<mpsc::Receiver<Result<T, Status>>>>);
+pub struct Messages<T>(Arc<Mutex<Channel<T>>>);
+
+type Channel<T> = mpsc::Receiver<Result<(T, Charge), Status>>;
 
 impl<T: prost::Message + 'static> Messages<T> {
     /// Makes a stream from the receiving side of a channel.
     #[must_use]
-    pub fn new(messages: mpsc::Receiver<Result<T, Status>>) -> Self {
+    pub fn new(messages: Channel<T>) -> Self {
         Self(Arc::new(Mutex::new(messages)))
     }
 
@@ -82,7 +89,7 @@ impl<T> Stream for Messages<T> {
     type Item = Result<T, Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        lock(&self.0).poll_recv(cx)
+        lock(&self.0).poll_recv(cx).map_ok(|(message, _)| message)
     }
 }
 
@@ -127,17 +134,24 @@ impl<T: prost::Message + 'static> http_body::Body for ZeroCopyBody<T> {
         let Self { messages, write, parts, end } = self.get_mut();
         loop {
             if let Some(part) = parts.whole.pop_front() {
+                let is_last = parts.whole.is_empty() && parts.small.is_empty();
+                let left =
+                    if is_last { 0 } else { parts.charge.bytes().saturating_sub(part.len()) };
+                parts.charge.set(left);
                 return Poll::Ready(Some(Ok(Frame::data(part))));
             }
             let next = match end {
-                End::None if parts.small.len() < PIECE_BYTES => {
-                    Pin::new(&mut *messages).poll_next(cx)
-                }
+                End::None if parts.small.len() < PIECE_BYTES => lock(&messages.0).poll_recv(cx),
                 _ => Poll::Pending,
             };
             match next {
-                Poll::Ready(Some(Ok(message))) => match head(message.encoded_len()) {
+                Poll::Ready(Some(Ok((message, charge)))) => match head(message.encoded_len()) {
                     Ok(head) => {
+                        if parts.charge.bytes() == 0 {
+                            parts.charge = charge;
+                        } else {
+                            parts.charge.merge(charge);
+                        }
                         parts.small.extend(head);
                         write(message, parts);
                     }
@@ -200,7 +214,9 @@ mod tests {
 
     fn response(end: Option<Status>) -> Response<Body> {
         let (send, messages) = mpsc::channel(10);
-        texts().into_iter().for_each(|text| send.try_send(Ok(text)).expect("room"));
+        texts()
+            .into_iter()
+            .for_each(|text| send.try_send(Ok((text, Charge::default()))).expect("room"));
         end.into_iter().for_each(|end| send.try_send(Err(end)).expect("room"));
         let mut response = Response::new(Body::from("tonic's"));
         response.extensions_mut().insert(Messages::new(messages).zero_copy(Text::write));

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_budget::Charge;
 use mainstay_runtime::{Executor, latest};
 use mainstay_store::command::{
     Compare, CompareResult, CompareTarget, DeleteRange, Event, KeyRange, KeyValue, Op, OpOutcome,
@@ -140,6 +141,8 @@ pub(super) struct Place {
 pub(super) struct Changes {
     watchers: WatchStream,
     due: Arc<Notify>,
+    /// The memory of the changes that were returned last.
+    charge: Charge,
     member: latest::Receiver<NodeStatus>,
 }
 
@@ -171,17 +174,19 @@ impl Changes {
                 Err(WatchError::Unusable(error)) => unreachable!("{error}"),
             }
         }
-        Ok(Self { watchers, due, member: api.handle.watch_status() })
+        Ok(Self { watchers, due, charge: Charge::default(), member: api.handle.watch_status() })
     }
 
     /// Waits for the next changes. Returns `None` if a compaction has removed them. Then the caller must read the
     /// ranges again.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<(Revision, Event)>>, Status> {
         loop {
-            let (taken, ended) = self.watchers.take(TAKE_BYTES);
-            if let Some((_, rejection)) = ended.first() {
-                return Err(status::rejected(rejection));
+            self.charge.set(0);
+            let (taken, ended) = self.watchers.take(TAKE_BYTES).await;
+            if let Some((_, error)) = ended.first() {
+                return Err(status::status(error));
             }
+            self.charge = taken.charge;
             let mut changes = Vec::new();
             for delivery in taken.deliveries {
                 match delivery {
@@ -189,7 +194,9 @@ impl Changes {
                         changes.extend(events.iter().map(|it| (revision, it.event().clone())));
                     }
                     Delivery::Bulk { revision, part, .. } => {
-                        changes.extend(part.events().map(|it| (revision, it.event().clone())));
+                        // Nobody here needs more than the first of many deletes.
+                        changes
+                            .extend(part.first_and_puts().map(|it| (revision, it.event().clone())));
                     }
                     Delivery::Compacted { .. } => return Ok(None),
                     Delivery::Progress { .. } | Delivery::StreamProgress { .. } => {}
@@ -300,7 +307,7 @@ impl Api {
             let before = queue.last_before(place.created);
             let success = vec![TxnOp::Range(own), TxnOp::Range(before)];
             let read = Txn { compares: Vec::new(), success, failure: Vec::new() };
-            let read = self.handle.txn(caller, read, true).await.map_err(fail)?;
+            let (read, _charge) = self.handle.txn(caller, read, true).await.map_err(fail)?;
             // With many candidates, the last one before this candidate takes long to find.
             let read = self.settled(caller, read).await?;
             let own = first_key(&read.responses[0]);

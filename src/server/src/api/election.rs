@@ -24,9 +24,6 @@ use crate::frontend::Caller;
 
 const NOT_LEADER: &str = "election: not leader";
 
-/// The number of responses that may wait for a slow observer.
-const RESPONSES_MAX: usize = 16;
-
 /// Returns the key from a request of a leader.
 fn leader_key(leader: Option<pb::LeaderKey>) -> Result<pb::LeaderKey, Status> {
     let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
@@ -94,7 +91,7 @@ impl Election for Api {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let wants_leader = wants_leader(&request);
         let queue = Queue::new(&request.into_inner().name);
-        let (responses, stream) = mpsc::channel(RESPONSES_MAX);
+        let (responses, stream) = mpsc::channel(1);
         let api = self.clone();
         let task = async move {
             let ended = tokio::select! {
@@ -197,5 +194,7 @@ impl Api {
     /// Sends a leader. If the client has gone, the task ends anyway.
     async fn tell(&self, responses: &Responses, revision: Revision, leader: KeyValue) {
         let _ = responses.send(Ok(self.leader_response(revision, leader))).await;
+        // The caller keeps the charge for the value until the response has left the channel.
+        let _ = responses.reserve().await;
     }
 }

@@ -4,8 +4,9 @@
 //! which the task made its decisions. A watcher's `created` response comes before its events, and nothing follows
 //! its `canceled` response.
 //!
-//! The task takes events from the [`Hub`](mainstay_store::watch::Hub) in portions. If the client does not read, the channel to the client
-//! fills up and the task waits. The hub then keeps a limited amount of data for the stream.
+//! The task takes events from the [`Hub`](mainstay_store::watch::Hub) in portions, and takes the next one when the client has read
+//! the last. It serves the client's requests between two portions, so they never wait behind a backlog. Each response carries
+//! the charge for its memory.
 //!
 //! NB: When the client closes its side of the stream, the server continues to send events. curl and the JSON
 //! gateway rely on this. A stream ends in these cases:
@@ -13,14 +14,16 @@
 //! - The member stops, or the alarm CORRUPT names it. The client then continues at another member.
 //! - The client asked for `hasleader`, and the member has had no leader for three election timeouts.
 
+use std::collections::VecDeque;
+use std::iter::Peekable;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
+use mainstay_budget::{Charge, Shortage};
 use mainstay_metrics::WatchResponses;
 use mainstay_net as net;
-use mainstay_net::grpc::sized;
 use mainstay_net::grpc::zero_copy::{Messages, Parts};
 use mainstay_proto::etcdserverpb::watch_create_request::FilterType;
 use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
@@ -44,7 +47,16 @@ use crate::frontend::{WatchError, WatchStream, YieldNow};
 const RESPONSES_MAX: usize = 16;
 
 /// The number of bytes that the task takes from the hub at a time.
-const TAKE_BYTES: usize = 1 << 20;
+const TAKE_BYTES: usize = 256 << 10;
+
+/// The number of requests after which events get their turn, and then the other tasks of the thread.
+const REQUESTS_PER_TURN: usize = 128;
+
+/// A response refers to at most this many events. It has a copy of any further ones, so that the connection writes it quickly.
+const SHARED_EVENTS_MAX: usize = 2048;
+
+/// The memory of an event in a response, without its bytes.
+const EVENT_BYTES: usize = 2 * size_of::<Bytes>();
 
 /// The number of events that the task encodes before other tasks of its thread get their turn. One revision may have many.
 const EVENTS_PER_TURN: usize = 256;
@@ -52,7 +64,7 @@ const EVENTS_PER_TURN: usize = 256;
 /// A stream that requires a leader ends after this number of election timeouts without a leader.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
-type Responses = mpsc::Sender<Result<EncodedWatchResponse, Status>>;
+type Responses = mpsc::Sender<Result<(EncodedWatchResponse, Charge), Status>>;
 
 /// Turns the receiver of a channel into the stream type that tonic needs.
 pub(super) struct Receiver<T>(pub(super) mpsc::Receiver<T>);
@@ -149,6 +161,63 @@ struct Session {
 /// The client is gone.
 struct Gone;
 
+/// The work of a session that is not done yet.
+#[derive(Default)]
+struct Backlog {
+    /// The messages that were taken from the hub.
+    deliveries: VecDeque<Delivery>,
+    /// The memory of their events.
+    charge: Charge,
+    /// Whether there is something to send or to take.
+    is_due: bool,
+    /// Whether the hub has more.
+    more: bool,
+    /// The bytes of events that were encoded in this turn.
+    encoded: usize,
+    /// The number of requests since the last turn for events.
+    requests: usize,
+    /// Whether the last watcher was rejected for lack of memory. The next ones do not wait for it then.
+    is_short: bool,
+}
+
+impl Backlog {
+    /// Drops the messages for a watcher, or those for the whole stream. Returns their number.
+    fn forget(&mut self, watch_id: Option<i64>) -> usize {
+        let before = self.deliveries.len();
+        self.deliveries.retain(|delivery| delivery.watch_id() != watch_id);
+        before - self.deliveries.len()
+    }
+}
+
+/// A response that is being filled with events.
+struct Draft {
+    head: WatchHead,
+    events: Vec<Bytes>,
+    fields: BytesMut,
+    count: usize,
+    /// About the length of the encoded response.
+    bytes: usize,
+    charge: Charge,
+}
+
+impl Draft {
+    fn new(head: WatchHead, charge: Charge) -> Self {
+        let bytes = head.encoded_len() + 2;
+        Self { head, events: Vec::new(), fields: BytesMut::new(), count: 0, bytes, charge }
+    }
+
+    fn push(&mut self, event: Bytes, charge: Charge) {
+        self.charge.merge(charge);
+        self.count += 1;
+        self.bytes += event.len() + 8;
+        if self.events.len() < SHARED_EVENTS_MAX {
+            self.events.push(event);
+        } else {
+            prost::encoding::bytes::encode(EVENTS_FIELD, &event, &mut self.fields);
+        }
+    }
+}
+
 impl Session {
     async fn run(self, mut requests: Streaming<pb::WatchRequest>, wants_leader: bool) {
         let clock = self.api.handle.runtime().clone();
@@ -159,6 +228,7 @@ impl Session {
         let interval = interval + interval.mul_f64(spread_fraction(spread));
         let mut next_progress = clock.now() + interval;
         let mut reading = true;
+        let mut backlog = Backlog::default();
         let mut member = self.api.handle.watch_status();
         let mut leaderless_since: Option<Instant> = None;
         let send_timeout = self.api.handle.limits().election_timeout * LEADERLESS_TIMEOUTS;
@@ -182,19 +252,19 @@ impl Session {
                 biased;
                 () = self.responses.closed() => Err(Gone),
                 request = requests.message(), if reading => match request {
-                    Ok(Some(request)) => self.on_request(request).await,
+                    Ok(Some(request)) => self.on_request(request, &mut backlog).await,
                     Ok(None) => {
                         reading = false;
                         Ok(())
                     }
                     Err(status) => {
                         if self.api.is_invalid(&status, "watch") {
-                            let _ = self.responses.send(Err(sized(status))).await;
+                            let _ = self.responses.send(Err(status)).await;
                         }
                         Err(Gone)
                     }
                 },
-                () = self.due.notified() => self.deliver().await,
+
                 changed = member.changed() => {
                     let end = if changed.is_err() { Err(ServeError::Stopped) } else { self.may_continue() };
                     self.end_on(end).await
@@ -203,14 +273,12 @@ impl Session {
                     let began = clock.now();
                     if began >= next_progress {
                         next_progress = began + interval;
-                        self.watchers.progress_tick();
-                        let delivered = self.deliver().await;
+                        self.watchers.progress_tick().await;
                         self.responses_took().progress.observe(clock.now() - began);
-                        delivered
-                    } else {
-                        Ok(())
                     }
+                    Ok(())
                 }
+                () = self.ready(&mut backlog.is_due) => self.deliver(&mut backlog).await,
             };
             if done.is_err() {
                 return;
@@ -218,8 +286,33 @@ impl Session {
         }
     }
 
-    async fn send(&self, response: impl Into<EncodedWatchResponse>) -> Result<(), Gone> {
-        self.responses.send(Ok(response.into())).await.map_err(|_| Gone)
+    async fn send(&self, head: WatchHead) -> Result<(), Gone> {
+        self.send_charged(head.into(), Charge::default()).await
+    }
+
+    async fn send_charged(
+        &self,
+        response: EncodedWatchResponse,
+        charge: Charge,
+    ) -> Result<(), Gone> {
+        self.responses.send(Ok((response, charge))).await.map_err(|_| Gone)
+    }
+
+    /// Waits until something is due, and the client has read the last portion.
+    async fn ready(&self, is_due: &mut bool) {
+        if !*is_due {
+            self.due.notified().await;
+            *is_due = true;
+        }
+        self.drained().await;
+    }
+
+    /// Waits until the connection has taken all responses.
+    async fn drained(&self) {
+        if self.responses.capacity() < RESPONSES_MAX {
+            // An error means that the client is gone, which the session notices anyway.
+            drop(self.responses.reserve_many(RESPONSES_MAX).await);
+        }
     }
 
     /// Returns an error if the client has to continue at another member.
@@ -256,22 +349,50 @@ impl Session {
         WatchHead { header: self.api.header(revision), watch_id, ..WatchHead::default() }
     }
 
-    async fn on_request(&self, request: pb::WatchRequest) -> Result<(), Gone> {
-        match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => self.create(create).await,
-            Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id).await,
-            Some(RequestUnion::ProgressRequest(_)) => {
-                self.watchers.request_progress();
-                self.deliver().await
-            }
-            None => {
-                tracing::info!("ignored a watch request of no known kind");
-                Ok(())
-            }
+    /// Waits for something, but not longer than the client.
+    async fn unless_gone<T>(&self, wait: impl Future<Output = T>) -> Result<T, Gone> {
+        tokio::select! {
+            biased;
+            () = self.responses.closed() => Err(Gone),
+            result = wait => Ok(result),
         }
     }
 
-    async fn create(&self, create: pb::WatchCreateRequest) -> Result<(), Gone> {
+    async fn on_request(
+        &self,
+        request: pb::WatchRequest,
+        backlog: &mut Backlog,
+    ) -> Result<(), Gone> {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => self.create(create, backlog).await?,
+            Some(RequestUnion::CancelRequest(cancel)) => {
+                self.cancel(cancel.watch_id, String::new(), backlog).await?
+            }
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.watchers.request_progress();
+                // The hub queues only a few reports, so send this one at once if the client keeps up.
+                if self.responses.capacity() > 0 && !backlog.is_due {
+                    self.deliver(backlog).await?;
+                }
+            }
+            None => tracing::info!("ignored a watch request of no known kind"),
+        }
+        backlog.requests += 1;
+        if backlog.requests >= REQUESTS_PER_TURN {
+            backlog.requests = 0;
+            // This waits for the client, so that a flood of requests cannot keep the events from it.
+            self.drained().await;
+            self.deliver(backlog).await?;
+            YieldNow::default().await;
+        }
+        Ok(())
+    }
+
+    async fn create(
+        &self,
+        create: pb::WatchCreateRequest,
+        backlog: &mut Backlog,
+    ) -> Result<(), Gone> {
         let has = |filter: FilterType| create.filters.contains(&(filter as i32));
         let (no_put, no_delete) = (has(FilterType::Noput), has(FilterType::Nodelete));
         // An empty key means the smallest key. Only watch requests have this rule.
@@ -286,7 +407,18 @@ impl Session {
             prev_kv: create.prev_kv,
             fragment: create.fragment,
         };
-        let (registered, revision) = self.watchers.register(spec);
+        let is_short = |result: &Result<_, _>| {
+            matches!(result, Err(WatchError::Denied(ServeError::NoMemory(_))))
+        };
+        let (mut registered, mut revision) = self.watchers.register(spec.clone());
+        if is_short(&registered) && !backlog.is_short {
+            // The shortage may pass soon.
+            drop(self.unless_gone(self.watchers.claim().reserve(spec.cost() + TAKE_BYTES)).await?);
+            (registered, revision) = self.watchers.register(spec);
+        }
+        backlog.is_short = is_short(&registered);
+        // NB: Clients would apply an earlier progress report to the new watcher too.
+        (0..backlog.forget(None)).for_each(|_| self.watchers.request_progress());
         let response = match registered {
             Ok(registered) => {
                 WatchHead { created: true, ..self.head(registered.watch_id, registered.revision) }
@@ -296,6 +428,7 @@ impl Session {
                 canceled: true,
                 cancel_reason: match error {
                     WatchError::Denied(error) => status::as_message(&fail(error)),
+                    WatchError::Unusable(error @ RegisterError::NoMemory) => error.to_string(),
                     WatchError::Unusable(RegisterError::EmptyRange) => {
                         "mvcc: watcher range is empty".to_owned()
                     }
@@ -312,54 +445,87 @@ impl Session {
         self.send_control(response).await
     }
 
-    async fn cancel(&self, watch_id: i64) -> Result<(), Gone> {
+    async fn cancel(
+        &self,
+        watch_id: i64,
+        cancel_reason: String,
+        backlog: &mut Backlog,
+    ) -> Result<(), Gone> {
         let Some(revision) = self.watchers.cancel(watch_id) else { return Ok(()) };
-        self.send_control(WatchHead { canceled: true, ..self.head(watch_id, revision) }).await
+        backlog.forget(Some(watch_id));
+        self.send_control(WatchHead {
+            canceled: true,
+            cancel_reason,
+            ..self.head(watch_id, revision)
+        })
+        .await
     }
 
-    /// Sends everything that is due. Between two portions, it waits until the client has read. It never waits
-    /// while the hub is locked.
-    async fn deliver(&self) -> Result<(), Gone> {
-        loop {
+    /// Sends one portion of what is due. It never waits while the hub is locked.
+    async fn deliver(&self, backlog: &mut Backlog) -> Result<(), Gone> {
+        if backlog.deliveries.is_empty() {
             let most = mainstay_runtime::buggify!("watch_takes_little", 1, TAKE_BYTES);
-            let (taken, ended) = self.watchers.take(most);
-            // A busy stream may never come to look at the member's status.
+            let (taken, ended) = self.watchers.take(most).await;
+            (backlog.deliveries, backlog.charge) = (taken.deliveries.into(), taken.charge);
+            backlog.more = taken.more;
+            // The member's status may have changed since the session has looked at it.
             self.end_on(self.may_continue()).await?;
-            for (watch_id, rejection) in ended {
+            for (watch_id, error) in ended {
                 self.send(WatchHead {
                     canceled: true,
-                    cancel_reason: status::as_message(&status::rejected(&rejection)),
+                    cancel_reason: status::as_message(&fail(error)),
                     ..self.head(watch_id, self.api.handle.revision())
                 })
                 .await?;
             }
-            for delivery in taken.deliveries {
-                self.deliver_one(delivery).await?;
-            }
-            if !taken.more {
-                return Ok(());
-            }
-            // Take the next portion only when the client has read this one. Otherwise, each slow client would cost
-            // many portions.
-            drop(self.responses.reserve_many(RESPONSES_MAX).await.map_err(|_| Gone)?);
         }
+        // Previous values can make a portion much larger than it was in the hub.
+        backlog.encoded = 0;
+        while backlog.encoded < TAKE_BYTES
+            && let Some(delivery) = backlog.deliveries.pop_front()
+        {
+            self.deliver_one(delivery, backlog).await?;
+        }
+        if backlog.deliveries.is_empty() {
+            (backlog.deliveries, backlog.charge) = Default::default();
+        }
+        backlog.is_due = backlog.more || !backlog.deliveries.is_empty();
+        if backlog.is_due {
+            YieldNow::default().await;
+        }
+        Ok(())
     }
 
-    async fn deliver_one(&self, delivery: Delivery) -> Result<(), Gone> {
+    async fn deliver_one(&self, delivery: Delivery, backlog: &mut Backlog) -> Result<(), Gone> {
         match delivery {
             Delivery::Events { watch_id, revision, events, prev_kv, fragment } => {
-                let head = self.head(watch_id, revision);
-                self.send_events(head, events.len(), events.into_iter(), prev_kv, fragment).await
+                let (head, mut events) =
+                    (self.head(watch_id, revision), events.into_iter().peekable());
+                self.send_events(head, &mut events, true, prev_kv, fragment, backlog).await?;
+                if events.peek().is_some() {
+                    let events = events.collect();
+                    backlog.deliveries.push_front(Delivery::Events {
+                        watch_id,
+                        revision,
+                        events,
+                        prev_kv,
+                        fragment,
+                    });
+                }
+                Ok(())
             }
             Delivery::Bulk { watch_id, revision, part, prev_kv, fragment } => {
-                let head = self.head(watch_id, revision);
+                let (head, charge) =
+                    (self.head(watch_id, revision), backlog.charge.split(part.cost()));
                 if prev_kv || fragment {
-                    let events = part.events().map(Arc::new);
-                    return self.send_events(head, part.len(), events, prev_kv, fragment).await;
+                    let mut events = part.events().peekable();
+                    return self
+                        .send_events(head, &mut events, false, prev_kv, fragment, backlog)
+                        .await;
                 }
                 let began = self.api.handle.runtime().now();
                 let (fields, events) = (part.wire(), Vec::new());
-                self.send(EncodedWatchResponse { head, fields, events }).await?;
+                self.send_charged(EncodedWatchResponse { head, fields, events }, charge).await?;
                 self.sent_events(part.len(), began);
                 Ok(())
             }
@@ -378,35 +544,89 @@ impl Session {
         }
     }
 
-    /// Sends events in one response, or in several if the client permits that and there are many.
+    /// Sends events in one response, or in several fragments if the client permits that and there are many. With previous
+    /// values, it stops between two revisions when the turn is over. `are_charged` tells whether the backlog pays for the events.
     async fn send_events(
         &self,
         head: WatchHead,
-        count: usize,
-        events: impl Iterator<Item = Arc<Encoded>>,
+        events: &mut Peekable<impl Iterator<Item = Arc<Encoded>>>,
+        are_charged: bool,
         prev_kv: bool,
         fragment: bool,
+        backlog: &mut Backlog,
     ) -> Result<(), Gone> {
         let began = self.api.handle.runtime().now();
-        let mut encoded = Vec::with_capacity(count);
-        for (at, event) in (1..).zip(events) {
+        let most = self.api.handle.limits().request_bytes_max + (512 << 10);
+        let most = mainstay_runtime::buggify!("watch_sends_each_event", 1, most);
+        let mut draft = Draft::new(head, backlog.charge.split(0));
+        let (mut count, mut work) = (0, 0);
+        while let Some(event) = events.next() {
+            let mut charge =
+                backlog.charge.split(if are_charged { event.charged(prev_kv) } else { 0 });
+            let bytes = match self.encode(&event, prev_kv, &mut charge).await? {
+                Ok(bytes) => bytes,
+                Err(shortage) => {
+                    // The rest must not be sent later.
+                    while events.next().is_some() && are_charged {}
+                    let reason = status::as_message(&fail(shortage.into()));
+                    return self.cancel(draft.head.watch_id, reason, backlog).await;
+                }
+            };
+            if fragment && draft.count > 0 && draft.bytes + bytes.len() + 8 >= most {
+                let next = Draft::new(draft.head.clone(), charge.split(0));
+                self.send_draft(std::mem::replace(&mut draft, next), true).await?;
+                self.drained().await;
+            }
+            backlog.encoded += if prev_kv { bytes.len() } else { 0 };
+            (count, work) = (count + 1, work + 1 + bytes.len() / 4096);
+            draft.push(bytes, charge);
+            let revision = event.event().revision();
+            if backlog.encoded >= TAKE_BYTES
+                && events.peek().is_some_and(|next| next.event().revision() > revision)
+            {
+                break;
+            }
+            if work >= EVENTS_PER_TURN {
+                work = 0;
+                self.unless_gone(YieldNow::default()).await?;
+            }
+        }
+        self.send_draft(draft, false).await?;
+        self.sent_events(count, began);
+        Ok(())
+    }
+
+    /// Returns the bytes of an event for a response, and lets `charge` cover them. It keeps no previous value while it waits.
+    async fn encode(
+        &self,
+        event: &Encoded,
+        prev_kv: bool,
+        charge: &mut Charge,
+    ) -> Result<Result<Bytes, Shortage>, Gone> {
+        loop {
             // Like etcd, leave out a previous value that a compaction has deleted in the meantime.
             let previous = || self.watchers.previous(event.event());
             let extend = || previous().map(|previous| with_previous(event.wire(), previous));
             let extended = prev_kv.then(|| event.extended(extend)).flatten();
-            encoded.push(extended.unwrap_or_else(|| event.wire().clone()));
-            if at % EVENTS_PER_TURN == 0 {
-                YieldNow::default().await;
+            let bytes = extended.unwrap_or_else(|| event.wire().clone());
+            let needed = bytes.len() + EVENT_BYTES;
+            if charge.try_cover(needed) {
+                return Ok(Ok(bytes));
+            }
+            drop(bytes);
+            match Box::pin(self.unless_gone(self.watchers.reserve_rest(needed - charge.bytes())))
+                .await?
+            {
+                Ok(more) => charge.merge(more),
+                Err(shortage) => return Ok(Err(shortage)),
             }
         }
-        let response = EncodedWatchResponse { head, events: encoded, ..Default::default() };
-        if fragment {
-            self.send_fragments(response).await?;
-        } else {
-            self.send(response).await?;
-        }
-        self.sent_events(count, began);
-        Ok(())
+    }
+
+    async fn send_draft(&self, draft: Draft, fragment: bool) -> Result<(), Gone> {
+        let Draft { head, events, fields, charge, .. } = draft;
+        let (head, fields) = (WatchHead { fragment, ..head }, fields.freeze());
+        self.send_charged(EncodedWatchResponse { head, events, fields }, charge).await
     }
 
     /// Counts events that were sent, and the time since the beginning of their response.
@@ -416,30 +636,6 @@ impl Session {
         self.responses_took().events.observe(took);
         let count = u32::try_from(count.max(1)).unwrap_or(u32::MAX);
         self.responses_took().per_event.observe(took / count);
-    }
-
-    /// Sends a response in several fragments if it is larger than a client's message may be. It never splits an
-    /// event.
-    async fn send_fragments(&self, response: EncodedWatchResponse) -> Result<(), Gone> {
-        let most = self.api.handle.limits().request_bytes_max + (512 << 10);
-        let most = mainstay_runtime::buggify!("watch_sends_each_event", 1, most);
-        if response.encoded_len() < most || response.events.len() < 2 {
-            return self.send(response).await;
-        }
-        let EncodedWatchResponse { head, events, .. } = response;
-        let empty = EncodedWatchResponse::from(WatchHead { fragment: true, ..head });
-        let (mut part, mut bytes) = (empty.clone(), empty.encoded_len());
-        for event in events {
-            let more = event.len() + 8;
-            if bytes + more >= most && !part.events.is_empty() {
-                self.send(std::mem::replace(&mut part, empty.clone())).await?;
-                bytes = empty.encoded_len();
-            }
-            bytes += more;
-            part.events.push(event);
-        }
-        part.head.fragment = false;
-        self.send(part).await
     }
 }
 

@@ -1,20 +1,30 @@
 //! The watchers of one client's stream. The watch service uses this type.
 
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
+use mainstay_budget::{Charge, Claim, Shortage};
+use mainstay_runtime::{Executor, Runtime};
 use mainstay_store::auth::Known;
-use mainstay_store::command::{Event, KeyValue, Rejection};
-use mainstay_store::watch::{Hub, RegisterError, Registered, StreamId, Taken, WatchSpec};
+use mainstay_store::command::{Event, KeyValue};
+use mainstay_store::watch::{Hub, Need, RegisterError, Registered, StreamId, Taken, WatchSpec};
 use mainstay_types::Revision;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 use super::handle::{Caller, Handle};
+use super::stream_waker::YieldNow;
 use crate::common::error::ServeError;
+
+/// If a stream has freed no memory for this long, its client is not reading.
+const READ_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// A stream that holds events looks for memory this often.
+const MEMORY_POLL: Duration = Duration::from_millis(20);
 
 /// The reason for not adding a watcher.
 #[derive(Debug)]
 pub enum WatchError {
-    /// The user may not read that range, or the caller cannot be identified.
+    /// The user may not read that range, the caller cannot be identified, or there is no memory.
     Denied(ServeError),
     /// The request is invalid.
     Unusable(RegisterError),
@@ -33,6 +43,36 @@ pub struct WatchStream {
     caller: Caller,
     id: StreamId,
     auth_state: Mutex<AuthState>,
+    due: Arc<Notify>,
+    wait: Mutex<Option<Wait>>,
+}
+
+/// A task that waits for the memory of the next events. It ends when this is dropped.
+///
+/// NB: The stream's own task cannot do that. While its client does not read, it would block all who wait behind it.
+struct Wait {
+    need: Need,
+    granted: oneshot::Receiver<Result<Charge, Shortage>>,
+}
+
+/// Waits for memory, however long it takes. Fails only if the bytes do not fit beside those that the stream keeps.
+async fn reserve_patiently(
+    clock: &Runtime,
+    claim: &Claim,
+    bytes: usize,
+) -> Result<Charge, Shortage> {
+    let mut before = usize::MAX;
+    loop {
+        match claim.reserve(bytes).await {
+            Err(Shortage::Busy) => {}
+            // The client may still be reading an earlier response.
+            Err(Shortage::TooLarge { needed, most }) if bytes <= most && needed < before => {
+                before = needed;
+                clock.sleep(READ_PAUSE_MAX).await;
+            }
+            result => return result,
+        }
+    }
 }
 
 /// The basis of the last check of the stream's permissions.
@@ -52,11 +92,11 @@ impl Drop for WatchStream {
 
 impl WatchStream {
     pub(super) fn open(handle: Handle, caller: Caller, due: Arc<Notify>) -> Self {
-        let waker = handle.local.stream_waker(due);
-        let id = handle.local.resources().hub().open_stream(Arc::new(waker));
+        let waker = handle.local.stream_waker(due.clone());
+        let id = handle.local.resources().hub().open_stream(Arc::new(waker), &caller.claim);
         let auth = handle.local.reader().auth();
         let auth_state = Mutex::new(AuthState { user: None, by: auth.version() });
-        Self { handle, caller, id, auth_state }
+        Self { handle, caller, id, auth_state, due, wait: Mutex::default() }
     }
 
     fn hub(&self) -> MutexGuard<'_, Hub> {
@@ -76,7 +116,10 @@ impl WatchStream {
         let permitted = if spec.start < 0 { Ok(()) } else { self.may_watch(&spec) };
         let mut hub = self.hub_for_request();
         let registered = match permitted {
-            Ok(()) => hub.register(self.id, spec).map_err(WatchError::Unusable),
+            Ok(()) => hub.register(self.id, spec).map_err(|error| match error {
+                RegisterError::NoMemory => WatchError::Denied(Shortage::Busy.into()),
+                error => WatchError::Unusable(error),
+            }),
             Err(error) => Err(WatchError::Denied(error)),
         };
         (registered, hub.newest())
@@ -103,44 +146,123 @@ impl WatchStream {
         hub.cancel(self.id, watch_id).then(|| hub.newest())
     }
 
+    /// Returns the claim that pays for the stream.
+    pub fn claim(&self) -> &Claim {
+        &self.caller.claim
+    }
+
+    /// Charges more memory for events that the stream has taken. Waits until it is there.
+    ///
+    /// # Errors
+    /// If the bytes can never fit.
+    pub async fn reserve_rest(&self, bytes: usize) -> Result<Charge, Shortage> {
+        let clock = self.handle.runtime();
+        let ahead_of_others = async {
+            loop {
+                match self.claim().try_finish(bytes) {
+                    Some(charge) => return charge,
+                    None => clock.sleep(MEMORY_POLL).await,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            charge = ahead_of_others => Ok(charge),
+            result = reserve_patiently(clock, self.claim(), bytes) => result,
+        }
+    }
+
     /// Takes up to about `bytes_max` bytes of due events and reports. Also returns the watchers that have just
-    /// ended because their user may not read their range any more.
-    pub fn take(&self, bytes_max: usize) -> (Taken, Vec<(i64, Rejection)>) {
-        let mut taken = self.hub().take(self.id, bytes_max);
-        let ended = self.recheck_permissions();
+    /// ended, because their user may not read their range any more, or because a revision is too large for the budget.
+    ///
+    /// If memory is short, the stream is woken when there is some. It loses events if this future is dropped.
+    pub async fn take(&self, bytes_max: usize) -> (Taken, Vec<(i64, ServeError)>) {
+        let (mut taken, too_large) = self.take_with_memory(bytes_max);
+        let mut ended = self.recheck_permissions().await;
+        if let Some((id, shortage)) = too_large
+            && self.cancel(id).is_some()
+        {
+            ended.insert(ended.partition_point(|(other, _)| *other < id), (id, shortage.into()));
+        }
         if !ended.is_empty() {
-            let has_ended = |id: i64| ended.iter().any(|(ended, _)| *ended == id);
+            let has_ended = |id: i64| ended.binary_search_by_key(&id, |(id, _)| *id).is_ok();
             taken.deliveries.retain(|delivery| !delivery.watch_id().is_some_and(has_ended));
         }
         (taken, ended)
     }
 
-    /// Ends the watchers that have lost their permission, if permissions have changed.
-    fn recheck_permissions(&self) -> Vec<(i64, Rejection)> {
-        let auth = self.handle.local.reader().auth();
-        let mut auth_state = self.auth_state();
-        if auth_state.by == auth.version() {
-            return Vec::new();
+    /// Takes from the hub, and gets the memory that it asks for. Also returns a watcher whose next events can never fit.
+    fn take_with_memory(&self, bytes_max: usize) -> (Taken, Option<(i64, Shortage)>) {
+        let mut wait = self.wait.lock().expect("a panic with this lock held ends the process");
+        let outcome = wait.as_mut().and_then(|it| Some((it.need, it.granted.try_recv().ok()?)));
+        wait.take_if(|_| outcome.is_some());
+        let (mut hub, mut refused) = (self.hub(), None);
+        match outcome {
+            Some((_, Ok(charge))) => hub.grant(self.id, charge),
+            Some((need, Err(shortage))) => refused = Some((need, shortage)),
+            None => {}
         }
-        auth_state.by = auth.version();
-        let who = match &auth_state.user {
-            Some(known) => auth.renewed(known),
-            // The watchers began while authentication was off.
-            None => self.handle.identify(&self.caller, &auth).unwrap_or_default(),
+        let taken = hub.take(self.id, bytes_max);
+        drop(hub);
+        if let Some((need, shortage)) = refused.filter(|(need, _)| taken.need == Some(*need)) {
+            return (taken, Some((need.watch_id, shortage)));
+        }
+        if taken.need != wait.as_ref().map(|it| it.need) {
+            *wait = taken.need.map(|need| self.start_waiting(need));
+        }
+        (taken, None)
+    }
+
+    fn start_waiting(&self, need: Need) -> Wait {
+        let (claim, due) = (self.claim().clone(), self.due.clone());
+        let clock = self.handle.runtime().clone();
+        let (mut grant, granted) = oneshot::channel();
+        let task = async move {
+            let result = tokio::select! {
+                biased;
+                () = grant.closed() => return,
+                result = reserve_patiently(&clock, &claim, need.bytes) => result,
+            };
+            if grant.send(result).is_ok() {
+                due.notify_one();
+            }
         };
-        drop(auth_state);
-        let (mut user, mut ended) = (None, Vec::new());
-        let mut hub = self.hub();
-        for (id, range) in hub.ranges(self.id) {
-            match auth.recognise(&who, &range) {
-                Ok(known) => user = user.or(known),
-                Err(rejection) => {
-                    hub.cancel(self.id, id);
-                    ended.push((id, rejection));
+        drop(self.handle.runtime().spawn(Executor::Serve, "watch memory", task));
+        Wait { need, granted }
+    }
+
+    /// Ends the watchers that have lost their permission, if permissions have changed. Their ids are ascending.
+    async fn recheck_permissions(&self) -> Vec<(i64, ServeError)> {
+        let auth = self.handle.local.reader().auth();
+        let who = {
+            let mut auth_state = self.auth_state();
+            if auth_state.by == auth.version() {
+                return Vec::new();
+            }
+            auth_state.by = auth.version();
+            match &auth_state.user {
+                Some(known) => auth.renewed(known),
+                // The watchers began while authentication was off.
+                None => self.handle.identify(&self.caller, &auth).unwrap_or_default(),
+            }
+        };
+        let (mut user, mut ended, mut next) = (None, Vec::new(), Some(i64::MIN));
+        while let Some(from) = next {
+            let ranges;
+            (ranges, next) = self.hub().ranges(self.id, from);
+            for (id, range) in ranges {
+                match auth.recognise(&who, &range) {
+                    Ok(known) => user = user.or(known),
+                    Err(rejection) => {
+                        self.hub().cancel(self.id, id);
+                        ended.push((id, ServeError::Rejected(rejection, Revision(0))));
+                    }
                 }
             }
+            if next.is_some() {
+                YieldNow::default().await;
+            }
         }
-        drop(hub);
         if user.is_some() {
             self.auth_state().user = user;
         }
@@ -148,8 +270,12 @@ impl WatchStream {
     }
 
     /// Makes progress reports due for the watchers that requested them at regular intervals.
-    pub fn progress_tick(&self) {
-        self.hub().progress_tick(self.id);
+    pub async fn progress_tick(&self) {
+        let mut next = Some(i64::MIN);
+        while let Some(from) = next {
+            next = self.hub().progress_tick(self.id, from);
+            YieldNow::default().await;
+        }
     }
 
     /// Makes a progress report for the whole stream due.

@@ -93,8 +93,8 @@ fn events_that_exceed_the_budget_together_reach_all_streams() {
             assert_eq!(events, [false, number % 2 == 0, number % 2 == 0]);
         });
         let writes = async {
-            for _ in 0..3 {
-                put(&client, 0, 500_000).await;
+            for bytes in [500_000, 500_000, 200_000] {
+                put(&client, 0, bytes).await;
             }
         };
         tokio::join!(futures_util::future::join_all(reads), writes);

@@ -37,6 +37,9 @@ impl Default for Budget {
     }
 }
 
+/// No further revision begins after this many events, because an event needs much more memory than a short key.
+const EVENTS_MAX: usize = 4096;
+
 /// A part of the history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryBatch {
@@ -54,10 +57,17 @@ impl Store {
     /// # Errors
     /// [`Rejection::Compacted`] with the compact revision if `from` is below it. [`Rejection::Damaged`].
     pub fn history(&self, from: Revision, budget: Budget) -> Result<HistoryBatch, Rejection> {
-        self.read_history(from, budget, false)
+        let mut revisions: Vec<(Revision, Vec<Event>)> = Vec::new();
+        let (next, upto) =
+            self.read_history(from, budget, false, &mut |event| match revisions.last_mut() {
+                Some((main, events)) if *main == event.revision() => events.push(event),
+                _ => revisions.push((event.revision(), vec![event])),
+            })?;
+        Ok(HistoryBatch { revisions, next, upto })
     }
 
-    /// Like [`Store::history`], but it also reads compacted revisions as long as all their rows exist.
+    /// Like [`Store::history`], but it also reads compacted revisions as long as all their rows exist. It passes on each event
+    /// at once, and returns the start of the next batch.
     ///
     /// # Errors
     /// As [`Store::history`].
@@ -65,17 +75,20 @@ impl Store {
         &self,
         from: Revision,
         budget: Budget,
-    ) -> Result<HistoryBatch, Rejection> {
+        each: &mut dyn FnMut(Event),
+    ) -> Result<Revision, Rejection> {
         let guard = self.guard_history(from);
-        self.read_history(from, budget, guard.is_some())
+        self.read_history(from, budget, guard.is_some(), each).map(|(next, _)| next)
     }
 
+    /// Returns the start of the next batch, and the revision of the store.
     fn read_history(
         &self,
         from: Revision,
         budget: Budget,
         is_guarded: bool,
-    ) -> Result<HistoryBatch, Rejection> {
+        each: &mut dyn FnMut(Event),
+    ) -> Result<(Revision, Revision), Rejection> {
         let entered = self.enter();
         let upto = entered.revision;
         let compact = if is_guarded { entered.compact.min(Some(from)) } else { entered.compact };
@@ -84,47 +97,41 @@ impl Store {
         {
             return Err(Rejection::Compacted(compact));
         }
-        let mut batch = HistoryBatch { revisions: Vec::new(), next: from, upto };
+
         let start = from.max(Revision(1));
         if start > upto {
-            return Ok(batch);
+            return Ok((from, upto));
         }
         let mut copier = Copier::default();
         let from = codec::row_key(RowId::new(start, 0));
         let rows = entered.view.scan(Table::Rows, Bound::Included(&from), Bound::Unbounded);
         let solid = compact.unwrap_or_default().max(Revision(1));
-        for (key, stored) in rows {
+        let (mut revisions, mut last) = (0, None::<RowId>);
+        for (count, (key, stored)) in rows.enumerate() {
             let read = next_event(&key, stored, &mut copier);
             let (id, event) = read.map_err(|damage| self.damaged(damage))?;
-            match batch.revisions.last_mut() {
-                Some((main, events)) if *main == id.main => events.push(event),
-                _ => {
-                    let most = mainstay_runtime::buggify!(
-                        "history_gives_one_revision",
-                        1,
-                        budget.revisions
-                    );
-                    if batch.revisions.len() >= most.max(1)
-                        || (copier.bytes > budget.bytes && !batch.revisions.is_empty())
-                    {
-                        assert!(id.main > start, "the next batch would begin at {start} again");
-                        batch.next = id.main;
-                        return Ok(batch);
-                    }
-                    batch.revisions.push((id.main, vec![event]));
-                    copier.bytes = copier.bytes.max(1);
+            if last.is_none_or(|last| last.main != id.main) {
+                let most =
+                    mainstay_runtime::buggify!("history_gives_one_revision", 1, budget.revisions);
+                if revisions >= most.max(1)
+                    || count >= EVENTS_MAX
+                    || (copier.bytes > budget.bytes && revisions > 0)
+                {
+                    assert!(id.main > start, "the next batch would begin at {start} again");
+                    return Ok((id.main, upto));
                 }
+                revisions += 1;
+                copier.bytes = copier.bytes.max(1);
             }
-            if let Err(damage) = check_place(&batch, start, solid) {
+            if let Err(damage) = check_place(id, last.replace(id), start, solid) {
                 return Err(self.damaged(damage));
             }
+            each(event);
         }
-        let last = batch.revisions.last().map(|(main, _)| *main);
-        if upto > solid && last != Some(upto) {
+        if upto > solid && last.map(|last| last.main) != Some(upto) {
             return Err(self.damaged(Corruption::MissingRevision(upto)));
         }
-        batch.next = upto.next();
-        Ok(batch)
+        Ok((upto.next(), upto))
     }
 
     /// Returns the state of a key at the revision before an event. Returns `None` if the key did not exist
@@ -190,24 +197,24 @@ fn next_event(
     Ok((id, event))
 }
 
-/// Checks the place of the last event. Above the compact revision, revisions have no gap, and the sub numbers
+/// Checks the place of a row that follows `last`. Above the compact revision, revisions have no gap, and the sub numbers
 /// of their rows begin with 0 and have no gap.
-fn check_place(batch: &HistoryBatch, start: Revision, solid: Revision) -> Result<(), Corruption> {
-    let (main, events) = batch.revisions.last().expect("an event was just added");
-    if *main <= solid {
+fn check_place(
+    id: RowId,
+    last: Option<RowId>,
+    start: Revision,
+    solid: Revision,
+) -> Result<(), Corruption> {
+    if id.main <= solid {
         return Ok(());
     }
-    let before = match batch.revisions.len().checked_sub(2) {
-        Some(at) => batch.revisions[at].0.max(solid),
-        None => solid.max(start.prev().unwrap_or_default()),
-    };
-    if before.next() != *main && events.len() == 1 {
+    let before = last.map_or(start.prev().unwrap_or_default(), |last| last.main).max(solid);
+    if before != id.main && before.next() != id.main {
         return Err(Corruption::MissingRevision(before.next()));
     }
-    let sub = events.last().expect("an event was just added").sub();
-    let place = u32::try_from(events.len() - 1).expect("an entry has fewer changes");
-    if sub != place {
-        return Err(Corruption::MissingRow(RowId::new(*main, place)));
+    let place = last.filter(|last| last.main == id.main).map_or(0, |last| last.sub + 1);
+    if id.sub != place {
+        return Err(Corruption::MissingRow(RowId::new(id.main, place)));
     }
     Ok(())
 }

@@ -1,10 +1,8 @@
-//! The deletes of one revision that has many.
+//! The events of one revision that has many.
 //!
 //! One request may delete hundreds of thousands of keys. Nobody should wait while somebody looks at each of them: neither those
 //! who need the hub, nor the clients on the thread that writes the responses. So the thread that reads the history encodes
-//! all these events one after the other, and a watcher gets a part of the result.
-//!
-//! Invariant: the keys are ascending. So the events of a watcher are next to each other.
+//! all these events one after the other, and a watcher gets a part of the result. That also needs much less memory.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,69 +11,99 @@ use bytes::{Bytes, BytesMut};
 use mainstay_types::Revision;
 
 use super::event::{Encoded, append};
-use crate::command::{Event, KeyRange, RangeEnd, RowId};
+use super::spec::WatchSpec;
+use crate::command::{Event, RowId};
 
-/// Encoded events of a watch response.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Bulk {
+/// Encoded events of a watch response. `W` is [`BytesMut`] while events are added.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Bulk<W = Bytes> {
     revision: Revision,
-    wire: Bytes,
-    deletes: Vec<Delete>,
+    wire: W,
+    entries: Vec<Entry>,
+    /// Whether there is anything but deletes of ascending keys. Otherwise, the events of a watcher are next to each other.
+    is_mixed: bool,
+    /// The memory of the puts in `entries`.
+    puts_cost: usize,
 }
 
-#[derive(Debug, PartialEq, Eq)]
-struct Delete {
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Entry {
     /// The place of the event in `wire`, with its tag and length.
     at: usize,
     /// The place of the key in `wire`.
     key: Range<usize>,
     sub: u32,
     prev: Option<RowId>,
+    /// The whole event, unless it is a delete. The size of a request limits the number of puts.
+    put: Option<Arc<Encoded>>,
+}
+
+impl Bulk<BytesMut> {
+    /// Appends the next event of the revision.
+    pub fn push(&mut self, event: &Event) {
+        let put = matches!(event, Event::Put { .. }).then(|| Arc::new(Encoded::new(event)));
+        let (at, key) = (self.wire.len(), append(event, &mut self.wire));
+        self.revision = event.revision();
+        self.add(Entry { at, key, sub: event.sub(), prev: event.prev(), put });
+    }
+
+    /// Adds the entry for the last event in `wire`.
+    fn add(&mut self, entry: Entry) {
+        let key = |entry: &Entry| &self.wire[entry.key.clone()];
+        self.is_mixed |=
+            entry.put.is_some() || self.entries.last().is_some_and(|last| key(last) >= key(&entry));
+        self.puts_cost += entry.put.as_ref().map_or(0, |put| put.cost());
+        self.entries.push(entry);
+    }
+
+    pub fn finish(self) -> Arc<Bulk> {
+        let Self { revision, wire, mut entries, is_mixed, puts_cost } = self;
+        let mut wire = Vec::from(wire);
+        wire.shrink_to_fit();
+        entries.shrink_to_fit();
+        Arc::new(Bulk { revision, wire: wire.into(), entries, is_mixed, puts_cost })
+    }
 }
 
 impl Bulk {
-    /// Encodes events. Returns `None` if they are not the deletes of ascending keys.
-    pub fn new(events: &[Event]) -> Option<Self> {
-        let is_delete = |event: &Event| matches!(event, Event::Delete { .. });
-        if !events.iter().all(is_delete) || !events.is_sorted_by(|a, b| a.key() < b.key()) {
-            return None;
-        }
-        let bytes: usize = events.iter().map(|event| event.key().len() + 24).sum();
-        let (mut wire, mut deletes) = (BytesMut::with_capacity(bytes), Vec::new());
-        deletes.reserve_exact(events.len());
-        for event in events {
-            let at = wire.len();
-            let key = append(event, &mut wire);
-            deletes.push(Delete { at, key, sub: event.sub(), prev: event.prev() });
-        }
-        let revision = events.first()?.revision();
-        Some(Self { revision, wire: wire.freeze(), deletes })
+    /// Returns the memory in bytes.
+    pub fn cost(&self) -> usize {
+        self.wire.len() + self.entries.len() * size_of::<Entry>() + self.puts_cost
     }
 
-    pub fn revision(&self) -> Revision {
-        self.revision
-    }
-
-    /// Returns the events of a range of keys.
-    pub fn part(self: &Arc<Self>, range: &KeyRange) -> Part {
-        let before =
-            |key: &[u8]| self.deletes.partition_point(|it| &self.wire[it.key.clone()] < key);
-        let part = match range {
-            KeyRange::One(key) => {
-                let from = before(key);
-                let found =
-                    self.deletes.get(from).is_some_and(|it| self.wire[it.key.clone()] == **key);
-                from..from + usize::from(found)
-            }
-            KeyRange::Span { start, end } => {
-                let to = match end {
-                    RangeEnd::Before(end) => before(end),
-                    RangeEnd::Open => self.deletes.len(),
-                };
-                before(start)..to
-            }
+    /// Returns the events of a watcher, and adds the number of those that it has looked at to `steps`. Less than half of the
+    /// events are copied, so that they do not keep the others in memory.
+    pub fn part(self: &Arc<Self>, spec: &WatchSpec, steps: &mut usize) -> Part {
+        let key = |entry: &Entry| &self.wire[entry.key.clone()];
+        let is_wanted = |entry: &Entry| {
+            let is_filtered = if entry.put.is_some() { spec.no_put } else { spec.no_delete };
+            !is_filtered && spec.range.contains(key(entry))
         };
-        Part { bulk: self.clone(), part }
+        let mut part = 0..self.entries.len();
+        let may_share = if self.is_mixed {
+            *steps += part.len();
+            self.entries.iter().all(is_wanted)
+        } else {
+            let from = self.entries.partition_point(|it| key(it) < spec.range.start());
+            part = from..from + self.entries[from..].partition_point(is_wanted);
+            2 * part.len() >= self.entries.len()
+        };
+        if may_share {
+            return Part { bulk: self.clone(), part };
+        }
+        *steps += part.len();
+        let mut copy = Bulk::<BytesMut> { revision: self.revision, ..Bulk::default() };
+        for number in part.filter(|number| is_wanted(&self.entries[*number])) {
+            let (entry, at) = (&self.entries[number], copy.wire.len());
+            copy.wire.extend_from_slice(&self.wire[entry.at..self.place(number + 1)]);
+            let key = entry.key.start - entry.at + at..entry.key.end - entry.at + at;
+            copy.add(Entry { at, key, ..entry.clone() });
+        }
+        Part { part: 0..copy.entries.len(), bulk: copy.finish() }
+    }
+
+    fn place(&self, number: usize) -> usize {
+        self.entries.get(number).map_or(self.wire.len(), |it| it.at)
     }
 }
 
@@ -97,32 +125,33 @@ impl Part {
         self.part.is_empty()
     }
 
-    pub(super) fn revision(&self) -> Revision {
-        self.bulk.revision
-    }
-
-    pub(super) fn cost(&self) -> usize {
-        self.wire().len()
+    /// Returns the bytes that the part keeps in memory.
+    pub fn cost(&self) -> usize {
+        self.bulk.cost()
     }
 
     /// Returns the events as fields of a watch response.
     pub fn wire(&self) -> Bytes {
-        self.bulk.wire.slice(self.place(self.part.start)..self.place(self.part.end))
-    }
-
-    fn place(&self, number: usize) -> usize {
-        self.bulk.deletes.get(number).map_or(self.bulk.wire.len(), |it| it.at)
+        self.bulk.wire.slice(self.bulk.place(self.part.start)..self.bulk.place(self.part.end))
     }
 
     /// Returns each event.
-    pub fn events(&self) -> impl Iterator<Item = Encoded> {
-        self.bulk.deletes[self.part.clone()].iter().map(|it| {
-            Encoded::new(&Event::Delete {
-                key: self.bulk.wire.slice(it.key.clone()),
-                revision: self.bulk.revision,
-                sub: it.sub,
-                prev: it.prev,
+    pub fn events(&self) -> impl Iterator<Item = Arc<Encoded>> {
+        self.bulk.entries[self.part.clone()].iter().map(|it| {
+            it.put.clone().unwrap_or_else(|| {
+                Arc::new(Encoded::new(&Event::Delete {
+                    key: self.bulk.wire.slice(it.key.clone()),
+                    revision: self.bulk.revision,
+                    sub: it.sub,
+                    prev: it.prev,
+                }))
             })
         })
+    }
+
+    /// Returns the first event, and all later puts.
+    pub fn first_and_puts(&self) -> impl Iterator<Item = Arc<Encoded>> {
+        let later = self.bulk.entries[self.part.clone()].iter().skip(1);
+        self.events().take(1).chain(later.filter_map(|it| it.put.clone()))
     }
 }

@@ -1,10 +1,11 @@
 //! Gives history to unsynced watchers, until they are synced.
 //!
-//! This takes three steps, so that the hub is not locked while the store is read. [`Hub::plan`] returns the
-//! revision from which history is needed, the caller reads the history, and [`Hub::supply`] distributes it. One
-//! read serves all watchers that need any part of it.
+//! This takes three steps, so that the hub is locked only for a slice of watchers. [`Hub::plan`] chooses them, and the revision
+//! from which history is needed. The caller reads the history, and [`Plan::select`] finds the events of each watcher.
+//! [`Hub::supply`] queues them. One read serves all streams that need any part of it.
 //!
-//! The plans alternate between the watcher with the lowest `next` and the one with the highest. So many new
+//! Streams take turns. Every second plan is for a stream that has only just fallen behind, because one read is usually enough
+//! for it. The turns of a stream alternate between its watcher with the lowest `next` and the one with the highest. So new
 //! watchers do not have to wait for one that begins at revision 1, and this one does not have to wait for them.
 //!
 //! Between the steps, other things can happen. None of them is a problem, because history never changes and is
@@ -13,261 +14,250 @@
 //!   and its `next` then prevents a second delivery.
 //! - The store is compacted. The history was already read.
 //! - A snapshot is installed. The history from the old store is the same.
-//! - A watcher is cancelled. It then gets nothing.
-//!
-//! A synced watcher can fall behind although its client reads at once, because one revision may exceed the limits of its queue or
-//! of the ring. A compaction must not cancel it for that. So it gets a *guard*, which keeps its history in the store until the
-//! watcher is synced again. A guard expires, because a slow client must not keep compacted rows ([`Hub::expire_guards`]).
+//! - A watcher is cancelled, or loses queued events. It then gets nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use mainstay_runtime::buggify;
 use mainstay_types::Revision;
 
-use super::bulk::Bulk;
-use super::event::Encoded;
-use super::hub::{Hub, State, StreamId, get};
+use super::batch::{Allowance, CatchUpBatch};
+use super::guards::GuardHistory;
+use super::hub::{Hub, State, Stream, StreamId};
 use super::index::WatcherKey;
-use super::queue::Item;
-use crate::command::Event;
+use super::queue::{ITEM_BYTES, Item, Portion};
+use super::spec::{Need, WatchSpec};
 
-/// One revision has many events from this number on.
-const MANY_EVENTS: usize = 2000;
+/// A read of the history usually has this many revisions. A plan leaves out the watchers that need later ones.
+const READ_REVISIONS: i64 = 1000;
 
-/// Tells whether the watchers of these events should read them from the history, as a [`Bulk`] if possible.
-pub(super) fn is_many(events: &[Event]) -> bool {
-    events.len() >= buggify!("hub_has_many_events", 1, MANY_EVENTS)
+/// The place of a stream among those that wait: whether it has had a turn before, and a ticket.
+pub(super) type Turn = (bool, u64);
+
+/// The streams that can get history now, in their order.
+#[derive(Default)]
+pub(super) struct Turns {
+    streams: BTreeMap<Turn, StreamId>,
+    tickets: u64,
+    /// Whether the last plan preferred the streams that have had a turn before.
+    served_old: bool,
 }
 
-/// A part of the history. It contains all changes from the requested revision up to but not including `next`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CatchUpBatch {
-    /// The revisions with changes. They are complete and ascending.
-    revisions: Vec<(Revision, Changes)>,
-    /// The first revision that is not covered.
+impl Turns {
+    /// Adds or removes a stream, depending on whether it waits. Returns whether it was added.
+    pub fn file(&mut self, id: StreamId, stream: &mut Stream, is_fresh: bool) -> bool {
+        if !stream.waits() {
+            self.remove(stream);
+        } else if stream.turn.is_none() {
+            self.tickets += 1;
+            self.streams.insert(*stream.turn.insert((!is_fresh, self.tickets)), id);
+            return true;
+        }
+        false
+    }
+
+    fn remove(&mut self, stream: &mut Stream) {
+        if let Some(turn) = stream.turn.take() {
+            self.streams.remove(&turn);
+        }
+    }
+}
+
+/// A batch with a huge revision. Its streams get their memory one after the other, and it would be costly to read it for each.
+pub(super) struct Kept {
+    batch: Arc<CatchUpBatch>,
+    from: Revision,
+    /// The watchers from this one on are younger than the batch. So they may know of a later compaction.
+    younger: WatcherKey,
+}
+
+impl Kept {
+    pub fn cost(&self) -> usize {
+        self.batch.cost
+    }
+}
+
+/// The watchers that get history next.
+#[derive(Debug)]
+pub struct Plan {
+    /// The revision from which history is needed.
+    pub from: Revision,
+    /// The streams in their order, each with the bytes that it may get and with its watchers.
+    streams: Vec<(StreamId, usize, Vec<Planned>)>,
+    portion_bytes: usize,
+    steps: usize,
+    /// The key of the next new watcher.
+    younger: WatcherKey,
+}
+
+#[derive(Debug)]
+struct Planned {
+    key: WatcherKey,
     next: Revision,
-    /// The compact revision. Earlier history is only for watchers with a guard.
+    spec: WatchSpec,
+}
+
+/// The history for the watchers of a plan.
+#[derive(Debug)]
+pub struct Supply {
+    streams: Vec<(StreamId, Vec<Share>)>,
+    /// The compact revision.
     compact: Revision,
 }
 
-/// The changes of one revision.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Changes {
-    Few(Vec<Arc<Encoded>>),
-    Many(Arc<Bulk>),
+/// The history for one watcher.
+#[derive(Debug)]
+struct Share {
+    key: WatcherKey,
+    from: Revision,
+    portions: Vec<Portion>,
+    /// The first revision that is not covered.
+    next: Revision,
 }
 
-impl CatchUpBatch {
-    /// Encodes the events of a part of the history. The caller does not hold the hub's lock, because this may take
-    /// long.
-    pub fn new(revisions: Vec<(Revision, Vec<Event>)>, next: Revision) -> Self {
-        let encoded = |events: Vec<Event>| {
-            let bulk = if is_many(&events) { Bulk::new(&events) } else { None };
-            match bulk {
-                Some(bulk) => Changes::Many(Arc::new(bulk)),
-                None => Changes::Few(events.iter().map(|it| Arc::new(Encoded::new(it))).collect()),
+impl Plan {
+    /// Finds the events of each watcher in the history that was read. If that history was compacted, the error contains the
+    /// compact revision.
+    pub fn select(self, history: Result<&CatchUpBatch, Revision>) -> Supply {
+        let (compact, end) =
+            history.map_or_else(|compact| (compact, compact), |it| (it.compact, it.next));
+        assert!(end > self.from, "history from {} covers nothing", self.from);
+        let mut allowance =
+            Allowance { room: 0, portion_bytes: self.portion_bytes, steps: self.steps };
+        let mut streams = Vec::new();
+        for (id, room, watchers) in self.streams {
+            allowance.room = room;
+            let mut shares = Vec::new();
+            for Planned { key, next: from, spec } in watchers {
+                if from >= end || allowance.room == 0 || allowance.steps == 0 {
+                    break;
+                }
+                let (portions, next) = match history {
+                    Ok(batch) => batch.select(&spec, from, &mut allowance),
+                    Err(_) => (Vec::new(), from),
+                };
+                shares.push(Share { key, from, portions, next });
             }
-        };
-        let revisions = revisions.into_iter();
-        let revisions = revisions.map(|(main, events)| (main, encoded(events))).collect();
-        Self { revisions, next, compact: Revision(0) }
+            if !shares.is_empty() {
+                streams.push((id, shares));
+            }
+        }
+        Supply { streams, compact }
     }
-
-    /// Notes the store's compact revision, for history that may begin before it.
-    #[must_use]
-    pub fn compacted_at(self, compact: Revision) -> Self {
-        Self { compact, ..self }
-    }
-}
-
-/// Keeps the store's history from a revision on until the result is dropped. Returns `None` if it is too late for that.
-pub type GuardHistory = Box<dyn Fn(Revision) -> Option<Box<dyn Send>> + Send>;
-
-/// Keeps the history that a watcher needs.
-pub(super) struct Guard {
-    _kept: Box<dyn Send>,
-    /// Whether the guard existed at the last call of [`Hub::expire_guards`].
-    is_old: bool,
 }
 
 impl Hub {
     /// Lets the hub keep history for the synced watchers that fall behind.
     pub fn guard_history_with(&mut self, guard_history: GuardHistory) {
-        self.guard_history = guard_history;
+        self.guards.source = Some(guard_history);
     }
 
-    /// Drops the guards that already existed at the previous call. Call this at regular intervals.
+    /// Drops the guards that already existed at the previous call, and the history in memory. Call this at regular intervals.
     pub fn expire_guards(&mut self) {
-        self.guards.retain(|_, guard| !std::mem::replace(&mut guard.is_old, true));
+        self.guards.expire();
+        self.kept = None;
+        self.forget_taken();
     }
 
-    /// Gives a guard to a watcher that has just missed the published events from `next` on.
-    pub(super) fn guard(&mut self, key: WatcherKey, next: Revision) {
-        match (self.guard_history)(next) {
-            Some(kept) => self.guards.insert(key, Guard { _kept: kept, is_old: false }),
-            None => self.guards.remove(&key),
-        };
-    }
-
-    /// Returns the revision from which history should be read next, or `None` if no watcher needs history.
-    pub fn plan(&mut self) -> Option<Revision> {
-        self.deepest_next = !self.deepest_next ^ buggify!("hub_serves_another_first");
-        let entry = if self.deepest_next { self.waiting.first() } else { self.waiting.last() };
-        entry.map(|(next, _)| *next)
-    }
-
-    /// Distributes the history that was read from `from` on. If that history was compacted, the error contains
-    /// the compact revision.
-    pub fn supply(&mut self, from: Revision, history: Result<CatchUpBatch, Revision>) {
-        match history {
-            Ok(history) => {
-                if from < history.compact {
-                    self.cut_off(history.compact);
-                }
-                self.hand_out(from, &history);
-            }
-            Err(compact) => self.cut_off(compact),
-        }
-    }
-
-    fn hand_out(&mut self, from: Revision, history: &CatchUpBatch) {
-        assert!(history.next > from, "history from {from} covers nothing");
-        let known = self.revision.max(Revision(history.next.0 - 1));
-        // The streams whose queue is full, each with the last revision that it got.
-        let mut filled: BTreeMap<StreamId, Revision> = BTreeMap::new();
-        for (revision, changes) in &history.revisions {
-            let items = match changes {
-                Changes::Few(events) => self.match_history(from, *revision, events, &filled, known),
-                Changes::Many(bulk) => self.match_bulk(from, bulk, &filled, known),
-            };
-            let mut touched = BTreeSet::new();
-            for (key, item) in items {
-                let watcher = self.watcher_mut(key);
-                watcher.quiet = false;
-                let stream = watcher.stream;
-                touched.insert(stream);
-                self.push(stream, item);
-            }
-            for stream in touched {
-                let bytes = self.streams[&stream].queue.history_bytes();
-                let most = buggify!("hub_holds_little_history", 1, self.share());
-                if bytes >= most {
-                    filled.insert(stream, *revision);
-                }
-            }
-        }
-        self.advance(from, history.next, &filled);
-    }
-
-    /// Returns the watchers that need the deletes of one revision, each with its part.
-    fn match_bulk(
-        &self,
-        from: Revision,
-        bulk: &Arc<Bulk>,
-        filled: &BTreeMap<StreamId, Revision>,
-        known: Revision,
-    ) -> Vec<(WatcherKey, Item)> {
-        let upto = (bulk.revision(), WatcherKey::MAX);
-        let lacking = self.waiting.range((from, WatcherKey::MIN)..=upto).map(|(_, key)| *key);
-        let part = |key| {
-            let watcher = self.watcher(key);
-            let wants = watcher.wants_deletes() && !filled.contains_key(&watcher.stream);
-            let part = wants.then(|| bulk.part(&watcher.range)).filter(|part| !part.is_empty())?;
-            Some((key, Item::Bulk { watcher: key, part, known }))
-        };
-        lacking.filter_map(part).collect()
-    }
-
-    /// Returns the watchers that need the events of one revision, each with its events. The result is ordered
-    /// by watcher.
-    fn match_history(
-        &self,
-        from: Revision,
-        revision: Revision,
-        events: &[Arc<Encoded>],
-        filled: &BTreeMap<StreamId, Revision>,
-        known: Revision,
-    ) -> Vec<(WatcherKey, Item)> {
-        let mut matched: Vec<(WatcherKey, usize)> = Vec::new();
-        for (at, event) in events.iter().map(|event| event.event()).enumerate() {
-            self.unsynced.matching(event.key(), &mut |key| {
-                let watcher = get(&self.watchers, key);
-                let lacks = (from..=revision).contains(&watcher.next);
-                let room =
-                    !filled.contains_key(&watcher.stream) && !self.streams[&watcher.stream].full;
-                if lacks && room && watcher.wants(event) {
-                    matched.push((key, at));
-                }
-            });
-        }
-        matched.sort_unstable();
-        let item =
-            |key, at: usize| Item::History { watcher: key, event: events[at].clone(), known };
-        matched.into_iter().map(|(key, at)| (key, item(key, at))).collect()
-    }
-
-    /// Updates `next` of all watchers that took part. It is the end of the history, or the revision at which
-    /// their stream was full.
-    fn advance(&mut self, from: Revision, next: Revision, filled: &BTreeMap<StreamId, Revision>) {
-        let part: Vec<(Revision, WatcherKey)> =
-            self.waiting.range((from, WatcherKey::MIN)..(next, WatcherKey::MIN)).copied().collect();
-        for entry in part {
-            let (old, key) = entry;
-            let watcher = self.watcher(key);
-            let reached = filled.get(&watcher.stream).map_or(next, |full| old.max(full.next()));
-            self.waiting.remove(&entry);
-            if reached > self.revision {
-                self.become_synced(key, reached);
-            } else {
-                self.watcher_mut(key).next = reached;
-                self.waiting.insert((reached, key));
-            }
-        }
-        for id in filled.keys() {
-            let stream = self.stream(*id);
-            stream.full = true;
-            let keys: Vec<WatcherKey> = stream.watchers.values().copied().collect();
-            for key in keys {
-                let next = self.watcher(key).next;
-                self.waiting.remove(&(next, key));
-            }
-        }
-    }
-
-    /// Handles a compaction at `compact`. Watchers that need older history are told about it and get nothing
-    /// more, unless they have a guard.
-    fn cut_off(&mut self, compact: Revision) {
-        let lost: Vec<(Revision, WatcherKey)> =
-            self.waiting.range(..(compact, WatcherKey::MIN)).copied().collect();
-        for (next, key) in lost {
-            if self.guards.contains_key(&key) {
+    /// Chooses the watchers that get history next. Returns `None` if no watcher can get any.
+    pub fn plan(&mut self) -> Option<Plan> {
+        self.turns.served_old = !self.turns.served_old ^ buggify!("hub_serves_another_first");
+        let (turns, first) = (&self.turns.streams, (self.turns.served_old, 0));
+        let in_turn = turns.range(first..).chain(turns.range(..first));
+        let (mut from, mut streams, mut left) = (None, Vec::new(), self.options.slice);
+        for (_, id) in in_turn.take(self.options.slice) {
+            let stream = &self.streams[id];
+            let due =
+                if stream.deepest_next { stream.unsynced.first() } else { stream.unsynced.last() };
+            let (due, _) = *due.expect("the stream waits");
+            let from = *from.get_or_insert(due);
+            let end = Revision(from.0 + READ_REVISIONS);
+            if !(from..end).contains(&due) {
                 continue;
             }
-            self.waiting.remove(&(next, key));
-            let watcher = self.watcher_mut(key);
-            watcher.state = State::Compacted;
-            let (stream, id, range) = (watcher.stream, watcher.id, watcher.range.clone());
-            self.unsynced.remove(&range, key);
-            // Later progress reports come after the cancellation, so they promise nothing to this watcher.
-            self.stream(stream).unsure.remove(&id);
-            self.push(stream, Item::Compacted { watcher: key, compact });
+            let watchers = stream.unsynced.range((due, 0)..(end, 0));
+            let planned = |&(next, key): &(_, _)| Planned {
+                key,
+                next,
+                spec: self.watchers.get(key).spec.clone(),
+            };
+            let watchers: Vec<_> =
+                watchers.take(left.min(self.options.slice.div_ceil(4))).map(planned).collect();
+            left -= watchers.len();
+            let room = self.options.stream_bytes.saturating_sub(stream.queue.sums().history_bytes);
+            streams.push((*id, buggify!("hub_holds_little_history", 1, room.max(1)), watchers));
+            if left == 0 {
+                break;
+            }
+        }
+        let (portion_bytes, steps) = (self.options.stream_bytes / 32, 2 * self.steps_max());
+        Some(Plan { from: from?, streams, portion_bytes, steps, younger: self.next_watcher })
+    }
+
+    /// Queues the history for the watchers of a plan. Their streams then wait behind all others.
+    pub fn supply(&mut self, supply: Supply) {
+        for (id, shares) in supply.streams {
+            let Some(stream) = self.streams.get_mut(&id).filter(|it| !it.closed) else { continue };
+            stream.queue.charge.merge(stream.credit.split(usize::MAX));
+            let before = stream.queue.items().len();
+            let need = shares.into_iter().find_map(|share| self.hand_out(share, supply.compact));
+            let stream = self.streams.get_mut(&id).expect("the stream is open");
+            // A watcher that has to wait for memory keeps its turn.
+            stream.deepest_next ^= need.is_none() || stream.queue.items().len() > before;
+            stream.full = stream.queue.sums().history_bytes >= self.options.stream_bytes;
+            stream.need = need;
+            if need.is_some() {
+                stream.wake();
+            }
+            stream.queue.shrink();
+            self.turns.remove(stream);
+            self.turns.file(id, stream, false);
         }
     }
 
-    fn become_synced(&mut self, key: WatcherKey, next: Revision) {
-        self.guards.remove(&key);
-        let watcher = self.watcher_mut(key);
-        watcher.state = State::Synced;
-        watcher.next = next;
-        let range = watcher.range.clone();
-        self.unsynced.remove(&range, key);
-        self.synced.insert(&range, key);
+    /// Queues the history for one watcher, as far as the budget has room. Returns the memory for the next part otherwise.
+    fn hand_out(&mut self, share: Share, compact: Revision) -> Option<Need> {
+        let Share { key, from, portions, mut next } = share;
+        let watcher =
+            self.watchers.find(key).filter(|it| it.state == State::Unsynced && it.next == from)?;
+        let stream = self.streams.get_mut(&watcher.stream).expect("the stream is open");
+        if from < compact && !self.guards.holds(watcher.guard) {
+            // Later progress reports come after the cancellation, so they promise nothing to this watcher.
+            stream.push(Item::Compacted { watcher: key, compact }, &mut self.ring);
+            self.set_state(key, State::Compacted, from);
+            return None;
+        }
+        let mut need = None;
+        for mut portion in portions {
+            let bytes = portion.cost + ITEM_BYTES;
+            if !stream.queue.make_room(bytes) {
+                (need, next) = (Some(Need { watch_id: watcher.spec.id, bytes }), portion.first);
+                break;
+            }
+            watcher.quiet = false;
+            portion.known = portion.known.max(self.revision);
+            stream.push(Item::History { watcher: key, portion: Box::new(portion) }, &mut self.ring);
+        }
+        self.continue_at(key, next);
+        // A watcher that is synced now gets the rest from the ring.
+        need.filter(|_| next <= self.revision)
+    }
+
+    /// Returns the batch in memory if it has the history for a plan, and drops it otherwise.
+    fn kept_for(&mut self, plan: &mut Plan) -> Option<Arc<CatchUpBatch>> {
+        let kept = self.kept.take().filter(|it| (it.from..it.batch.next).contains(&plan.from))?;
+        let (_, _, first) = plan.streams.first()?;
+        first.first().filter(|watcher| watcher.key < kept.younger)?;
+        for (_, _, watchers) in &mut plan.streams {
+            watchers.retain(|watcher| watcher.key < kept.younger);
+        }
+        Some(self.kept.insert(kept).batch.clone())
     }
 }
 
-/// Does one round: it calls `plan`, reads history without the lock, and calls `supply`. Returns `false` if
-/// there was nothing to do. The caller repeats this until then and sleeps until it is woken.
+/// Does one round: a slice of the work that other calls have left, and one plan with its read and its supply. Returns `false`
+/// if there was nothing to do. The caller repeats this until then and sleeps until it is woken.
 ///
 /// `read` gets a revision and returns at least one whole revision of history from there on. If the compact
 /// revision is higher, it returns that instead.
@@ -276,8 +266,22 @@ pub fn catch_up(
     read: impl FnOnce(Revision) -> Result<CatchUpBatch, Revision>,
 ) -> bool {
     let lock = || hub.lock().expect("nobody panicked while holding the hub");
-    let Some(from) = lock().plan() else { return false };
-    let history = read(from);
-    lock().supply(from, history);
+    let mut locked = lock();
+    let has_tidied = locked.tidy();
+    let Some(mut plan) = locked.plan() else { return has_tidied };
+    let kept = locked.kept_for(&mut plan);
+    drop(locked);
+    let (from, younger, is_new) = (plan.from, plan.younger, kept.is_none());
+    let history = kept.map_or_else(|| read(from).map(Arc::new), Ok);
+    let supply = plan.select(history.as_deref().map_err(|compact| *compact));
+    let mut locked = lock();
+    locked.supply(supply);
+    if let Ok(batch) = &history
+        && batch.cost > 2 * locked.options.stream_bytes
+        && is_new
+    {
+        locked.kept = Some(Kept { batch: batch.clone(), from, younger });
+    }
+    locked.forget_taken();
     true
 }

@@ -87,6 +87,11 @@ impl Encoded {
     pub fn cost(&self) -> usize {
         self.wire.len() + 160
     }
+
+    /// Returns the bytes that are charged for the event in a stream. A previous value is probably as large as the new one.
+    pub fn charged(&self, prev_kv: bool) -> usize {
+        self.cost() * (1 + usize::from(prev_kv))
+    }
 }
 
 /// Appends an event to an encoded watch response. Returns the place of its key.

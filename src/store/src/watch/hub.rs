@@ -1,52 +1,41 @@
-//! The hub: streams, watchers, `publish` and `take`. `catch_up.rs` serves unsynced watchers.
+//! The hub: streams, watchers and `take`. `publish.rs` serves synced watchers, and `catch_up.rs` serves unsynced ones.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use mainstay_budget::{Budget, Charge, Claim, Pool};
 use mainstay_runtime::buggify;
 use mainstay_types::Revision;
 
-use super::catch_up::{Guard, GuardHistory, is_many};
-use super::event::Encoded;
+use super::catch_up::{Kept, Turn, Turns};
+use super::guards::{GuardKey, Guards};
 use super::index::{Index, WatcherKey};
-use super::queue::{Item, Queue};
+use super::publish::Sweep;
+use super::queue::{Events, ITEM_BYTES, Item, Portion, Queue, SLACK_BYTES};
 use super::ring::Ring;
-use super::spec::{Delivery, RegisterError, Registered, Taken, Wake, WatchSpec};
-use crate::command::{Event, KeyRange, RangeEnd};
+use super::spec::{Delivery, Need, RegisterError, Registered, Taken, Wake, WatchSpec};
+use crate::command::KeyRange;
 
 /// The limits of the hub.
 #[derive(Clone, Copy, Debug)]
 pub struct HubOptions {
     /// The maximum size of the ring in bytes.
     pub ring_bytes: usize,
-    /// The maximum number of ring events that may be queued for one stream.
-    pub stream_events_max: usize,
-    /// The maximum bytes of history that may be queued for one stream. It gets more when its client has taken
-    /// some.
-    pub stream_history_bytes: usize,
-    /// The memory that all streams together may use for clients that do not read. Each open stream has an equal
-    /// share, which is never more than `stream_history_bytes`.
-    pub streams_bytes: usize,
+    /// How far the hub works ahead of a client: the bytes of history that a stream may have queued, and those of its
+    /// references to the ring.
+    pub stream_bytes: usize,
     /// The maximum number of queued progress reports for a whole stream. The hub drops further ones, as etcd
     /// does when it is busy.
     pub stream_reports_max: usize,
+    /// The number of watchers or items in a slice of work.
+    pub slice: usize,
 }
 
 impl Default for HubOptions {
     fn default() -> Self {
-        Self {
-            ring_bytes: 32 << 20,
-            stream_events_max: 1 << 16,
-            stream_history_bytes: 2 << 20,
-            streams_bytes: 64 << 20,
-            stream_reports_max: 64,
-        }
+        Self { ring_bytes: 32 << 20, stream_bytes: 2 << 20, stream_reports_max: 64, slice: 2048 }
     }
 }
-
-/// Each stream may use this many bytes, however many streams there are. With less, a stream would need a read of the
-/// history for every few events.
-const SHARE_BYTES_MIN: usize = 32 << 10;
 
 /// The id of a stream in the hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -75,15 +64,14 @@ pub(super) enum State {
     Unsynced,
     /// The history that the watcher needs was compacted, and it was told about that.
     Compacted,
+    /// The watcher is not registered yet, or not any more.
+    Absent,
 }
 
 pub(super) struct Watcher {
     pub stream: StreamId,
-    pub id: i64,
-    pub range: KeyRange,
-    pub spec: WatchOptions,
-    /// The requested start revision, or 0 for none.
-    pub start: Revision,
+    /// The request, with the id that the watcher got.
+    pub spec: WatchSpec,
     /// The hub queues no more events before this revision.
     pub next: Revision,
     pub state: State,
@@ -91,51 +79,86 @@ pub(super) struct Watcher {
     pub quiet: bool,
     /// Whether a progress report for this watcher is queued.
     pub reporting: bool,
-}
-
-/// The options of a watcher in addition to its range.
-#[derive(Clone, Copy)]
-pub(super) struct WatchOptions {
-    no_put: bool,
-    no_delete: bool,
-    progress_notify: bool,
-    prev_kv: bool,
-    fragment: bool,
+    pub guard: Option<GuardKey>,
+    _charge: Charge,
 }
 
 impl Watcher {
-    pub fn wants(&self, event: &Event) -> bool {
-        match event {
-            Event::Put { .. } => !self.spec.no_put,
-            Event::Delete { .. } => self.wants_deletes(),
-        }
-    }
-
-    pub fn wants_deletes(&self) -> bool {
-        !self.spec.no_delete
-    }
-
-    /// Tells whether a progress report up to `revision` would be correct and useful.
-    pub fn may_report(&self, revision: Revision) -> bool {
-        self.state == State::Synced && revision >= self.start && revision.next() >= self.next
+    /// Returns the first revision for which a progress report is correct and useful, if the watcher is synced.
+    fn first_report(&self) -> Revision {
+        Revision(self.spec.start.max(self.next.0 - 1))
     }
 }
 
+/// The watchers of all streams.
+#[derive(Default)]
+pub(super) struct Watchers(pub BTreeMap<WatcherKey, Box<Watcher>>);
+
+impl Watchers {
+    /// Returns a watcher, unless it was cancelled.
+    pub fn find(&mut self, key: WatcherKey) -> Option<&mut Watcher> {
+        #[cfg(test)]
+        LOOKUPS.set(LOOKUPS.get() + 1);
+        self.0.get_mut(&key).map(Box::as_mut)
+    }
+
+    pub fn get(&mut self, key: WatcherKey) -> &mut Watcher {
+        self.find(key).expect("the watcher exists")
+    }
+}
+
+#[cfg(test)]
+thread_local! {
+    /// Counts the lookups of watchers, for tests of an operation's cost.
+    pub(super) static LOOKUPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 pub(super) struct Stream {
-    pub wake: Arc<dyn Wake>,
+    wake: Arc<dyn Wake>,
     pub queue: Queue,
-    pub watchers: BTreeMap<i64, WatcherKey>,
-    /// The ids of the watchers that may stand in the way of a progress report. All others are synced and have reached their start,
-    /// or are cancelled. So a request does not look at each watcher, while the applying thread waits for the hub.
-    pub unsure: BTreeSet<i64>,
+    watchers: BTreeMap<i64, WatcherKey>,
+    /// The unsynced watchers, ordered by the first revision that they need.
+    pub unsynced: BTreeSet<(Revision, WatcherKey)>,
+    /// The synced watchers that began ahead of the hub, ordered by their [`Watcher::first_report`].
+    ahead: BTreeSet<(Revision, WatcherKey)>,
     next_id: i64,
     /// Whether the stream was woken and has not called `take` since.
-    pub woken: bool,
+    woken: bool,
+    /// Whether the client is gone. The stream stays until its watchers are removed.
+    pub closed: bool,
     /// Whether the queue has the maximum amount of history. Its watchers get no more until the client has taken
     /// some.
     pub full: bool,
+    /// The memory for history that the budget did not have. The watchers get no history until it is there.
+    pub need: Option<Need>,
+    /// The memory that is set aside for the next history.
+    pub credit: Charge,
+    /// The place among the streams that wait for history.
+    pub turn: Option<Turn>,
+    /// Whether the next turn is for the watcher with the lowest `next`, or for the one with the highest.
+    pub deepest_next: bool,
     /// The oldest revision of the queued ring events. `Hub::heads` contains the stream under this revision.
-    head: Option<Revision>,
+    pub head: Option<Revision>,
+}
+
+impl Stream {
+    /// Appends an item to the queue and wakes the stream.
+    pub fn push(&mut self, item: Item, ring: &mut Ring) {
+        self.queue.push(item, ring);
+        self.wake();
+    }
+
+    pub fn wake(&mut self) {
+        if !self.woken || buggify!("hub_wakes_for_nothing") {
+            self.woken = true;
+            self.wake.wake();
+        }
+    }
+
+    /// Tells whether the stream can get history now.
+    pub fn waits(&self) -> bool {
+        !self.unsynced.is_empty() && !self.full && self.need.is_none() && !self.closed
+    }
 }
 
 /// The hub. See the documentation of the module.
@@ -144,33 +167,34 @@ pub struct Hub {
     /// The last published revision.
     pub(super) revision: Revision,
     /// The newest revision that the store is known to have.
-    stored: Revision,
+    pub(super) stored: Revision,
     /// The number of progress requests of each stream that wait until `stored` is published.
-    progress_requests: BTreeMap<StreamId, usize>,
+    pub(super) progress_requests: BTreeMap<StreamId, usize>,
     pub(super) ring: Ring,
-    pub(super) watchers: Vec<Option<Watcher>>,
-    free: Vec<WatcherKey>,
+    pub(super) watchers: Watchers,
+    pub(super) next_watcher: WatcherKey,
     pub(super) streams: BTreeMap<StreamId, Stream>,
     next_stream: u64,
     pub(super) synced: Index,
-    pub(super) unsynced: Index,
-    /// The unsynced watchers that can get history now, ordered by the first revision that they need.
-    pub(super) waiting: BTreeSet<(Revision, WatcherKey)>,
-    /// The guards of unsynced watchers.
-    pub(super) guards: BTreeMap<WatcherKey, Guard>,
-    pub(super) guard_history: GuardHistory,
+    pub(super) turns: Turns,
+    pub(super) guards: Guards,
+    pub(super) kept: Option<Kept>,
     /// The streams with queued ring events, ordered by the oldest revision of these events.
-    heads: BTreeSet<(Revision, StreamId)>,
-    catch_up: Arc<dyn Wake>,
-    /// Whether the last plan served the watcher with the lowest `next`. The next plan then serves the one with
-    /// the highest.
-    pub(super) deepest_next: bool,
-    /// How many queued items were checked to remove those of a watcher. This is the cost of closing a stream.
-    looked_at: usize,
+    pub(super) heads: BTreeSet<(Revision, StreamId)>,
+    /// The search for the synced watchers that have missed revisions.
+    pub(super) sweep: Option<Sweep>,
+    /// The revision up to which the streams still have to give up their ring events.
+    pub(super) cut: Option<Revision>,
+    /// The closed streams that still have watchers.
+    closing: VecDeque<StreamId>,
+    /// The first stream that [`Hub::wake_streams`] still has to wake.
+    waking: Option<StreamId>,
+    pub(super) catch_up: Arc<dyn Wake>,
+    budget: Option<Budget>,
 }
 
 impl Hub {
-    /// Makes a hub that begins after `revision`. It wakes `catch_up` when watchers need history.
+    /// Makes a hub that begins after `revision`. It wakes `catch_up` when [`catch_up`](super::catch_up()) has work.
     pub fn new(revision: Revision, options: HubOptions, catch_up: Arc<dyn Wake>) -> Self {
         Self {
             options,
@@ -178,20 +202,31 @@ impl Hub {
             stored: revision,
             progress_requests: BTreeMap::new(),
             ring: Ring::new(options.ring_bytes),
-            watchers: Vec::new(),
-            free: Vec::new(),
+            watchers: Watchers::default(),
+            next_watcher: 0,
             streams: BTreeMap::new(),
             next_stream: 0,
             synced: Index::default(),
-            unsynced: Index::default(),
-            waiting: BTreeSet::new(),
-            guards: BTreeMap::new(),
-            guard_history: Box::new(|_| None),
+            turns: Turns::default(),
+            guards: Guards::default(),
+            kept: None,
             heads: BTreeSet::new(),
+            sweep: None,
+            cut: None,
+            closing: VecDeque::new(),
+            waking: None,
             catch_up,
-            deepest_next: true,
-            looked_at: 0,
+            budget: None,
         }
+    }
+
+    /// Makes a hub whose ring keeps to the budget's pool for events.
+    pub fn with_budget(revision: Revision, budget: &Budget, catch_up: Arc<dyn Wake>) -> Self {
+        let default = HubOptions::default();
+        let ring_bytes = default.ring_bytes.min(budget.limit(Pool::Events));
+        let slice = buggify!("hub_has_small_slices", 8, default.slice);
+        let hub = Self::new(revision, HubOptions { ring_bytes, slice, ..default }, catch_up);
+        Self { budget: Some(budget.clone()), ..hub }
     }
 
     /// Returns the last published revision.
@@ -210,53 +245,68 @@ impl Hub {
         self.revision.max(self.stored)
     }
 
-    /// Returns how many bytes of events one stream may keep now.
-    pub(super) fn share(&self) -> usize {
-        let share = self.options.streams_bytes / self.streams.len().max(1);
-        share.max(SHARE_BYTES_MIN).min(self.options.stream_history_bytes)
-    }
-
-    /// Opens a stream. The hub calls `wake` when there is something to take.
-    pub fn open_stream(&mut self, wake: Arc<dyn Wake>) -> StreamId {
+    /// Opens a stream, whose memory `claim` pays for. The hub calls `wake` when there is something to take.
+    pub fn open_stream(&mut self, wake: Arc<dyn Wake>, claim: &Claim) -> StreamId {
         let id = StreamId(self.next_stream);
         self.next_stream += 1;
         let stream = Stream {
             wake,
-            queue: Queue::default(),
+            queue: Queue::new(claim),
             watchers: BTreeMap::new(),
-            unsure: BTreeSet::new(),
+            unsynced: BTreeSet::new(),
+            ahead: BTreeSet::new(),
             next_id: 0,
             woken: false,
+            closed: false,
             full: false,
+            need: None,
+            credit: claim.charge(0),
+            turn: None,
+            deepest_next: true,
             head: None,
         };
         self.streams.insert(id, stream);
         id
     }
 
-    /// Closes a stream and removes its watchers and its queue.
-    ///
-    /// NB: Applying entries needs the lock that the caller holds. So this goes through the queue only once, not
-    /// once per watcher. A stream may have ten thousand watchers and a full queue.
+    /// Closes a stream and removes its queue. If it has many watchers, `tidy` removes most of them later.
     pub fn close_stream(&mut self, id: StreamId) {
-        let looked_at = self.looked_at;
-        let queued = self.streams[&id].queue.items().len();
-        let mut stream = self.streams.remove(&id).expect("the stream is open");
         self.progress_requests.remove(&id);
-        if let Some(head) = stream.head {
-            self.heads.remove(&(head, id));
-        }
-        for key in stream.watchers.into_values() {
-            self.forget(key);
-        }
-        self.looked_at += stream.queue.items().len();
+        let stream = self.streams.get_mut(&id).expect("the stream is open");
+        stream.closed = true;
         stream.queue.retain(&mut self.ring, |_, _| false);
-        self.ring.forget_taken();
-        debug_assert!(
-            self.looked_at - looked_at <= queued,
-            "{queued} items were queued, and {} were looked at",
-            self.looked_at - looked_at
-        );
+        self.after_taking(id);
+        self.remove_closed(id);
+    }
+
+    /// Removes a slice of the watchers of a closed stream, and the stream with the last one.
+    fn remove_closed(&mut self, id: StreamId) {
+        for _ in 0..self.options.slice {
+            let Some((&watch_id, _)) = self.stream(id).watchers.first_key_value() else { break };
+            self.cancel(id, watch_id);
+        }
+        if self.stream(id).watchers.is_empty() {
+            self.streams.remove(&id);
+        } else {
+            self.closing.push_back(id);
+            self.catch_up.wake();
+        }
+    }
+
+    /// Does a slice of the work that other calls have left. Returns `false` if there was none.
+    pub(super) fn tidy(&mut self) -> bool {
+        if !self.is_settled() {
+            self.settle();
+        } else if let Some(from) = self.waking {
+            let mut streams = self.streams.range_mut(from..);
+            streams.by_ref().take(self.options.slice).for_each(|(_, stream)| stream.wake());
+            self.waking = streams.next().map(|(id, _)| *id);
+        } else if let Some(id) = self.closing.pop_front() {
+            self.remove_closed(id);
+        } else {
+            return false;
+        }
+        true
     }
 
     /// Registers a watcher on a stream.
@@ -266,7 +316,7 @@ impl Hub {
     pub fn register(
         &mut self,
         stream: StreamId,
-        spec: WatchSpec,
+        mut spec: WatchSpec,
     ) -> Result<Registered, RegisterError> {
         if spec.range.is_empty() {
             return Err(RegisterError::EmptyRange);
@@ -274,230 +324,217 @@ impl Hub {
         if spec.start < 0 {
             return Err(RegisterError::NegativeStart);
         }
+        // The watchers of a stream must leave memory for their events.
+        let headroom = self.options.stream_bytes.min(self.streams[&stream].watchers.len() << 8);
+        let charge = self.stream(stream).credit.claim().try_reserve(spec.cost() + headroom);
+        let charge = charge.ok_or(RegisterError::NoMemory)?.split(spec.cost());
         let watch_id = self.choose_id(stream, spec.id)?;
-        let (revision, start) = (self.newest(), Revision(spec.start));
-        let next = if spec.start == 0 { revision.next() } else { start };
+        spec.id = watch_id;
+        spec.detach();
+        let revision = self.newest();
+        let next = if spec.start == 0 { revision.next() } else { Revision(spec.start) };
         let watcher = Watcher {
             stream,
-            id: watch_id,
-            range: spec.range,
-            spec: WatchOptions {
-                no_put: spec.no_put,
-                no_delete: spec.no_delete,
-                progress_notify: spec.progress_notify,
-                prev_kv: spec.prev_kv,
-                fragment: spec.fragment,
-            },
-            start,
+            spec,
             next,
-            state: State::Synced,
+            state: State::Absent,
             quiet: true,
             reporting: false,
+            guard: None,
+            _charge: charge,
         };
-        let key = self.store(watcher);
+        let key = self.next_watcher;
+        self.next_watcher += 1;
+        self.watchers.0.insert(key, Box::new(watcher));
         self.stream(stream).watchers.insert(watch_id, key);
-        self.stream(stream).unsure.insert(watch_id);
-        let range = self.watcher(key).range.clone();
-        self.synced.insert(&range, key);
-        if next <= self.revision {
-            self.become_unsynced(key, next);
-        }
+        self.continue_at(key, next);
         // NB: A queued progress report only covers the watchers that existed when it was made. But clients
         // apply it to all watchers of the stream. So handle its request again.
-        let (state, ring) = self.stream_and_ring(stream);
-        let reports = state.queue.stream_reports();
-        if reports > 0 {
-            state.queue.retain(ring, |item, _| !matches!(item, Item::StreamProgress { .. }));
-            (0..reports).for_each(|_| self.request_progress(stream));
+        for _ in 0..self.stream(stream).queue.void_reports() {
+            self.request_progress(stream);
         }
         Ok(Registered { watch_id, revision })
     }
 
-    /// Wakes every stream, although nothing may be due.
-    pub fn wake_streams(&self) {
-        self.streams.values().for_each(|stream| stream.wake.wake());
-    }
-
-    /// Returns the watchers of a stream with their ranges.
-    pub fn ranges(&self, stream: StreamId) -> Vec<(i64, KeyRange)> {
-        let watchers = self.streams[&stream].watchers.iter();
-        watchers.map(|(id, key)| (*id, self.watcher(*key).range.clone())).collect()
-    }
-
-    /// Removes a watcher and its queued messages. Returns `false` if there was no such watcher. Nothing follows
-    /// for this watcher, so the client can be told at once.
-    pub fn cancel(&mut self, stream: StreamId, watch_id: i64) -> bool {
-        let Some(key) = self.stream(stream).watchers.remove(&watch_id) else { return false };
-        self.stream(stream).unsure.remove(&watch_id);
-        self.forget(key);
-        self.looked_at += self.streams[&stream].queue.items().len();
-        let (stream_state, ring) = self.stream_and_ring(stream);
-        if stream_state.queue.items().any(|item| item.watcher() == Some(key)) {
-            stream_state.queue.retain(ring, |item, _| item.watcher() != Some(key));
-            self.after_taking(stream);
+    /// Wakes every stream soon, although nothing may be due.
+    pub fn wake_streams(&mut self) {
+        if !self.streams.is_empty() {
+            self.waking = Some(StreamId(0));
+            self.catch_up.wake();
         }
+    }
+
+    /// Returns a slice of the watchers of a stream from an id on, and the id at which the next slice begins.
+    fn slice_of(&self, stream: StreamId, from: i64) -> (Vec<WatcherKey>, Option<i64>) {
+        let mut watchers = self.streams[&stream].watchers.range(from..);
+        let keys = watchers.by_ref().take(self.options.slice).map(|(_, key)| *key).collect();
+        (keys, watchers.next().map(|(id, _)| *id))
+    }
+
+    /// Returns some watchers of a stream from an id on with their ranges, and the id for the next call if there are more.
+    pub fn ranges(&self, stream: StreamId, from: i64) -> (Vec<(i64, KeyRange)>, Option<i64>) {
+        let (keys, next) = self.slice_of(stream, from);
+        let specs = keys.iter().map(|key| &self.watchers.0[key].spec);
+        (specs.map(|spec| (spec.id, spec.range.clone())).collect(), next)
+    }
+
+    /// Removes a watcher. Returns `false` if there was no such watcher. Nothing follows for this watcher, so the client can
+    /// be told at once.
+    pub fn cancel(&mut self, id: StreamId, watch_id: i64) -> bool {
+        let stream = self.stream(id);
+        let Some(key) = stream.watchers.remove(&watch_id) else { return false };
+        stream.need.take_if(|need| need.watch_id == watch_id);
+        if !stream.queue.items().is_empty() {
+            // The stream may wait for the memory of an event that is void now.
+            stream.wake();
+        }
+        self.set_state(key, State::Absent, self.revision);
+        self.watchers.0.remove(&key);
         true
     }
 
-    /// Removes a watcher from all tables except the one of its stream.
-    fn forget(&mut self, key: WatcherKey) {
-        let slot = usize::try_from(key).expect("32 bits fit");
-        let watcher = self.watchers[slot].take().expect("a stream's watcher exists");
-        self.free.push(key);
+    /// Lets a watcher get the events from `next` on: from history if the hub has published that revision.
+    pub(super) fn continue_at(&mut self, key: WatcherKey, next: Revision) {
+        let state = if next > self.revision { State::Synced } else { State::Unsynced };
+        self.set_state(key, state, next);
+    }
+
+    /// Changes the state and the next revision of a watcher, and all tables that depend on them.
+    pub(super) fn set_state(&mut self, key: WatcherKey, state: State, next: Revision) {
+        let watcher = self.watchers.get(key);
+        let id = watcher.stream;
+        let stream = self.streams.get_mut(&id).expect("the stream exists");
+        let is_fresh = stream.unsynced.is_empty();
         match watcher.state {
-            State::Synced => self.synced.remove(&watcher.range, key),
-            State::Unsynced => {
-                self.unsynced.remove(&watcher.range, key);
-                self.waiting.remove(&(watcher.next, key));
-                self.guards.remove(&key);
+            State::Synced => {
+                self.synced.remove(&watcher.spec.range, key);
+                stream.ahead.remove(&(watcher.first_report(), key));
             }
-            State::Compacted => {}
+            State::Unsynced => _ = stream.unsynced.remove(&(watcher.next, key)),
+            State::Compacted | State::Absent => {}
         }
-    }
-
-    /// Publishes the changes of one revision. Every revision must be published, in order.
-    pub fn publish(&mut self, revision: Revision, events: &[Event]) {
-        if !self.synced.is_empty()
-            && is_many(events)
-            && let Some(range) = span(events)
-        {
-            return self.publish_many(revision, &range);
+        (watcher.state, watcher.next) = (state, next);
+        if state == State::Unsynced {
+            stream.unsynced.insert((next, key));
+        } else {
+            self.guards.release(watcher.guard.take());
         }
-        self.reach(revision);
-        if self.synced.is_empty() {
-            return self.serve_progress_requests();
-        }
-        let mut matched: Vec<(WatcherKey, u64)> = Vec::new();
-        for event in events {
-            let found = matched.len();
-            let watchers = &self.watchers;
-            self.synced.matching(event.key(), &mut |key| {
-                let watcher = get(watchers, key);
-                if revision >= watcher.next && watcher.wants(event) {
-                    matched.push((key, 0));
-                }
-            });
-            if matched.len() > found {
-                let place = self.ring.push(Encoded::new(event), revision);
-                matched[found..].iter_mut().for_each(|entry| entry.1 = place);
+        if state == State::Synced {
+            self.synced.insert(&watcher.spec.range, key);
+            if watcher.first_report() > self.revision {
+                stream.ahead.insert((watcher.first_report(), key));
             }
         }
-        if events.len() > 1 {
-            // Put the events of each watcher next to each other, in the order of the ring.
-            matched.sort_unstable();
+        if stream.unsynced.is_empty() {
+            stream.need = None;
+            stream.credit.set(0);
         }
-        for group in matched.chunk_by(|a, b| a.0 == b.0) {
-            self.queue_live(group, revision);
+        if self.turns.file(id, stream, is_fresh) {
+            self.catch_up.wake();
         }
-        self.ring.forget_taken();
-        self.cut_ring();
-        self.serve_progress_requests();
-        self.check_at_times();
-    }
-
-    /// Publishes a revision with many changes, all within a range. The watchers of this range read the events from the
-    /// history.
-    pub fn publish_many(&mut self, revision: Revision, range: &KeyRange) {
-        self.reach(revision);
-        let concerned = |watcher: &Watcher| {
-            watcher.state == State::Synced && watcher.next <= revision && watcher.range.meets(range)
-        };
-        for slot in 0..self.watchers.len() {
-            if self.watchers[slot].as_ref().is_some_and(concerned) {
-                let key = WatcherKey::try_from(slot).expect("keys fit 32 bits");
-                self.become_unsynced(key, revision);
-                self.guard(key, revision);
-            }
-        }
-        self.serve_progress_requests();
-        self.check_at_times();
     }
 
     /// Takes messages for a stream, about `bytes_max` bytes. The events of one revision are never split, so a
     /// large revision may exceed the limit.
     pub fn take(&mut self, id: StreamId, bytes_max: usize) -> Taken {
-        let mut deliveries = Vec::new();
-        // For each watcher, the delivery that gets its next events.
-        let mut begun: BTreeMap<WatcherKey, usize> = BTreeMap::new();
-        let mut bytes = 0;
-        let mut last: Option<(WatcherKey, Revision)> = None;
-        let bytes_max = buggify!("hub_gives_little", 1, bytes_max.min(self.share()));
-        self.stream(id).woken = false;
-        while let Some(front) = self.streams[&id].queue.front() {
-            let group = front.watcher().zip(front.revision(&self.ring));
-            if bytes >= bytes_max && (group.is_none() || group != last) {
-                break;
-            }
-            last = group;
-            let item = self.stream(id).queue.pop().expect("the queue has a front");
-            let (watcher, event, revision) = match item {
-                Item::Live { watcher, place } => {
-                    let event = self.ring.event(place).clone();
-                    self.ring.release(place);
-                    let revision = event.event().revision();
-                    (watcher, event, revision)
+        let bytes_max = buggify!("hub_gives_little", 1, bytes_max);
+        let stream = self.streams.get_mut(&id).expect("the stream is open");
+        stream.woken = false;
+        let queue = &mut stream.queue;
+        let (mut out, mut need) = (Deliveries::default(), None);
+        // The bytes of the events, and those of the items without any.
+        let (mut bytes, mut others) = (0, 0);
+        while let Some(front) = queue.items().front()
+            && (bytes + others < bytes_max || bytes + others == 0)
+        {
+            let watcher = front.watcher().and_then(|key| Some((key, self.watchers.find(key)?)));
+            if let (Item::Live { .. }, Some((key, watcher))) = (front, &watcher) {
+                let sizes =
+                    queue.first_live(&self.ring).map(|event| event.charged(watcher.spec.prev_kv));
+                let (count, cost) = sizes.fold((0, 0), |(count, sum), it| (count + 1, sum + it));
+                if !queue.make_room(bytes + cost) {
+                    need = (bytes == 0).then_some(Need { watch_id: watcher.spec.id, bytes: cost });
+                    break;
                 }
-                Item::History { watcher, event, known } => (watcher, event, known),
-                Item::Bulk { watcher, part, known } => {
-                    // Later events of this watcher need a new delivery.
-                    begun.remove(&watcher);
-                    bytes += part.cost();
-                    let watcher = get(&self.watchers, watcher);
-                    deliveries.push(Delivery::Bulk {
-                        watch_id: watcher.id,
-                        revision: known,
-                        part,
-                        prev_kv: watcher.spec.prev_kv,
-                        fragment: watcher.spec.fragment,
-                    });
-                    continue;
+                bytes += cost;
+                for event in queue.first_live(&self.ring) {
+                    out.events(*key, &watcher.spec, event.event().revision(), [event.clone()]);
                 }
-                report => {
-                    // Later events must come after this report, so they need new deliveries.
-                    begun.clear();
-                    deliveries.push(self.report(&report));
-                    continue;
-                }
-            };
-            bytes += event.cost();
-            let at = *begun.entry(watcher).or_insert_with(|| {
-                let watcher = get(&self.watchers, watcher);
-                deliveries.push(Delivery::Events {
-                    watch_id: watcher.id,
-                    revision,
-                    events: Vec::new(),
-                    prev_kv: watcher.spec.prev_kv,
-                    fragment: watcher.spec.fragment,
-                });
-                deliveries.len() - 1
-            });
-            if let Delivery::Events { revision: header, events, .. } = &mut deliveries[at] {
-                *header = (*header).max(revision);
-                events.push(event);
-            }
-        }
-        self.after_taking(id);
-        Taken { deliveries, more: !self.streams[&id].queue.is_empty() }
-    }
-
-    /// Handles the end of a progress interval of a stream. Queues a report for each synced watcher that asked
-    /// for reports and had no event in the whole interval.
-    pub fn progress_tick(&mut self, id: StreamId) {
-        if buggify!("hub_skips_progress") {
-            return;
-        }
-        let keys: Vec<WatcherKey> = self.stream(id).watchers.values().copied().collect();
-        let revision = self.revision;
-        for key in keys {
-            let watcher = self.watcher_mut(key);
-            if !watcher.spec.progress_notify || !watcher.may_report(revision) {
+                (0..count).for_each(|_| drop(queue.pop(&mut self.ring)));
                 continue;
             }
-            if std::mem::replace(&mut watcher.quiet, true) && !watcher.reporting {
+            match (queue.pop(&mut self.ring).expect("the queue has a front"), watcher) {
+                (Item::History { portion, .. }, Some((key, watcher))) => {
+                    bytes += portion.cost;
+                    out.history(key, &watcher.spec, *portion);
+                    continue;
+                }
+                (Item::Progress { revision, .. }, Some((_, watcher))) => {
+                    watcher.reporting = false;
+                    out.report(Delivery::Progress { watch_id: watcher.spec.id, revision });
+                }
+                (Item::Compacted { compact, .. }, Some((_, watcher))) => {
+                    let watch_id = watcher.spec.id;
+                    out.report(Delivery::Compacted { watch_id, compact_revision: compact });
+                }
+                (Item::StreamProgress { revision, epoch }, _) if epoch == queue.epoch() => {
+                    out.report(Delivery::StreamProgress { revision });
+                }
+                _void => {}
+            }
+            others += ITEM_BYTES;
+        }
+        let charge = queue.charge.split(bytes);
+        if queue.sums().history_bytes == 0 {
+            stream.need.take_if(|need| stream.credit.try_cover(need.bytes));
+        }
+        if need.is_some() && queue.sums().live * ITEM_BYTES > 4 * SLACK_BYTES {
+            // Streams that keep long queues while they wait for memory could block each other.
+            need = None;
+            self.give_up_live(id, self.revision);
+        }
+        let stream = self.after_taking(id);
+        let more = need.is_none() && !stream.queue.items().is_empty();
+        let need = need.or(stream.need.filter(|_| stream.queue.sums().history_bytes == 0));
+        Taken { deliveries: out.list, more, charge, need }
+    }
+
+    /// Gives a stream the memory that [`Hub::take`] has asked for. Take again after that.
+    pub fn grant(&mut self, id: StreamId, charge: Charge) {
+        let stream = self.streams.get_mut(&id).expect("the stream is open");
+        if stream.need.take_if(|need| need.bytes <= charge.bytes()).is_some() {
+            stream.credit.merge(charge);
+        } else {
+            stream.queue.charge.merge(charge);
+        }
+        if self.turns.file(id, stream, false) {
+            self.catch_up.wake();
+        }
+    }
+
+    /// Handles the end of a progress interval for some watchers of a stream, from an id on. Queues a report for each synced
+    /// watcher that asked for reports and had no event in the whole interval. Returns the id for the next call if there are more.
+    pub fn progress_tick(&mut self, id: StreamId, from: i64) -> Option<i64> {
+        if buggify!("hub_skips_progress") {
+            return None;
+        }
+        let (keys, next) = self.slice_of(id, from);
+        // During a sweep, a synced watcher may have missed the newest revisions.
+        let revision = self.sweep.as_ref().map_or(self.revision, |it| Revision(it.first.0 - 1));
+        let stream = self.streams.get_mut(&id).expect("the stream is open");
+        for key in keys {
+            let watcher = self.watchers.get(key);
+            let may_report = watcher.state == State::Synced && watcher.first_report() <= revision;
+            if watcher.spec.progress_notify
+                && may_report
+                && std::mem::replace(&mut watcher.quiet, true)
+                && !watcher.reporting
+            {
                 watcher.reporting = true;
-                self.push(id, Item::Progress { watcher: key, revision });
+                stream.push(Item::Progress { watcher: key, revision }, &mut self.ring);
             }
         }
+        next
     }
 
     /// Handles a client's request for the progress of its stream. There is a response only if every watcher of
@@ -505,114 +542,56 @@ impl Hub {
     /// request is dropped. While the store is ahead of the hub, the request waits.
     pub fn request_progress(&mut self, id: StreamId) {
         let revision = self.revision;
-        if revision < self.stored {
+        if revision < self.stored || self.sweep.is_some() {
             let waiting = self.progress_requests.entry(id).or_default();
             *waiting = self.options.stream_reports_max.min(*waiting + 1);
             return;
         }
         let stream = self.streams.get_mut(&id).expect("the stream is open");
-        while let Some(first) = stream.unsure.first()
-            && get(&self.watchers, stream.watchers[first]).may_report(revision)
-        {
-            stream.unsure.pop_first();
-        }
-        let synced = stream.unsure.is_empty();
-        let room = stream.queue.stream_reports() < self.options.stream_reports_max
+        let has_begun = stream.ahead.last().is_none_or(|(first, _)| *first <= revision);
+        let synced = stream.unsynced.is_empty() && has_begun;
+        let room = stream.queue.sums().reports < self.options.stream_reports_max
             && !buggify!("hub_drops_a_report");
-        if synced && room && !stream.watchers.is_empty() {
-            self.push(id, Item::StreamProgress { revision });
+        if synced && room && !stream.watchers.is_empty() && stream.queue.make_room(ITEM_BYTES) {
+            let epoch = stream.queue.epoch();
+            stream.push(Item::StreamProgress { revision, epoch }, &mut self.ring);
         }
-    }
-
-    /// Handles the progress requests that wait, if the hub has reached the store.
-    fn serve_progress_requests(&mut self) {
-        while self.revision >= self.stored
-            && let Some((id, requests)) = self.progress_requests.pop_first()
-        {
-            (0..requests).for_each(|_| self.request_progress(id));
-        }
-    }
-
-    /// Handles the installation of a snapshot at `revision`. This member has not published the revisions up to
-    /// there. So every watcher is unsynced, beginning with the first revision that it has not got.
-    pub fn restore(&mut self, revision: Revision) {
-        assert!(
-            revision >= self.revision,
-            "a snapshot goes back from {} to {revision}",
-            self.revision
-        );
-        let first_missing = self.revision.next();
-        self.revision = revision;
-        // The guards belong to the old store.
-        self.guards.clear();
-        for slot in 0..self.watchers.len() {
-            let Some(watcher) = &mut self.watchers[slot] else { continue };
-            if watcher.state != State::Synced {
-                continue;
-            }
-            // NB: A watcher with a start revision in the future keeps it, because it must not get earlier
-            // events (etcd#20221).
-            let next = watcher.next.max(first_missing);
-            watcher.next = next;
-            if next <= revision {
-                self.become_unsynced(WatcherKey::try_from(slot).expect("keys fit 32 bits"), next);
-            }
-        }
-        self.serve_progress_requests();
     }
 
     /// Returns the current sizes.
     pub fn counts(&self) -> HubCounts {
         let (ring_bytes, ring_events) = self.ring.size();
         HubCounts {
-            streams: self.streams.len(),
-            watchers: self.streams.values().map(|stream| stream.watchers.len()).sum(),
-            unsynced: self.unsynced.len(),
-            queued_events: self.streams.values().map(|stream| stream.queue.events()).sum(),
+            streams: self.streams.len() - self.closing.len(),
+            watchers: self.watchers.0.len(),
+            unsynced: self.streams.values().map(|stream| stream.unsynced.len()).sum(),
+            queued_events: self.streams.values().map(|stream| stream.queue.sums().events).sum(),
             ring_events,
             ring_bytes,
         }
     }
 
-    fn reach(&mut self, revision: Revision) {
-        let expected = self.revision.next();
-        assert!(revision == expected, "{revision} is published where {expected} should be");
-        self.revision = revision;
-    }
-
-    fn check_at_times(&self) {
-        if buggify!("hub_checks_itself") {
-            self.check();
-        }
-    }
-
     /// Asserts the invariants of the module.
     pub fn check(&self) {
-        assert!(
-            self.progress_requests.is_empty() || self.revision < self.stored,
-            "progress requests wait, although {} is published",
-            self.stored
-        );
-        let mut references = BTreeMap::new();
-        let mut filed = [BTreeSet::new(), BTreeSet::new()];
-        for (index, filed) in [&self.synced, &self.unsynced].into_iter().zip(&mut filed) {
-            index.check(&mut |range, key| {
-                assert!(filed.insert(key), "watcher {key} is filed twice");
-                assert_eq!(range, get(&self.watchers, key).range, "watcher {key}: wrong range");
-            });
-        }
+        let (mut references, mut synced) = (BTreeMap::new(), BTreeSet::new());
+        self.synced.check(&mut |range, key| {
+            assert!(synced.insert(key), "watcher {key} is filed twice");
+            assert_eq!(range, self.watchers.0[&key].spec.range, "watcher {key}: wrong range");
+        });
         for (id, stream) in &self.streams {
             stream.queue.check(&mut references);
             let head = stream.queue.oldest_live(&self.ring);
             assert_eq!(stream.head, head, "{id:?}: wrong head");
             assert_eq!(head.is_some_and(|head| self.heads.contains(&(head, *id))), head.is_some());
+            assert_eq!(stream.turn.is_some(), stream.waits(), "{id:?}: wrong turn");
             let mut last = BTreeMap::new();
             for item in stream.queue.items() {
-                let Some(key) = item.watcher() else { continue };
-                let Some(revision) = item.revision(&self.ring) else { continue };
+                let Some((key, revision)) = item.watcher().zip(item.revision(&self.ring)) else {
+                    continue;
+                };
+                let Some(watcher) = self.watchers.0.get(&key) else { continue };
                 let before = last.insert(key, revision);
                 assert!(before.is_none_or(|before| before <= revision), "watcher {key}: {item:?}");
-                let watcher = get(&self.watchers, key);
                 assert!(watcher.stream == *id, "watcher {key} is queued on another stream");
                 assert!(
                     watcher.state != State::Unsynced || revision < watcher.next,
@@ -621,209 +600,63 @@ impl Hub {
                 );
             }
             for (watch_id, key) in &stream.watchers {
-                self.check_watcher(*id, *watch_id, *key, &filed);
+                let watcher = &self.watchers.0[key];
+                assert_eq!(
+                    (watcher.stream, watcher.spec.id),
+                    (*id, *watch_id),
+                    "{key} is misfiled"
+                );
+                self.check_watcher(*key, watcher, synced.contains(key));
             }
         }
         assert_eq!(self.heads.len(), self.streams.values().filter(|s| s.head.is_some()).count());
         self.ring.check(&references);
-        for key in self.guards.keys() {
-            assert_eq!(self.watcher(*key).state, State::Unsynced, "watcher {key} needs no guard");
-        }
-        let watchers = self.watchers.iter().flatten().count();
-        assert_eq!(watchers, self.counts().watchers, "a watcher has no stream");
+        let watchers: usize = self.streams.values().map(|stream| stream.watchers.len()).sum();
+        assert_eq!(watchers, self.watchers.0.len(), "a watcher has no stream");
     }
 
-    fn check_watcher(
-        &self,
-        stream: StreamId,
-        id: i64,
-        key: WatcherKey,
-        [synced, unsynced]: &[BTreeSet<WatcherKey>; 2],
-    ) {
-        let watcher = get(&self.watchers, key);
-        assert_eq!((watcher.stream, watcher.id), (stream, id), "watcher {key} is misfiled");
-        assert_eq!(
-            synced.contains(&key),
-            watcher.state == State::Synced,
-            "watcher {key}: synced index"
-        );
-        assert_eq!(
-            unsynced.contains(&key),
-            watcher.state == State::Unsynced,
-            "watcher {key}: unsynced index"
-        );
+    fn check_watcher(&self, key: WatcherKey, watcher: &Watcher, is_indexed: bool) {
+        let stream = &self.streams[&watcher.stream];
+        assert_eq!(is_indexed, watcher.state == State::Synced, "watcher {key}: synced index");
+        let waits = stream.unsynced.contains(&(watcher.next, key));
+        assert_eq!(waits, watcher.state == State::Unsynced, "watcher {key}: unsynced set");
+        assert!(waits || watcher.guard.is_none(), "watcher {key} needs no guard");
+        assert!(!waits || watcher.next <= self.revision, "watcher {key} lacks a future revision");
+        let first = watcher.first_report();
         assert!(
-            watcher.state == State::Compacted
-                || watcher.may_report(self.revision)
-                || self.streams[&stream].unsure.contains(&id),
+            !is_indexed || first <= self.revision || stream.ahead.contains(&(first, key)),
             "watcher {key} would get a wrong progress report"
         );
-        let waits = self.waiting.contains(&(watcher.next, key));
-        let expected = watcher.state == State::Unsynced && !self.streams[&stream].full;
-        assert_eq!(waits, expected, "watcher {key}: the waiting set is wrong");
-        if watcher.state == State::Unsynced {
-            assert!(
-                watcher.next <= self.revision,
-                "watcher {key} is unsynced at a future revision"
-            );
-        }
-    }
-
-    /// Changes a watcher from synced to unsynced, with `next` as the first revision that it needs. The caller has
-    /// to remove queued events from there on.
-    pub(super) fn become_unsynced(&mut self, key: WatcherKey, next: Revision) {
-        let watcher = self.watchers[usize::try_from(key).expect("32 bits fit")]
-            .as_mut()
-            .expect("the watcher exists");
-        debug_assert!(watcher.state == State::Synced, "only a synced watcher falls behind");
-        watcher.state = State::Unsynced;
-        watcher.next = next;
-        self.synced.remove(&watcher.range, key);
-        self.unsynced.insert(&watcher.range, key);
-        let stream = self.streams.get_mut(&watcher.stream).expect("the stream is open");
-        stream.unsure.insert(watcher.id);
-        if !stream.full {
-            self.waiting.insert((next, key));
-            self.catch_up.wake();
-        }
-    }
-
-    /// Handles the loss of the queued events of a watcher from revision `first` on. The watcher needs them
-    /// again.
-    fn go_back(&mut self, key: WatcherKey, first: Revision) {
-        let watcher = self.watcher_mut(key);
-        watcher.reporting = false;
-        match watcher.state {
-            State::Synced => self.become_unsynced(key, first),
-            State::Unsynced => {
-                let old = std::mem::replace(&mut watcher.next, first);
-                if self.waiting.remove(&(old, key)) {
-                    self.waiting.insert((first, key));
-                }
-            }
-            // It is told about the compaction anyway, so nothing changes.
-            State::Compacted => return,
-        }
-        self.guard(key, first);
-    }
-
-    /// Appends an item to the queue of a stream and wakes the stream.
-    pub(super) fn push(&mut self, id: StreamId, item: Item) {
-        let live = match &item {
-            Item::Live { place, .. } => Some(self.ring.revision(*place)),
-            _ => None,
-        };
-        let (stream, ring) = self.stream_and_ring(id);
-        stream.queue.push(item, ring);
-        if !stream.woken || buggify!("hub_wakes_for_nothing") {
-            stream.woken = true;
-            stream.wake.wake();
-        }
-        if let (None, Some(head)) = (stream.head, live) {
-            stream.head = Some(head);
-            self.heads.insert((head, id));
-        }
-    }
-
-    fn queue_live(&mut self, group: &[(WatcherKey, u64)], revision: Revision) {
-        let key = group[0].0;
-        let watcher = self.watcher_mut(key);
-        watcher.quiet = false;
-        let stream = watcher.stream;
-        let queued = self.streams[&stream].queue.live() + group.len();
-        // The ring has the events, but with thousands of streams, their queues alone need much memory.
-        let most = self.options.stream_events_max.min(self.share() / size_of::<Item>());
-        if queued > most || buggify!("hub_lets_fall_behind") {
-            self.become_unsynced(key, revision);
-            self.guard(key, revision);
-            return;
-        }
-        for (_, place) in group {
-            self.push(stream, Item::Live { watcher: key, place: *place });
-        }
-    }
-
-    /// Removes the oldest revisions from the ring until it is within its limit. Watchers that still need them
-    /// are then unsynced.
-    fn cut_ring(&mut self) {
-        let Some(cut) = self.ring.overfull() else { return };
-        while let Some(&(head, id)) = self.heads.first() {
-            if head > cut {
-                break;
-            }
-            let lost = self.streams[&id].queue.live_up_to(cut, &self.ring);
-            for (key, first) in &lost {
-                self.go_back(*key, *first);
-            }
-            let first_lost = lost.values().min().copied().unwrap_or(cut);
-            let (stream, ring) = self.stream_and_ring(id);
-            stream.queue.retain(ring, |item, ring| match item {
-                // This report would claim that the lost events were delivered.
-                Item::StreamProgress { revision } => *revision < first_lost,
-                Item::Progress { watcher, .. } => !lost.contains_key(watcher),
-                // Events from history that come after the lost ones will be read again together with them.
-                Item::Live { watcher, .. }
-                | Item::History { watcher, .. }
-                | Item::Bulk { watcher, .. } => {
-                    lost.get(watcher).is_none_or(|first| item.revision(ring) < Some(*first))
-                }
-                Item::Compacted { .. } => true,
-            });
-            self.after_taking(id);
-        }
-        self.ring.forget_taken();
-    }
-
-    fn report(&mut self, item: &Item) -> Delivery {
-        match item {
-            Item::Progress { watcher, revision } => {
-                let watcher = self.watcher_mut(*watcher);
-                watcher.reporting = false;
-                Delivery::Progress { watch_id: watcher.id, revision: *revision }
-            }
-            Item::StreamProgress { revision } => Delivery::StreamProgress { revision: *revision },
-            Item::Compacted { watcher, compact } => Delivery::Compacted {
-                watch_id: self.watcher(*watcher).id,
-                compact_revision: *compact,
-            },
-            Item::Live { .. } | Item::History { .. } | Item::Bulk { .. } => {
-                unreachable!("events are delivered as such")
-            }
-        }
     }
 
     /// Updates everything that depends on the queue of a stream after items were removed from it.
-    fn after_taking(&mut self, id: StreamId) {
-        self.file_head(id);
-        self.ring.forget_taken();
-        let half = self.options.stream_history_bytes / 2;
-        let stream = self.stream(id);
-        if stream.full && stream.queue.history_bytes() <= half {
-            stream.full = false;
-            let keys: Vec<WatcherKey> = stream.watchers.values().copied().collect();
-            for key in keys {
-                let watcher = self.watcher(key);
-                if watcher.state == State::Unsynced {
-                    self.waiting.insert((watcher.next, key));
-                }
-            }
-            if !self.waiting.is_empty() {
-                self.catch_up.wake();
-            }
-        }
-    }
-
-    fn file_head(&mut self, id: StreamId) {
-        let head = self.streams[&id].queue.oldest_live(&self.ring);
-        let stream = self.stream(id);
+    pub(super) fn after_taking(&mut self, id: StreamId) -> &Stream {
+        self.forget_taken();
+        let stream = self.streams.get_mut(&id).expect("the stream is open");
+        let head = stream.queue.oldest_live(&self.ring);
         let old = std::mem::replace(&mut stream.head, head);
         if old != head {
             if let Some(old) = old {
                 self.heads.remove(&(old, id));
             }
-            if let Some(head) = head {
-                self.heads.insert((head, id));
-            }
+            self.heads.extend(head.map(|head| (head, id)));
+        }
+        stream.queue.shrink();
+        stream.full &= stream.queue.sums().history_bytes > self.options.stream_bytes / 2;
+        if self.turns.file(id, stream, false) {
+            self.catch_up.wake();
+        }
+        stream
+    }
+
+    /// Frees the ring events that no stream needs, and tells the budget what is left.
+    pub(super) fn forget_taken(&mut self) {
+        self.ring.forget_taken();
+        if let Some(budget) = &self.budget {
+            budget.report(
+                Pool::Events,
+                self.ring.size().0 + self.kept.as_ref().map_or(0, Kept::cost),
+            );
         }
     }
 
@@ -833,58 +666,69 @@ impl Hub {
             let free = !stream.watchers.contains_key(&wanted);
             return if free { Ok(wanted) } else { Err(RegisterError::DuplicateId) };
         }
-        while stream.watchers.contains_key(&stream.next_id) {
-            stream.next_id += 1;
+        let mut id = stream.next_id;
+        let mut used = stream.watchers.range(id..);
+        while used.next().is_some_and(|(used, _)| *used == id) {
+            id += 1;
         }
-        let id = stream.next_id;
-        stream.next_id += 1;
+        stream.next_id = id + 1;
         Ok(id)
-    }
-
-    fn store(&mut self, watcher: Watcher) -> WatcherKey {
-        if let Some(key) = self.free.pop() {
-            self.watchers[usize::try_from(key).expect("32 bits fit")] = Some(watcher);
-            return key;
-        }
-        self.watchers.push(Some(watcher));
-        WatcherKey::try_from(self.watchers.len() - 1).expect("there are fewer watchers than that")
-    }
-
-    pub(super) fn watcher(&self, key: WatcherKey) -> &Watcher {
-        get(&self.watchers, key)
-    }
-
-    pub(super) fn watcher_mut(&mut self, key: WatcherKey) -> &mut Watcher {
-        let slot = usize::try_from(key).expect("32 bits fit");
-        self.watchers[slot].as_mut().expect("the watcher exists")
     }
 
     pub(super) fn stream(&mut self, id: StreamId) -> &mut Stream {
         self.streams.get_mut(&id).expect("the stream is open")
     }
+}
 
-    fn stream_and_ring(&mut self, id: StreamId) -> (&mut Stream, &mut Ring) {
-        (self.streams.get_mut(&id).expect("the stream is open"), &mut self.ring)
+/// The messages that [`Hub::take`] collects.
+#[derive(Default)]
+struct Deliveries {
+    list: Vec<Delivery>,
+    /// For each watcher, the delivery that gets its next events.
+    begun: BTreeMap<WatcherKey, usize>,
+}
+
+impl Deliveries {
+    fn events(
+        &mut self,
+        key: WatcherKey,
+        spec: &WatchSpec,
+        known: Revision,
+        more: impl IntoIterator<Item = Arc<super::Encoded>>,
+    ) {
+        let WatchSpec { id: watch_id, prev_kv, fragment, .. } = *spec;
+        let at = *self.begun.entry(key).or_insert(self.list.len());
+        if let Some(Delivery::Events { revision, events, .. }) = self.list.get_mut(at) {
+            *revision = known.max(*revision);
+            events.extend(more);
+        } else {
+            let events = more.into_iter().collect();
+            self.list.push(Delivery::Events {
+                watch_id,
+                revision: known,
+                events,
+                prev_kv,
+                fragment,
+            });
+        }
     }
-}
 
-#[cfg(test)]
-thread_local! {
-    /// Counts the calls of [`get`], for tests of an operation's cost.
-    pub(super) static LOOKUPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
-}
+    fn history(&mut self, key: WatcherKey, spec: &WatchSpec, portion: Portion) {
+        let WatchSpec { id: watch_id, prev_kv, fragment, .. } = *spec;
+        let revision = portion.known;
+        match portion.events {
+            Events::Few(events) => self.events(key, spec, revision, events),
+            Events::Many(part) => {
+                // Later events of this watcher need a new delivery.
+                self.begun.remove(&key);
+                self.list.push(Delivery::Bulk { watch_id, revision, part, prev_kv, fragment });
+            }
+        }
+    }
 
-pub(super) fn get(watchers: &[Option<Watcher>], key: WatcherKey) -> &Watcher {
-    #[cfg(test)]
-    LOOKUPS.set(LOOKUPS.get() + 1);
-    let slot = usize::try_from(key).expect("32 bits fit");
-    watchers[slot].as_ref().expect("the watcher exists")
-}
-
-/// Returns the smallest range that has the keys of all events.
-fn span(events: &[Event]) -> Option<KeyRange> {
-    let start = events.iter().map(Event::key).min()?.clone();
-    let last = events.iter().map(Event::key).max()?;
-    let end = RangeEnd::Before([&last[..], &[0]].concat().into());
-    Some(KeyRange::Span { start, end })
+    fn report(&mut self, report: Delivery) {
+        // Later events must come after this report, so they need new deliveries.
+        self.begun.clear();
+        self.list.push(report);
+    }
 }

@@ -16,36 +16,25 @@
 //! - `reach` is the greatest end in a subtree.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
 use crate::command::{KeyRange, RangeEnd};
 
-/// The number of a watcher in the hub.
-pub(super) type WatcherKey = u32;
-
-const NONE: u32 = u32::MAX;
+/// The number of a watcher in the hub. It is never used again.
+pub(super) type WatcherKey = u64;
 
 /// Ranges and their watchers.
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    keys: BTreeMap<Bytes, Vec<WatcherKey>>,
-    nodes: Vec<Node>,
-    free: Vec<u32>,
-    root: Root,
+    keys: BTreeMap<Bytes, BTreeSet<WatcherKey>>,
+    root: Tree,
     drawn: u64,
-    len: usize,
 }
 
-#[derive(Debug)]
-struct Root(u32);
-
-impl Default for Root {
-    fn default() -> Self {
-        Self(NONE)
-    }
-}
+type Tree = Option<Box<Node>>;
 
 #[derive(Debug)]
 struct Node {
@@ -53,244 +42,177 @@ struct Node {
     end: RangeEnd,
     reach: RangeEnd,
     priority: u64,
-    left: u32,
-    right: u32,
-    watchers: Vec<WatcherKey>,
+    left: Tree,
+    right: Tree,
+    watchers: BTreeSet<WatcherKey>,
 }
 
 impl Index {
     /// Adds a watcher.
     pub fn insert(&mut self, range: &KeyRange, watcher: WatcherKey) {
         debug_assert!(!range.is_empty(), "an empty range is rejected before");
-        self.len += 1;
-        match range {
-            KeyRange::One(key) => file(self.keys.entry(key.clone()).or_default(), watcher),
+        let is_new = match range {
+            KeyRange::One(key) => self.keys.entry(key.clone()).or_default().insert(watcher),
             KeyRange::Span { start, end } => {
                 if let Some(node) = self.find(start, end) {
-                    file(&mut self.nodes[place(node)].watchers, watcher);
-                    return;
+                    node.watchers.insert(watcher)
+                } else {
+                    self.drawn += 1;
+                    let node = Node {
+                        start: start.clone(),
+                        end: end.clone(),
+                        reach: end.clone(),
+                        priority: scatter(self.drawn),
+                        left: None,
+                        right: None,
+                        watchers: BTreeSet::from([watcher]),
+                    };
+                    let (left, right) = split(self.root.take(), start, end);
+                    self.root = merge(merge(left, Some(Box::new(node))), right);
+                    true
                 }
-                let node = self.new_node(start.clone(), end.clone(), watcher);
-                let (left, right) = self.split(self.root.0, start, end);
-                let left = self.merge(left, node);
-                self.root.0 = self.merge(left, right);
             }
-        }
+        };
+        assert!(is_new, "a watcher is filed once");
     }
 
     /// Removes a watcher, which must exist under this range.
     pub fn remove(&mut self, range: &KeyRange, watcher: WatcherKey) {
-        self.len -= 1;
-        match range {
-            KeyRange::One(key) => {
-                let watchers = self.keys.get_mut(key).expect("the watcher is filed");
-                unfile(watchers, watcher);
-                if watchers.is_empty() {
-                    self.keys.remove(key);
-                }
-            }
-            KeyRange::Span { start, end } => {
-                let node = self.find(start, end).expect("the watcher is filed");
-                let watchers = &mut self.nodes[place(node)].watchers;
-                unfile(watchers, watcher);
-                if watchers.is_empty() {
-                    self.root.0 = self.remove_node(self.root.0, node);
-                    self.free.push(node);
-                }
+        let watchers = match range {
+            KeyRange::One(key) => self.keys.get_mut(key),
+            KeyRange::Span { start, end } => self.find(start, end).map(|node| &mut node.watchers),
+        };
+        let watchers = watchers.expect("the range is filed");
+        assert!(watchers.remove(&watcher), "the watcher is filed");
+        if watchers.is_empty() {
+            match range {
+                KeyRange::One(key) => drop(self.keys.remove(key)),
+                KeyRange::Span { start, end } => self.root = without(self.root.take(), start, end),
             }
         }
     }
 
-    /// Calls `found` with each watcher whose range contains `key`. The order only depends on the earlier calls
-    /// to this index.
-    pub fn matching(&self, key: &[u8], found: &mut impl FnMut(WatcherKey)) {
+    /// Calls `found` with each watcher whose range contains `key`, until it breaks. The order only depends on the earlier
+    /// calls to this index.
+    pub fn matching(
+        &self,
+        key: &[u8],
+        found: &mut impl FnMut(WatcherKey) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
         if let Some(watchers) = self.keys.get(key) {
-            watchers.iter().copied().for_each(&mut *found);
+            watchers.iter().copied().try_for_each(&mut *found)?;
         }
-        self.stab(self.root.0, key, found);
-    }
-
-    /// Returns the number of watchers.
-    pub fn len(&self) -> usize {
-        self.len
+        stab(self.root.as_deref(), key, found)
     }
 
     /// Tells whether there is no watcher.
     pub fn is_empty(&self) -> bool {
-        self.len == 0
+        self.keys.is_empty() && self.root.is_none()
     }
 
-    fn stab(&self, node: u32, key: &[u8], found: &mut impl FnMut(WatcherKey)) {
-        if node == NONE {
-            return;
-        }
-        let here = &self.nodes[place(node)];
-        if !here.reach.is_after(key) {
-            return;
-        }
-        self.stab(here.left, key, found);
-        if here.start.as_ref() <= key {
-            if here.end.is_after(key) {
-                here.watchers.iter().copied().for_each(&mut *found);
-            }
-            self.stab(here.right, key, found);
-        }
-    }
-
-    fn find(&self, start: &Bytes, end: &RangeEnd) -> Option<u32> {
-        let mut node = self.root.0;
-        while node != NONE {
-            let here = &self.nodes[place(node)];
-            node = match by_range((start, end), (&here.start, &here.end)) {
-                Ordering::Less => here.left,
-                Ordering::Greater => here.right,
+    fn find(&mut self, start: &Bytes, end: &RangeEnd) -> Option<&mut Node> {
+        let mut node = self.root.as_deref_mut()?;
+        loop {
+            node = match by_range((start, end), (&node.start, &node.end)) {
+                Ordering::Less => node.left.as_deref_mut()?,
+                Ordering::Greater => node.right.as_deref_mut()?,
                 Ordering::Equal => return Some(node),
             };
         }
-        None
-    }
-
-    fn new_node(&mut self, start: Bytes, end: RangeEnd, watcher: WatcherKey) -> u32 {
-        self.drawn += 1;
-        let node = Node {
-            start,
-            reach: end.clone(),
-            end,
-            priority: scatter(self.drawn),
-            left: NONE,
-            right: NONE,
-            watchers: vec![watcher],
-        };
-        if let Some(free) = self.free.pop() {
-            self.nodes[place(free)] = node;
-            return free;
-        }
-        self.nodes.push(node);
-        u32::try_from(self.nodes.len() - 1).expect("there are fewer ranges than that")
-    }
-
-    /// Splits a subtree into the nodes before the range and the nodes after it.
-    fn split(&mut self, node: u32, start: &Bytes, end: &RangeEnd) -> (u32, u32) {
-        if node == NONE {
-            return (NONE, NONE);
-        }
-        let here = &self.nodes[place(node)];
-        let (left, right) = (here.left, here.right);
-        if by_range((&here.start, &here.end), (start, end)) == Ordering::Less {
-            let (between, after) = self.split(right, start, end);
-            self.nodes[place(node)].right = between;
-            self.update(node);
-            (node, after)
-        } else {
-            let (before, between) = self.split(left, start, end);
-            self.nodes[place(node)].left = between;
-            self.update(node);
-            (before, node)
-        }
-    }
-
-    /// Joins two subtrees. All of `left` must be before all of `right`.
-    fn merge(&mut self, left: u32, right: u32) -> u32 {
-        if left == NONE || right == NONE {
-            return if left == NONE { right } else { left };
-        }
-        if self.nodes[place(left)].priority >= self.nodes[place(right)].priority {
-            let inner = self.nodes[place(left)].right;
-            self.nodes[place(left)].right = self.merge(inner, right);
-            self.update(left);
-            left
-        } else {
-            let inner = self.nodes[place(right)].left;
-            self.nodes[place(right)].left = self.merge(left, inner);
-            self.update(right);
-            right
-        }
-    }
-
-    fn remove_node(&mut self, at: u32, gone: u32) -> u32 {
-        if at == gone {
-            let (left, right) = (self.nodes[place(at)].left, self.nodes[place(at)].right);
-            return self.merge(left, right);
-        }
-        let (here, target) = (&self.nodes[place(at)], &self.nodes[place(gone)]);
-        let (left, right) = (here.left, here.right);
-        if by_range((&target.start, &target.end), (&here.start, &here.end)) == Ordering::Less {
-            self.nodes[place(at)].left = self.remove_node(left, gone);
-        } else {
-            self.nodes[place(at)].right = self.remove_node(right, gone);
-        }
-        self.update(at);
-        at
-    }
-
-    fn update(&mut self, node: u32) {
-        let here = &self.nodes[place(node)];
-        let mut reach = &here.end;
-        for child in [here.left, here.right] {
-            if child != NONE {
-                let other = &self.nodes[place(child)].reach;
-                if by_end(other, reach) == Ordering::Greater {
-                    reach = other;
-                }
-            }
-        }
-        let reach = reach.clone();
-        self.nodes[place(node)].reach = reach;
     }
 
     /// Asserts the invariants and calls `each` with every range and watcher.
     pub fn check(&self, each: &mut impl FnMut(KeyRange, WatcherKey)) {
-        let mut count = 0;
         for (key, watchers) in &self.keys {
             assert!(!watchers.is_empty(), "a key without watchers");
-            count += watchers.len();
             watchers.iter().for_each(|w| each(KeyRange::One(key.clone()), *w));
         }
-        count += self.check_node(self.root.0, each).0;
-        assert_eq!(count, self.len, "the index has lost count");
+        self.root.iter().for_each(|root| root.check(each));
+    }
+}
+
+impl Node {
+    fn greatest_end(&self) -> &RangeEnd {
+        let children = self.left.iter().chain(&self.right).map(|child| &child.reach);
+        children.fold(&self.end, |a, b| std::cmp::max_by(a, b, |a, b| by_end(a, b)))
     }
 
-    fn check_node(
-        &self,
-        node: u32,
-        each: &mut impl FnMut(KeyRange, WatcherKey),
-    ) -> (usize, Option<RangeEnd>) {
-        if node == NONE {
-            return (0, None);
+    /// Returns the node after a change of its children.
+    fn updated(mut self: Box<Self>) -> Box<Self> {
+        self.reach = self.greatest_end().clone();
+        self
+    }
+
+    fn check(&self, each: &mut impl FnMut(KeyRange, WatcherKey)) {
+        assert!(!self.watchers.is_empty(), "a range without watchers");
+        let range = KeyRange::Span { start: self.start.clone(), end: self.end.clone() };
+        self.watchers.iter().for_each(|w| each(range.clone(), *w));
+        for (child, side) in [(&self.left, Ordering::Less), (&self.right, Ordering::Greater)] {
+            let Some(child) = child else { continue };
+            assert!(child.priority <= self.priority, "a child above its parent");
+            let order = by_range((&child.start, &child.end), (&self.start, &self.end));
+            assert_eq!(order, side, "ranges out of order");
+            child.check(each);
         }
-        let here = &self.nodes[place(node)];
-        assert!(!here.watchers.is_empty(), "a range without watchers");
-        let (left, left_reach) = self.check_node(here.left, each);
-        let range = KeyRange::Span { start: here.start.clone(), end: here.end.clone() };
-        here.watchers.iter().for_each(|w| each(range.clone(), *w));
-        let (right, right_reach) = self.check_node(here.right, each);
-        for (child, before) in [(here.left, true), (here.right, false)] {
-            if child != NONE {
-                let child = &self.nodes[place(child)];
-                assert!(child.priority <= here.priority, "a child above its parent");
-                let order = by_range((&child.start, &child.end), (&here.start, &here.end));
-                assert_eq!(order == Ordering::Less, before, "ranges out of order");
+        assert_eq!(*self.greatest_end(), self.reach, "a wrong reach");
+    }
+}
+
+fn stab(
+    node: Option<&Node>,
+    key: &[u8],
+    found: &mut impl FnMut(WatcherKey) -> ControlFlow<()>,
+) -> ControlFlow<()> {
+    if let Some(node) = node.filter(|node| node.reach.is_after(key)) {
+        stab(node.left.as_deref(), key, found)?;
+        if node.start.as_ref() <= key {
+            if node.end.is_after(key) {
+                node.watchers.iter().copied().try_for_each(&mut *found)?;
             }
+            stab(node.right.as_deref(), key, found)?;
         }
-        let ends = [left_reach, right_reach].into_iter().flatten().chain([here.end.clone()]);
-        let reach = ends.max_by(by_end).expect("the node itself has an end");
-        assert_eq!(reach, here.reach, "a wrong reach");
-        (left + right + here.watchers.len(), Some(reach))
+    }
+    ControlFlow::Continue(())
+}
+
+/// Splits a tree into the nodes before the range and the nodes after it.
+fn split(tree: Tree, start: &Bytes, end: &RangeEnd) -> (Tree, Tree) {
+    let Some(mut node) = tree else { return (None, None) };
+    if by_range((&node.start, &node.end), (start, end)) == Ordering::Less {
+        let (between, after) = split(node.right.take(), start, end);
+        node.right = between;
+        (Some(node.updated()), after)
+    } else {
+        let (before, between) = split(node.left.take(), start, end);
+        node.left = between;
+        (before, Some(node.updated()))
     }
 }
 
-fn place(node: u32) -> usize {
-    usize::try_from(node).expect("32 bits fit")
+/// Joins two trees. All of `left` must be before all of `right`.
+fn merge(left: Tree, right: Tree) -> Tree {
+    match (left, right) {
+        (Some(mut left), Some(right)) if left.priority >= right.priority => {
+            left.right = merge(left.right.take(), Some(right));
+            Some(left.updated())
+        }
+        (left @ Some(_), Some(mut right)) => {
+            right.left = merge(left, right.left.take());
+            Some(right.updated())
+        }
+        (left, right) => left.or(right),
+    }
 }
 
-fn file(watchers: &mut Vec<WatcherKey>, watcher: WatcherKey) {
-    let at = watchers.binary_search(&watcher).expect_err("a watcher is filed once");
-    watchers.insert(at, watcher);
-}
-
-fn unfile(watchers: &mut Vec<WatcherKey>, watcher: WatcherKey) {
-    let at = watchers.binary_search(&watcher).expect("the watcher is filed");
-    watchers.remove(at);
+/// Removes the node of a range.
+fn without(tree: Tree, start: &Bytes, end: &RangeEnd) -> Tree {
+    let mut node = tree?;
+    match by_range((start, end), (&node.start, &node.end)) {
+        Ordering::Less => node.left = without(node.left.take(), start, end),
+        Ordering::Greater => node.right = without(node.right.take(), start, end),
+        Ordering::Equal => return merge(node.left.take(), node.right.take()),
+    }
+    Some(node.updated())
 }
 
 fn by_range(a: (&Bytes, &RangeEnd), b: (&Bytes, &RangeEnd)) -> Ordering {
@@ -353,7 +275,10 @@ mod tests {
             }
             for key in keys {
                 let mut found = Vec::new();
-                index.matching(key.as_bytes(), &mut |watcher| found.push(watcher));
+                let _ = index.matching(key.as_bytes(), &mut |watcher| {
+                    found.push(watcher);
+                    ControlFlow::Continue(())
+                });
                 found.sort_unstable();
                 let mut wanted: Vec<_> = model
                     .iter()

@@ -7,7 +7,7 @@
 //!                        ┌── synced watchers: matched at once ──→ ring + the stream's queue ───┐
 //!  publish(r, events) ───┤                                                                     ├─→ take(stream)
 //!                        └── unsynced watchers: later, from the store's history ──→ the queue ─┘
-//!                              plan → (read history, hub unlocked) → supply
+//!                              plan → (read and match history, hub unlocked) → supply
 //! ```
 //!
 //! # Vocabulary
@@ -21,14 +21,14 @@
 //!   only once. The ring is limited in bytes and is only cut between revisions. A watcher that still needs a
 //!   removed event is then unsynced.
 //! - A revision has **many** changes from 2000 on. Then `publish` only lets the watchers fall behind. The thread that reads the
-//!   history encodes the deletes of such a revision once, and each watcher gets a part of the result (`bulk.rs`).
+//!   history encodes the events of such a revision once, and each watcher gets a part of the result (`bulk.rs`).
 //!
 //! # Promises, per watcher
 //!
 //! - *Ordered, unique, reliable, resumable*: a watcher gets every event from its start revision on that matches
 //!   its range and filters. It gets each event once, in the order of revisions. If compaction removes history
 //!   that it needs, the hub reports the compact revision and sends nothing more to this watcher. A watcher that
-//!   was synced has some seconds to catch up before that (`catch_up.rs`).
+//!   was synced has some seconds to catch up before that (`guards.rs`).
 //! - *Atomic*: all events of one revision are in one delivery. So the ring is only cut between revisions, and
 //!   queues are only filled and emptied between revisions.
 //! - *Bookmarkable*: a progress report for revision r comes after all events up to r and before all later ones.
@@ -40,36 +40,49 @@
 //!
 //! # What bounds memory
 //!
-//! The ring is limited in bytes. All streams share a budget for their queues, for queued history, and for the events that
-//! they have taken. If a client does not read, its watchers fall behind. When it continues, the hub reads the history for
-//! them again.
+//! The ring is limited in bytes. Everything else is charged to the claim of its stream before it is added: each watcher, the
+//! queue, and the events that [`Hub::take`] returns. If the client does not read, or the budget is short, its watchers fall
+//! behind. If there is no memory for their next events, `take` tells the stream how much to wait for.
+//!
+//! The exception is the one batch of history that is being read. It has whole revisions, however large they are.
+//!
+//! # What bounds work
+//!
+//! The hub has one lock. So each call handles a **slice** of watchers or one queue, whose length is limited. The caller
+//! continues later, or [`catch_up()`] does: after a revision with too many matches (`publish.rs`), after a snapshot, and after
+//! a stream with many watchers is closed.
 //!
 //! # Invariants ([`Hub::check`])
 //!
-//! - A watcher is either in the index of synced watchers or in the index of unsynced ones. A watcher whose
+//! - A watcher is either in the index of synced watchers or among the unsynced ones of its stream. A watcher whose
 //!   history was compacted is in neither until its client cancels it.
 //! - If a watcher is unsynced, its `next` is at most the hub's revision. A synced watcher has got everything
-//!   before `max(next, revision+1)`.
+//!   before `max(next, revision+1)`, if the hub is settled.
 //! - The queued events of a watcher are ascending. If the watcher is unsynced, they are before its `next`.
 //! - Every queued ring event exists in the ring. A stream is woken when its queue gets its first item.
 //!
 //! Left out: `prev_kv` (`api` reads it from the store with [`Encoded::event`]), splitting large responses
 //! (`api` does it, because it knows the maximum message size), permissions, and timers for progress reports.
 
+mod batch;
 mod bulk;
 mod catch_up;
 mod event;
+mod guards;
 mod hub;
 mod index;
 #[cfg(test)]
 mod model;
+mod publish;
 mod queue;
 mod ring;
 mod spec;
 #[cfg(test)]
 mod tests;
 
-pub use catch_up::{CatchUpBatch, GuardHistory, catch_up};
+pub use batch::{BatchBuilder, CatchUpBatch};
+pub use catch_up::{Plan, Supply, catch_up};
 pub use event::Encoded;
+pub use guards::GuardHistory;
 pub use hub::{Hub, HubOptions, StreamId};
-pub use spec::{Delivery, RegisterError, Registered, Taken, Wake, WatchSpec};
+pub use spec::{Delivery, Need, RegisterError, Registered, Taken, Wake, WatchSpec};

@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use mainstay_budget::{Account, Charge, Claim};
 use mainstay_types::Revision;
 use proptest::prelude::*;
 
 use super::spec::Wake;
-use super::tests::Store;
-use super::{CatchUpBatch, Delivery, Hub, HubOptions, StreamId, WatchSpec};
+use super::tests::{Store, account};
+use super::{CatchUpBatch, Delivery, Hub, HubOptions, Plan, StreamId, WatchSpec};
 use crate::command::{Event, KeyRange};
 
 #[derive(Clone, Debug)]
@@ -23,9 +24,18 @@ enum Step {
     Commit(Vec<(u8, bool)>),
     Publish,
     Compact(i64),
-    Watch { stream: usize, spec: WatchSpec },
-    Cancel { stream: usize, which: prop::sample::Index },
-    Take { stream: usize, events: usize },
+    Watch {
+        stream: usize,
+        spec: WatchSpec,
+    },
+    Cancel {
+        stream: usize,
+        which: prop::sample::Index,
+    },
+    Take {
+        stream: usize,
+        events: usize,
+    },
     Plan,
     Read(usize),
     Supply,
@@ -33,6 +43,11 @@ enum Step {
     Progress(usize),
     Restore,
     Reopen(usize),
+    Tidy,
+    /// Publishes a revision as if it had many changes.
+    Many,
+    /// Takes all free memory, or gives it back.
+    Hog,
 }
 
 const STREAMS: usize = 3;
@@ -56,21 +71,24 @@ fn any_spec() -> impl Strategy<Value = WatchSpec> {
 fn any_step() -> impl Strategy<Value = Step> {
     let stream = 0..STREAMS;
     prop_oneof![
-        8 => prop::collection::vec((0..6u8, prop::bool::weighted(0.7)), 1..4).prop_map(Step::Commit),
-        8 => Just(Step::Publish),
-        1 => (1..8i64).prop_map(Step::Compact),
-        4 => (stream.clone(), any_spec()).prop_map(|(stream, spec)| Step::Watch { stream, spec }),
-        1 => (stream.clone(), any::<prop::sample::Index>())
-            .prop_map(|(stream, which)| Step::Cancel { stream, which }),
-        6 => (stream.clone(), 1..6usize).prop_map(|(stream, events)| Step::Take { stream, events }),
-        5 => Just(Step::Plan),
-        5 => (1..5usize).prop_map(Step::Read),
-        5 => Just(Step::Supply),
-        2 => stream.clone().prop_map(Step::Tick),
-        3 => stream.clone().prop_map(Step::Progress),
-        1 => Just(Step::Restore),
-        1 => stream.prop_map(Step::Reopen),
-    ]
+            8 => prop::collection::vec((0..6u8, prop::bool::weighted(0.7)), 1..6).prop_map(Step::Commit),
+            8 => Just(Step::Publish),
+    1 => Just(Step::Many),
+            1 => (1..8i64).prop_map(Step::Compact),
+            4 => (stream.clone(), any_spec()).prop_map(|(stream, spec)| Step::Watch { stream, spec }),
+            1 => (stream.clone(), any::<prop::sample::Index>())
+                .prop_map(|(stream, which)| Step::Cancel { stream, which }),
+            6 => (stream.clone(), 1..6usize).prop_map(|(stream, events)| Step::Take { stream, events }),
+            5 => Just(Step::Plan),
+            5 => (1..5usize).prop_map(Step::Read),
+            5 => Just(Step::Supply),
+            2 => stream.clone().prop_map(Step::Tick),
+            3 => stream.clone().prop_map(Step::Progress),
+            1 => Just(Step::Restore),
+    3 => Just(Step::Tidy),
+    2 => Just(Step::Hog),
+            1 => stream.prop_map(Step::Reopen),
+        ]
 }
 
 fn key(k: u8) -> Bytes {
@@ -100,12 +118,23 @@ struct Client {
     /// Whether the last call to `take` reported more messages.
     more: bool,
     watchers: BTreeMap<i64, Expected>,
+    claim: Claim,
+    /// The bytes that the last call to `take` asked for.
+    need: Option<usize>,
 }
 
 impl Client {
-    fn open(hub: &mut Hub) -> Self {
+    fn open(hub: &mut Hub, account: &Account) -> Self {
+        let claim = account.claim(0);
         let flag = Arc::<WakeFlag>::default();
-        Self { id: hub.open_stream(flag.clone()), flag, more: false, watchers: BTreeMap::new() }
+        Self {
+            id: hub.open_stream(flag.clone(), &claim),
+            flag,
+            more: false,
+            watchers: BTreeMap::new(),
+            claim,
+            need: None,
+        }
     }
 }
 
@@ -144,7 +173,9 @@ struct World {
     flag: Arc<WakeFlag>,
     /// Whether the task that catches up has found nothing to do and sleeps.
     asleep: bool,
-    planned: Option<Revision>,
+    account: Account,
+    hogged: Vec<Charge>,
+    planned: Option<Plan>,
     read: Option<Result<CatchUpBatch, Revision>>,
 }
 
@@ -152,9 +183,20 @@ impl World {
     fn new(options: HubOptions) -> Self {
         let flag = Arc::<WakeFlag>::default();
         let mut hub = Hub::new(Revision(1), options, flag.clone());
-        let streams = (0..STREAMS).map(|_| Client::open(&mut hub)).collect();
+        let account = account(1 << 20).1;
+        let streams = (0..STREAMS).map(|_| Client::open(&mut hub, &account)).collect();
         let store = Store::new();
-        Self { hub, store, streams, flag, asleep: true, planned: None, read: None }
+        Self {
+            hub,
+            store,
+            streams,
+            flag,
+            asleep: true,
+            account,
+            hogged: Vec::new(),
+            planned: None,
+            read: None,
+        }
     }
 
     fn step(&mut self, step: Step) {
@@ -179,8 +221,9 @@ impl World {
             Step::Watch { stream, spec } => {
                 let Client { id, watchers, .. } = &mut self.streams[stream];
                 self.hub.note_stored(self.store.revision());
-                let registered =
-                    self.hub.register(*id, spec.clone()).expect("nothing speaks against it");
+                let Ok(registered) = self.hub.register(*id, spec.clone()) else {
+                    return assert!(!self.hogged.is_empty(), "nothing speaks against it");
+                };
                 assert_eq!(registered.revision, self.store.revision(), "a stale start");
                 let now = registered.revision.next();
                 let next = if spec.start == 0 { now } else { Revision(spec.start) };
@@ -205,41 +248,63 @@ impl World {
                 self.plan();
             }
             Step::Read(budget) => {
-                self.read = self.planned.map(|from| self.store.read(from, budget));
+                self.read = self.planned.as_ref().map(|plan| self.store.read(plan.from, budget));
             }
             Step::Supply => {
-                if let (Some(from), Some(history)) = (self.planned, self.read.take()) {
-                    self.hub.supply(from, history);
-                    self.planned = None;
+                if let Some(history) = self.read.take() {
+                    let plan = self.planned.take().expect("it comes before the read");
+                    self.hub.supply(plan.select(history.as_ref().map_err(|compact| *compact)));
                 }
             }
-            Step::Tick(stream) => self.hub.progress_tick(self.streams[stream].id),
+            Step::Tidy => _ = self.hub.tidy(),
+            Step::Hog if self.hogged.is_empty() => {
+                let claims = self.streams.iter().map(|client| client.claim.clone());
+                for claim in [self.account.claim(0)].into_iter().chain(claims) {
+                    for bytes in [1 << 14, 1 << 7] {
+                        self.hogged.extend(std::iter::from_fn(|| claim.try_reserve(bytes)));
+                    }
+                }
+            }
+            Step::Hog => self.hogged.clear(),
+            Step::Tick(stream) => {
+                let mut next = Some(i64::MIN);
+                while let Some(from) = next {
+                    next = self.hub.progress_tick(self.streams[stream].id, from);
+                }
+            }
             Step::Progress(stream) => {
                 self.hub.note_stored(self.store.revision());
                 self.hub.request_progress(self.streams[stream].id);
             }
             Step::Restore => self.hub.restore(self.store.revision()),
+            Step::Many => {
+                if self.hub.revision() < self.store.revision() {
+                    self.hub.publish_many(self.hub.revision().next(), &KeyRange::all());
+                }
+            }
             Step::Reopen(stream) => {
                 self.hub.close_stream(self.streams[stream].id);
-                self.streams[stream] = Client::open(&mut self.hub);
+                self.streams[stream] = Client::open(&mut self.hub, &self.account);
             }
         }
         self.hub.check();
     }
 
-    fn plan(&mut self) -> Option<Revision> {
+    fn plan(&mut self) {
         self.flag.response();
         (self.planned, self.read) = (self.hub.plan(), None);
-        self.asleep = self.planned.is_none();
-        self.planned
+        self.asleep = self.planned.is_none() && !self.hub.tidy();
     }
 
     /// Takes messages from a stream and compares them with the model.
     fn take(&mut self, stream: usize, events: usize) {
-        let Client { id, flag, more, watchers } = &mut self.streams[stream];
+        let Client { id, flag, more, watchers, claim, need } = &mut self.streams[stream];
+        if let Some(charge) = need.and_then(|bytes| claim.try_reserve(bytes)) {
+            self.hub.grant(*id, charge);
+        }
         flag.response();
         let taken = self.hub.take(*id, events * 165);
-        *more = taken.more;
+        (*more, *need) = (taken.more, taken.need.map(|need| need.bytes));
         for delivery in taken.deliveries {
             match delivery.listed() {
                 Delivery::Events { watch_id, revision, events, .. } => {
@@ -287,21 +352,19 @@ impl World {
     /// Runs all tasks that were woken. After that, every client must have got everything.
     fn finish(&mut self) {
         self.planned = None;
+        self.hogged.clear();
         while self.hub.revision() < self.store.revision() {
             self.step(Step::Publish);
         }
         loop {
             let mut idle = true;
             while !self.asleep || self.flag.response() {
-                if let Some(from) = self.plan() {
-                    self.hub.supply(from, self.store.read(from, 7));
-                    self.hub.check();
-                }
+                [Step::Plan, Step::Read(7), Step::Supply].into_iter().for_each(|it| self.step(it));
                 idle = false;
             }
             for stream in 0..STREAMS {
                 let client = &self.streams[stream];
-                if client.more || client.flag.response() {
+                if client.more || client.need.is_some() || client.flag.response() {
                     self.take(stream, 3);
                     idle = false;
                 }
@@ -335,14 +398,13 @@ proptest! {
     fn every_watcher_gets_its_events_once_in_order_or_is_told(
         steps in prop::collection::vec(any_step(), 1..150),
         ring in 1..8usize,
-        queue in 1..8usize,
-        history in 1..8usize,
+        queue in 1..24usize,
+        slice in 1..4usize,
     ) {
         let mut world = World::new(HubOptions {
             ring_bytes: ring * 180,
-            stream_events_max: queue,
-            stream_history_bytes: history * 165,
-            streams_bytes: 0,
+            stream_bytes: queue * 64,
+            slice,
             stream_reports_max: 3,
         });
         for step in steps {

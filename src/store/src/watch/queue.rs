@@ -1,14 +1,18 @@
 //! The messages that wait for one stream: events in the ring, events from history, and reports, in the order in
 //! which they will be sent.
 //!
+//! Nobody searches a queue for the items that have become void: those of a cancelled watcher, and outdated reports. They are
+//! skipped when they reach the front.
+//!
 //! Invariants
 //! - All items of one watcher and revision are next to each other, so that a delivery can end after them. The
 //!   items of one watcher are ascending.
-//! - `live` is the number of ring events. `history` is the number of events from history, and `history_bytes` is their size.
+//! - The sums are those of the items. The charge covers their bytes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use mainstay_budget::{Charge, Claim};
 use mainstay_types::Revision;
 
 use super::bulk::Part;
@@ -16,21 +20,44 @@ use super::event::Encoded;
 use super::index::WatcherKey;
 use super::ring::Ring;
 
+/// The memory of an item, with the unused capacity of its queue.
+pub(super) const ITEM_BYTES: usize = 64;
+
+/// A queue keeps this many bytes more than it needs. So most events do not change its charge.
+pub(super) const SLACK_BYTES: usize = 1 << 10;
+
 /// One item of a queue.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) enum Item {
     /// An event in the ring.
     Live { watcher: WatcherKey, place: u64 },
-    /// An event from history. `known` is the revision of the store when it was read.
-    History { watcher: WatcherKey, event: Arc<Encoded>, known: Revision },
-    /// Many deletes of one revision from history.
-    Bulk { watcher: WatcherKey, part: Part, known: Revision },
+    /// Events from history.
+    History { watcher: WatcherKey, portion: Box<Portion> },
     /// A progress report for one watcher.
     Progress { watcher: WatcherKey, revision: Revision },
-    /// A progress report for all watchers of the stream.
-    StreamProgress { revision: Revision },
+    /// A progress report for all watchers of the stream. It is void unless `epoch` is that of the queue.
+    StreamProgress { revision: Revision, epoch: u64 },
     /// The history that a watcher needs was compacted.
     Compacted { watcher: WatcherKey, compact: Revision },
+}
+
+/// The events of some whole revisions from history, for one watcher.
+#[derive(Debug)]
+pub(super) struct Portion {
+    pub events: Events,
+    /// The revision of the first event.
+    pub first: Revision,
+    /// The revision of the store when the history was read.
+    pub known: Revision,
+    /// The memory of the events in bytes.
+    pub cost: usize,
+}
+
+/// The two forms of events from history.
+#[derive(Debug)]
+pub(super) enum Events {
+    Few(Vec<Arc<Encoded>>),
+    Many(Part),
 }
 
 impl Item {
@@ -38,88 +65,130 @@ impl Item {
         match self {
             Self::Live { watcher, .. }
             | Self::History { watcher, .. }
-            | Self::Bulk { watcher, .. }
             | Self::Progress { watcher, .. }
             | Self::Compacted { watcher, .. } => Some(*watcher),
             Self::StreamProgress { .. } => None,
         }
     }
 
-    /// Returns the revision of the events.
+    /// Returns the revision of the first event.
     pub fn revision(&self, ring: &Ring) -> Option<Revision> {
         match self {
             Self::Live { place, .. } => Some(ring.revision(*place)),
-            Self::History { event, .. } => Some(event.event().revision()),
-            Self::Bulk { part, .. } => Some(part.revision()),
+            Self::History { portion, .. } => Some(portion.first),
             Self::Progress { .. } | Self::StreamProgress { .. } | Self::Compacted { .. } => None,
         }
     }
+}
 
-    /// Returns the number and the size of the events, if they are from history.
-    fn history(&self) -> (usize, usize) {
-        match self {
-            Self::History { event, .. } => (1, event.cost()),
-            Self::Bulk { part, .. } => (part.len(), part.cost()),
-            _ => (0, 0),
+/// The totals of some items.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Sums {
+    /// The number of ring events.
+    pub live: usize,
+    /// The number of all events.
+    pub events: usize,
+    /// The size of the events from history.
+    pub history_bytes: usize,
+    /// The memory of the items. The reports for one watcher are part of its own charge.
+    pub bytes: usize,
+    /// The number of progress reports for the whole stream that are not void.
+    pub reports: usize,
+}
+
+impl Sums {
+    /// Adds or subtracts an item.
+    fn change(&mut self, item: &Item, epoch: u64, change: impl Fn(&mut usize, usize)) {
+        match item {
+            Item::Live { .. } => {
+                change(&mut self.live, 1);
+                change(&mut self.events, 1);
+            }
+            Item::History { portion, .. } => {
+                let events = match &portion.events {
+                    Events::Few(events) => events.len(),
+                    Events::Many(part) => part.len(),
+                };
+                change(&mut self.events, events);
+                change(&mut self.history_bytes, portion.cost);
+                change(&mut self.bytes, portion.cost);
+            }
+            Item::StreamProgress { epoch: own, .. } => {
+                change(&mut self.reports, usize::from(*own == epoch))
+            }
+            Item::Progress { .. } | Item::Compacted { .. } => return,
         }
+        change(&mut self.bytes, ITEM_BYTES);
     }
 }
 
 /// The queue.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Queue {
     items: VecDeque<Item>,
-    live: usize,
-    history: usize,
-    history_bytes: usize,
-    stream_reports: usize,
+    sums: Sums,
+    epoch: u64,
+    pub charge: Charge,
 }
 
 impl Queue {
-    pub fn push(&mut self, item: Item, ring: &mut Ring) {
-        match &item {
-            Item::Live { place, .. } => {
-                ring.refer(*place);
-                self.live += 1;
-            }
-            Item::StreamProgress { .. } => self.stream_reports += 1,
-            _ => {}
+    pub fn new(claim: &Claim) -> Self {
+        Self { items: VecDeque::new(), sums: Sums::default(), epoch: 0, charge: claim.charge(0) }
+    }
+
+    /// Tries to charge `more` bytes than the items have now.
+    pub fn make_room(&mut self, more: usize) -> bool {
+        let bytes = self.sums.bytes + more;
+        bytes <= self.charge.bytes()
+            || self.charge.try_cover(bytes + SLACK_BYTES.max(bytes / 8).min(64 * SLACK_BYTES))
+            || self.charge.try_cover(bytes)
+    }
+
+    /// Frees the memory that the items do not need.
+    pub fn shrink(&mut self) {
+        self.charge.set(self.charge.bytes().min(self.sums.bytes + SLACK_BYTES));
+        if self.items.capacity() * size_of::<Item>() > self.items.len() * ITEM_BYTES + SLACK_BYTES {
+            self.items.shrink_to(self.items.len() / 2 * 3);
         }
-        let (events, bytes) = item.history();
-        self.history += events;
-        self.history_bytes += bytes;
+    }
+
+    /// Appends an item, for which the caller has made room.
+    pub fn push(&mut self, item: Item, ring: &mut Ring) {
+        if let Item::Live { place, .. } = item {
+            ring.refer(place);
+        }
+        self.sums.change(&item, self.epoch, |sum, n| *sum += n);
         self.items.push_back(item);
     }
 
-    pub fn front(&self) -> Option<&Item> {
-        self.items.front()
-    }
-
-    pub fn pop(&mut self) -> Option<Item> {
-        // NB: The caller has to release the place in the ring when it has got the event.
+    /// Removes the first item. The ring keeps its event until [`Ring::forget_taken`].
+    pub fn pop(&mut self, ring: &mut Ring) -> Option<Item> {
         let item = self.items.pop_front()?;
-        self.forget(&item);
+        if let Item::Live { place, .. } = item {
+            ring.release(place);
+        }
+        self.sums.change(&item, self.epoch, |sum, n| *sum -= n);
         Some(item)
     }
 
     /// Removes the items for which `keep` returns false.
     pub fn retain(&mut self, ring: &mut Ring, mut keep: impl FnMut(&Item, &Ring) -> bool) {
-        let items = std::mem::take(&mut self.items);
-        for item in items {
-            if keep(&item, ring) {
-                self.items.push_back(item);
-            } else {
-                if let Item::Live { place, .. } = item {
-                    ring.release(place);
-                }
-                self.forget(&item);
+        for _ in 0..self.items.len() {
+            if let Some(item) = self.pop(ring).filter(|item| keep(item, ring)) {
+                self.push(item, ring);
             }
         }
     }
 
+    /// Makes the queued progress reports for the whole stream void. Returns their number.
+    pub fn void_reports(&mut self) -> usize {
+        self.epoch += 1;
+        std::mem::take(&mut self.sums.reports)
+    }
+
     /// Returns the revision of the oldest ring event in this queue.
     pub fn oldest_live(&self, ring: &Ring) -> Option<Revision> {
-        if self.live == 0 {
+        if self.sums.live == 0 {
             return None;
         }
         self.items.iter().find_map(|item| match item {
@@ -144,59 +213,38 @@ impl Queue {
         first
     }
 
-    pub fn items(&self) -> impl ExactSizeIterator<Item = &Item> {
-        self.items.iter()
+    /// Returns the ring events at the front that belong to one watcher and one revision.
+    pub fn first_live<'a>(&'a self, ring: &'a Ring) -> impl Iterator<Item = &'a Arc<Encoded>> {
+        let mut first = None;
+        self.items.iter().map_while(move |item| {
+            let Item::Live { watcher, place } = item else { return None };
+            let group = (*watcher, ring.revision(*place));
+            (*first.get_or_insert(group) == group).then(|| ring.event(*place))
+        })
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.items.is_empty()
+    pub fn items(&self) -> &VecDeque<Item> {
+        &self.items
     }
 
-    pub fn live(&self) -> usize {
-        self.live
+    pub fn sums(&self) -> Sums {
+        self.sums
     }
 
-    /// Returns the number of all queued events.
-    pub fn events(&self) -> usize {
-        self.live + self.history
+    pub fn epoch(&self) -> u64 {
+        self.epoch
     }
 
-    pub fn history_bytes(&self) -> usize {
-        self.history_bytes
-    }
-
-    pub fn stream_reports(&self) -> usize {
-        self.stream_reports
-    }
-
-    /// Asserts the counts, and adds up the references to the ring.
+    /// Asserts the sums, and adds up the references to the ring.
     pub fn check(&self, references: &mut BTreeMap<u64, u32>) {
-        let (mut live, mut history, mut history_bytes, mut reports) = (0, 0, 0, 0);
+        let mut sums = Sums::default();
         for item in &self.items {
-            match item {
-                Item::Live { place, .. } => {
-                    live += 1;
-                    *references.entry(*place).or_default() += 1;
-                }
-                Item::StreamProgress { .. } => reports += 1,
-                _ => {}
+            if let Item::Live { place, .. } = item {
+                *references.entry(*place).or_default() += 1;
             }
-            let (events, bytes) = item.history();
-            history += events;
-            history_bytes += bytes;
+            sums.change(item, self.epoch, |sum, n| *sum += n);
         }
-        assert_eq!((live, history), (self.live, self.history));
-        assert_eq!((history_bytes, reports), (self.history_bytes, self.stream_reports));
-    }
-
-    fn forget(&mut self, item: &Item) {
-        match item {
-            Item::Live { .. } => self.live -= 1,
-            Item::StreamProgress { .. } => self.stream_reports -= 1,
-            _ => {}
-        }
-        let (events, bytes) = item.history();
-        self.history -= events;
-        self.history_bytes -= bytes;
+        assert_eq!(sums, self.sums);
+        assert!(sums.bytes <= self.charge.bytes(), "{sums:?} is not covered by {:?}", self.charge);
     }
 }

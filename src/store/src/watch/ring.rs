@@ -71,6 +71,9 @@ impl Ring {
         while self.events.front().is_some_and(|slot| slot.references == 0) {
             self.pop();
         }
+        if self.events.capacity() > 4 * self.events.len() + 1024 {
+            self.events.shrink_to(2 * self.events.len());
+        }
     }
 
     /// If the ring exceeds its limit, returns the last revision that must be removed.

@@ -2,11 +2,16 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+use mainstay_budget::Charge;
 use mainstay_types::Revision;
 
 use super::bulk::Part;
 use super::event::Encoded;
-use crate::command::KeyRange;
+use crate::command::{Event, KeyRange, RangeEnd};
+
+/// The memory of a watcher without its keys: its entries in all tables, and its queued reports.
+const WATCHER_BYTES: usize = 768;
 
 /// A client's request for a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,13 +28,39 @@ pub struct WatchSpec {
     pub no_delete: bool,
     /// Whether the client wants progress reports when there are no events.
     pub progress_notify: bool,
-    /// Whether the client wants the previous state with each event. Only `api` uses this.
+    /// Whether the client wants the previous state with each event. `api` reads it.
     pub prev_kv: bool,
     /// Whether the client accepts large responses in several parts. Only `api` uses this.
     pub fragment: bool,
 }
 
 impl WatchSpec {
+    /// Returns the memory of the watcher in bytes. The index may keep a second copy of its keys.
+    pub fn cost(&self) -> usize {
+        let (start, end) = self.range.to_wire();
+        WATCHER_BYTES + 2 * (start.len() + end.len())
+    }
+
+    /// Copies the keys, so that they do not keep the buffer of their request in memory.
+    pub(super) fn detach(&mut self) {
+        let copy = |key: &mut Bytes| *key = Bytes::copy_from_slice(key);
+        match &mut self.range {
+            KeyRange::One(start) | KeyRange::Span { start, end: RangeEnd::Open } => copy(start),
+            KeyRange::Span { start, end: RangeEnd::Before(end) } => {
+                copy(start);
+                copy(end);
+            }
+        }
+    }
+
+    /// Tells whether the filters let an event pass.
+    pub(super) fn wants(&self, event: &Event) -> bool {
+        match event {
+            Event::Put { .. } => !self.no_put,
+            Event::Delete { .. } => !self.no_delete,
+        }
+    }
+
     /// Watches a range from now on without options.
     #[cfg(test)]
     pub fn new(range: KeyRange) -> Self {
@@ -55,7 +86,7 @@ pub struct Registered {
     pub revision: Revision,
 }
 
-/// Why a watcher was rejected. In all of these cases, etcd responds "created and canceled" with watch id −1.
+/// Why a watcher was rejected. The response is "created and canceled" with watch id −1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {
     /// The range cannot contain a key.
@@ -67,6 +98,9 @@ pub enum RegisterError {
     /// The stream already has a watcher with this id.
     #[error("the watch id is in use on this stream")]
     DuplicateId,
+    /// The budget has no room for the watcher.
+    #[error("there is no memory for the watcher")]
+    NoMemory,
 }
 
 /// One message for the client of a stream. The order of messages must be kept.
@@ -85,7 +119,7 @@ pub enum Delivery {
         /// Whether the client accepts a large response in several parts.
         fragment: bool,
     },
-    /// The many deletes of one revision for one watcher.
+    /// The events of one revision with many changes, for one watcher.
     Bulk {
         /// The id of the watcher.
         watch_id: i64,
@@ -126,7 +160,7 @@ impl Delivery {
     #[cfg(test)]
     pub fn listed(self) -> Self {
         let Self::Bulk { watch_id, revision, part, prev_kv, fragment } = self else { return self };
-        let events = part.events().map(Arc::new).collect();
+        let events = part.events().collect();
         Self::Events { watch_id, revision, events, prev_kv, fragment }
     }
 
@@ -143,12 +177,25 @@ impl Delivery {
 }
 
 /// The result of [`Hub::take`](super::Hub::take).
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[derive(Debug, Default)]
 pub struct Taken {
     /// The messages, in order.
     pub deliveries: Vec<Delivery>,
     /// Whether there are more messages. Take again before waiting to be woken.
     pub more: bool,
+    /// The memory of the events in the messages.
+    pub charge: Charge,
+    /// The memory that the stream has to wait for. Reserve it, and pass it to [`Hub::grant`](super::Hub::grant).
+    pub need: Option<Need>,
+}
+
+/// The memory that the next events of a watcher need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Need {
+    /// The id of the watcher.
+    pub watch_id: i64,
+    /// The number of bytes.
+    pub bytes: usize,
 }
 
 /// Wakes a task when the hub has work for it. The hub calls it while it is locked, so it must only leave a

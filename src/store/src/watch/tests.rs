@@ -8,18 +8,25 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use bytes::Bytes;
+use mainstay_budget::{Account, Budget, Claim, Pool};
 use mainstay_golden::{Interpreter, Line, check_all};
 use mainstay_proto::EncodedWatchResponse;
+use mainstay_runtime::Runtime;
+use mainstay_runtime::tokio::{Settings, Tokio};
 use mainstay_types::Revision;
 use prost::Message as _;
 
 use super::event::Encoded;
-use super::hub::LOOKUPS;
+use super::hub::{HubCounts, LOOKUPS};
+use super::queue::ITEM_BYTES;
 use super::spec::Wake;
-use super::{CatchUpBatch, Delivery, Hub, HubOptions, StreamId, Taken, WatchSpec};
+use super::{
+    CatchUpBatch, Delivery, Hub, HubOptions, Plan, RegisterError, StreamId, Taken, WatchSpec,
+    catch_up,
+};
 use crate::command::{Event, KeyRange, KeyValue, RangeEnd};
 
 /// The store, as far as the hub depends on it.
@@ -89,7 +96,7 @@ struct World {
     store: Store,
     streams: BTreeMap<String, StreamId>,
     rung: Arc<Mutex<Vec<String>>>,
-    planned: Option<Revision>,
+    planned: Option<Plan>,
     read: Option<Result<CatchUpBatch, Revision>>,
 }
 
@@ -116,7 +123,7 @@ impl World {
             return *id;
         }
         let bell = Bell { name: name.to_owned(), rung: self.rung.clone() };
-        let id = self.hub.open_stream(Arc::new(bell));
+        let id = self.hub.open_stream(Arc::new(bell), &Claim::default());
         self.streams.insert(name.to_owned(), id);
         id
     }
@@ -134,8 +141,11 @@ impl World {
             |key: &str, cost: usize, default: usize| line.number(key, default / cost) * cost;
         let options = HubOptions {
             ring_bytes: events("ring", 180, default.ring_bytes),
-            stream_history_bytes: events("history", 165, default.stream_history_bytes),
-            stream_events_max: line.number("queue", default.stream_events_max),
+            stream_bytes: events("history", 165, default.stream_bytes).min(events(
+                "queue",
+                ITEM_BYTES,
+                default.stream_bytes,
+            )),
             ..default
         };
         self.streams.clear();
@@ -240,29 +250,32 @@ impl Interpreter for World {
             }
             "plan" => {
                 self.planned = self.hub.plan();
-                out = self
-                    .planned
-                    .map_or("no unsynced watchers\n".into(), |from| format!("from {from}\n"));
+                out = self.planned.as_ref().map_or("no unsynced watchers\n".into(), |plan| {
+                    format!("from {}\n", plan.from)
+                });
             }
             "read" => {
-                let from = self.planned.expect("planned before");
+                let from = self.planned.as_ref().expect("planned before").from;
                 self.read = Some(self.store.read(from, line.number("budget", 1000)));
             }
             "supply" => {
-                let from = self.planned.take().expect("planned before");
-                self.hub.supply(from, self.read.take().expect("read before"));
+                let plan = self.planned.take().expect("planned before");
+                let history = self.read.take().expect("read before");
+                self.hub.supply(plan.select(history.as_ref().map_err(|compact| *compact)));
             }
             "catch_up" => {
                 for _ in 0..line.number("rounds", 1000) {
-                    let Some(from) = self.hub.plan() else { break };
-                    let history = self.store.read(from, line.number("budget", 1000));
-                    self.hub.supply(from, history);
+                    if !round(&mut self.hub, |from| {
+                        self.store.read(from, line.number("budget", 1000))
+                    }) {
+                        break;
+                    }
                     self.hub.check();
                 }
             }
             "tick" => {
                 let stream = self.stream(line.arg(0));
-                self.hub.progress_tick(stream);
+                self.hub.progress_tick(stream, i64::MIN);
             }
             "progress" => {
                 let stream = self.stream(line.arg(0));
@@ -343,28 +356,132 @@ fn an_event_is_encoded_as_the_message_it_is() {
     }
 }
 
-/// Closes a stream with many watchers that all have a queued event.
-#[test]
-fn closing_a_stream_goes_through_its_queue_once() {
-    let mut store = Store::new();
-    let mut hub = Hub::new(store.revision(), HubOptions::default(), Arc::new(Silent));
-    let stream = hub.open_stream(Arc::new(Silent));
-    for _ in 0..300 {
-        hub.register(stream, WatchSpec::new(KeyRange::One(Bytes::from_static(b"a"))))
+/// Returns a budget, and an account in its pool of requests, which has about `bytes`.
+pub(super) fn account(bytes: usize) -> (Budget, Account) {
+    let budget = Budget::new(&RUNTIME, bytes / 10 * 32, 0);
+    let account = budget.account(Pool::Requests, "a");
+    (budget, account)
+}
+
+/// Does one round of catching up.
+fn round(hub: &mut Hub, read: impl FnOnce(Revision) -> Result<CatchUpBatch, Revision>) -> bool {
+    let empty = Hub::new(Revision(0), HubOptions::default(), Arc::new(Silent));
+    let shared = Mutex::new(std::mem::replace(hub, empty));
+    let has_worked = catch_up(&shared, read);
+    *hub = shared.into_inner().unwrap();
+    has_worked
+}
+
+/// Opens a stream with some watchers of all keys.
+fn watch_all(hub: &mut Hub, claim: &Claim, watchers: usize, start: i64) -> StreamId {
+    let stream = hub.open_stream(Arc::new(Silent), claim);
+    for _ in 0..watchers {
+        hub.register(stream, WatchSpec { start, ..WatchSpec::new(KeyRange::all()) })
             .expect("a watcher");
     }
-    store.commit(vec![(Bytes::from_static(b"a"), Some(Bytes::new()))]);
+    stream
+}
+
+/// Puts values of some length in one revision.
+fn put(hub: &mut Hub, store: &mut Store, keys: usize, bytes: usize) {
+    store.commit(
+        (0..keys).map(|at| (format!("k{at}").into(), Some(vec![0; bytes].into()))).collect(),
+    );
     hub.publish(store.revision(), store.events(store.revision()));
-    // The hub asserts how many items it checks.
-    hub.close_stream(stream);
+}
+
+fn count_events(taken: &Taken) -> usize {
+    let count = |delivery: &Delivery| match delivery {
+        Delivery::Events { events, .. } => events.len(),
+        other => panic!("{other:?}"),
+    };
+    taken.deliveries.iter().map(count).sum()
+}
+
+/// Returns the result of a call that may look at only a part of 5000 watchers.
+fn briefly<T>(call: impl FnOnce() -> T) -> T {
+    LOOKUPS.set(0);
+    let result = call();
+    assert!(LOOKUPS.get() < 1000, "{} lookups", LOOKUPS.get());
+    result
+}
+
+fn hub_with_small_slices() -> Hub {
+    Hub::new(Revision(1), HubOptions { slice: 32, ..HubOptions::default() }, Arc::new(Silent))
+}
+
+#[test]
+fn a_stream_with_many_watchers_is_closed_in_slices() {
+    let (mut hub, mut store, (budget, account)) =
+        (hub_with_small_slices(), Store::new(), account(64 << 20));
+    let stream = watch_all(&mut hub, &account.claim(0), 5000, 0);
+    put(&mut hub, &mut store, 1, 1);
+    briefly(|| hub.close_stream(stream));
+    put(&mut hub, &mut store, 1, 1);
+    while briefly(|| round(&mut hub, |_| panic!("nobody needs history"))) {}
     hub.check();
+    assert_eq!((hub.counts(), budget.used(Pool::Requests)), (HubCounts::default(), 0));
+}
+
+#[test]
+fn a_revision_for_many_watchers_takes_many_short_calls_and_delays_no_other_stream() {
+    let (mut hub, mut store) = (hub_with_small_slices(), Store::new());
+    let many = watch_all(&mut hub, &Claim::default(), 5000, 0);
+    let one = watch_all(&mut hub, &Claim::default(), 1, 0);
+    briefly(|| put(&mut hub, &mut store, 10, 1));
+    hub.request_progress(one);
+    assert_eq!(hub.take(one, 1).deliveries, [], "the watcher lacks the revision");
+    while !hub.is_settled() {
+        briefly(|| hub.settle());
+    }
+    let round = |hub: &mut Hub| briefly(|| round(hub, |from| store.read(from, 10)));
+    assert!(round(&mut hub) && round(&mut hub));
+    assert_eq!(count_events(&hub.take(one, 1)), 10);
+    let mut events = 0;
+    while round(&mut hub) || hub.counts().queued_events > 0 {
+        events += count_events(&briefly(|| hub.take(many, 1 << 18)));
+    }
+    assert_eq!(events, 5000 * 10);
+    briefly(|| hub.request_progress(many));
+    briefly(|| hub.progress_tick(many, i64::MIN));
+    briefly(|| hub.restore(store.revision().next()));
+    hub.check();
+}
+
+#[test]
+fn a_new_watcher_gets_its_turn_on_a_lagging_stream() {
+    let (mut hub, mut store) = (hub_with_small_slices(), Store::new());
+    (0..200).for_each(|_| put(&mut hub, &mut store, 1, 100_000));
+    let stream = watch_all(&mut hub, &Claim::default(), 1, 2);
+    while round(&mut hub, |from| store.read(from, 10)) {}
+    let spec = WatchSpec { start: store.revision().0, ..WatchSpec::new(KeyRange::all()) };
+    let new = hub.register(stream, spec).expect("a watcher").watch_id;
+    let is_served = (0..3).any(|_| {
+        let taken = hub.take(stream, usize::MAX);
+        while round(&mut hub, |from| store.read(from, 10)) {}
+        taken.deliveries.iter().any(|it| it.watch_id() == Some(new))
+    });
+    assert!(is_served);
+}
+
+#[test]
+fn watchers_are_rejected_when_their_memory_is_used_up() {
+    let (mut hub, mut store, (budget, account)) =
+        (hub_with_small_slices(), Store::new(), account(1 << 20));
+    let stream = watch_all(&mut hub, &account.claim(0), 1, 0);
+    let spec = WatchSpec::new(KeyRange::One(vec![1; 100].into()));
+    let error = (0..2000).find_map(|_| hub.register(stream, spec.clone()).err());
+    assert_eq!(error, Some(RegisterError::NoMemory));
+    assert!(budget.used(Pool::Requests) > 1 << 19);
+    put(&mut hub, &mut store, 1, 50_000);
+    assert_eq!(count_events(&hub.take(stream, 1)), 1, "there is memory left for events");
 }
 
 #[test]
 fn repeated_progress_requests_look_at_each_watcher_once() {
     const WATCHERS: usize = 300;
     let mut hub = Hub::new(Store::new().revision(), HubOptions::default(), Arc::new(Silent));
-    let stream = hub.open_stream(Arc::new(Silent));
+    let stream = hub.open_stream(Arc::new(Silent), &Claim::default());
     for _ in 0..WATCHERS {
         hub.register(stream, WatchSpec::new(KeyRange::all())).expect("a watcher");
     }
@@ -383,7 +500,7 @@ fn a_revision_with_many_deletes_is_encoded_once() {
     let mut store = Store::new();
     store.commit((0..3000).map(|at| (key(at), Some(Bytes::new()))).collect());
     let mut hub = Hub::new(store.revision(), HubOptions::default(), Arc::new(Silent));
-    let stream = hub.open_stream(Arc::new(Silent));
+    let stream = hub.open_stream(Arc::new(Silent), &Claim::default());
     let span = |from, to| KeyRange::Span { start: key(from), end: RangeEnd::Before(key(to)) };
     let one = |at| KeyRange::One(key(at));
     let ranges = [KeyRange::all(), span(10, 20), span(0, 1), one(0), one(2999), one(3000)];
@@ -399,10 +516,7 @@ fn a_revision_with_many_deletes_is_encoded_once() {
     assert!(hub.take(stream, 1).deliveries.is_empty(), "the events come from the history");
     store.commit(vec![(key(0), Some(Bytes::new()))]);
     hub.publish(store.revision(), store.events(store.revision()));
-    while let Some(from) = hub.plan() {
-        let revisions = (from.0..=store.revision().0).map(Revision);
-        let revisions = revisions.map(|at| (at, store.events(at).to_vec())).collect();
-        hub.supply(from, Ok(CatchUpBatch::new(revisions, store.revision().next())));
+    while round(&mut hub, |from| store.read(from, 10)) {
         hub.check();
     }
     let mut deletes = Vec::new();
@@ -417,7 +531,7 @@ fn a_revision_with_many_deletes_is_encoded_once() {
     assert_eq!(deletes.len(), expected.len());
     for ((id, part), (number, keys)) in deletes.iter().zip((0..).zip(expected)) {
         let all = store.events(store.revision().prev().expect("there is one"));
-        let events: Vec<_> = all[keys].iter().map(Encoded::new).collect();
+        let events: Vec<_> = all[keys].iter().map(Encoded::new).map(Arc::new).collect();
         assert_eq!(*id, number);
         assert_eq!(part.events().collect::<Vec<_>>(), events);
         let response = EncodedWatchResponse { fields: part.wire(), ..Default::default() };
@@ -428,48 +542,77 @@ fn a_revision_with_many_deletes_is_encoded_once() {
     assert_eq!(puts, [(0, 1), (2, 1), (3, 1), (6, 1)]);
 }
 
-/// Many streams need the whole history, and no client reads.
 #[test]
-fn streams_that_nobody_reads_share_one_budget() {
-    let mut store = Store::new();
-    for _ in 0..100 {
-        store.commit(vec![(Bytes::from_static(b"a"), Some(vec![0; 10_000].into()))]);
+fn a_revision_with_many_changes_in_any_order_is_filtered_for_each_watcher() {
+    let (mut hub, mut store) = (hub_with_small_slices(), Store::new());
+    let key = |number: usize| Bytes::from(format!("k{:04}", number * 7 % 3000));
+    let all = WatchSpec::new(KeyRange::all());
+    let specs = [
+        WatchSpec { no_put: true, ..all.clone() },
+        WatchSpec { no_delete: true, ..all.clone() },
+        WatchSpec::new(KeyRange::from_wire(key(10), key(200))),
+        all,
+    ];
+    let streams = specs.clone().map(|spec| {
+        let stream = watch_all(&mut hub, &Claim::default(), 0, 0);
+        hub.register(stream, spec).expect("a watcher");
+        stream
+    });
+    store.commit((0..3000).map(|at| (key(at), (at % 100 == 0).then(|| key(at)))).collect());
+    let events = store.events(store.revision());
+    hub.publish(store.revision(), events);
+    while round(&mut hub, |from| store.read(from, 10)) {}
+    for (stream, spec) in streams.into_iter().zip(specs) {
+        let [Delivery::Bulk { part, .. }] = &hub.take(stream, 1).deliveries[..] else {
+            panic!("{spec:?}")
+        };
+        let wanted = events.iter().filter(|it| spec.wants(it) && spec.range.contains(it.key()));
+        let wanted: Vec<_> = wanted.map(Encoded::new).map(Arc::new).collect();
+        assert_eq!(part.events().collect::<Vec<_>>(), wanted);
+        let response = EncodedWatchResponse::decode(part.wire()).expect("a valid message");
+        assert!(response.events.iter().eq(wanted.iter().map(|it| it.wire())));
     }
-    let options = HubOptions { streams_bytes: 4 << 20, ..HubOptions::default() };
-    let mut hub = Hub::new(store.revision(), options, Arc::new(Silent));
-    for _ in 0..100 {
-        let stream = hub.open_stream(Arc::new(Silent));
-        let all = WatchSpec::new(KeyRange::One(Bytes::from_static(b"a")));
-        hub.register(stream, WatchSpec { start: 2, ..all }).expect("a watcher");
+}
+
+/// Many streams get the same large events, from the ring or from history. The pool has room for a few of them.
+#[test]
+fn streams_take_turns_when_memory_is_short() {
+    for start in [0, 2] {
+        let (mut hub, mut store, (budget, account)) =
+            (hub_with_small_slices(), Store::new(), account(4 << 20));
+        let claims: Vec<_> = (0..100).map(|_| account.claim(0)).collect();
+        let early = if start == 0 { 0 } else { 5 };
+        (0..early).for_each(|_| put(&mut hub, &mut store, 1, 200_000));
+        let streams: Vec<_> = claims.iter().map(|it| watch_all(&mut hub, it, 1, start)).collect();
+        (early..5).for_each(|_| put(&mut hub, &mut store, 1, 200_000));
+        let mut events = 0;
+        for _ in 0..200 {
+            while round(&mut hub, |from| store.read(from, 10)) {}
+            let taken: Vec<_> = streams.iter().map(|stream| hub.take(*stream, 1 << 20)).collect();
+            let unread: usize = taken.iter().map(count_events).sum();
+            assert!((unread * 200_000..4 << 20).contains(&budget.used(Pool::Requests)));
+            events += unread;
+            let needs: Vec<_> = taken.into_iter().map(|it| it.need).collect();
+            for ((stream, claim), need) in streams.iter().zip(&claims).zip(needs) {
+                if let Some(charge) = need.and_then(|need| claim.try_reserve(need.bytes)) {
+                    hub.grant(*stream, charge);
+                }
+            }
+            hub.check();
+        }
+        assert_eq!((events, budget.usage(Pool::Requests).rejections), (500, 0));
     }
-    while let Some(from) = hub.plan() {
-        let revisions = (from.0..=store.revision().0).map(Revision);
-        let revisions = revisions.map(|at| (at, store.events(at).to_vec())).collect();
-        hub.supply(from, Ok(CatchUpBatch::new(revisions, store.revision().next())));
-    }
-    let queued: usize = hub.streams.values().map(|stream| stream.queue.history_bytes()).sum();
-    // Each stream may exceed its share by less than one event.
-    assert!((2 << 20..6 << 20).contains(&queued), "{queued} bytes are queued");
-    hub.check();
 }
 
 #[test]
-fn queues_that_nobody_reads_share_the_budget_too() {
-    let options = HubOptions { streams_bytes: 4 << 20, ..HubOptions::default() };
-    let mut hub = Hub::new(Revision(1), options, Arc::new(Silent));
-    for _ in 0..100 {
-        let stream = hub.open_stream(Arc::new(Silent));
-        let all = WatchSpec::new(KeyRange::One(Bytes::from_static(b"a")));
-        hub.register(stream, all).expect("a watcher");
-    }
-    let mut store = Store::new();
-    for _ in 0..3000 {
-        store.commit(vec![(Bytes::from_static(b"a"), Some(Bytes::new()))]);
-        hub.publish(store.revision(), store.events(store.revision()));
-    }
-    let queued: usize = hub.streams.values().map(|stream| stream.queue.items().len()).sum();
-    let bytes = queued * size_of::<super::queue::Item>();
-    assert!((2 << 20..=4 << 20).contains(&bytes), "{bytes} bytes of queues");
+fn queues_that_nobody_reads_keep_to_the_budget() {
+    let (mut hub, mut store, (budget, account)) =
+        (hub_with_small_slices(), Store::new(), account(4 << 20));
+    (0..100).for_each(|_| _ = watch_all(&mut hub, &account.claim(0), 1, 0));
+    (0..1000).for_each(|_| put(&mut hub, &mut store, 1, 1));
+    let counts = hub.counts();
+    assert_eq!(counts.unsynced, 100);
+    assert!((counts.queued_events * ITEM_BYTES..4 << 20).contains(&budget.used(Pool::Requests)));
     hub.check();
 }
 
@@ -477,7 +620,7 @@ fn queues_that_nobody_reads_share_the_budget_too() {
 #[test]
 fn a_compaction_cancels_a_synced_watcher_only_after_its_guard_has_expired() {
     let default = HubOptions::default();
-    let small_queue = HubOptions { stream_events_max: 5, ..default };
+    let small_queue = HubOptions { stream_bytes: 5 * ITEM_BYTES, ..default };
     let small_ring = HubOptions { ring_bytes: 1000, ..default };
     for (options, keys) in [(default, 3000), (small_queue, 10), (small_ring, 10)] {
         for intervals in [1, 2] {
@@ -485,7 +628,8 @@ fn a_compaction_cancels_a_synced_watcher_only_after_its_guard_has_expired() {
             let mut hub = Hub::new(store.revision(), options, Arc::new(Silent));
             let counted = Arc::downgrade(&guards);
             hub.guard_history_with(Box::new(move |_| Some(Box::new(counted.upgrade()))));
-            let [synced, late] = [(); 2].map(|()| hub.open_stream(Arc::new(Silent)));
+            let [synced, late] =
+                [(); 2].map(|()| hub.open_stream(Arc::new(Silent), &Claim::default()));
             let all = WatchSpec::new(KeyRange::all());
             hub.register(synced, all.clone()).expect("a watcher");
             for keys in [keys, 1, 1] {
@@ -494,14 +638,15 @@ fn a_compaction_cancels_a_synced_watcher_only_after_its_guard_has_expired() {
             }
             hub.register(late, WatchSpec { start: 2, ..all }).expect("a watcher");
             (0..intervals).for_each(|_| hub.expire_guards());
-            while let Some(from) = hub.plan() {
-                hub.supply(
-                    from,
-                    store.read(from, 10).map(|history| history.compacted_at(Revision(4))),
-                );
+            let read = |from| store.read(from, 10).map(|history| history.compacted_at(Revision(4)));
+            let mut printed = [String::new(), String::new()];
+            while round(&mut hub, read) {
                 hub.check();
+                for (stream, printed) in [synced, late].into_iter().zip(&mut printed) {
+                    *printed += &print(&hub.take(stream, usize::MAX));
+                }
             }
-            let [synced, late] = [synced, late].map(|stream| print(&hub.take(stream, usize::MAX)));
+            let [synced, late] = printed;
             assert_eq!(late, "w0 compacted at r4\n");
             if intervals == 1 {
                 assert_eq!(synced.matches(" del ").count(), keys + 2, "{synced}");
@@ -512,6 +657,11 @@ fn a_compaction_cancels_a_synced_watcher_only_after_its_guard_has_expired() {
         }
     }
 }
+
+/// A runtime that has ended. A budget needs a running one only to wait.
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+    Tokio::start(Settings::default(), |runtime| async { runtime }).expect("a runtime")
+});
 
 struct Silent;
 

@@ -118,8 +118,10 @@ impl Interpreter for World {
             "guard" => {
                 let from = mainstay_types::Revision(words.0[0].parse().expect("a revision"));
                 self.guard = self.member.store().guard_history(from);
-                let _ = match self.member.store().retained_history(from, Budget::default()) {
-                    Ok(batch) => writeln!(out, "{} revisions", batch.revisions.len()),
+                let mut revisions = 0;
+                let count = &mut |event: Event| revisions += usize::from(event.sub() == 0);
+                let _ = match self.member.store().retained_history(from, Budget::default(), count) {
+                    Ok(_) => writeln!(out, "{revisions} revisions"),
                     Err(rejection) => writeln!(out, "{rejection:?}"),
                 };
             }

@@ -1,0 +1,62 @@
+//! Keeps the history for the watchers that have fallen behind.
+//!
+//! A synced watcher can fall behind although its client reads at once, because one revision may exceed the limits of its queue or
+//! of the ring. A compaction must not cancel it for that. So it gets a *guard*, which keeps its history in the store until the
+//! watcher is synced again. A guard expires, because a slow client must not keep compacted rows. Watchers that fall behind
+//! together share a guard.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use mainstay_types::Revision;
+
+/// Keeps the store's history from a revision on until the result is dropped. Returns `None` if it is too late for that.
+pub type GuardHistory = Box<dyn Fn(Revision) -> Option<Box<dyn Send>> + Send>;
+
+/// The interval in which a guard was made, and the first revision that it keeps.
+pub(super) type GuardKey = (u64, Revision);
+
+/// The guards of all watchers.
+#[derive(Default)]
+pub(super) struct Guards {
+    pub source: Option<GuardHistory>,
+    /// Each guard with the number of its watchers.
+    held: BTreeMap<GuardKey, (Box<dyn Send>, usize)>,
+    interval: u64,
+}
+
+impl Guards {
+    pub fn acquire(&mut self, from: Revision) -> Option<GuardKey> {
+        let key = (self.interval, from);
+        match self.held.entry(key) {
+            Entry::Occupied(held) => held.into_mut().1 += 1,
+            Entry::Vacant(place) => _ = place.insert((self.source.as_ref()?(from)?, 1)),
+        }
+        Some(key)
+    }
+
+    pub fn release(&mut self, key: Option<GuardKey>) {
+        if let Some(Entry::Occupied(mut held)) = key.map(|key| self.held.entry(key)) {
+            held.get_mut().1 -= 1;
+            if held.get().1 == 0 {
+                held.remove();
+            }
+        }
+    }
+
+    /// Tells whether a guard has not expired.
+    pub fn holds(&self, key: Option<GuardKey>) -> bool {
+        key.is_some_and(|key| self.held.contains_key(&key))
+    }
+
+    /// Drops the guards that already existed at the previous call.
+    pub fn expire(&mut self) {
+        self.held = self.held.split_off(&(self.interval, Revision(0)));
+        self.interval += 1;
+    }
+
+    pub fn clear(&mut self) {
+        self.held.clear();
+        self.interval += 1;
+    }
+}

@@ -1,0 +1,268 @@
+//! Gives new events to synced watchers, or lets these watchers fall behind.
+//!
+//! A revision has a bounded cost. If it has many changes or too many matches, nobody gets it from the ring. A *sweep* then visits
+//! all watchers, a slice at a time, and makes those of its keys unsynced. An overfull ring is cut in slices too. The hub is
+//! *settled* when neither is in progress.
+//!
+//! Invariant: no revision is published during a sweep. So a watcher that the sweep has not reached lacks only the sweep's
+//! revisions, and no progress report includes them.
+
+use std::ops::ControlFlow;
+
+use mainstay_runtime::buggify;
+use mainstay_types::Revision;
+
+use super::batch::many_events;
+use super::event::Encoded;
+use super::hub::{Hub, State, StreamId, Watcher};
+use super::index::WatcherKey;
+use super::queue::{ITEM_BYTES, Item};
+use crate::command::{Event, KeyRange, RangeEnd};
+
+/// A slice of work has this many steps for each of its watchers. Looking at a watcher or an item is one step, and changing the
+/// state of a watcher takes all of them.
+const STEPS_PER_CHANGE: usize = 16;
+
+/// The search for the synced watchers that have missed the revisions from `first` on.
+pub(super) struct Sweep {
+    pub first: Revision,
+    /// The keys that may have changed.
+    range: KeyRange,
+    /// Whether the watchers get guards.
+    guards: bool,
+    /// The next watcher to look at.
+    at: WatcherKey,
+}
+
+impl Hub {
+    /// Returns the number of steps after which the caller of [`Hub::publish`] should unlock the hub.
+    pub fn steps_max(&self) -> usize {
+        self.options.slice * STEPS_PER_CHANGE
+    }
+
+    /// Publishes the changes of one revision. Every revision must be published, in order. Returns the number of steps, which is
+    /// bounded if the hub [was settled](Hub::is_settled).
+    pub fn publish(&mut self, revision: Revision, events: &[Event]) -> usize {
+        self.reach(revision);
+        let mut steps = 0;
+        if !self.synced.is_empty()
+            && (events.len() >= many_events() || self.queue_live(events, &mut steps).is_break())
+        {
+            self.sweep =
+                span(events).map(|range| Sweep { first: revision, range, guards: true, at: 0 });
+        }
+        mainstay_runtime::work::count(steps);
+        steps + self.settle()
+    }
+
+    /// Publishes a revision with many changes, all within a range. The watchers of this range read the events from the
+    /// history. Returns the number of steps.
+    pub fn publish_many(&mut self, revision: Revision, range: &KeyRange) -> usize {
+        self.reach(revision);
+        self.sweep = Some(Sweep { first: revision, range: range.clone(), guards: true, at: 0 });
+        self.settle()
+    }
+
+    /// Handles the installation of a snapshot at `revision`. This member has not published the revisions up to
+    /// there. So every watcher is unsynced, beginning with the first revision that it has not got.
+    pub fn restore(&mut self, revision: Revision) {
+        assert!(
+            revision >= self.revision,
+            "a snapshot goes back from {} to {revision}",
+            self.revision
+        );
+        let first = self.sweep.as_ref().map_or(self.revision.next(), |unfinished| unfinished.first);
+        self.revision = revision;
+        // The guards belong to the old store.
+        self.guards.clear();
+        self.sweep = Some(Sweep { first, range: KeyRange::all(), guards: false, at: 0 });
+        self.settle();
+    }
+
+    /// Tells whether the published revisions have left no work for [`Hub::settle`].
+    pub fn is_settled(&self) -> bool {
+        let may_report = self.revision >= self.stored && !self.progress_requests.is_empty();
+        self.sweep.is_none() && self.cut.is_none() && !may_report
+    }
+
+    /// Does a slice of the work that the published revisions have left. Returns the number of steps.
+    pub fn settle(&mut self) -> usize {
+        let mut steps = 0;
+        while steps < self.steps_max() && !self.is_settled() {
+            steps += if let Some(sweep) = self.sweep.take() {
+                self.sweep_on(sweep)
+            } else if let Some(cut) = self.cut {
+                self.cut_ring(cut)
+            } else {
+                let (id, requests) = self.progress_requests.pop_first().expect("one waits");
+                (0..requests).for_each(|_| self.request_progress(id));
+                requests
+            };
+        }
+        mainstay_runtime::work::count(steps);
+        if !self.is_settled() {
+            self.catch_up.wake();
+        } else if buggify!("hub_checks_itself") {
+            self.check();
+        }
+        steps
+    }
+
+    fn reach(&mut self, revision: Revision) {
+        while !self.is_settled() {
+            self.settle();
+        }
+        let expected = self.revision.next();
+        assert!(revision == expected, "{revision} is published where {expected} should be");
+        self.revision = revision;
+    }
+
+    /// Queues the events of the newest revision for their watchers. Queues nothing and breaks if there are too many matches.
+    fn queue_live(&mut self, events: &[Event], steps: &mut usize) -> ControlFlow<()> {
+        let (revision, steps_max) = (self.revision, self.steps_max());
+        let mut matched: Vec<(WatcherKey, StreamId, u64)> = Vec::new();
+        let flow = events.iter().try_for_each(|event| {
+            let found = matched.len();
+            self.synced.matching(event.key(), &mut |key| {
+                let watcher = self.watchers.get(key);
+                if revision >= watcher.next && watcher.spec.wants(event) {
+                    watcher.quiet = false;
+                    matched.push((key, watcher.stream, 0));
+                }
+                *steps += 1;
+                if *steps > steps_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+            if matched.len() > found {
+                let place = self.ring.push(Encoded::new(event), revision);
+                matched[found..].iter_mut().for_each(|entry| entry.2 = place);
+            }
+            ControlFlow::Continue(())
+        });
+        if flow.is_continue() {
+            if events.len() > 1 {
+                // Put the events of each watcher next to each other, in the order of the ring.
+                matched.sort_unstable();
+            }
+            for group in matched.chunk_by(|a, b| a.0 == b.0) {
+                self.queue_group(group);
+            }
+        }
+        self.forget_taken();
+        self.cut = self.ring.overfull();
+        flow
+    }
+
+    /// Queues the events of one watcher, if its stream has room.
+    fn queue_group(&mut self, group: &[(WatcherKey, StreamId, u64)]) {
+        let (key, id, _) = group[0];
+        let stream = self.streams.get_mut(&id).expect("the stream exists");
+        let bytes = group.len() * ITEM_BYTES;
+        let fits = stream.queue.sums().live * ITEM_BYTES + bytes <= self.options.stream_bytes;
+        if stream.closed
+            || !fits
+            || buggify!("hub_lets_fall_behind")
+            || !stream.queue.make_room(bytes)
+        {
+            return self.fall_behind(key, self.revision);
+        }
+        for (_, _, place) in group {
+            stream.push(Item::Live { watcher: key, place: *place }, &mut self.ring);
+        }
+        if stream.head.is_none() {
+            stream.head = Some(self.revision);
+            self.heads.insert((self.revision, id));
+        }
+    }
+
+    /// Makes a watcher unsynced that has missed the published events from `next` on, and gives it a guard.
+    fn fall_behind(&mut self, key: WatcherKey, next: Revision) {
+        self.set_state(key, State::Unsynced, next);
+        let old = std::mem::replace(&mut self.watchers.get(key).guard, self.guards.acquire(next));
+        self.guards.release(old);
+    }
+
+    /// Continues a sweep for one slice. Returns the number of steps.
+    fn sweep_on(&mut self, mut sweep: Sweep) -> usize {
+        let (revision, first_missing, range) = (self.revision, sweep.first, &sweep.range);
+        let concerned = |watcher: &Watcher| {
+            watcher.state == State::Synced
+                && watcher.next <= revision
+                && watcher.spec.range.meets(range)
+        };
+        let (mut steps, mut behind, mut rest) = (0, Vec::new(), None);
+        for (key, watcher) in self.watchers.0.range(sweep.at..) {
+            if steps >= self.steps_max() {
+                rest = Some(*key);
+                break;
+            }
+            steps += 1;
+            if first_missing <= revision && concerned(watcher) {
+                steps += STEPS_PER_CHANGE;
+                // NB: A watcher with a start revision in the future keeps it, because it must not get earlier
+                // events (etcd#20221).
+                let next = watcher.next.max(first_missing);
+                behind.push((*key, next));
+            }
+        }
+        for (key, next) in behind {
+            if sweep.guards {
+                self.fall_behind(key, next);
+            } else {
+                self.set_state(key, State::Unsynced, next);
+            }
+        }
+        if let Some(key) = rest {
+            sweep.at = key;
+            self.sweep = Some(sweep);
+        }
+        steps
+    }
+
+    /// Removes the ring events up to `cut` from the next stream that has some. Returns the number of steps.
+    fn cut_ring(&mut self, cut: Revision) -> usize {
+        if let Some(&(_, id)) = self.heads.first().filter(|(head, _)| *head <= cut) {
+            return self.give_up_live(id, cut);
+        }
+        self.cut = None;
+        1
+    }
+
+    /// Removes the ring events up to `cut` from a stream. Their watchers are then unsynced. Returns the number of steps.
+    pub(super) fn give_up_live(&mut self, id: StreamId, cut: Revision) -> usize {
+        let lost = self.streams[&id].queue.live_up_to(cut, &self.ring);
+        let mut first_lost: Option<Revision> = None;
+        for (key, first) in &lost {
+            let Some(watcher) = self.watchers.find(*key) else { continue };
+            watcher.reporting = false;
+            first_lost = Some(first_lost.map_or(*first, |other| other.min(*first)));
+            // Otherwise, it is told about the compaction anyway.
+            if watcher.state != State::Compacted {
+                self.fall_behind(*key, *first);
+            }
+        }
+        let queue = &mut self.streams.get_mut(&id).expect("the stream is open").queue;
+        let steps = queue.items().len() + lost.len() * STEPS_PER_CHANGE;
+        queue.retain(&mut self.ring, |item, ring| match item {
+            // This report would claim that the lost events were delivered.
+            Item::StreamProgress { revision, .. } => {
+                first_lost.is_none_or(|first| *revision < first)
+            }
+            Item::Progress { watcher, .. } => !lost.contains_key(watcher),
+            // Events from history that come after the lost ones will be read again together with them.
+            Item::Live { watcher, .. } | Item::History { watcher, .. } => {
+                lost.get(watcher).is_none_or(|first| item.revision(ring) < Some(*first))
+            }
+            Item::Compacted { .. } => true,
+        });
+        self.after_taking(id);
+        steps
+    }
+}
+
+/// Returns the smallest range that has the keys of all events.
+fn span(events: &[Event]) -> Option<KeyRange> {
+    let start = events.iter().map(Event::key).min()?.clone();
+    let last = events.iter().map(Event::key).max()?;
+    let end = RangeEnd::Before([&last[..], &[0]].concat().into());
+    Some(KeyRange::Span { start, end })
+}
