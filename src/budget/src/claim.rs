@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mainstay_runtime::Instant;
 
 use crate::ledger::{Mark, Signals};
 use crate::{Budget, Pool, Shortage, lock};
@@ -16,7 +17,7 @@ const PREPAID: usize = 4 << 10;
 const POLL_MAX: Duration = Duration::from_millis(16);
 /// When it has waited this long, the pool is not just busy, and other claims have to give way.
 const PATIENCE: Duration = Duration::from_millis(250);
-/// The longest wait for memory. It is shorter than the usual deadlines of clients, so that they learn the reason.
+/// The longest wait in a line that does not move. It is shorter than the usual deadlines of clients, so that they learn the reason.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The use of a pool by one connection. Clones share it.
@@ -27,8 +28,8 @@ struct OpenAccount {
     budget: Budget,
     pool: Pool,
     id: usize,
-    /// The requests that wait for memory, in their order.
-    line: tokio::sync::Mutex<()>,
+    /// The requests that wait for memory, in their order, and when the last one of them got it.
+    line: tokio::sync::Mutex<Instant>,
 }
 
 impl Drop for OpenAccount {
@@ -123,7 +124,7 @@ impl OpenClaim {
         {
             let mut ledger = self.budget.ledger();
             let needed = ledger.claim(self.id).1.saturating_add(bytes);
-            let most = ledger.level(account.id, Mark::Wait);
+            let most = ledger.account_max(account.id);
             if needed > most {
                 ledger.count_rejection(account.id);
                 return Err(Shortage::TooLarge { needed, most });
@@ -131,22 +132,23 @@ impl OpenClaim {
             ledger.count_wait(account.id);
         }
         let _waiting = Waiting::new(&self.signals);
-        let granted = async {
-            let _first = account.line.lock().await;
-            let (since, mut pause) = (runtime.now(), Duration::from_millis(1));
-            while !self.add(bytes, Some(Mark::Wait)) {
-                let now = runtime.now();
-                if now - since >= PATIENCE {
-                    self.budget.ledger().make_room(self.id, bytes, now);
-                }
-                runtime.sleep(pause).await;
-                pause = POLL_MAX.min(2 * pause);
+        let began = runtime.now();
+        let mut moved = account.line.lock().await;
+        let (since, mut pause) = (began.max(*moved), Duration::from_millis(1));
+        while !self.add(bytes, Some(Mark::Wait)) {
+            let now = runtime.now();
+            if now - since >= WAIT_MAX {
+                self.budget.ledger().count_rejection(account.id);
+                return Err(Shortage::Busy);
             }
-        };
-        mainstay_runtime::timeout(runtime, WAIT_MAX, granted).await.map_err(|_| {
-            self.budget.ledger().count_rejection(account.id);
-            Shortage::Busy
-        })
+            if now - since >= PATIENCE {
+                self.budget.ledger().make_room(self.id, bytes, now);
+            }
+            runtime.sleep(pause).await;
+            pause = POLL_MAX.min(2 * pause);
+        }
+        *moved = runtime.now();
+        Ok(())
     }
 }
 
@@ -170,7 +172,7 @@ impl Claim {
     /// Charges memory before it is allocated. Waits while the pool is short.
     ///
     /// # Errors
-    /// If the bytes can never fit, or after a wait of three seconds.
+    /// If the bytes can never fit, or if no request of the account has got memory for three seconds.
     pub async fn reserve(&self, bytes: usize) -> Result<Charge, Shortage> {
         if let Some(open) = &self.0
             && !open.add(bytes, Some(Mark::Wait))
@@ -184,6 +186,12 @@ impl Claim {
     /// Like [`Claim::reserve`], but returns `None` instead of waiting.
     pub fn try_reserve(&self, bytes: usize) -> Option<Charge> {
         self.add(bytes, Some(Mark::Wait)).then(|| self.added(bytes))
+    }
+
+    /// Like [`Claim::try_reserve`], for memory without which the request cannot free what it holds. It may fill more of the pool.
+    /// Otherwise, requests that hold all the memory would wait for each other.
+    pub fn try_finish(&self, bytes: usize) -> Option<Charge> {
+        self.add(bytes, Some(Mark::Reject)).then(|| self.added(bytes))
     }
 
     /// Charges memory that the request can do without, but only while the pool is nearly empty and the identity has little.

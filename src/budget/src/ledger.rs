@@ -17,6 +17,8 @@ const STALL: Duration = Duration::from_secs(1);
 /// The least time between two searches for claims that should give way. A search visits all claims.
 const SEARCH_PAUSE: Duration = Duration::from_millis(20);
 
+/// More than this makes no connection faster. So in a large pool, an account waits although there is room.
+const ACCOUNT_BYTES_ENOUGH: usize = 256 << 20;
 /// An identity that uses this many bytes gets no spare memory.
 const SPARE_BYTES_MAX: usize = 64 << 20;
 
@@ -184,6 +186,12 @@ impl Ledger {
         self.pools[self.pool_of(account) as usize].limit / 8 * mark as usize
     }
 
+    /// Returns the most bytes that an account can reserve.
+    pub(crate) fn account_max(&self, account: usize) -> usize {
+        let level = self.level(account, Mark::Wait);
+        level.min(ACCOUNT_BYTES_ENOUGH.max(level / 3))
+    }
+
     /// Returns the fair share of an account, which counts as active even if it is not.
     pub(crate) fn fair_share(&self, account: usize) -> usize {
         let account = &self.accounts[account];
@@ -201,6 +209,7 @@ impl Ledger {
         let AccountRow { identity, used } = self.accounts[account];
         match mark {
             Mark::Spare => fits && after(self.identities[identity].used) <= SPARE_BYTES_MAX,
+            Mark::Wait if after(used) > self.account_max(account) => false,
             Mark::Wait | Mark::Reject => fits || after(used) <= self.fair_share(account),
         }
     }
@@ -242,9 +251,9 @@ impl Ledger {
     }
 
     /// Sheds claims for one that has waited for `bytes` in vain. A claim gives way if its account is above its fair share, and
-    /// - it is stalled, or
+    /// - it is stalled and belongs to another account, or
     /// - its identity is heavier than the waiting one would be, or
-    /// - it waits in the same account. Otherwise, requests that all wait for the rest of their memory would block each other.
+    /// - it waits too, and the waiting claims alone leave no room. Otherwise, they would block each other.
     pub(crate) fn make_room(&mut self, waiting: usize, bytes: usize, now: Instant) {
         let own = self.claims[waiting].account;
         let pool = self.pool_of(own);
@@ -266,12 +275,19 @@ impl Ledger {
             ledger.identities[ledger.accounts[account].identity].used
         };
         let target = self.level(own, Mark::Wait).saturating_sub(bytes);
+        let waits = |claim: &ClaimRow| claim.signals.waiters.load(Ordering::Relaxed) > 0;
+        let all = self.claims.iter().map(|(_, claim)| claim);
+        let blocked =
+            all.filter(|it| waits(it) && !it.is_leaving && self.pool_of(it.account) == pool);
+        let is_deadlock = blocked.map(|claim| claim.used).sum::<usize>() > target;
         self.shed(pool, target, |ledger, id| {
-            let ClaimRow { account, seen, ref signals, .. } = ledger.claims[id];
-            let gives_way = seen.is_some_and(|(_, since)| now - since >= STALL)
-                || weight(ledger, account) > weight(ledger, own) + bytes
-                || (account == own && signals.waiters.load(Ordering::Relaxed) > 0);
-            id != waiting && gives_way && ledger.accounts[account].used > ledger.fair_share(account)
+            let claim @ ClaimRow { account, seen, .. } = &ledger.claims[id];
+            let is_stalled = *account != own && seen.is_some_and(|(_, since)| now - since >= STALL);
+            let gives_way = if waits(claim) { is_deadlock } else { is_stalled }
+                || weight(ledger, *account) > weight(ledger, own) + bytes;
+            id != waiting
+                && gives_way
+                && ledger.accounts[*account].used > ledger.fair_share(*account)
         });
     }
 

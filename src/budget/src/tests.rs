@@ -135,3 +135,20 @@ fn the_demand_includes_what_was_freed_again() {
         assert_eq!(budget.take_demand(), Demand::default());
     });
 }
+
+#[test]
+fn requests_that_all_wait_do_not_block_each_other() {
+    run(|_, budget| async move {
+        let account = budget.account(Pool::Requests, "a");
+        let request = |held: Charge| async move {
+            tokio::select! {
+                biased;
+                () = held.claim().shed() => false,
+                more = held.claim().reserve(MIB) => more.is_ok(),
+            }
+        };
+        let all: Vec<_> = (0..8).map(|_| account.claim(0).charge(MIB)).collect();
+        let served = futures_util::future::join_all(all.into_iter().map(request)).await;
+        assert_eq!(served.iter().filter(|it| **it).count(), 6);
+    });
+}

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 /// The layers within a crate. A module may import only from those after it.
 const LAYERS: &[(&str, &str)] = &[
     ("cli", "manuals utl ctl"),
-    ("net", "grpc listener channel silence http1_client options http2 tls"),
+    ("net", "listener grpc channel silence http1_client options caller http2 tls"),
     ("server", "start http api maintenance frontend driver transport common"),
     ("store", "datadir codec machine watch auth cluster lease mvcc etcdfile command wal storage"),
 ];
