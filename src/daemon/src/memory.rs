@@ -21,8 +21,12 @@ const DEFAULT_DELAY: c_long = 1000;
 /// An hour, which never passes, because each round begins the time again. With 0 or less, nothing would be noted for the worker.
 const NEVER: c_long = 3_600_000;
 
-/// The time between two rounds. With a shorter time, the server would often have to get the same memory again.
-const PAUSE: Duration = Duration::from_secs(5);
+/// The longest time between two rounds. With a shorter time, the server would often have to get the same memory again.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// With little memory, the pause is a millisecond for each so many bytes. Under large writes, the longest pause leaves about 60 MB
+/// of free memory with the allocator, which a small container cannot spare.
+const BYTES_PER_MILLISECOND: usize = 2 << 20;
 
 /// Says that only the worker gives memory back, unless the operator has set `MIMALLOC_PURGE_DELAY`. Call this before there are
 /// other threads, and [`give_back`] if it returns `true`.
@@ -39,10 +43,13 @@ pub(crate) fn leave_to_worker() -> bool {
 
 /// Starts the worker.
 pub(crate) fn give_back(runtime: &Runtime) {
-    let (worker, clock) = (runtime.computer("memory", true), runtime.clone());
+    let millis = (runtime.memory().usable() / BYTES_PER_MILLISECOND).max(50);
+    let pause = PAUSE_MAX.min(Duration::from_millis(millis as u64));
+    // With a low priority, the worker would hardly run while the member is busy.
+    let (worker, clock) = (runtime.computer("memory", pause == PAUSE_MAX), runtime.clone());
     drop(runtime.spawn(Executor::Serve, "give memory back", async move {
         loop {
-            clock.sleep(PAUSE).await;
+            clock.sleep(pause).await;
             // SAFETY: Any thread may call this function at any time.
             worker.run(|| unsafe { mi_collect(true) });
         }
