@@ -186,7 +186,12 @@ impl Begun {
             }
             loader.put(Table::Keys, key, indexed.entry)?;
             self.last = row_key.clone();
-            loader.put(Table::Rows, row_key, value)?;
+            // Slices would keep the buffers of the connection in the batch, and those are up to four times larger.
+            loader.put(
+                Table::Rows,
+                Bytes::copy_from_slice(&row_key),
+                Bytes::copy_from_slice(&value),
+            )?;
         }
         Ok(())
     }
