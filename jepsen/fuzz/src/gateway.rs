@@ -51,19 +51,25 @@ pub fn corpus() -> Vec<Vec<u8>> {
         ),
         ("kv/put", ""),
     ];
-    let number = |path: &str| TRANSLATOR.paths().position(|known| known == path).expect("a path");
-    let input = |(path, body): (&str, &str)| {
-        let path = u8::try_from(number(path)).expect("few paths");
-        [&[path, 0][..], body.as_bytes()].concat()
-    };
-    bodies.into_iter().map(input).collect()
+    bodies.map(|(path, body)| [&[number(path), 0], body.as_bytes()].concat()).into()
+}
+
+/// Returns the byte that stands for a path.
+pub fn number(path: &str) -> u8 {
+    let place = TRANSLATOR.paths().position(|known| known == path).expect("a path");
+    u8::try_from(place).expect("few paths")
+}
+
+/// Returns the path that a byte stands for.
+pub fn path(number: u8) -> &'static str {
+    let paths: Vec<&str> = TRANSLATOR.paths().collect();
+    paths[usize::from(number) % paths.len()]
 }
 
 /// Reads a body.
 pub fn read(input: &[u8]) -> Result<(), String> {
     let [path, piece, body @ ..] = input else { return Ok(()) };
-    let paths: Vec<&str> = TRANSLATOR.paths().collect();
-    let path = paths[usize::from(*path) % paths.len()];
+    let path = self::path(*path);
     let length = if *piece == 0 { body.len().max(1) } else { usize::from(*piece) };
     let pieces = body.chunks(length).map(Bytes::copy_from_slice).collect();
     let Ok(messages) = TRANSLATOR.read(path, pieces) else { return Ok(()) };

@@ -1,15 +1,23 @@
-//! Counts the memory that each thread has allocated, so that the fuzzer can see what an input costs.
+//! Counts the memory that each thread and the whole process have allocated, so that the fuzzer can see what an input costs.
 //!
 //! Every program that contains this module uses this allocator. It passes each call on to the system's allocator.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
+use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering::Relaxed};
 
 thread_local! {
     /// The bytes that this thread has allocated and not freed since [`begin`], and the largest number so far. The first one
     /// is negative if the thread frees older memory.
     static BYTES: Cell<(isize, isize)> = const { Cell::new((0, 0)) };
+    /// The number of this thread's allocations.
+    static ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
 }
+
+/// The same numbers for all threads together. The bytes count from [`begin_process`].
+static PROCESS_HELD: AtomicIsize = AtomicIsize::new(0);
+static PROCESS_MOST: AtomicIsize = AtomicIsize::new(0);
+static PROCESS_ALLOCATIONS: AtomicUsize = AtomicUsize::new(0);
 
 /// Starts to count this thread's memory.
 pub fn begin() {
@@ -21,7 +29,29 @@ pub fn peak() -> usize {
     usize::try_from(BYTES.get().1).unwrap_or(0)
 }
 
+/// Starts to count the memory of all threads.
+pub fn begin_process() {
+    PROCESS_HELD.store(0, Relaxed);
+    PROCESS_MOST.store(0, Relaxed);
+}
+
+/// Returns the most bytes that all threads held at one time since [`begin_process`].
+pub fn process_peak() -> usize {
+    usize::try_from(PROCESS_MOST.load(Relaxed)).unwrap_or(0)
+}
+
+/// Returns how often the other threads have allocated.
+pub fn allocations_of_others() -> usize {
+    PROCESS_ALLOCATIONS.load(Relaxed) - ALLOCATIONS.get()
+}
+
 fn note(change: isize) {
+    let held = PROCESS_HELD.fetch_add(change, Relaxed).wrapping_add(change);
+    if change > 0 {
+        PROCESS_MOST.fetch_max(held, Relaxed);
+        PROCESS_ALLOCATIONS.fetch_add(1, Relaxed);
+        let _ = ALLOCATIONS.try_with(|count| count.set(count.get() + 1));
+    }
     // The last memory of a thread is freed after its values are gone.
     let _ = BYTES.try_with(|bytes| {
         let (held, most) = bytes.get();

@@ -1,0 +1,75 @@
+//! Runs the targets without libFuzzer, on fixed inputs.
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::{MEMBER_TARGETS, TARGETS, Target, member};
+
+/// Inputs that once failed.
+const FOUND: &[(&str, &[u8])] = &[
+    // The entry had another id after it was written again.
+    ("entries", b"\x22\x03\x0a\x01a\xe2\x09\x08\x0a\x06\x28\x05\x10\x03\x18\x09"),
+    // The key was accepted, and then no user could authenticate.
+    ("token-keys", include_bytes!("../../../src/store/src/auth/fixtures/rsa-damaged.pem")),
+];
+
+/// Runs the valid inputs of a target, its past failures, and this many copies with a flipped bit.
+fn run(target: &Target, damaged: usize) {
+    let (corpus, mut random) = ((target.corpus)(), StdRng::seed_from_u64(7));
+    let found =
+        FOUND.iter().filter(|(name, _)| *name == target.name).map(|(_, input)| input.to_vec());
+    let damaged =
+        corpus.iter().filter(|input| !input.is_empty()).cycle().take(damaged).cloned().map(
+            |mut input| {
+                let place = random.random_range(0..input.len());
+                input[place] ^= 1 << random.random_range(0..8);
+                input
+            },
+        );
+    for input in corpus.iter().cloned().chain(found).chain(damaged) {
+        assert_eq!(target.judge(&input), Ok(()), "{}: {}", target.name, input.escape_ascii());
+    }
+}
+
+#[test]
+fn every_decoder_handles_valid_and_damaged_inputs() {
+    std::thread::scope(|scope| {
+        TARGETS.iter().for_each(|target| drop(scope.spawn(|| run(target, 300))))
+    });
+}
+
+#[test]
+fn a_member_does_not_amplify_valid_and_damaged_inputs() {
+    // The oracle measures the whole process, so this test starts itself again, without the others.
+    if std::env::var_os("FUZZ_ALONE").is_none() {
+        let name = "tests::a_member_does_not_amplify_valid_and_damaged_inputs";
+        let mut alone = std::process::Command::new(std::env::current_exe().expect("a program"));
+        let output = alone
+            .args([name, "--exact", "--nocapture"])
+            .env("FUZZ_ALONE", "1")
+            .output()
+            .expect("it starts");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            String::from_utf8_lossy(&output.stdout).contains("1 passed"),
+            "the test has another name"
+        );
+        return;
+    }
+    super::abort_on_panic();
+    MEMBER_TARGETS.iter().for_each(|target| run(target, 10));
+    member::stop();
+}
+
+#[test]
+fn a_wrong_result_and_too_much_memory_are_noticed() {
+    fn read(input: &[u8]) -> Result<(), String> {
+        drop(std::hint::black_box(vec![1_u8; if input == b"much" { 64 << 20 } else { 0 }]));
+        if input == b"wrong" { Err("wrong".to_owned()) } else { Ok(()) }
+    }
+    let target = Target { name: "test", corpus: Vec::new, read };
+    assert_eq!(target.judge(b"fine"), Ok(()));
+    assert_eq!(target.judge(b"wrong"), Err("wrong".to_owned()));
+    let memory = target.judge(b"much").expect_err("too much memory");
+    assert!(memory.contains("bytes of memory"), "{memory}");
+}
