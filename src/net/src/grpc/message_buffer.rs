@@ -139,7 +139,8 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         if let Some(vouch) = self.intake.vouch.take_if(|_| length > SMALL_BYTES) {
             vouch.await?;
         }
-        let cost = length.saturating_mul(self.intake.expansion + 1).saturating_add(more);
+        // Our copy ends when tonic has made its own, which is before the decoding.
+        let cost = length.saturating_mul(self.intake.expansion.max(2)).saturating_add(more);
         self.charge.cover(cost).await.map_err(no_memory)
     }
 

@@ -39,8 +39,8 @@ fn expansion(path: &str) -> usize {
         Some("etcdserverpb.Cluster") => 1 + size_of::<String>(),
         // The same holds for a filter, which has one byte.
         Some("etcdserverpb.Watch") => 1 + 2 * size_of::<i32>(),
-        // Keys and values share the message. Transactions are charged by their operations (`txn.rs`).
-        Some("etcdserverpb.KV") => 1,
+        // Keys and values share the message, but a write copies them into its command. Transactions are also charged by their
+        // operations (`txn.rs`).
         _ => 2,
     }
 }

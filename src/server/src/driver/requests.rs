@@ -71,7 +71,7 @@ pub(crate) struct Proposed {
     pub(crate) id: RequestId,
     /// The encoded command.
     pub(crate) data: Bytes,
-    /// Its memory. The caller pays until the command is applied or dropped, even if it gives up earlier.
+    /// The cost of applying it. This keeps the caller's claim open until the command is applied or dropped, even if it gives up earlier.
     pub(crate) charge: Charge,
     /// Whether the proposal helps against overload.
     pub(crate) urgent: bool,
@@ -83,7 +83,7 @@ pub(crate) struct Proposed {
 impl Proposed {
     /// Returns the bytes that decide its lane and count in the window. A small command that changes much weighs much.
     pub(super) fn weight(&self) -> usize {
-        self.data.len().max(self.charge.bytes())
+        self.data.len() + self.charge.bytes()
     }
 }
 

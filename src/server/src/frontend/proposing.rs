@@ -33,18 +33,21 @@ const LEASE_SAMPLES: usize = 8;
 /// A lease counts as full for this long before it is weighed again.
 const FULL_LEASE_TIME: Duration = Duration::from_secs(1);
 
-/// Returns the encoded command, and the charge for it and for applying it.
+/// Returns the encoded command, and the charge for applying it.
+///
+/// The claim has paid for the encoding together with the request's message, and the charge keeps the claim open. NB: Do not reserve
+/// it here. Requests that hold the whole pool would wait for each other.
 pub(super) async fn encode(
     local: &LocalMember,
     caller: &Caller,
     command: &Arc<Command>,
 ) -> Result<(Bytes, Charge), ServeError> {
     check_tables(local, &command.op)?;
-    let Size { ops, bytes, leases } = Size::of(&command.op);
+    let Size { ops, leases } = Size::of(&command.op);
     for (id, added) in leases {
         local.resources().full_leases().check(local, caller, id, added).await?;
     }
-    let mut charge = caller.claim.reserve(bytes).await?;
+
     let (data, cost) = if matches!(
         command.op,
         Op::Txn(_) | Op::DeleteRange(_) | Op::Put(Put { ignore_value: true, .. })
@@ -61,10 +64,8 @@ pub(super) async fn encode(
     };
     // A large entry borrows memory from outside the budget. The charge keeps a client from having many of them, and the
     // driver weighs the proposal by it.
-    let bytes = data.len() + cost.min(local.facts().budget.limit(Pool::Requests) / 4);
-    charge.cover(bytes).await?;
-    charge.set(bytes);
-    Ok((data, charge))
+    let cost = cost.min(local.facts().budget.limit(Pool::Requests) / 4);
+    Ok((data, caller.claim.reserve(cost).await?))
 }
 
 /// Returns an encoded command and the cost of applying it in bytes, if it needs at most `most` bytes of memory.
@@ -153,7 +154,6 @@ impl FullLeases {
 #[derive(Default)]
 struct Size {
     ops: usize,
-    bytes: usize,
     /// For each lease, the memory for deleting the keys that the command attaches to it.
     leases: BTreeMap<LeaseId, usize>,
 }
@@ -170,7 +170,6 @@ impl Size {
     }
 
     fn add_put(&mut self, put: &Put) {
-        self.bytes += put.key.len() + put.value.len();
         if put.lease != LeaseId(0) {
             *self.leases.entry(put.lease).or_default() +=
                 WriteCost::deleted_key_bytes(put.key.len());
