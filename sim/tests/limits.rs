@@ -1,8 +1,11 @@
 //! Runs a few fixed seeds with limits. `sim swarm --limits` runs more.
 #![cfg(madsim)]
 
-use sim::plan::Plan;
+use sim::plan::{Abuse, Plan};
 use sim::run::{self, Options, Report};
+
+/// Together, they have every situation. In the last one, a snapshot takes eleven minutes.
+const FIXED: [u64; 7] = [0, 7, 16, 27, 108, 121, 61];
 
 fn run(seed: u64) -> Report {
     let result = run::run_plan(Plan::draw_with_limits(seed), &Options::default());
@@ -10,6 +13,20 @@ fn run(seed: u64) -> Report {
 }
 
 #[test]
-fn a_seed_with_limits_ends_with_the_same_events_each_time() {
-    assert_eq!(run(0).hash, run(0).hash);
+fn the_fixed_seeds_with_limits_hold_and_replay() {
+    // The first run of a program fills static variables, which must not change its course.
+    let reports = FIXED.map(run);
+    assert_eq!(reports[0].hash, run(FIXED[0]).hash);
+    for Report { seed, heap_peak, .. } in reports {
+        assert!(heap_peak > Some(1 << 20), "seed {seed}: the heaps are not counted");
+    }
+}
+
+#[test]
+fn the_fixed_seeds_with_limits_have_every_situation() {
+    let limits = FIXED.map(|seed| Plan::draw_with_limits(seed).limits.expect("it has limits"));
+    let abuses = Abuse::ALL.iter().map(|abuse| abuse.name());
+    for name in abuses.chain(["slow-links", "slow-snapshot", "distant-snapshot"]) {
+        assert!(limits.iter().any(|limits| limits.has(name)), "no seed has {name}");
+    }
 }

@@ -20,6 +20,8 @@ pub struct Limits {
     pub work_unit: Duration,
     /// The writes and syncs that a disk does in a second.
     pub disk_rate: u32,
+    /// How many times each abusive client runs at once, unless it [is costly](Abuse::is_costly).
+    pub copies: usize,
     /// Whether authentication is on.
     pub has_auth: bool,
     /// Whether the clients prefer the leader to a follower.
@@ -63,7 +65,7 @@ impl Link {
 kinds! {
     /// The kinds of abusive clients. A *stranger* does not authenticate.
     Abuse {
-        /// A stranger opens many streams, and sends a compressed message on each.
+        /// A stranger or a user opens many streams, and sends a compressed message on each.
         GzipBombs = "gzip-bombs",
         /// A stranger sends tiny requests, and reads nothing from its socket.
         UnreadResponses = "unread-responses",
@@ -88,6 +90,13 @@ kinds! {
     }
 }
 
+impl Abuse {
+    /// Tells whether a member does much for such a client, so that it takes long to simulate.
+    pub fn is_costly(self) -> bool {
+        matches!(self, Self::LargeValues | Self::ManyWatchers | Self::LaggingWatch)
+    }
+}
+
 impl Plan {
     /// Draws a plan with limits. It has nothing in common with the plan that [`Plan::draw`] makes of the same seed.
     pub fn draw_with_limits(seed: u64) -> Self {
@@ -104,6 +113,8 @@ impl Plan {
             // The budget limits the data in flight.
             budget = if link.is_long() { 256 << 20 } else { budget };
         }
+        // A snapshot has no tokens, so the member that returns would reject the operator.
+        let allows_auth = !matches!(trouble, Trouble::CatchUp(..));
         let refuses =
             matches!(&trouble, Trouble::Neighbours(all) if all.contains(&Abuse::RefusedPuts));
         plan.limits = Some(Limits {
@@ -113,8 +124,9 @@ impl Plan {
             // The slowest CPU is about ten times slower than a real one. So less real work shows the same delay.
             work_unit: Duration::from_nanos(*rng.pick(&[200, 1_000, 1_000])),
             disk_rate: *rng.pick(&[1_000, 3_000, 20_000]),
-            has_auth: rng.below(2) == 0 || refuses,
+            has_auth: (rng.below(2) == 0 && allows_auth) || refuses,
             at_leader: rng.below(4) > 0,
+            copies: *rng.pick(&[1, 1, 6]),
             trouble,
         });
         plan
@@ -174,8 +186,9 @@ impl fmt::Display for Limits {
         )?;
         write!(
             f,
-            "  {:?}, with clients at {}",
+            "  {:?}, {} copies, with clients at {}",
             self.trouble,
+            self.copies,
             if self.at_leader { "the leader" } else { "a follower" }
         )
     }

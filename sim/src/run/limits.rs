@@ -199,25 +199,28 @@ impl Run {
         Ok(Some(token))
     }
 
-    /// Runs the abusive clients, each on a machine of its own.
+    /// Runs the abusive clients, each kind on a machine of its own.
     async fn abuse(&self, abuses: &[Abuse], token: Option<String>) {
         let (running, mut done) = tokio::sync::mpsc::unbounded_channel::<()>();
         for &abuse in abuses {
-            let neighbour = Neighbour {
-                runtime: self.world.endpoint(abuse.name()).runtime().clone(),
-                member: self.names[self.member].clone(),
-                token: token.clone(),
-                limits: self.limits.clone(),
-                rng: Rng::new(self.world.plan.seed, abuse.name()),
-                found: self.found.clone(),
-            };
+            let runtime = self.world.endpoint(abuse.name()).runtime().clone();
             let host = self.world.client_host(abuse.name());
             self.world.limit_link(host, self.world.slots[self.member].host, NEIGHBOUR_LINK);
-            let running = running.clone();
-            self.world.background(async move {
-                within(ABUSE_MAX, neighbour.run(abuse)).await;
-                drop(running);
-            });
+            for copy in 0..if abuse.is_costly() { 1 } else { self.limits.copies } {
+                let neighbour = Neighbour {
+                    runtime: runtime.clone(),
+                    member: self.names[self.member].clone(),
+                    token: token.clone(),
+                    limits: self.limits.clone(),
+                    rng: Rng::new(self.world.plan.seed, &format!("{abuse} {copy}")),
+                    found: self.found.clone(),
+                };
+                let running = running.clone();
+                self.world.background(async move {
+                    within(ABUSE_MAX, neighbour.run(abuse)).await;
+                    drop(running);
+                });
+            }
         }
         drop(running);
         done.recv().await;

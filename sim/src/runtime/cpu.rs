@@ -9,6 +9,9 @@
 //! - Allocations. The first run of a program allocates a little more than later ones, because it fills static variables.
 //!   So these units count only in whole batches within one poll.
 //!
+//! The clock of a thread advances during a long poll, so code that limits its turns by time works. All effects of the poll
+//! happen at its beginning, though. So a thread's clock may be ahead of the clocks of other threads.
+//!
 //! NB: The optimiser removes some allocations. So another build profile may run the same seed differently.
 
 use std::cell::Cell;
@@ -32,6 +35,8 @@ const BATCH_UNITS: usize = 4_096;
 thread_local! {
     /// The units that the server's code has counted.
     static COUNTED: Cell<usize> = const { Cell::new(0) };
+/// The poll that is running.
+static RUNNING: Cell<Option<Meter>> = const { Cell::new(None) };
 }
 
 /// The processors and the memory of a machine with limits.
@@ -45,10 +50,15 @@ pub struct Cpu {
     pub unit: Duration,
 }
 
+impl Cpu {
+    fn time_for(self, units: usize) -> Duration {
+        self.unit * u32::try_from(units).unwrap_or(u32::MAX)
+    }
+}
+
 /// One thread of a process.
 pub struct Thread {
     machine: Arc<Mutex<Machine>>,
-    heap: Heap,
     /// The units that have not taken their time yet. The running task holds the lock, which is fair.
     turn: tokio::sync::Mutex<usize>,
 }
@@ -56,9 +66,9 @@ pub struct Thread {
 impl Thread {
     /// Makes an idle thread, if the machine has limits.
     pub fn new(machine: &Arc<Mutex<Machine>>) -> Option<Arc<Self>> {
-        let heap = lock(machine).cpu?.heap;
+        lock(machine).cpu?;
         mainstay_runtime::work::install(|units| COUNTED.set(COUNTED.get().wrapping_add(units)));
-        Some(Arc::new(Self { machine: machine.clone(), heap, turn: tokio::sync::Mutex::default() }))
+        Some(Arc::new(Self { machine: machine.clone(), turn: tokio::sync::Mutex::default() }))
     }
 
     /// Runs a task on this thread.
@@ -66,13 +76,16 @@ impl Thread {
         let mut task = pin!(task);
         loop {
             let mut owed = self.turn.lock().await;
-            let (polled, units) =
-                poll_fn(|cx| Poll::Ready(self.measure(|| task.as_mut().poll(cx)))).await;
-            *owed += units;
+            let cpu = lock(&self.machine).cpu.expect("a machine keeps its limits");
+            let meter = Meter { cpu, counted: COUNTED.get(), allocated: cpu.heap.usage().work };
+            let polled = poll_fn(|cx| Poll::Ready(meter.during(|| task.as_mut().poll(cx)))).await;
+            // Free work leaves no remainder, because the start of the first run allocates much more than later ones.
+            if !cpu.unit.is_zero() {
+                *owed += POLL_UNITS + meter.units();
+            }
             let is_due = *owed >= BATCH_UNITS;
             if is_due {
-                let unit = lock(&self.machine).cpu.map_or(Duration::ZERO, |cpu| cpu.unit);
-                sleep(unit * u32::try_from(std::mem::take(&mut *owed)).unwrap_or(u32::MAX)).await;
+                sleep(cpu.time_for(std::mem::take(&mut *owed))).await;
             }
             drop(owed);
             match polled {
@@ -83,15 +96,39 @@ impl Thread {
             }
         }
     }
+}
 
-    /// Does some work in the heap of the process, and returns its units.
-    fn measure<T>(&self, work: impl FnOnce() -> T) -> (T, usize) {
-        let (counted, allocated) = (COUNTED.get(), self.heap.usage().work);
-        let _entered = self.heap.enter();
-        let output = work();
-        let allocated = (self.heap.usage().work - allocated) / BATCH_UNITS * BATCH_UNITS;
-        (output, POLL_UNITS + COUNTED.get().wrapping_sub(counted) + allocated)
+/// The counts at the beginning of a poll.
+#[derive(Clone, Copy)]
+struct Meter {
+    cpu: Cpu,
+    counted: usize,
+    allocated: usize,
+}
+
+impl Meter {
+    fn during<T>(self, poll: impl FnOnce() -> T) -> T {
+        let _entered = self.cpu.heap.enter();
+        RUNNING.set(Some(self));
+        let output = poll();
+        RUNNING.set(None);
+        output
     }
+
+    /// Returns the units since then.
+    fn units(self) -> usize {
+        COUNTED.get().wrapping_sub(self.counted)
+            + whole_batches(self.cpu.heap.usage().work - self.allocated)
+    }
+}
+
+fn whole_batches(units: usize) -> usize {
+    units / BATCH_UNITS * BATCH_UNITS
+}
+
+/// Returns how long the running poll has taken so far.
+pub fn spent() -> Duration {
+    RUNNING.get().map_or(Duration::ZERO, |meter| meter.cpu.time_for(whole_batches(meter.units())))
 }
 
 /// Runs a task on a thread, or without any limits if there is none.
@@ -128,6 +165,7 @@ mod tests {
             let work = async {
                 mainstay_runtime::work::count(1_000_000);
                 (0..1_000_000).for_each(|i| drop(std::hint::black_box(Box::new(i))));
+                assert_eq!(spent().as_secs_f64().round(), 2.0);
             };
             drop(madsim::task::spawn(run_on(busy.clone(), work)));
             sleep(Duration::from_millis(1)).await;

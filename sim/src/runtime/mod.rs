@@ -201,7 +201,7 @@ impl Resolver for SimRuntime {}
 impl System for SimRuntime {
     fn now(&self) -> Instant {
         work::step();
-        Instant(scale(self.time.elapsed(), self.rate, RIGHT_RATE))
+        Instant(scale(self.time.elapsed() + cpu::spent(), self.rate, RIGHT_RATE))
     }
 
     fn cryptography(&self) -> rustls::crypto::CryptoProvider {
@@ -218,7 +218,7 @@ impl System for SimRuntime {
     }
 
     fn sleep(&self, d: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(Sleep::new(&self.time, lasting(d, self.rate)))
+        Box::pin(Sleep::new(&self.time, lasting(d, self.rate).saturating_add(cpu::spent())))
     }
 
     fn random_u64(&self) -> u64 {

@@ -95,12 +95,18 @@ impl Neighbour {
         }
     }
 
+    fn maybe_forget_token(&mut self) {
+        if self.rng.below(2) == 0 {
+            self.token = None;
+        }
+    }
+
     fn value_max(&self) -> usize {
         self.limits.request_max - 1_000
     }
 
     async fn send_gzip_bombs(&mut self) -> Option<()> {
-        self.token = None;
+        self.maybe_forget_token();
         // The message has only an unknown field.
         let mut padding = Vec::new();
         prost::encoding::bytes::encode(15, &vec![0_u8; self.value_max()], &mut padding);
@@ -145,9 +151,7 @@ impl Neighbour {
     }
 
     async fn send_huge_transactions(&mut self) -> Option<()> {
-        if self.rng.below(2) == 0 {
-            self.token = None;
-        }
+        self.maybe_forget_token();
         // A delete and a put need about 20 bytes together.
         let count = self.limits.request_max / *self.rng.pick(&[24, 100]);
         let delete = pb::DeleteRangeRequest { key: "d".into(), ..Default::default() };
