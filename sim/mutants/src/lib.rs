@@ -23,7 +23,7 @@
 //! - `checks`: the simulator's checks that describe exactly this defect.
 //! - `tests`: the unit tests that must fail with the mutant. They belong to the level `unit`.
 //! - `draws`: the rare situations without which no seed of the level L1 can show the defect, such as `users`. A trial
-//!   runs only seeds that draw them.
+//!   runs only seeds that draw them. With a situation such as `gzip-bombs`, the seeds have plans with limits.
 //! - `missed`: why seeds did not find it at first, for a mutant that once survived.
 //! - `note`: anything else that a reader of `sim/MUTANTS.md` should know.
 //!
@@ -70,7 +70,7 @@ impl Level {
 #[derive(Clone, Debug, Default)]
 pub struct Mutant {
     /// The name of its file and of its switch. The first letter tells the origin: E is a mistake that etcd had, R
-    /// is one of Raft implementations, S is one of disks, A is one of authentication, and M and Q are mistakes that are
+    /// is one of Raft implementations, S is one of disks, A is one of authentication, L is a missing limit, and M and Q are mistakes that are
     /// specific to Mainstay.
     pub id: String,
     /// What is wrong.
