@@ -19,6 +19,8 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(20);
 
 /// More than this makes no connection faster. So in a large pool, an account waits although there is room.
 const ACCOUNT_BYTES_ENOUGH: usize = 256 << 20;
+/// However many accounts there are, one with a few small requests does not wait, and is not taken for stalled.
+const LIGHT_BYTES: usize = 128 << 10;
 /// An identity that uses this many bytes gets no spare memory.
 const SPARE_BYTES_MAX: usize = 64 << 20;
 
@@ -210,7 +212,9 @@ impl Ledger {
         match mark {
             Mark::Spare => fits && after(self.identities[identity].used) <= SPARE_BYTES_MAX,
             Mark::Wait if after(used) > self.account_max(account) => false,
-            Mark::Wait | Mark::Reject => fits || after(used) <= self.fair_share(account),
+            Mark::Wait | Mark::Reject => {
+                fits || after(used) <= self.fair_share(account).max(LIGHT_BYTES)
+            }
         }
     }
 
@@ -243,7 +247,7 @@ impl Ledger {
         if row.is_leaving {
             pool.leaving = pool.leaving - before + bytes;
         }
-        if pool.used - pool.leaving > pool.limit {
+        if bytes > before && pool.used - pool.leaving > pool.limit {
             // Shedding more than is necessary makes the searches rare.
             let (pool, account) = (identity.pool, row.account);
             self.shed(pool, self.level(account, Mark::Reject), |_, _| true);
@@ -282,16 +286,16 @@ impl Ledger {
         let is_deadlock = blocked.map(|claim| claim.used).sum::<usize>() > target;
         self.shed(pool, target, |ledger, id| {
             let claim @ ClaimRow { account, seen, .. } = &ledger.claims[id];
-            let is_stalled = *account != own && seen.is_some_and(|(_, since)| now - since >= STALL);
+            let is_stalled = *account != own
+                && ledger.accounts[*account].used > LIGHT_BYTES
+                && seen.is_some_and(|(_, since)| now - since >= STALL);
             let gives_way = if waits(claim) { is_deadlock } else { is_stalled }
                 || weight(ledger, *account) > weight(ledger, own) + bytes;
-            id != waiting
-                && gives_way
-                && ledger.accounts[*account].used > ledger.fair_share(*account)
+            id != waiting && gives_way
         });
     }
 
-    /// Sheds eligible claims until the others have at most `target` bytes.
+    /// Sheds eligible claims of accounts above their fair share, until the others have at most `target` bytes.
     ///
     /// Each one is from the heaviest account of the heaviest identity. There, claims that wait go first, because they have
     /// not done their work yet, and then the largest ones. Among equals, the one with the least progress goes, and then the
@@ -306,10 +310,8 @@ impl Ledger {
             let accounts = tree.entry(self.accounts[claim.account].identity).or_default();
             let (used, claims) = accounts.entry(claim.account).or_default();
             *used += claim.used;
-            if claim.used > 0
-                && !claim.signals.is_shed.load(Ordering::Relaxed)
-                && is_eligible(self, id)
-            {
+            let is_above = self.accounts[claim.account].used > self.fair_share(claim.account);
+            if is_above && !claim.signals.is_shed.load(Ordering::Relaxed) && is_eligible(self, id) {
                 let waits = claim.signals.waiters.load(Ordering::Relaxed) > 0;
                 let merit = (claim.signals.progress.load(Ordering::Relaxed), claim.serial);
                 claims.push((waits, claim.used, Reverse(merit), id));

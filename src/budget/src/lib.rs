@@ -20,8 +20,8 @@
 //!
 //! Invariants:
 //! - The bytes of a pool are the sum of its claims. A claim counts until its last charge is dropped.
-//! - After each charge, the claims that were not shed fit into the pool.
-//! - The fair shares fill at most half of a pool. So a full pool has an account above its share, which is shed first.
+//! - After each charge, the claims that were not shed fit into the pool, or all of them are within their fair shares.
+//! - The fair shares fill at most half of a pool. An account within its share is never shed.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -120,8 +120,8 @@ pub enum Shortage {
     Busy,
     /// The request would not fit even into an empty pool.
     #[error(
-        "the request needs {needed} bytes of memory, and one request may use {most}; ask for less, or raise the \
-         server's --memory-budget-bytes"
+        "the request needs {needed} bytes of memory, and one request may use {most}; ask for less, or give the \
+         server more memory (see --memory-budget-bytes)"
     )]
     TooLarge {
         /// The bytes that the request needs.

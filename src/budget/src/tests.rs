@@ -152,3 +152,18 @@ fn requests_that_all_wait_do_not_block_each_other() {
         assert_eq!(served.iter().filter(|it| **it).count(), 6);
     });
 }
+
+#[test]
+fn an_idle_stream_is_not_taken_for_stalled_among_many_connections() {
+    run(|runtime, budget| async move {
+        let idle: Vec<_> = (0..300).map(|_| holding(&budget, "a", 20 << 10)).collect();
+        let large = holding(&budget, "a", 0);
+        assert!(
+            timeout(&runtime, Duration::from_millis(1500), large.claim().reserve(4 * MIB))
+                .await
+                .is_err()
+        );
+        assert!(idle.iter().all(|it| !is_shed(it.claim())));
+        assert!(idle[0].claim().try_reserve(20 << 10).is_some());
+    });
+}

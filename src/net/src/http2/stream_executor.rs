@@ -99,6 +99,11 @@ impl Streams {
         self.starter.clone()
     }
 
+    /// Returns the number of running futures.
+    pub(crate) fn count(&self) -> usize {
+        self.running.len()
+    }
+
     /// Begins a turn.
     pub(crate) fn begin_turn(&self) {
         self.turn.begin();

@@ -13,15 +13,14 @@ const GROWTH: u32 = 4;
 /// The window of one connection.
 pub(crate) struct Window {
     bytes: u32,
-    bytes_max: u32,
     /// The beginning of the current measurement, and the bytes that have arrived since then.
     since: Instant,
     arrived: usize,
 }
 
 impl Window {
-    pub(crate) fn new(bytes: u32, bytes_max: u32) -> Self {
-        Self { bytes, bytes_max: bytes_max.max(bytes), since: Instant::default(), arrived: 0 }
+    pub(crate) fn new(bytes: u32) -> Self {
+        Self { bytes, since: Instant::default(), arrived: 0 }
     }
 
     /// Returns the size that the window should have.
@@ -29,14 +28,20 @@ impl Window {
         self.bytes
     }
 
-    /// Notes that bytes have arrived.
-    pub(crate) fn on_read(&mut self, bytes: usize, now: Instant, round_trip: Duration) {
+    /// Notes that bytes have arrived. The window may grow to `bytes_max`.
+    pub(crate) fn on_read(
+        &mut self,
+        bytes: usize,
+        now: Instant,
+        round_trip: Duration,
+        bytes_max: u32,
+    ) {
         if now - self.since > 2 * round_trip {
             (self.since, self.arrived) = (now, 0);
         }
         self.arrived += bytes;
         if self.arrived >= self.bytes as usize / 4 * 3 {
-            self.bytes = self.bytes.saturating_mul(GROWTH).min(self.bytes_max);
+            self.bytes = self.bytes.saturating_mul(GROWTH).min(bytes_max).max(self.bytes);
             (self.since, self.arrived) = (now, 0);
         }
     }
@@ -48,11 +53,11 @@ mod tests {
 
     /// Returns the window after ten seconds in which the sender uses the link as far as the window allows.
     fn settled(bytes_per_second: usize, round_trip_ms: usize) -> u32 {
-        let mut window = Window::new(256 << 10, 16 << 20);
+        let mut window = Window::new(256 << 10);
         let round_trip = Duration::from_millis(round_trip_ms as u64);
         for ms in 0..10_000 {
             let bytes = (bytes_per_second / 1000).min(window.bytes() as usize / round_trip_ms);
-            window.on_read(bytes, Instant(Duration::from_millis(ms)), round_trip);
+            window.on_read(bytes, Instant(Duration::from_millis(ms)), round_trip, 16 << 20);
         }
         window.bytes()
     }

@@ -59,7 +59,7 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         let runtime = runtime.clone();
         cork.count(Pings::new(move || runtime.now(), options.ping_interval_min));
     }
-    // A pool has room for the first windows of many streams, and for a few large ones.
+    // A pool has room for the first windows of many streams.
     let pool =
         options.budget.as_ref().map_or(usize::MAX, |budget| budget.limit(options.endpoint.pool()));
     let window =
@@ -81,7 +81,7 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
     };
     let mut link = Link {
         pings: connection.ping_pong().expect("nobody else takes the pings"),
-        window: Window::new(first, window(pool / 8)),
+        window: Window::new(first),
         announced: first,
         began,
         round_trip: None,
@@ -132,7 +132,9 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         if state.has_too_many_violations {
             return Poll::Ready(Err("the client has provoked too many resets".into()));
         }
-        link.poll(cx, shared, state, &mut connection)?;
+        // All streams get the same window, and a client with many of them fills the link anyway.
+        let window_max = window(pool / 4 / streams.count().max(1));
+        link.poll(cx, shared, state, window_max, &mut connection)?;
         backlog.poll_shed(cx, &caller.memory, state.held, state.written).map(|()| Err(SHED.into()))
     };
     turns(&cork, turn, phases).await
@@ -179,13 +181,14 @@ impl Link {
         cx: &mut Context<'_>,
         Shared { runtime, options, .. }: &Shared,
         state: State,
+        window_max: u32,
         connection: &mut Connection<T, Piece>,
     ) -> Result<(), BoxError> {
         if state.read != self.heard.0 {
             let now = runtime.now();
             if state.has_acknowledged {
                 let round_trip = *self.round_trip.get_or_insert(now - self.began);
-                self.window.on_read(state.read - self.heard.0, now, round_trip);
+                self.window.on_read(state.read - self.heard.0, now, round_trip, window_max);
             }
             (self.heard, self.pinged) = ((state.read, now), None);
             // An error means that the client has not acknowledged the last change yet.

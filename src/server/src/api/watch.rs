@@ -122,9 +122,9 @@ fn write_in_parts(mut response: EncodedWatchResponse, parts: &mut Parts) {
 
 impl Api {
     /// Tells whether a stream of requests ended with an invalid message, and counts it then. Otherwise, the client has
-    /// gone. An error of the connection has a source, and an error in a message has none.
+    /// gone. An error of the connection has no code of its own.
     pub(super) fn is_invalid(&self, status: &Status, api: &'static str) -> bool {
-        let is_invalid = std::error::Error::source(status).is_none();
+        let is_invalid = status.code() != tonic::Code::Unknown;
         if is_invalid {
             self.handle.metrics().streams_failed.of(api).inc();
         }

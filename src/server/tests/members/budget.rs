@@ -109,3 +109,23 @@ fn the_check_of_a_transaction_does_not_compare_each_put_with_each_delete() {
     deletes.success.push(pb::RequestOp { request: Some(Op::RequestPut(deleted)) });
     assert!(mainstay_server::convert::txn(deletes, 128).is_err());
 }
+
+#[test]
+fn a_stream_ends_with_the_reason_why_its_message_was_not_read() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let server = start(config(dir.path(), &[SMALL]), rt.clone()).await.expect("started");
+        let channel = Channel::new(&rt, ChannelOptions::new(server.client_addresses()[0].clone()));
+        for (bytes, reason) in [(3 << 20, "larger than max"), (1 << 20, "--memory-budget-bytes")] {
+            let create =
+                pb::WatchCreateRequest { key: vec![1; bytes].into(), ..Default::default() };
+            let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+            let requests = futures_util::stream::iter([pb::WatchRequest { request_union }]);
+            let stream = pb::watch_client::WatchClient::new(channel.clone()).watch(requests).await;
+            let ended =
+                stream.expect("a stream").into_inner().message().await.expect_err("an error");
+            assert!(ended.message().contains(reason), "{ended}");
+        }
+        server.stop().await;
+    });
+}
