@@ -44,7 +44,7 @@ use mainstay_runtime::{
 use mainstay_store::codec::messages::{self, CodecError};
 use mainstay_types::{ClusterId, NodeId};
 use prost::Message as _;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tonic::codegen::tokio_stream::Stream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
@@ -323,6 +323,7 @@ impl Transport {
 
     fn start_peer(&self, id: NodeId, address: PeerAddress) -> Peer {
         let (link, peer_metrics) = (Arc::new(Mutex::new(None)), self.inner.metrics.peer(id));
+        let control_lost = Arc::new(Notify::new());
         let lanes = Lane::BOTH.map(|lane| {
             let (queue, messages) = self.inner.queues.open(lane);
             let dialer = Dialer {
@@ -331,6 +332,7 @@ impl Transport {
                 lane,
                 urls: address.urls.clone(),
                 link: link.clone(),
+                control_lost: control_lost.clone(),
                 peer_metrics: peer_metrics.clone(),
                 messages,
                 problems: LogLimit::new(&self.inner.runtime, WARN_INTERVAL),
@@ -540,6 +542,8 @@ struct Dialer {
     urls: Vec<String>,
     link: Arc<Mutex<Option<Link>>>,
     peer_metrics: Arc<PeerMetrics>,
+    /// An idle bulk lane would notice the restart of its peer only by losing a message. So it ends with the control lane.
+    control_lost: Arc<Notify>,
     messages: queue::Receiver,
     /// The log lines about failed connections.
     problems: LogLimit,
@@ -565,6 +569,7 @@ impl Dialer {
                     pause = REDIAL.0;
                     if is_control {
                         self.peer_metrics.disconnected.inc();
+                        self.control_lost.notify_waiters();
                     }
                     self.inner.broken(self.id, self.lane);
                 }
@@ -666,6 +671,8 @@ impl Dialer {
             *lock(&self.link) = Some(Link { since: runtime.now(), url: url.to_owned(), channel });
         }
         let mut sign_of_life = runtime.sleep(SIGN_OF_LIFE_INTERVAL);
+        let control_lost = self.control_lost.clone();
+        let mut control_lost = std::pin::pin!(control_lost.notified());
         let mut probing: Option<Probe> = None;
         let mut probe_at = Box::pin(runtime.sleep(PROBE_INTERVAL));
         loop {
@@ -681,6 +688,7 @@ impl Dialer {
                         return Ok(());
                     }
                 },
+                () = &mut control_lost => return Ok(()),
                 next = next_batch(&mut self.messages, &batches) => {
                     let Some((place, batch)) = next.filter(|_| !buggify!("transport_hangs_up")) else {
                         return Ok(());
