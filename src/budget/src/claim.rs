@@ -1,7 +1,7 @@
 //! The handles through which connections and requests use a shared pool. Dropping a handle gives back what it stands for.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use mainstay_runtime::Instant;
 
 use crate::ledger::{Mark, Signals};
-use crate::{Budget, Pool, Shortage, lock};
+use crate::{Budget, Pool, Shortage};
 
 /// A claim pays for this many bytes of charges in advance. So a small request needs the ledger only to begin and to end.
 const PREPAID: usize = 4 << 10;
@@ -44,6 +44,11 @@ impl Account {
         Self(Arc::new(OpenAccount { budget: budget.clone(), pool, id, line: Default::default() }))
     }
 
+    /// Tells whether both are the same account.
+    pub fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     /// Opens a claim whose request needs `bytes` from its beginning to its end.
     ///
     /// # Errors
@@ -67,8 +72,8 @@ impl Account {
         let id = ledger.open_claim(self.0.id, signals.clone());
         ledger.set(id, bytes + PREPAID);
         drop(ledger);
-        let (budget, account) = (self.0.budget.clone(), Mutex::new(self.clone()));
-        Some(Claim(Some(Arc::new(OpenClaim { budget, account, id, base: bytes, signals }))))
+        let (first, transferred) = (self.clone(), OnceLock::new());
+        Some(Claim(Some(Arc::new(OpenClaim { first, transferred, id, base: bytes, signals }))))
     }
 }
 
@@ -79,8 +84,9 @@ impl Account {
 pub struct Claim(Option<Arc<OpenClaim>>);
 
 struct OpenClaim {
-    budget: Budget,
-    account: Mutex<Account>,
+    /// The account that pays, unless the claim was transferred.
+    first: Account,
+    transferred: OnceLock<Account>,
     id: usize,
     base: usize,
     signals: Arc<Signals>,
@@ -88,11 +94,19 @@ struct OpenClaim {
 
 impl Drop for OpenClaim {
     fn drop(&mut self) {
-        self.budget.ledger().close_claim(self.id);
+        self.budget().ledger().close_claim(self.id);
     }
 }
 
 impl OpenClaim {
+    fn budget(&self) -> &Budget {
+        &self.first.0.budget
+    }
+
+    fn account(&self) -> &OpenAccount {
+        &self.transferred.get().unwrap_or(&self.first).0
+    }
+
     /// Adds bytes if the mark allows it. Without a mark, it always does.
     fn add(&self, bytes: usize, mark: Option<Mark>) -> bool {
         let charged = &self.signals.charged;
@@ -101,7 +115,7 @@ impl OpenClaim {
         {
             return true;
         }
-        let mut ledger = self.budget.ledger();
+        let mut ledger = self.budget().ledger();
         if mark.is_some_and(|mark| !ledger.allows(ledger.claim(self.id).0, bytes, mark)) {
             return false;
         }
@@ -113,16 +127,16 @@ impl OpenClaim {
     fn remove(&self, bytes: usize) {
         let charged = &self.signals.charged;
         if charged.fetch_sub(bytes, Ordering::Relaxed) > PREPAID {
-            let mut ledger = self.budget.ledger();
+            let mut ledger = self.budget().ledger();
             ledger.set(self.id, self.base + charged.load(Ordering::Relaxed).max(PREPAID));
         }
     }
 
     /// Waits in the account's line, and then adds bytes as soon as there is room.
     async fn wait(&self, bytes: usize) -> Result<(), Shortage> {
-        let (Account(account), runtime) = (lock(&self.account).clone(), &self.budget.0.runtime);
+        let (account, runtime) = (self.account(), &self.budget().0.runtime);
         {
-            let mut ledger = self.budget.ledger();
+            let mut ledger = self.budget().ledger();
             let needed = ledger.claim(self.id).1.saturating_add(bytes);
             let most = ledger.account_max(account.id);
             if needed > most {
@@ -138,11 +152,11 @@ impl OpenClaim {
         while !self.add(bytes, Some(Mark::Wait)) {
             let now = runtime.now();
             if now - since >= WAIT_MAX {
-                self.budget.ledger().count_rejection(account.id);
+                self.budget().ledger().count_rejection(account.id);
                 return Err(Shortage::Busy);
             }
             if now - since >= PATIENCE {
-                self.budget.ledger().make_room(self.id, bytes, now);
+                self.budget().ledger().make_room(self.id, bytes, now);
             }
             runtime.sleep(pause).await;
             pause = POLL_MAX.min(2 * pause);
@@ -235,23 +249,24 @@ impl Claim {
 
     /// Returns the pool that pays for the claim.
     pub fn pool(&self) -> Option<Pool> {
-        self.0.as_ref().map(|open| lock(&open.account).0.pool)
+        self.0.as_ref().map(|open| open.account().pool)
     }
 
     /// Returns the fair share of the claim's account in bytes.
     pub fn fair_share(&self) -> usize {
         self.0.as_ref().map_or(usize::MAX, |open| {
-            let ledger = open.budget.ledger();
+            let ledger = open.budget().ledger();
             ledger.fair_share(ledger.claim(open.id).0)
         })
     }
 
     /// Lets another account of the same budget pay for the claim, because the client has turned out to be somebody else.
+    /// Only the first call has an effect.
     pub fn transfer(&self, to: &Account) {
-        if let Some(open) = &self.0 {
-            let mut account = lock(&open.account);
-            open.budget.ledger().transfer(open.id, to.0.id);
-            *account = to.clone();
+        if let Some(open) = &self.0
+            && open.transferred.set(to.clone()).is_ok()
+        {
+            open.budget().ledger().transfer(open.id, to.0.id);
         }
     }
 }
@@ -283,8 +298,16 @@ impl Charge {
 
     /// Grows to at least `bytes`, like [`Claim::try_reserve`]. Returns whether it has that many now.
     pub fn try_cover(&mut self, bytes: usize) -> bool {
-        bytes <= self.bytes
-            || self.claim.try_reserve(bytes - self.bytes).map(|more| self.merge(more)).is_some()
+        bytes <= self.bytes || self.grow(bytes, Some(Mark::Wait))
+    }
+
+    fn grow(&mut self, bytes: usize, mark: Option<Mark>) -> bool {
+        let has_grown = self.claim.add(bytes - self.bytes, mark);
+        if has_grown {
+            self.bytes = bytes;
+            self.claim.note_progress();
+        }
+        has_grown
     }
 
     /// Grows to at least `bytes`, like [`Claim::reserve`].
@@ -302,10 +325,11 @@ impl Charge {
     /// Grows or shrinks to exactly `bytes`, like [`Claim::charge`].
     pub fn set(&mut self, bytes: usize) {
         if bytes > self.bytes {
-            self.merge(self.claim.charge(bytes - self.bytes));
-        } else if bytes < self.bytes {
-            drop(self.split(self.bytes - bytes));
+            self.grow(bytes, None);
+        } else if let Some(open) = self.claim.0.as_ref().filter(|_| bytes < self.bytes) {
+            open.remove(self.bytes - bytes);
         }
+        self.bytes = bytes;
     }
 
     /// Moves up to `bytes` to a charge of their own.

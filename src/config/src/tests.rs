@@ -501,6 +501,7 @@ const VALUES: &[(&str, &str, &str)] = &[
     ("listen-client-urls", "http://127.0.0.1:1", "--advertise-client-urls=http://h:1"),
     ("listen-client-http-urls", "http://127.0.0.1:1", ""),
     ("at", "7", "--from-archive=file:///a"),
+    ("memory-budget-bytes", "33554432", ""),
     ("enable-status-page", "true", "--listen-metrics-urls=http://127.0.0.1:1"),
     ("election-timeout", "2000", ""),
     ("heartbeat-interval", "50", ""),

@@ -158,7 +158,10 @@ impl ConnectionMemory {
         let mut claim = Ok(Claim::default());
         for account in accounts.into_iter().flatten() {
             claim = account.admit(bytes);
-            lock(&self.accounts).last = Some(account);
+            let last = &mut lock(&self.accounts).last;
+            if !last.as_ref().is_some_and(|last| last.is(&account)) {
+                *last = Some(account);
+            }
             if claim.is_ok() {
                 break;
             }

@@ -63,7 +63,8 @@ struct Reader<B> {
 
 impl<B> Drop for Reader<B> {
     fn drop(&mut self) {
-        self.charge.split(self.kept).keep();
+        self.charge.set(self.kept.min(self.charge.bytes()));
+        std::mem::take(&mut self.charge).keep();
     }
 }
 

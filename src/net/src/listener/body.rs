@@ -22,11 +22,16 @@ use crate::lock;
 /// A shorter frame is copied, because it would keep the library's whole read buffer in use.
 const SHARED_BYTES_MIN: usize = 8 << 10;
 
+/// The claim of a request covers a body of this length.
+const WHOLE_BYTES_MAX: usize = 2 << 10;
+
 /// The body of a request.
 pub struct RequestBody(Source);
 
 enum Source {
     Http1(Incoming),
+    /// A short body that has arrived together with its headers.
+    Whole(Bytes),
     Http2(Arc<Mutex<Arrived>>),
 }
 
@@ -45,6 +50,9 @@ struct Arrived {
 
 impl Arrived {
     fn push(&mut self, piece: Bytes, is_last: bool) {
+        if piece.is_empty() {
+            return;
+        }
         self.charge.set(self.charge.bytes() + piece.len());
         // The handler takes the only piece of a request at once.
         if piece.len() >= SHARED_BYTES_MIN || (is_last && self.charge.bytes() == piece.len()) {
@@ -98,9 +106,7 @@ impl Feeder {
                 break;
             };
             let is_last = stream.is_end_stream();
-            if !piece.is_empty() {
-                arrived.push(piece, is_last);
-            }
+            arrived.push(piece, is_last);
         }
         // If the handler is a part of this task, it is polled next anyway.
         if let Some(reader) =
@@ -129,16 +135,28 @@ impl RequestBody {
         Self(Source::Http1(body))
     }
 
-    pub(super) fn http2(stream: RecvStream, claim: &Claim) -> (Self, Feeder) {
-        let arrived = Arc::new(Mutex::new(Arrived {
-            stream: Some(stream).filter(|stream| !stream.is_end_stream()),
+    /// Also returns the side of the connection, unless the body is complete.
+    pub(super) fn http2(mut stream: RecvStream, claim: &Claim) -> (Self, Option<Feeder>) {
+        let (first, error) = match stream.poll_data(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(Some(Ok(piece))) => (piece, None),
+            Poll::Ready(Some(Err(error))) => (Bytes::new(), Some(error.into())),
+            Poll::Ready(None) | Poll::Pending => (Bytes::new(), None),
+        };
+        let is_last = stream.is_end_stream();
+        if is_last && error.is_none() && first.len() <= WHOLE_BYTES_MAX {
+            return (Self(Source::Whole(first)), None);
+        }
+        let mut arrived = Arrived {
+            stream: Some(stream).filter(|_| error.is_none()),
             pieces: VecDeque::new(),
             short: Vec::new(),
             charge: claim.charge(0),
-            error: None,
+            error,
             reader: None,
-        }));
-        (Self(Source::Http2(arrived.clone())), Feeder(arrived))
+        };
+        arrived.push(first, is_last);
+        let arrived = Arc::new(Mutex::new(arrived));
+        (Self(Source::Http2(arrived.clone())), Some(Feeder(arrived)))
     }
 }
 
@@ -160,6 +178,11 @@ impl http_body::Body for RequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let arrived = match &mut self.get_mut().0 {
             Source::Http1(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
+            Source::Whole(bytes) => {
+                return Poll::Ready(
+                    (!bytes.is_empty()).then(|| Ok(Frame::data(std::mem::take(bytes)))),
+                );
+            }
             Source::Http2(arrived) => &mut *lock(arrived),
         };
         if arrived.pieces.is_empty() {
@@ -179,7 +202,7 @@ impl http_body::Body for RequestBody {
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
             Source::Http1(body) => body.size_hint(),
-            Source::Http2(_) => SizeHint::default(),
+            Source::Whole(_) | Source::Http2(_) => SizeHint::default(),
         }
     }
 }

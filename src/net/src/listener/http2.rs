@@ -238,7 +238,7 @@ fn reject(mut respond: SendResponse<Piece>, is_grpc: bool, queued: &Queued) {
 
 /// One request and its response.
 struct Exchange {
-    feeder: Feeder,
+    feeder: Option<Feeder>,
     claim: Claim,
     is_grpc: bool,
     queued: Queued,
@@ -262,7 +262,9 @@ impl From<h2::Error> for Abort {
 impl Exchange {
     /// Does what is necessary at each poll, whatever the exchange waits for.
     fn attend(&self, cx: &mut Context<'_>) -> Result<(), Abort> {
-        self.feeder.poll(cx);
+        if let Some(feeder) = &self.feeder {
+            feeder.poll(cx);
+        }
         if self.claim.poll_shed(cx).is_ready() { Err(Abort::Shed) } else { Ok(()) }
     }
 

@@ -498,6 +498,25 @@ impl Session {
 
     async fn deliver_one(&self, delivery: Delivery, backlog: &mut Backlog) -> Result<(), Gone> {
         match delivery {
+            // The usual case needs no further memory, and no pause.
+            Delivery::Events { watch_id, revision, events, prev_kv: false, fragment: false }
+                if events.len() <= EVENTS_PER_TURN =>
+            {
+                let (began, count) = (self.api.handle.runtime().now(), events.len());
+                let charge =
+                    backlog.charge.split(events.iter().map(|event| event.charged(false)).sum());
+                let (head, events) = (
+                    self.head(watch_id, revision),
+                    events.iter().map(|event| event.wire().clone()).collect(),
+                );
+                self.send_charged(
+                    EncodedWatchResponse { head, events, fields: Bytes::new() },
+                    charge,
+                )
+                .await?;
+                self.sent_events(count, began);
+                Ok(())
+            }
             Delivery::Events { watch_id, revision, events, prev_kv, fragment } => {
                 let (head, mut events) =
                     (self.head(watch_id, revision), events.into_iter().peekable());

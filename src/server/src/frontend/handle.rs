@@ -229,7 +229,7 @@ impl Handle {
 
     /// Tells whether this member knows that authentication is on.
     pub fn is_auth_enabled(&self) -> bool {
-        self.local.reader().auth().is_enabled()
+        self.local.reader().is_auth_enabled()
     }
 
     /// Returns the user of credentials, as far as this member knows. Use it only for accounting.
@@ -519,7 +519,7 @@ impl Handle {
         let is_anonymous = matches!(caller.credentials, Credentials::Nothing) && auth.is_enabled();
         if is_anonymous && matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_)) {
             // Otherwise, anybody could fill the logs of all members.
-            self.authenticated(caller).await?;
+            Box::pin(self.authenticated(caller)).await?;
             auth = self.local.reader().auth();
         }
         let (mut credential, mut who) = identify(&auth)?;

@@ -21,6 +21,8 @@ use crate::common::ServeError;
 /// A transaction with more operations and compares is examined and encoded on another thread.
 const INLINE_OPS_MAX: usize = 128;
 
+/// A command of at most this size needs no charge. Its request pays for more, and the driver drops it at its next tick if that ends.
+const FREE_BYTES: usize = 512;
 /// The compares of one write may pass this many keys, or all keys twice if that is more. All later writes wait for them.
 const COMPARED_KEYS_MAX: u64 = 1_000_000;
 
@@ -45,9 +47,9 @@ pub(super) async fn encode(
     check_tables(local, &command.op)?;
     let Size { ops, leases } = Size::of(&command.op);
     for (id, added) in leases {
-        local.resources().full_leases().check(local, caller, id, added).await?;
+        // The boxes keep the future of each request small.
+        Box::pin(local.resources().full_leases().check(local, caller, id, added)).await?;
     }
-
     let (data, cost) = if matches!(
         command.op,
         Op::Txn(_) | Op::DeleteRange(_) | Op::Put(Put { ignore_value: true, .. })
@@ -57,11 +59,15 @@ pub(super) async fn encode(
             examine(&store, command, most)?
         } else {
             let (command, background) = (command.clone(), local.resources().background());
-            background.job(caller.origin, move || examine(&store, &command, most)).await??
+            Box::pin(background.job(caller.origin, move || examine(&store, &command, most)))
+                .await??
         }
     } else {
         (command.encode(), 0)
     };
+    if data.len() + cost <= FREE_BYTES {
+        return Ok((data, Charge::default()));
+    }
     // A large entry borrows memory from outside the budget. The charge keeps a client from having many of them, and the
     // driver weighs the proposal by it.
     let cost = cost.min(local.facts().budget.limit(Pool::Requests) / 4);

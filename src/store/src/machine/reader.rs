@@ -69,6 +69,11 @@ impl Reader {
         self.shared.read().auth.clone()
     }
 
+    /// Tells whether authentication is on.
+    pub fn is_auth_enabled(&self) -> bool {
+        self.shared.read().auth.is_enabled()
+    }
+
     /// Estimates the memory of the users and roles.
     pub fn auth_bytes(&self) -> usize {
         self.shared.read().auth_bytes

@@ -1,6 +1,7 @@
 //! The hub: streams, watchers and `take`. `publish.rs` serves synced watchers, and `catch_up.rs` serves unsynced ones.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
 
 use mainstay_budget::{Budget, Charge, Claim, Pool};
@@ -92,9 +93,35 @@ impl Watcher {
 
 /// The watchers of all streams.
 #[derive(Default)]
-pub(super) struct Watchers(pub BTreeMap<WatcherKey, Box<Watcher>>);
+pub(super) struct Watchers(
+    HashMap<WatcherKey, Box<Watcher>, BuildHasherDefault<KeyHasher>>,
+    BTreeSet<WatcherKey>,
+);
+
+/// Each event looks its watchers up twice, which is too slow in a tree. The hub chooses the keys, so a simple hash is safe.
+#[derive(Default)]
+struct KeyHasher(u64);
+
+impl Hasher for KeyHasher {
+    fn finish(&self) -> u64 {
+        self.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    }
+
+    fn write(&mut self, _: &[u8]) {
+        unreachable!("keys are numbers")
+    }
+
+    fn write_u64(&mut self, key: u64) {
+        self.0 = key;
+    }
+}
 
 impl Watchers {
+    /// Returns the watchers from a key on, in the order of their keys.
+    pub fn from(&self, first: WatcherKey) -> impl Iterator<Item = (&WatcherKey, &Watcher)> {
+        self.1.range(first..).map(|key| (key, &*self.0[key]))
+    }
+
     /// Returns a watcher, unless it was cancelled.
     pub fn find(&mut self, key: WatcherKey) -> Option<&mut Watcher> {
         #[cfg(test)]
@@ -346,6 +373,7 @@ impl Hub {
         let key = self.next_watcher;
         self.next_watcher += 1;
         self.watchers.0.insert(key, Box::new(watcher));
+        self.watchers.1.insert(key);
         self.stream(stream).watchers.insert(watch_id, key);
         self.continue_at(key, next);
         // NB: A queued progress report only covers the watchers that existed when it was made. But clients
@@ -390,6 +418,7 @@ impl Hub {
         }
         self.set_state(key, State::Absent, self.revision);
         self.watchers.0.remove(&key);
+        self.watchers.1.remove(&key);
         true
     }
 
@@ -449,16 +478,25 @@ impl Hub {
         {
             let watcher = front.watcher().and_then(|key| Some((key, self.watchers.find(key)?)));
             if let (Item::Live { .. }, Some((key, watcher))) = (front, &watcher) {
-                let sizes =
-                    queue.first_live(&self.ring).map(|event| event.charged(watcher.spec.prev_kv));
-                let (count, cost) = sizes.fold((0, 0), |(count, sum), it| (count + 1, sum + it));
+                let mut group = queue.first_live(&self.ring);
+                let first = group.next().expect("the front is a ring event").clone();
+                let size = |event: &super::Encoded| event.charged(watcher.spec.prev_kv);
+                let (count, cost) =
+                    group.fold((1, size(&first)), |(count, sum), it| (count + 1, sum + size(it)));
                 if !queue.make_room(bytes + cost) {
                     need = (bytes == 0).then_some(Need { watch_id: watcher.spec.id, bytes: cost });
                     break;
                 }
                 bytes += cost;
-                for event in queue.first_live(&self.ring) {
-                    out.events(*key, &watcher.spec, event.event().revision(), [event.clone()]);
+                let revision = first.event().revision();
+                out.events(*key, &watcher.spec, revision, [first]);
+                if count > 1 {
+                    out.events(
+                        *key,
+                        &watcher.spec,
+                        revision,
+                        queue.first_live(&self.ring).skip(1).cloned(),
+                    );
                 }
                 (0..count).for_each(|_| drop(queue.pop(&mut self.ring)));
                 continue;

@@ -190,7 +190,7 @@ impl Hub {
                 && watcher.spec.range.meets(range)
         };
         let (mut steps, mut behind, mut rest) = (0, Vec::new(), None);
-        for (key, watcher) in self.watchers.0.range(sweep.at..) {
+        for (key, watcher) in self.watchers.from(sweep.at) {
             if steps >= self.steps_max() {
                 rest = Some(*key);
                 break;
