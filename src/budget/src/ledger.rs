@@ -247,11 +247,28 @@ impl Ledger {
         if row.is_leaving {
             pool.leaving = pool.leaving - before + bytes;
         }
-        if bytes > before && pool.used - pool.leaving > pool.limit {
-            // Shedding more than is necessary makes the searches rare.
+        if bytes > before && pool.used > pool.limit + pool.limit / 8 && !row.is_leaving {
+            // The tasks of the shed claims have not had their turn yet. Only the running one can free its memory at once.
             let (pool, account) = (identity.pool, row.account);
+            if self.accounts[account].used > self.fair_share(account).max(LIGHT_BYTES) {
+                return self.mark_shed(pool, claim);
+            }
+        }
+        let (account, pool) =
+            (self.claims[claim].account, self.pool_of(self.claims[claim].account));
+        let row = &self.pools[pool as usize];
+        if bytes > before && row.used - row.leaving > row.limit {
+            // Shedding more than is necessary makes the searches rare.
             self.shed(pool, self.level(account, Mark::Reject), |_, _| true);
         }
+    }
+
+    fn mark_shed(&mut self, pool: Pool, claim: usize) {
+        let (row, claim) = (&mut self.pools[pool as usize], &mut self.claims[claim]);
+        (claim.is_leaving, claim.seen) = (true, None);
+        row.leaving += claim.used;
+        row.rejections += u64::from(!claim.signals.is_shed.swap(true, Ordering::Release));
+        claim.signals.on_shed.wake();
     }
 
     /// Sheds claims for one that has waited for `bytes` in vain. A claim gives way if its account is above its fair share, and
@@ -332,19 +349,13 @@ impl Ledger {
             };
             identities.push(of_identity.into_values().map(entry).collect());
         }
-        let row = &mut self.pools[pool as usize];
-        while row.used - row.leaving > target
+        while self.pools[pool as usize].used - self.pools[pool as usize].leaving > target
             && let Some((of_identity, identity)) = heaviest.pop()
         {
             let Some((of_account, _, account)) = identities[identity].pop() else { continue };
             let mut freed = 0;
             if let Some((_, bytes, _, id)) = accounts[account].pop() {
-                let claim = &mut self.claims[id];
-                (claim.is_leaving, claim.seen) = (true, None);
-                claim.signals.is_shed.store(true, Ordering::Release);
-                claim.signals.on_shed.wake();
-                row.leaving += bytes;
-                row.rejections += 1;
+                self.mark_shed(pool, id);
                 freed = bytes;
                 identities[identity].push((
                     of_account - bytes,

@@ -167,3 +167,15 @@ fn an_idle_stream_is_not_taken_for_stalled_among_many_connections() {
         assert!(idle[0].claim().try_reserve(20 << 10).is_some());
     });
 }
+
+#[test]
+fn a_claim_that_grows_is_shed_while_earlier_victims_have_not_freed_their_memory() {
+    run(|_, budget| async move {
+        let account = budget.account(Pool::Requests, "a");
+        let mut held = Vec::new();
+        for _ in 0..100 {
+            held.extend(Some(account.claim(0).charge(MIB)).filter(|it| !is_shed(it.claim())));
+        }
+        assert!(budget.used(Pool::Requests) < 12 * MIB, "{} claims keep their memory", held.len());
+    });
+}

@@ -36,8 +36,8 @@ use crate::options::{Http2, WINDOW_MIN};
 /// The maximum number of streams that a client may have reset before the server has handled them. A client may
 /// cancel a hundred watches at once, but a client that does nothing else reaches this limit.
 const RESET_STREAMS_MAX: usize = 1024;
-/// The largest window of a stream. It is enough for 1 Gbit/s between continents.
-const WINDOW_MAX: usize = 16 << 20;
+/// The largest window of a stream. It is enough for 5 Gbit/s between continents.
+const WINDOW_MAX: usize = 64 << 20;
 /// The window of a connection. Only the windows of its streams should make a sender wait, because the data of waiting requests
 /// would otherwise block the requests that they wait for.
 const CONNECTION_WINDOW: u32 = 1 << 30;

@@ -24,11 +24,19 @@ fn convert_all(mut members: Vec<Member>) -> Vec<pb::Member> {
     members.into_iter().map(convert).collect()
 }
 
+/// The most bytes in all peer URLs of a member. Every member keeps them in memory, and compares each with all others.
+const URL_BYTES_MAX: usize = 8 << 10;
+
 /// Checks peer URLs like etcd. There must be at least one, and each must have the form `scheme://host:port`
 /// without a path.
 fn check_urls(urls: &[String]) -> Result<(), Status> {
     let good = |url: &String| mainstay_config::Url::parse(url).is_ok();
-    if urls.is_empty() || !urls.iter().all(good) { Err(bad_member_urls()) } else { Ok(()) }
+    let is_long = urls.iter().map(String::len).sum::<usize>() > URL_BYTES_MAX;
+    if urls.is_empty() || is_long || !urls.iter().all(good) {
+        Err(bad_member_urls())
+    } else {
+        Ok(())
+    }
 }
 
 impl Api {

@@ -16,6 +16,7 @@ use mainstay_store::command::{
 };
 use mainstay_store::command::{KeyValue, LongRange};
 use mainstay_store::machine::LeaseInfo;
+use mainstay_store::mvcc::Passes;
 use mainstay_store::mvcc::Read;
 use mainstay_types::{ClusterId, LeaseId, NodeId, Origin, Revision, Term};
 use tokio::sync::Notify;
@@ -389,7 +390,12 @@ impl Handle {
             let page = store.range(&wanted);
             page.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))
         };
-        let page = self.chunk(caller, page).await??;
+        let mut charge = self.reserve(caller, self.chunk_bytes()).await?;
+        let mut page = self.chunk(caller, page).await??;
+        charge.set(KeyValue::weight(&page.kvs));
+        if let Some(first) = page.kvs.first_mut() {
+            first.value = charge.attach(std::mem::take(&mut first.value));
+        }
         self.still_permit(caller, &auth, check)?;
         Ok(page)
     }
@@ -465,6 +471,16 @@ impl Handle {
         let auth = self.permit(caller, check)?;
         let store = self.local.reader().store();
         let reading = || (store.clone(), txn.clone());
+        let passes = Passes::of_compares(&txn);
+        if !passes.is_empty() {
+            let store = store.clone();
+            Box::pin(
+                self.job(caller, move || {
+                    super::proposing::check_passes(&store, &passes, usize::MAX)
+                }),
+            )
+            .await??;
+        }
         loop {
             let prompt = if txn.has_only_single_keys() {
                 store.try_txn_read_only(&txn)

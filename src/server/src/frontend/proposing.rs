@@ -11,6 +11,7 @@ use bytes::Bytes;
 use mainstay_budget::{Charge, Pool, Shortage};
 use mainstay_runtime::Instant;
 use mainstay_store::command::{AuthOp, Command, KeyRange, Op, Put, Rejection, Txn, TxnOp};
+use mainstay_store::mvcc::Passes;
 use mainstay_store::mvcc::{Store, WriteCost};
 use mainstay_types::LeaseId;
 
@@ -55,12 +56,16 @@ pub(super) async fn encode(
         Op::Txn(_) | Op::DeleteRange(_) | Op::Put(Put { ignore_value: true, .. })
     ) {
         let (store, most) = (local.reader().store(), local.limits().entry_bytes_max);
-        if ops <= INLINE_OPS_MAX {
+        if ops <= INLINE_OPS_MAX && store.passes(&command.op, most).is_empty() {
             examine(&store, command, most)?
         } else {
             let (command, background) = (command.clone(), local.resources().background());
-            Box::pin(background.job(caller.origin, move || examine(&store, &command, most)))
-                .await??
+            let examine = move || {
+                let examined = examine(&store, &command, most)?;
+                check_passes(&store, &store.passes(&command.op, most), most)
+                    .map(|bytes| (examined.0, examined.1.max(bytes)))
+            };
+            Box::pin(background.job(caller.origin, examine)).await??
         }
     } else {
         (command.encode(), 0)
@@ -87,6 +92,22 @@ fn examine(store: &Store, command: &Command, most: usize) -> Result<(Bytes, usiz
     }
     let compared = usize::try_from(cost.compared_keys).unwrap_or(usize::MAX);
     Ok((command.encode(), cost.bytes.saturating_add(compared.saturating_mul(COMPARED_KEY_BYTES))))
+}
+
+/// Reads what a command would delete and compare, and rejects it if that is too much. Returns the memory for the deleted names.
+pub(super) fn check_passes(
+    store: &Store,
+    passes: &Passes,
+    most: usize,
+) -> Result<usize, ServeError> {
+    let needed = store.deleted_name_bytes(passes, most);
+    if needed > most {
+        return Err(Shortage::TooLarge { needed, most }.into());
+    }
+    if store.compares_too_much(passes) {
+        return Err(ServeError::Rejected(Rejection::TooManyOps, store.revision()));
+    }
+    Ok(needed)
 }
 
 /// Rejects a command that would add to the tables in memory while they fill their pool. Each table may have an eighth of the pool in

@@ -129,3 +129,34 @@ fn a_stream_ends_with_the_reason_why_its_message_was_not_read() {
         server.stop().await;
     });
 }
+
+#[test]
+fn compares_are_weighed_by_the_values_that_they_read() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let server = start(config(dir.path(), &[]), rt.clone()).await.expect("started");
+        let mut kv = kv(&rt, &server);
+        for key in ["k1", "k2", "k3"] {
+            kv.put(put(key, 1 << 20)).await.expect("a put");
+        }
+        let (target, result) =
+            (pb::compare::CompareTarget::Value.into(), pb::compare::CompareResult::NotEqual.into());
+        let compare = pb::Compare {
+            key: "k".into(),
+            range_end: "l".into(),
+            target,
+            result,
+            ..Default::default()
+        };
+        for writes in [0, 1] {
+            let txn = |compares| pb::TxnRequest {
+                compare: vec![compare.clone(); compares],
+                ..tree(&[writes], &mut || Op::RequestPut(put("a", 0)))
+            };
+            assert!(kv.txn(txn(3)).await.expect("a few").into_inner().succeeded);
+            let rejected = kv.txn(txn(120)).await.expect_err("they would read 360 MB");
+            assert_eq!(rejected.message(), "etcdserver: too many operations in txn request");
+        }
+        server.stop().await;
+    });
+}

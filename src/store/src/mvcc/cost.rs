@@ -4,7 +4,9 @@
 //! the proposing member can reject such a command. The state may change before the entry is applied, so the estimate is no guarantee.
 
 use super::{Read, Store};
-use crate::command::{KeyRange, Op, Put, Range, Txn, TxnOp};
+use crate::command::{
+    CompareTarget, KeyRange, KeyValue, LongRange, Op, Put, Range, RangeChunk, Txn, TxnOp,
+};
 
 /// The memory for deleting one key, without its name: row, state, event and dirty pages.
 const DELETED_KEY_BYTES: usize = 512;
@@ -31,7 +33,114 @@ impl WriteCost {
     }
 }
 
+/// The compares of a transaction may read this many bytes, or the whole store twice if that is more.
+const COMPARED_BYTES_MAX: usize = 256 << 20;
+/// So many compares of single values are never too long.
+const COMPARED_VALUES_FREE: usize = 16;
+
+/// The parts of a command whose cost depends on the lengths of stored keys and values. Averages say nothing about those, because
+/// a client can choose the longest ones.
+#[derive(Debug, Default)]
+pub struct Passes {
+    deleted: Vec<Range>,
+    compared: Vec<Range>,
+}
+
+impl Passes {
+    /// Tells whether there is nothing to read.
+    pub fn is_empty(&self) -> bool {
+        self.deleted.is_empty() && self.compared.is_empty()
+    }
+
+    fn delete(&mut self, range: &KeyRange) {
+        if matches!(range, KeyRange::Span { .. }) {
+            self.deleted.push(Range { keys_only: true, ..Range::newest(range.clone()) });
+        }
+    }
+
+    fn add(&mut self, txn: &Txn) {
+        for compare in &txn.compares {
+            let keys_only = compare.target != CompareTarget::Value;
+            if !keys_only || matches!(compare.range, KeyRange::Span { .. }) {
+                self.compared.push(Range { keys_only, ..Range::newest(compare.range.clone()) });
+            }
+        }
+        for op in txn.success.iter().chain(&txn.failure) {
+            match op {
+                TxnOp::DeleteRange(delete) => self.delete(&delete.range),
+                TxnOp::Txn(inner) => self.add(inner),
+                TxnOp::Put(_) | TxnOp::Range(_) => {}
+            }
+        }
+    }
+
+    /// Forgets the compares if they are too few to exceed their limit.
+    fn without_few_compares(mut self) -> Self {
+        let spans =
+            self.compared.iter().filter(|it| matches!(it.range, KeyRange::Span { .. })).count();
+        if spans <= 2 && self.compared.len() <= COMPARED_VALUES_FREE {
+            self.compared.clear();
+        }
+        self
+    }
+
+    /// Returns the passes of a transaction that only reads.
+    pub fn of_compares(txn: &Txn) -> Self {
+        let mut passes = Self::default();
+        passes.add(txn);
+        passes.without_few_compares()
+    }
+}
+
 impl Store {
+    /// Returns the passes of a command that could exceed their limits, if it may use `bytes_max` bytes of memory.
+    pub fn passes(&self, op: &Op, bytes_max: usize) -> Passes {
+        let mut passes = Passes::default();
+        match op {
+            Op::DeleteRange(delete) => passes.delete(&delete.range),
+            Op::Txn(txn) => passes.add(txn),
+            _ => {}
+        }
+        if !passes.deleted.is_empty() && COPIES * self.storage().index_bytes() <= bytes_max {
+            passes.deleted.clear();
+        }
+        passes.without_few_compares()
+    }
+
+    /// Returns the memory for the names of the deleted keys. It stops reading when that exceeds `bytes_max`.
+    pub fn deleted_name_bytes(&self, passes: &Passes, bytes_max: usize) -> usize {
+        COPIES * self.passed_bytes(&passes.deleted, bytes_max / COPIES)
+    }
+
+    /// Tells whether the compares would take too long. It reads about as much as they may.
+    pub fn compares_too_much(&self, passes: &Passes) -> bool {
+        let all = usize::try_from(self.storage().used_bytes()).unwrap_or(usize::MAX);
+        let most = COMPARED_BYTES_MAX.max(all.saturating_mul(2));
+        self.passed_bytes(&passes.compared, most) > most
+    }
+
+    /// Reads ranges until they have more than `most` bytes, and returns their bytes. Running the command will report any error.
+    fn passed_bytes(&self, ranges: &[Range], most: usize) -> usize {
+        let mut bytes = 0;
+        for range in ranges {
+            match self.read(range) {
+                Ok(Read::Done(outcome)) => bytes += KeyValue::weight(&outcome.kvs),
+                Ok(Read::Long(mut read)) => {
+                    while bytes <= most
+                        && let Ok(RangeChunk::Keys(kvs)) = read.next_chunk()
+                    {
+                        bytes += KeyValue::weight(&kvs);
+                    }
+                }
+                Err(_) => {}
+            }
+            if bytes > most {
+                break;
+            }
+        }
+        bytes
+    }
+
     /// Estimates the cost of a command. It reads a few rows for each large deletion and each put that keeps its value.
     pub fn write_cost(&self, op: &Op) -> WriteCost {
         match op {

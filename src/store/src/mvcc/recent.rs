@@ -25,7 +25,8 @@ const BLOCKS_MAX: usize = 64;
 /// The maximum number of stored changes.
 const CHANGES_MAX: usize = BLOCK * BLOCKS_MAX;
 
-const KEY_BYTES_MAX: usize = 8 << 20;
+/// The maximum bytes of their keys. It is enough for all changes if the keys have the usual lengths.
+const KEY_BYTES_MAX: usize = 4 << 20;
 
 /// A created key (+1) or a deleted key (−1).
 #[derive(Clone, Debug)]
@@ -57,7 +58,9 @@ impl Changes {
         deltas: impl Fn() -> I,
     ) -> Self {
         let changed = || deltas().filter(|(_, delta)| delta.live != 0);
-        if changed().count() > CHANGES_MAX {
+        let (count, bytes) =
+            changed().fold((0, 0), |(count, bytes), (key, _)| (count + 1, bytes + key.len()));
+        if count > CHANGES_MAX || bytes > KEY_BYTES_MAX {
             return Self::TooMany(changed().map(|(_, delta)| i64::from(delta.live)).sum());
         }
         let change = |(key, delta): (&Bytes, Delta)| Change {
@@ -132,6 +135,9 @@ impl Recent {
             self.floor = gone.last().expect("a block is full").revision;
             self.key_bytes -= gone.iter().map(|change| change.key.len()).sum::<usize>();
         }
+        if let Some(newest) = self.active.last().filter(|_| self.key_bytes > KEY_BYTES_MAX) {
+            self.forget_up_to(newest.revision);
+        }
     }
 
     /// Asserts the invariants. `current` is the revision of the store.
@@ -139,6 +145,7 @@ impl Recent {
         let all = || self.blocks.iter().flat_map(|block| block.iter()).chain(&self.active);
         let key_bytes: usize = all().map(|change| change.key.len()).sum();
         assert_eq!(key_bytes, self.key_bytes, "the bytes of the keys are counted wrongly");
+        assert!(key_bytes <= KEY_BYTES_MAX, "the keys have {key_bytes} bytes");
         assert!(self.blocks.len() <= BLOCKS_MAX, "{} blocks are stored", self.blocks.len());
         assert!(all().is_sorted_by_key(|change| change.revision), "the changes are out of order");
         let (oldest, newest) = (all().next(), all().last());
@@ -222,6 +229,15 @@ mod tests {
                 .map(|change| i64::from(change.delta))
                 .sum();
             assert_eq!(since.gained(&range), expected, "{back} back");
+        }
+    }
+
+    #[test]
+    fn a_few_long_keys_do_not_exceed_the_limit() {
+        let mut recent = Recent::new(Revision(1));
+        for revision in (2..20).map(Revision) {
+            recent.push([Change { revision, key: vec![0; 1 << 20].into(), delta: 1 }]);
+            recent.check(revision);
         }
     }
 }

@@ -150,8 +150,8 @@ where
             let local = local.clone();
             Box::pin(async move { local.job(of, work).await.map_err(|error| status(&error))? })
         });
-        let body =
-            body.within(&parts.extensions.get::<Claim>().cloned().unwrap_or_default(), offload);
+        let claim = parts.extensions.get::<Claim>().cloned().unwrap_or_default();
+        let body = body.within(&claim, offload);
         let mut call = http::Request::new(Body::new(body));
         let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
         *call.uri_mut() = path.parse().expect("the names of services and methods are plain");
@@ -165,6 +165,7 @@ where
         let Ok(response) = self.grpc.call(call).await;
         *headers = response.headers().clone();
         let mut messages = Messages::new(response.map(Body::new), method, failed)?;
+        messages.claim = claim;
         let first = poll_fn(|cx| messages.poll_next(cx)).await?;
         let streams = method.is_server_streaming();
         Ok(match first {

@@ -11,6 +11,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::{Buf, Bytes};
 use http_body::{Body as _, Frame};
+use mainstay_budget::Claim;
 use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
@@ -30,6 +31,8 @@ pub(super) struct Messages {
     text: Vec<u8>,
     /// Receives the reason if the body of the request could not be read.
     failed: oneshot::Receiver<Status>,
+    /// Pays for what has arrived and is not translated yet.
+    pub(super) claim: Claim,
 }
 
 /// A piece of the JSON of a message.
@@ -58,6 +61,7 @@ impl Messages {
             message: None,
             text: Vec::new(),
             failed,
+            claim: Claim::default(),
         })
     }
 
@@ -73,7 +77,7 @@ impl Messages {
             let end = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(piece) => {
-                        self.arrived.push(piece);
+                        self.arrived.push(self.claim.charge(piece.len()).attach(piece));
                         continue;
                     }
                     Err(frame) => frame.into_trailers().ok(),
