@@ -21,6 +21,8 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(20);
 const ACCOUNT_BYTES_ENOUGH: usize = 256 << 20;
 /// However many accounts there are, one with a few small requests does not wait, and is not taken for stalled.
 const LIGHT_BYTES: usize = 128 << 10;
+/// A charge of at most this size is small, like that for the beginning of a request.
+const SMALL_BYTES: usize = 32 << 10;
 /// An identity that uses this many bytes gets no spare memory.
 const SPARE_BYTES_MAX: usize = 64 << 20;
 
@@ -204,6 +206,16 @@ impl Ledger {
         pool.limit / 2 / identities / accounts
     }
 
+    /// Returns how much an account may have after a charge of `bytes`, although its pool is short.
+    ///
+    /// Among many accounts, the fair share is only a few requests. A modest client exceeds it whenever the member is slow for a
+    /// moment. So small charges may go further, and then they displace heavier users.
+    fn tolerated(&self, account: usize, bytes: usize) -> usize {
+        let PoolRow { limit, used, .. } = self.pools[self.pool_of(account) as usize];
+        let is_modest = bytes <= SMALL_BYTES && used <= limit + limit / 2;
+        self.fair_share(account).max(LIGHT_BYTES).max(if is_modest { limit / 16 } else { 0 })
+    }
+
     /// Tells whether an account may have more bytes.
     pub(crate) fn allows(&self, account: usize, bytes: usize, mark: Mark) -> bool {
         let after = |used: usize| used.saturating_add(bytes);
@@ -212,9 +224,7 @@ impl Ledger {
         match mark {
             Mark::Spare => fits && after(self.identities[identity].used) <= SPARE_BYTES_MAX,
             Mark::Wait if after(used) > self.account_max(account) => false,
-            Mark::Wait | Mark::Reject => {
-                fits || after(used) <= self.fair_share(account).max(LIGHT_BYTES)
-            }
+            Mark::Wait | Mark::Reject => fits || after(used) <= self.tolerated(account, bytes),
         }
     }
 
@@ -250,7 +260,7 @@ impl Ledger {
         if bytes > before && pool.used > pool.limit + pool.limit / 8 && !row.is_leaving {
             // The tasks of the shed claims have not had their turn yet. Only the running one can free its memory at once.
             let (pool, account) = (identity.pool, row.account);
-            if self.accounts[account].used > self.fair_share(account).max(LIGHT_BYTES) {
+            if self.accounts[account].used > self.tolerated(account, bytes - before) {
                 return self.mark_shed(pool, claim);
             }
         }
@@ -304,7 +314,7 @@ impl Ledger {
         self.shed(pool, target, |ledger, id| {
             let claim @ ClaimRow { account, seen, .. } = &ledger.claims[id];
             let is_stalled = *account != own
-                && ledger.accounts[*account].used > LIGHT_BYTES
+                && ledger.accounts[*account].used > ledger.tolerated(*account, 0)
                 && seen.is_some_and(|(_, since)| now - since >= STALL);
             let gives_way = if waits(claim) { is_deadlock } else { is_stalled }
                 || weight(ledger, *account) > weight(ledger, own) + bytes;

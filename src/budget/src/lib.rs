@@ -21,7 +21,7 @@
 //! Invariants:
 //! - The bytes of a pool are the sum of its claims. A claim counts until its last charge is dropped.
 //! - After each charge, the claims that were not shed fit into the pool, or all of them are within their fair shares.
-//! - While shed claims still overfill the pool by an eighth, an account above its share loses each claim that grows.
+//! - While shed claims still overfill the pool by an eighth, a heavy account loses each claim that grows.
 //! - The fair shares fill at most half of a pool. An account within its share is never shed.
 
 #![deny(unsafe_code)]

@@ -179,3 +179,15 @@ fn a_claim_that_grows_is_shed_while_earlier_victims_have_not_freed_their_memory(
         assert!(budget.used(Pool::Requests) < 12 * MIB, "{} claims keep their memory", held.len());
     });
 }
+
+#[test]
+fn a_modest_backlog_of_small_requests_displaces_heavier_connections() {
+    run(|_, budget| async move {
+        let _many: Vec<_> = (0..100).map(|_| holding(&budget, "a", 0)).collect();
+        let heavy: Vec<_> = (0..9).map(|_| holding(&budget, "a", MIB + (20 << 10))).collect();
+        let modest = budget.account(Pool::Requests, "a");
+        let backlog: Vec<_> =
+            (0..45).map(|_| modest.admit(9 << 10).expect("it is modest")).collect();
+        assert!(!backlog.iter().any(is_shed) && heavy.iter().any(|it| is_shed(it.claim())));
+    });
+}
