@@ -30,7 +30,7 @@ const TURN_TIME: Duration = Duration::from_millis(1);
 const TURN_POLLS_MAX: usize = 1024;
 
 /// The number of futures that are polled between two readings of the clock.
-const POLLS_PER_READING: usize = 8;
+const POLLS_PER_READING: usize = 2;
 
 /// Starts futures on a connection.
 #[derive(Clone, Default)]

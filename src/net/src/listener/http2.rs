@@ -137,7 +137,7 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
         link.poll(cx, shared, state, window_max, &mut connection)?;
         backlog.poll_shed(cx, &caller.memory, state.held, state.written).map(|()| Err(SHED.into()))
     };
-    turns(&cork, turn, phases).await
+    turns(shared, &cork, turn, phases).await
 }
 
 fn builder(settings: &Http2, window: u32) -> Builder {

@@ -58,12 +58,13 @@ impl Lease for Api {
         let caller = self.admit(&request, ServedBy::Voter).await?;
         let connection = request.extensions().get::<Arc<ConnectionInfo>>();
         let pipeline = connection.map(|it| it.pipeline.clone()).unwrap_or_default();
+        let starter = connection.and_then(|it| it.starter.clone());
         let mut member = self.handle.watch_status();
         let ending = Box::pin(async move { member.wait_for(NodeStatus::is_ending).await });
         let requests = request.into_inner().take_until(ending);
         let (responses, stream) = mpsc::channel(16);
         let api = self.clone();
-        self.handle.runtime().spawn(Executor::Serve, "lease keep-alive", async move {
+        let session = Box::pin(async move {
             // Overlapping renewals share their read barriers. One at a time, each would take a round trip between the members,
             // and a client could keep only some thousand leases alive.
             let mut renewals = pipeline.run(requests.map(|request| api.renew(&caller, request)));
@@ -77,6 +78,11 @@ impl Lease for Api {
                 let _ = responses.send(Err(fail(ServeError::Stopped))).await;
             }
         });
+        // With a task of its own, each renewal would wait behind all other connections twice more.
+        match starter {
+            Some(connection) => connection.start(session),
+            None => drop(self.handle.runtime().spawn(Executor::Serve, "lease keep-alive", session)),
+        }
         Ok(Response::new(Box::pin(super::watch::Receiver(stream))))
     }
 
