@@ -314,7 +314,7 @@ impl Ledger {
         self.shed(pool, target, |ledger, id| {
             let claim @ ClaimRow { account, seen, .. } = &ledger.claims[id];
             let is_stalled = *account != own
-                && ledger.accounts[*account].used > ledger.tolerated(*account, 0)
+                && ledger.accounts[*account].used > ledger.tolerated(*account, claim.used)
                 && seen.is_some_and(|(_, since)| now - since >= STALL);
             let gives_way = if waits(claim) { is_deadlock } else { is_stalled }
                 || weight(ledger, *account) > weight(ledger, own) + bytes;
