@@ -4,7 +4,7 @@
 //! from which history is needed. The caller reads the history, and [`Plan::select`] finds the events of each watcher.
 //! [`Hub::supply`] queues them. One read serves all streams that need any part of it.
 //!
-//! Streams take turns. Every second plan is for a stream that has only just fallen behind, because one read is usually enough
+//! Streams are served round-robin. Every second plan is for a stream that has only just fallen behind, because one read is usually enough
 //! for it. The turns of a stream alternate between its watcher with the lowest `next` and the one with the highest. So new
 //! watchers do not have to wait for one that begins at revision 1, and this one does not have to wait for them.
 //!

@@ -1,7 +1,7 @@
 //! The hub: streams, watchers and `take`. `publish.rs` serves synced watchers, and `catch_up.rs` serves unsynced ones.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::hash::{BuildHasherDefault, Hasher};
+use std::hash::BuildHasherDefault;
 use std::sync::Arc;
 
 use mainstay_budget::{Budget, Charge, Claim, Pool};
@@ -10,7 +10,7 @@ use mainstay_types::Revision;
 
 use super::catch_up::{Kept, Turn, Turns};
 use super::guards::{GuardKey, Guards};
-use super::index::{Index, WatcherKey};
+use super::index::{Index, KeyHasher, WatcherKey};
 use super::publish::Sweep;
 use super::queue::{Events, ITEM_BYTES, Item, Portion, Queue, SLACK_BYTES};
 use super::ring::Ring;
@@ -81,6 +81,8 @@ pub(super) struct Watcher {
     /// Whether a progress report for this watcher is queued.
     pub reporting: bool,
     pub guard: Option<GuardKey>,
+    /// The number of the last delivery with its events: see [`Deliveries`].
+    delivery: Option<u64>,
     _charge: Charge,
 }
 
@@ -91,30 +93,12 @@ impl Watcher {
     }
 }
 
-/// The watchers of all streams.
+/// The watchers of all streams. Each event looks its watchers up twice, which is too slow in a tree.
 #[derive(Default)]
 pub(super) struct Watchers(
     HashMap<WatcherKey, Box<Watcher>, BuildHasherDefault<KeyHasher>>,
     BTreeSet<WatcherKey>,
 );
-
-/// Each event looks its watchers up twice, which is too slow in a tree. The hub chooses the keys, so a simple hash is safe.
-#[derive(Default)]
-struct KeyHasher(u64);
-
-impl Hasher for KeyHasher {
-    fn finish(&self) -> u64 {
-        self.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)
-    }
-
-    fn write(&mut self, _: &[u8]) {
-        unreachable!("keys are numbers")
-    }
-
-    fn write_u64(&mut self, key: u64) {
-        self.0 = key;
-    }
-}
 
 impl Watchers {
     /// Returns the watchers from a key on, in the order of their keys.
@@ -202,6 +186,7 @@ pub struct Hub {
     pub(super) next_watcher: WatcherKey,
     pub(super) streams: BTreeMap<StreamId, Stream>,
     next_stream: u64,
+    next_delivery: u64,
     pub(super) synced: Index,
     pub(super) turns: Turns,
     pub(super) guards: Guards,
@@ -233,6 +218,7 @@ impl Hub {
             next_watcher: 0,
             streams: BTreeMap::new(),
             next_stream: 0,
+            next_delivery: 0,
             synced: Index::default(),
             turns: Turns::default(),
             guards: Guards::default(),
@@ -368,6 +354,7 @@ impl Hub {
             quiet: true,
             reporting: false,
             guard: None,
+            delivery: None,
             _charge: charge,
         };
         let key = self.next_watcher;
@@ -470,48 +457,40 @@ impl Hub {
         let stream = self.streams.get_mut(&id).expect("the stream is open");
         stream.woken = false;
         let queue = &mut stream.queue;
-        let (mut out, mut need) = (Deliveries::default(), None);
+        let (mut out, mut need) = (Deliveries::new(self.next_delivery), None);
         // The bytes of the events, and those of the items without any.
         let (mut bytes, mut others) = (0, 0);
         while let Some(front) = queue.items().front()
             && (bytes + others < bytes_max || bytes + others == 0)
         {
-            let watcher = front.watcher().and_then(|key| Some((key, self.watchers.find(key)?)));
-            if let (Item::Live { .. }, Some((key, watcher))) = (front, &watcher) {
-                let mut group = queue.first_live(&self.ring);
-                let first = group.next().expect("the front is a ring event").clone();
-                let size = |event: &super::Encoded| event.charged(watcher.spec.prev_kv);
-                let (count, cost) =
-                    group.fold((1, size(&first)), |(count, sum), it| (count + 1, sum + size(it)));
+            let mut watcher = front.watcher().and_then(|key| self.watchers.find(key));
+            if let (Item::Live { .. }, Some(watcher)) = (front, &mut watcher) {
+                let (count, cost) = queue.weigh_first_live(&self.ring, watcher.spec.prev_kv);
                 if !queue.make_room(bytes + cost) {
                     need = (bytes == 0).then_some(Need { watch_id: watcher.spec.id, bytes: cost });
                     break;
                 }
                 bytes += cost;
-                let revision = first.event().revision();
-                out.events(*key, &watcher.spec, revision, [first]);
-                if count > 1 {
-                    out.events(
-                        *key,
-                        &watcher.spec,
-                        revision,
-                        queue.first_live(&self.ring).skip(1).cloned(),
-                    );
+                for _ in 0..count {
+                    let Some(Item::Live { place, .. }) = queue.pop(&mut self.ring) else {
+                        unreachable!("the items were counted")
+                    };
+                    let event = self.ring.event(place).clone();
+                    out.events(watcher, event.event().revision()).push(event);
                 }
-                (0..count).for_each(|_| drop(queue.pop(&mut self.ring)));
                 continue;
             }
             match (queue.pop(&mut self.ring).expect("the queue has a front"), watcher) {
-                (Item::History { portion, .. }, Some((key, watcher))) => {
+                (Item::History { portion, .. }, Some(watcher)) => {
                     bytes += portion.cost;
-                    out.history(key, &watcher.spec, *portion);
+                    out.history(watcher, *portion);
                     continue;
                 }
-                (Item::Progress { revision, .. }, Some((_, watcher))) => {
+                (Item::Progress { revision, .. }, Some(watcher)) => {
                     watcher.reporting = false;
                     out.report(Delivery::Progress { watch_id: watcher.spec.id, revision });
                 }
-                (Item::Compacted { compact, .. }, Some((_, watcher))) => {
+                (Item::Compacted { compact, .. }, Some(watcher)) => {
                     let watch_id = watcher.spec.id;
                     out.report(Delivery::Compacted { watch_id, compact_revision: compact });
                 }
@@ -522,6 +501,7 @@ impl Hub {
             }
             others += ITEM_BYTES;
         }
+        self.next_delivery = out.next();
         let charge = queue.charge.split(bytes);
         if queue.sums().history_bytes == 0 {
             stream.need.take_if(|need| stream.credit.try_cover(need.bytes));
@@ -718,55 +698,57 @@ impl Hub {
     }
 }
 
-/// The messages that [`Hub::take`] collects.
-#[derive(Default)]
+/// The messages that [`Hub::take`] collects. The deliveries of a hub are numbered, and each watcher remembers its last one.
 struct Deliveries {
     list: Vec<Delivery>,
-    /// For each watcher, the delivery that gets its next events.
-    begun: BTreeMap<WatcherKey, usize>,
+    /// The number of the first one in the list.
+    first: u64,
+    /// The deliveries before this number get no more events.
+    open: u64,
 }
 
 impl Deliveries {
-    fn events(
-        &mut self,
-        key: WatcherKey,
-        spec: &WatchSpec,
-        known: Revision,
-        more: impl IntoIterator<Item = Arc<super::Encoded>>,
-    ) {
-        let WatchSpec { id: watch_id, prev_kv, fragment, .. } = *spec;
-        let at = *self.begun.entry(key).or_insert(self.list.len());
-        if let Some(Delivery::Events { revision, events, .. }) = self.list.get_mut(at) {
-            *revision = known.max(*revision);
-            events.extend(more);
-        } else {
-            let events = more.into_iter().collect();
-            self.list.push(Delivery::Events {
-                watch_id,
-                revision: known,
-                events,
-                prev_kv,
-                fragment,
-            });
-        }
+    fn new(first: u64) -> Self {
+        Self { list: Vec::new(), first, open: first }
     }
 
-    fn history(&mut self, key: WatcherKey, spec: &WatchSpec, portion: Portion) {
-        let WatchSpec { id: watch_id, prev_kv, fragment, .. } = *spec;
+    fn next(&self) -> u64 {
+        self.first + self.list.len() as u64
+    }
+
+    /// Returns the list for the next events of a watcher. The store has reached the revision `known`.
+    fn events(&mut self, watcher: &mut Watcher, known: Revision) -> &mut Vec<Arc<super::Encoded>> {
+        let number = watcher.delivery.filter(|last| *last >= self.open).unwrap_or(self.next());
+        if number == self.next() {
+            let WatchSpec { id: watch_id, prev_kv, fragment, .. } = watcher.spec;
+            let (revision, events) = (known, Vec::new());
+            self.list.push(Delivery::Events { watch_id, revision, events, prev_kv, fragment });
+            watcher.delivery = Some(number);
+        }
+        let place = usize::try_from(number - self.first).expect("it is in the list");
+        let Delivery::Events { revision, events, .. } = &mut self.list[place] else {
+            unreachable!("a watcher remembers only deliveries of this kind")
+        };
+        *revision = known.max(*revision);
+        events
+    }
+
+    fn history(&mut self, watcher: &mut Watcher, portion: Portion) {
+        let WatchSpec { id: watch_id, prev_kv, fragment, .. } = watcher.spec;
         let revision = portion.known;
         match portion.events {
-            Events::Few(events) => self.events(key, spec, revision, events),
+            Events::Few(events) => self.events(watcher, revision).extend(events),
             Events::Many(part) => {
                 // Later events of this watcher need a new delivery.
-                self.begun.remove(&key);
+                watcher.delivery = None;
                 self.list.push(Delivery::Bulk { watch_id, revision, part, prev_kv, fragment });
             }
         }
     }
 
     fn report(&mut self, report: Delivery) {
-        // Later events must come after this report, so they need new deliveries.
-        self.begun.clear();
         self.list.push(report);
+        // Later events must come after this report, so they need new deliveries.
+        self.open = self.next();
     }
 }

@@ -16,20 +16,43 @@
 //! - `reach` is the greatest end in a subtree.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use indexmap::IndexSet;
 
 use crate::command::{KeyRange, RangeEnd};
 
 /// The number of a watcher in the hub. It is never used again.
 pub(super) type WatcherKey = u64;
 
+/// The hash of a [`WatcherKey`]. The hub chooses the keys, so a simple one is safe.
+#[derive(Default)]
+pub(super) struct KeyHasher(u64);
+
+impl Hasher for KeyHasher {
+    fn finish(&self) -> u64 {
+        self.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    }
+
+    fn write(&mut self, _: &[u8]) {
+        unreachable!("keys are numbers")
+    }
+
+    fn write_u64(&mut self, key: u64) {
+        self.0 = key;
+    }
+}
+
+/// The watchers of one range. Each event passes all of them, so they lie in one array.
+type Watching = IndexSet<WatcherKey, BuildHasherDefault<KeyHasher>>;
+
 /// Ranges and their watchers.
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    keys: BTreeMap<Bytes, BTreeSet<WatcherKey>>,
+    keys: BTreeMap<Bytes, Watching>,
     root: Tree,
     drawn: u64,
 }
@@ -44,7 +67,7 @@ struct Node {
     priority: u64,
     left: Tree,
     right: Tree,
-    watchers: BTreeSet<WatcherKey>,
+    watchers: Watching,
 }
 
 impl Index {
@@ -65,7 +88,7 @@ impl Index {
                         priority: scatter(self.drawn),
                         left: None,
                         right: None,
-                        watchers: BTreeSet::from([watcher]),
+                        watchers: Watching::from_iter([watcher]),
                     };
                     let (left, right) = split(self.root.take(), start, end);
                     self.root = merge(merge(left, Some(Box::new(node))), right);
@@ -83,7 +106,7 @@ impl Index {
             KeyRange::Span { start, end } => self.find(start, end).map(|node| &mut node.watchers),
         };
         let watchers = watchers.expect("the range is filed");
-        assert!(watchers.remove(&watcher), "the watcher is filed");
+        assert!(watchers.swap_remove(&watcher), "the watcher is filed");
         if watchers.is_empty() {
             match range {
                 KeyRange::One(key) => drop(self.keys.remove(key)),

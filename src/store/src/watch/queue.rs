@@ -213,14 +213,20 @@ impl Queue {
         first
     }
 
-    /// Returns the ring events at the front that belong to one watcher and one revision.
-    pub fn first_live<'a>(&'a self, ring: &'a Ring) -> impl Iterator<Item = &'a Arc<Encoded>> {
-        let mut first = None;
-        self.items.iter().map_while(move |item| {
-            let Item::Live { watcher, place } = item else { return None };
-            let group = (*watcher, ring.revision(*place));
-            (*first.get_or_insert(group) == group).then(|| ring.event(*place))
-        })
+    /// Returns the number and the bytes of the ring events at the front that belong to one watcher and one revision.
+    pub fn weigh_first_live(&self, ring: &Ring, prev_kv: bool) -> (usize, usize) {
+        let Some(&Item::Live { watcher: own, place: first }) = self.items.front() else {
+            return (0, 0);
+        };
+        let (mut count, mut bytes) = (1, ring.event(first).charged(prev_kv));
+        while let Some(&Item::Live { watcher, place }) = self.items.get(count)
+            && watcher == own
+            && ring.revision(place) == ring.revision(first)
+        {
+            count += 1;
+            bytes += ring.event(place).charged(prev_kv);
+        }
+        (count, bytes)
     }
 
     pub fn items(&self) -> &VecDeque<Item> {

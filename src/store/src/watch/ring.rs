@@ -46,22 +46,26 @@ impl Ring {
     }
 
     /// Adds a reference to a place.
+    #[inline]
     pub fn refer(&mut self, place: u64) {
         self.slot(place).references += 1;
     }
 
     /// Removes a reference to a place.
+    #[inline]
     pub fn release(&mut self, place: u64) {
         let slot = self.slot(place);
         slot.references = slot.references.checked_sub(1).expect("each release had a reference");
     }
 
     /// Returns the event at a place.
+    #[inline]
     pub fn event(&self, place: u64) -> &Arc<Encoded> {
         &self.events[self.offset(place)].event
     }
 
     /// Returns the revision of the event at a place.
+    #[inline]
     pub fn revision(&self, place: u64) -> Revision {
         self.events[self.offset(place)].revision
     }
@@ -120,11 +124,13 @@ impl Ring {
         self.base += 1;
     }
 
+    #[inline]
     fn slot(&mut self, place: u64) -> &mut Slot {
         let offset = self.offset(place);
         &mut self.events[offset]
     }
 
+    #[inline]
     fn offset(&self, place: u64) -> usize {
         let offset = place.checked_sub(self.base).expect("a queued place is in the ring");
         usize::try_from(offset).expect("the ring fits memory")
