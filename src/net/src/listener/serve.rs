@@ -199,7 +199,7 @@ pub fn serve_on<S: Handler>(
             options: options.clone(),
             stats: stats.clone(),
             problems: problems.clone(),
-            heavy: tokio::sync::Semaphore::new(1),
+            gate: Default::default(),
         };
         Site { shared: Arc::new(shared), service }
     });
@@ -229,8 +229,8 @@ pub(crate) struct Shared {
     pub(crate) stats: Arc<Stats>,
     /// The log lines about clients that are rejected.
     pub(crate) problems: Arc<LogLimit>,
-    /// The one place for a heavy connection in the run queue of the thread (`turns.rs`).
-    pub(crate) heavy: tokio::sync::Semaphore,
+    /// The line of the thread's heavy connections.
+    pub(crate) gate: std::sync::Mutex<super::turns::Gate>,
 }
 
 impl Shared {

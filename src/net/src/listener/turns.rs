@@ -1,26 +1,29 @@
-//! What both versions of HTTP share: the admission of requests, and the turns of a connection.
+//! Admits requests and schedules connections, for both versions of HTTP. A *turn* is one poll of a connection.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use axum::BoxError;
 use http::request::Parts;
 use mainstay_budget::{Claim, Shortage};
-use mainstay_runtime::{BoxFuture, buggify, latest};
+use mainstay_runtime::{Runtime, buggify, latest};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::SemaphorePermit;
 
 use super::serve::{Phase, Shared, reached};
 use crate::caller::ConnectionInfo;
 use crate::http2::cork::Cork;
+use crate::lock;
 
 /// The reason for closing a connection whose memory others need.
 pub(super) const SHED: &str = "the memory is needed for other clients";
 
 /// A turn that takes this long is long.
 const LONG_TURN: Duration = Duration::from_micros(500);
+/// A turn costs at most this much virtual time. The kernel has probably preempted a longer one.
+const TURN_COST_MAX: Duration = Duration::from_millis(2);
 /// A long turn costs as much credit as this many short ones earn.
 const LONG_TURN_COST: i32 = 4;
 /// A connection is heavy below this credit.
@@ -54,38 +57,99 @@ pub(super) fn admit(
 ///
 /// A request passes that queue several times. Behind hundreds of connections that each use a whole turn, it would take seconds.
 /// This way, it waits for one of them at each pass. The heavy connections still get all the time that the others leave.
-struct Weight<'a> {
-    shared: &'a Shared,
-    /// Grows with each short turn, and shrinks with each long one.
-    credit: i32,
-    admission: Option<BoxFuture<'a, Option<SemaphorePermit<'a>>>>,
-    permit: Option<SemaphorePermit<'a>>,
+///
+/// They share that time by start-time fair queuing (Goyal, Vin and Cheng, 1996). Short turns are free. So a connection that was taken
+/// for heavy by mistake, because the kernel had preempted it, goes first until it is light again.
+#[derive(Default)]
+pub(crate) struct Gate {
+    /// The connection that may run.
+    holder: Option<Ticket>,
+    waiting: BTreeMap<Ticket, Waker>,
+    /// The virtual time of the last holder, and the number of tickets so far.
+    clock: Ticket,
 }
 
-impl Weight<'_> {
-    /// Runs a turn, unless the connection has to wait for it.
+/// The virtual time at which a turn starts, and a serial number.
+type Ticket = (Duration, u64);
+
+impl Gate {
+    /// Returns a place in the line for a connection whose last turn has ended at the virtual time `finish`.
+    fn join(&mut self, finish: Duration, waker: &Waker) -> Ticket {
+        self.clock.1 += 1;
+        let ticket = (finish.max(self.clock.0), self.clock.1);
+        self.waiting.insert(ticket, waker.clone());
+        self.admit_next();
+        ticket
+    }
+
+    fn leave(&mut self, ticket: Ticket) {
+        self.waiting.remove(&ticket);
+        self.holder.take_if(|holder| *holder == ticket);
+        self.admit_next();
+    }
+
+    fn admit_next(&mut self) {
+        if self.holder.is_none()
+            && let Some((ticket, waker)) = self.waiting.pop_first()
+        {
+            (self.holder, self.clock.0) = (Some(ticket), ticket.0);
+            waker.wake();
+        }
+    }
+}
+
+/// Decides whether a connection has to pass the [`Gate`].
+struct Weight<'a> {
+    runtime: &'a Runtime,
+    gate: &'a Mutex<Gate>,
+    /// Grows with each short turn, and shrinks with each long one.
+    credit: i32,
+    ticket: Option<Ticket>,
+    /// The virtual time at which the last turn behind the gate has ended.
+    finish: Duration,
+}
+
+impl<'a> Weight<'a> {
+    /// A new connection has earned nothing, so its first long turn makes it heavy.
+    fn new(runtime: &'a Runtime, gate: &'a Mutex<Gate>) -> Self {
+        let credit = CREDIT_MIN + LONG_TURN_COST - 1;
+        Self { runtime, gate, credit, ticket: None, finish: Duration::ZERO }
+    }
+
+    /// Runs a turn, unless the connection has to wait for it. Only one task may call it.
     fn poll<T>(
         &mut self,
         cx: &mut Context<'_>,
         turn: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        let Shared { runtime, heavy, .. } = self.shared;
-        if self.credit < CREDIT_MIN && self.permit.is_none() {
-            let admission = self
-                .admission
-                .get_or_insert_with(|| Box::pin(async { heavy.acquire().await.ok() }));
-            self.permit = ready!(admission.as_mut().poll(cx));
-            self.admission = None;
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
+        if self.credit < CREDIT_MIN {
+            let mut gate = lock(self.gate);
+            if self.ticket.is_none() {
+                self.ticket = Some(gate.join(self.finish, cx.waker()));
+                return Poll::Pending;
+            } else if gate.holder != self.ticket {
+                return Poll::Pending;
+            }
         }
-        let began = runtime.now();
+        let began = self.runtime.now();
         let done = turn(cx);
-        let is_long = runtime.now() - began >= LONG_TURN;
-        self.credit = (self.credit + if is_long { -LONG_TURN_COST } else { 1 })
+        let took = self.runtime.now() - began;
+        self.credit = (self.credit + if took >= LONG_TURN { -LONG_TURN_COST } else { 1 })
             .clamp(2 * CREDIT_MIN, CREDIT_MAX);
-        self.permit = None;
+        if let Some(ticket) = self.ticket.take() {
+            self.finish =
+                ticket.0 + if took < LONG_TURN { Duration::ZERO } else { took.min(TURN_COST_MAX) };
+            lock(self.gate).leave(ticket);
+        }
         done
+    }
+}
+
+impl Drop for Weight<'_> {
+    fn drop(&mut self) {
+        if let Some(ticket) = self.ticket {
+            lock(self.gate).leave(ticket);
+        }
     }
 }
 
@@ -97,9 +161,7 @@ pub(super) async fn turns<T: AsyncRead + AsyncWrite + Unpin>(
     phases: &mut latest::Receiver<Phase>,
 ) -> Result<(), BoxError> {
     let (mut draining, mut goes_away) = (false, false);
-    // A new connection has earned nothing, so its first long turn makes it heavy.
-    let mut weight =
-        Weight { shared, credit: CREDIT_MIN + LONG_TURN_COST - 1, admission: None, permit: None };
+    let mut weight = Weight::new(&shared.runtime, &shared.gate);
     loop {
         let turns = poll_fn(|cx| {
             weight.poll(cx, |cx| {
@@ -121,6 +183,51 @@ pub(super) async fn turns<T: AsyncRead + AsyncWrite + Unpin>(
                     }
                 };
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_runtime::tokio::{Settings, Tokio};
+
+    use super::*;
+
+    #[test]
+    fn heavy_connections_run_one_at_a_time_and_light_ones_at_once() {
+        let test = |runtime: Runtime| async move {
+            let gate = Mutex::default();
+            let runs = |weight: &mut Weight<'_>| {
+                let turn = |_: &mut Context<'_>| {
+                    std::thread::sleep(LONG_TURN);
+                    Poll::Ready(())
+                };
+                weight.poll(&mut Context::from_waker(Waker::noop()), turn).is_ready()
+            };
+            let [mut first, mut second, mut light] = [(); 3].map(|()| Weight::new(&runtime, &gate));
+            light.credit = CREDIT_MAX;
+            assert!(runs(&mut first) && runs(&mut second));
+            assert!(!runs(&mut first) && !runs(&mut second) && !runs(&mut second));
+            assert!(runs(&mut light) && runs(&mut light));
+            drop(first);
+            assert!(runs(&mut second), "a closed connection keeps the gate shut");
+        };
+        Tokio::start(Settings::default(), test).expect("a runtime");
+    }
+
+    #[test]
+    fn a_connection_that_has_had_less_time_goes_first() {
+        let mut gate = Gate::default();
+        let flood: Vec<_> = (0..100).map(|_| gate.join(Duration::ZERO, Waker::noop())).collect();
+        let mut second_round = Vec::new();
+        for ticket in &flood[..99] {
+            gate.leave(*ticket);
+            second_round.push(gate.join(TURN_COST_MAX, Waker::noop()));
+        }
+        let modest = gate.join(Duration::ZERO, Waker::noop());
+        for next in [flood[99], modest, second_round[0]] {
+            assert_eq!(gate.holder, Some(next));
+            gate.leave(next);
         }
     }
 }
