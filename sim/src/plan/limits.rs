@@ -63,17 +63,17 @@ impl Link {
 }
 
 kinds! {
-    /// The kinds of abusive clients. A *stranger* does not authenticate.
+    /// The kinds of abusive clients.
     Abuse {
-        /// A stranger or a user opens many streams, and sends a compressed message on each.
+        /// An anonymous client or a user opens many streams, and sends a compressed message on each.
         GzipBombs = "gzip-bombs",
-        /// A stranger sends tiny requests, and reads nothing from its socket.
+        /// An anonymous client sends tiny requests, and reads nothing from its socket.
         UnreadResponses = "unread-responses",
         /// The same with requests that are malformed.
         MalformedRequests = "malformed-requests",
-        /// A stranger sends large puts, one after the other.
+        /// An anonymous client sends large puts, one after the other.
         RefusedPuts = "refused-puts",
-        /// A stranger or a user sends transactions with as many puts and deletes as fit.
+        /// An anonymous client or a user sends transactions with as many puts and deletes as fit.
         HugeTransactions = "huge-transactions",
         /// A user asks for many long lists with a short deadline.
         ExpiredLists = "expired-lists",

@@ -39,7 +39,7 @@ thread_local! {
 static RUNNING: Cell<Option<Meter>> = const { Cell::new(None) };
 }
 
-/// The processors and the memory of a machine with limits.
+/// The CPUs and the memory of a machine with limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Cpu {
     /// The heap of its processes.

@@ -93,7 +93,7 @@ pub struct Machine {
     pub disk: DiskParams,
     /// The shortest and longest time of a long computation.
     pub computing: (Duration, Duration),
-    /// Its processors and its memory; `None` if work takes no time.
+    /// Its CPUs and its memory; `None` if work takes no time.
     pub cpu: Option<Cpu>,
     /// The crash point at which the process must die, and how often the process passes it before.
     pub crash_at: Option<(String, u64)>,

@@ -252,12 +252,9 @@ impl Claim {
         self.0.as_ref().map(|open| open.account().pool)
     }
 
-    /// Returns the fair share of the claim's account in bytes.
-    pub fn fair_share(&self) -> usize {
-        self.0.as_ref().map_or(usize::MAX, |open| {
-            let ledger = open.budget().ledger();
-            ledger.fair_share(ledger.claim(open.id).0)
-        })
+    /// Returns the identity that pays for the claim.
+    pub fn identity(&self) -> Option<Arc<str>> {
+        self.0.as_ref().map(|open| open.budget().ledger().identity(open.account().id))
     }
 
     /// Lets another account of the same budget pay for the claim, because the client has turned out to be somebody else.

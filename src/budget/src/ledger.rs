@@ -181,6 +181,10 @@ impl Ledger {
         (self.claims[claim].account, self.claims[claim].used)
     }
 
+    pub(crate) fn identity(&self, account: usize) -> Arc<str> {
+        self.identities[self.accounts[account].identity].name.clone()
+    }
+
     fn pool_of(&self, account: usize) -> Pool {
         self.identities[self.accounts[account].identity].pool
     }
@@ -197,7 +201,7 @@ impl Ledger {
     }
 
     /// Returns the fair share of an account, which counts as active even if it is not.
-    pub(crate) fn fair_share(&self, account: usize) -> usize {
+    fn fair_share(&self, account: usize) -> usize {
         let account = &self.accounts[account];
         let identity = &self.identities[account.identity];
         let pool = &self.pools[identity.pool as usize];
@@ -282,7 +286,7 @@ impl Ledger {
     }
 
     /// Sheds claims for one that has waited for `bytes` in vain. A claim gives way if its account is above its fair share, and
-    /// - it is stalled and belongs to another account, or
+    /// - it is stalled, and belongs to another account that has more than is [tolerated](Self::tolerated), or
     /// - its identity is heavier than the waiting one would be, or
     /// - it waits too, and the waiting claims alone leave no room. Otherwise, they would block each other.
     pub(crate) fn make_room(&mut self, waiting: usize, bytes: usize, now: Instant) {

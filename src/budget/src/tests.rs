@@ -137,6 +137,16 @@ fn the_demand_includes_what_was_freed_again() {
 }
 
 #[test]
+fn large_stalled_responses_give_way_although_each_connection_is_modest() {
+    run(|runtime, budget| async move {
+        let unread: Vec<_> = (0..15).map(|_| holding(&budget, "a", 500 << 10)).collect();
+        let next = holding(&budget, "a", 0);
+        let _ = timeout(&runtime, Duration::from_millis(2500), next.claim().reserve(MIB)).await;
+        assert!(unread.iter().any(|it| is_shed(it.claim())));
+    });
+}
+
+#[test]
 fn requests_that_all_wait_do_not_block_each_other() {
     run(|_, budget| async move {
         let account = budget.account(Pool::Requests, "a");

@@ -611,6 +611,18 @@ pub async fn timeout<F: Future>(
     }
 }
 
+/// Lets the other tasks of this thread run once.
+pub fn yield_now() -> impl Future<Output = ()> {
+    let mut has_yielded = false;
+    std::future::poll_fn(move |cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return std::task::Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        std::task::Poll::Pending
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

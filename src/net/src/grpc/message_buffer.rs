@@ -17,7 +17,7 @@ use axum::BoxError;
 use bytes::{Buf, Bytes};
 use http_body::Frame;
 use mainstay_budget::{Charge, Claim};
-use mainstay_runtime::BoxFuture;
+use mainstay_runtime::{BoxFuture, yield_now};
 use tonic::Status;
 
 use super::no_memory;
@@ -185,15 +185,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
         };
         while step(&mut message).map_err(|error| invalid(&error))? as u64 == INFLATED_BYTES_PER_TURN
         {
-            let mut has_yielded = false;
-            poll_fn(|cx| {
-                if std::mem::replace(&mut has_yielded, true) {
-                    return Poll::Ready(());
-                }
-                cx.waker().wake_by_ref();
-                Poll::Pending
-            })
-            .await;
+            yield_now().await;
         }
         if message.len() != HEAD + length {
             return Err(invalid(&"the length in its trailer is wrong"));

@@ -10,8 +10,8 @@ use mainstay_budget::Charge;
 use mainstay_net::grpc::encoded::Encoded;
 use mainstay_net::grpc::no_memory;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_runtime::Executor;
 use mainstay_runtime::buggify;
+use mainstay_runtime::{Executor, yield_now};
 use mainstay_store::command::{
     KeyValue, LaterOf, LongRange, OpOutcome, RangeChunk, Rejection, TxnOutcome,
 };
@@ -23,7 +23,7 @@ use tonic::{Response, Status};
 use super::send_timeout::SendTimeout;
 use super::status::rejected;
 use super::{Api, convert, fail};
-use crate::frontend::{Caller, Chunked, YieldNow};
+use crate::frontend::{Caller, Chunked};
 
 /// Responses with at least this many bytes of keys and values are encoded on another thread.
 pub(super) const LARGE_BYTES: usize = 256 << 10;
@@ -310,7 +310,7 @@ impl Api {
             draft.push(head.encode_to_vec().into());
             for (at, response) in (1..).zip(responses) {
                 if at % OUTCOMES_PER_TURN == 0 {
-                    YieldNow::default().await;
+                    yield_now().await;
                 }
                 let mut op = Draft::default();
                 match response {

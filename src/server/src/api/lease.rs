@@ -7,7 +7,6 @@ use futures_util::StreamExt as _;
 use mainstay_net::ConnectionInfo;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::lease_server::Lease;
-use mainstay_runtime::Executor;
 use mainstay_store::command::{KeyValue, Op, Outcome, Rejection};
 use mainstay_types::{LeaseId, Revision};
 use tokio::sync::mpsc;
@@ -56,15 +55,15 @@ impl Lease for Api {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
-        let connection = request.extensions().get::<Arc<ConnectionInfo>>();
-        let pipeline = connection.map(|it| it.pipeline.clone()).unwrap_or_default();
-        let starter = connection.and_then(|it| it.starter.clone());
+        let connection = request.extensions().get::<Arc<ConnectionInfo>>().cloned();
+        let pipeline = connection.as_ref().map(|it| it.pipeline.clone()).unwrap_or_default();
+
         let mut member = self.handle.watch_status();
         let ending = Box::pin(async move { member.wait_for(NodeStatus::is_ending).await });
         let requests = request.into_inner().take_until(ending);
         let (responses, stream) = mpsc::channel(16);
         let api = self.clone();
-        let session = Box::pin(async move {
+        self.start_session(connection, "lease keep-alive", async move {
             // Overlapping renewals share their read barriers. One at a time, each would take a round trip between the members,
             // and a client could keep only some thousand leases alive.
             let mut renewals = pipeline.run(requests.map(|request| api.renew(&caller, request)));
@@ -78,11 +77,6 @@ impl Lease for Api {
                 let _ = responses.send(Err(fail(ServeError::Stopped))).await;
             }
         });
-        // With a task of its own, each renewal would wait behind all other connections twice more.
-        match starter {
-            Some(connection) => connection.start(session),
-            None => drop(self.handle.runtime().spawn(Executor::Serve, "lease keep-alive", session)),
-        }
         Ok(Response::new(Box::pin(super::watch::Receiver(stream))))
     }
 

@@ -29,7 +29,7 @@ use mainstay_proto::etcdserverpb::watch_create_request::FilterType;
 use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 use mainstay_proto::watch_server::Watch;
 use mainstay_proto::{EVENTS_FIELD, EncodedWatchResponse, WatchHead, etcdserverpb as pb, mvccpb};
-use mainstay_runtime::{Executor, Instant};
+use mainstay_runtime::{Executor, Instant, yield_now};
 use mainstay_store::command::{KeyRange, KeyValue};
 use mainstay_store::watch::{Delivery, Encoded, RegisterError, WatchSpec};
 use mainstay_types::Revision;
@@ -41,7 +41,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{Api, ServedBy, convert, fail, status, wants_leader};
 use crate::common::ServeError;
-use crate::frontend::{WatchError, WatchStream, YieldNow};
+use crate::frontend::{WatchError, WatchStream};
 
 /// The number of responses that may wait for a slow client.
 const RESPONSES_MAX: usize = 16;
@@ -92,13 +92,8 @@ impl Watch for Api {
         let due = Arc::new(Notify::new());
         let watchers = self.handle.open_watch(caller, due.clone());
         let session = Session { api: self.clone(), watchers, responses, due };
-        let starter =
-            request.extensions().get::<Arc<net::ConnectionInfo>>().map(|it| it.starter.clone());
-        let session = Box::pin(session.run(request.into_inner(), wants_leader));
-        match starter.flatten() {
-            Some(connection) => connection.start(session),
-            None => drop(self.handle.runtime().spawn(Executor::Serve, "watch", session)),
-        }
+        let connection = request.extensions().get().cloned();
+        self.start_session(connection, "watch", session.run(request.into_inner(), wants_leader));
         let messages = Messages::new(stream);
         let zero_copy = messages.zero_copy(write_in_parts);
         let mut response = Response::new(Box::pin(messages) as Self::WatchStream);
@@ -121,6 +116,20 @@ fn write_in_parts(mut response: EncodedWatchResponse, parts: &mut Parts) {
 }
 
 impl Api {
+    /// Starts the session of a stream in the task of its connection, if that can run one. With a task of its own, each message would
+    /// wait behind all other connections twice more.
+    pub(super) fn start_session(
+        &self,
+        connection: Option<Arc<net::ConnectionInfo>>,
+        name: &'static str,
+        session: impl Future<Output = ()> + Send + 'static,
+    ) {
+        match connection.and_then(|it| it.starter.clone()) {
+            Some(starter) => starter.start(Box::pin(session)),
+            None => drop(self.handle.runtime().spawn(Executor::Serve, name, Box::pin(session))),
+        }
+    }
+
     /// Tells whether a stream of requests ended with an invalid message, and counts it then. Otherwise, the client has
     /// gone. An error of the connection has no code of its own.
     pub(super) fn is_invalid(&self, status: &Status, api: &'static str) -> bool {
@@ -383,7 +392,7 @@ impl Session {
             // This waits for the client, so that a flood of requests cannot keep the events from it.
             self.drained().await;
             self.deliver(backlog).await?;
-            YieldNow::default().await;
+            yield_now().await;
         }
         Ok(())
     }
@@ -491,7 +500,7 @@ impl Session {
         }
         backlog.is_due = backlog.more || !backlog.deliveries.is_empty();
         if backlog.is_due {
-            YieldNow::default().await;
+            yield_now().await;
         }
         Ok(())
     }
@@ -607,7 +616,7 @@ impl Session {
             }
             if work >= EVENTS_PER_TURN {
                 work = 0;
-                self.unless_gone(YieldNow::default()).await?;
+                self.unless_gone(yield_now()).await?;
             }
         }
         self.send_draft(draft, false).await?;

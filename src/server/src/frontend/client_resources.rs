@@ -7,7 +7,7 @@ use mainstay_store::watch::Hub;
 
 use super::background::Background;
 use super::compaction_backlog::CompactionBacklog;
-use super::proposing::FullLeases;
+use super::proposing::{FullLeases, LastLeases};
 use crate::common::Authentication;
 
 /// The watch hub, the worker threads, and the limits on what slow clients may hold.
@@ -15,7 +15,7 @@ pub(crate) struct ClientResources {
     hub: Arc<Mutex<Hub>>,
     background: Background,
     full_leases: FullLeases,
-
+    last_leases: Mutex<LastLeases>,
     compaction_backlog: CompactionBacklog,
     authentication: Arc<Authentication>,
 }
@@ -31,6 +31,7 @@ impl ClientResources {
         let background = Background::new(runtime);
         Self {
             full_leases: FullLeases::default(),
+            last_leases: Mutex::default(),
             hub,
             background,
             compaction_backlog,
@@ -50,6 +51,10 @@ impl ClientResources {
     /// Returns the leases that take no further keys.
     pub(super) fn full_leases(&self) -> &FullLeases {
         &self.full_leases
+    }
+
+    pub(super) fn last_leases(&self) -> MutexGuard<'_, LastLeases> {
+        self.last_leases.lock().expect("a panic with this lock held ends the process")
     }
 
     pub(super) fn compaction_backlog(&self) -> &CompactionBacklog {

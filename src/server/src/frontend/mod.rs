@@ -29,5 +29,4 @@ pub(crate) use facts::{Facts, Limits};
 pub use handle::{Admission, Caller, Handle, StreamGuard};
 pub use local_member::LocalMember;
 pub(crate) use local_member::WeakMember;
-pub(crate) use stream_waker::YieldNow;
 pub use watch_stream::{WatchError, WatchStream};

@@ -3,12 +3,12 @@
 //! Nothing local may influence an entry's outcome. So every limit that depends on this member's memory applies here, before the command
 //! is proposed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_budget::{Charge, Pool, Shortage};
+use mainstay_budget::{Charge, Claim, Pool, Shortage};
 use mainstay_runtime::Instant;
 use mainstay_store::command::{AuthOp, Command, KeyRange, Op, Put, Rejection, Txn, TxnOp};
 use mainstay_store::mvcc::Passes;
@@ -36,6 +36,13 @@ const LEASE_SAMPLES: usize = 8;
 /// A lease counts as full for this long before it is weighed again.
 const FULL_LEASE_TIME: Duration = Duration::from_secs(1);
 
+/// An identity may have one of the [`LastLeases`] for each this many bytes of the pool. That is a sixteenth of them.
+const LAST_LEASE_BYTES: usize = 32 << 10;
+/// Each grant checks whether this many of the [`LastLeases`] have ended.
+const LAST_LEASES_CHECKED: usize = 64;
+/// A lease that does not exist this long after its proposal has ended, or was never granted.
+const GRANT_TIME: Duration = Duration::from_secs(5);
+
 /// Returns the encoded command, and the charge for applying it.
 ///
 /// The claim has paid for the encoding together with the request's message, and the charge keeps the claim open. NB: Do not reserve
@@ -45,7 +52,7 @@ pub(super) async fn encode(
     caller: &Caller,
     command: &Arc<Command>,
 ) -> Result<(Bytes, Charge), ServeError> {
-    check_tables(local, &command.op)?;
+    check_tables(local, &caller.claim, &command.op)?;
     let Size { ops, leases } = Size::of(&command.op);
     for (id, added) in leases {
         // The boxes keep the future of each request small.
@@ -112,7 +119,7 @@ pub(super) fn check_passes(
 
 /// Rejects a command that would add to the tables in memory while they fill their pool. Each table may have an eighth of the pool in
 /// any case. So a flood of leases does not keep users from logging in.
-pub(super) fn check_tables(local: &LocalMember, op: &Op) -> Result<(), ServeError> {
+pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Result<(), ServeError> {
     let (kind, name) = match op {
         Op::LeaseGrant { .. } => (0, "leases"),
         Op::Auth(
@@ -131,10 +138,52 @@ pub(super) fn check_tables(local: &LocalMember, op: &Op) -> Result<(), ServeErro
         authentication.token_bytes(Some(local.runtime().now())),
     ];
     let limit = local.facts().budget.limit(Pool::Tables);
-    if used.iter().sum::<usize>() >= limit && used[kind] >= limit / 8 {
+    let fills = |level| used.iter().sum::<usize>() >= level && used[kind] >= limit / 8;
+    if fills(limit) {
         return Err(ServeError::TablesFull(name));
     }
+    if let Op::LeaseGrant { id, .. } = op
+        && fills(limit - limit / 8)
+        && let Some(identity) = claim.identity()
+        && !local.resources().last_leases().admit(local, identity, *id, limit / LAST_LEASE_BYTES)
+    {
+        return Err(ServeError::TablesFull("leases of this client"));
+    }
     Ok(())
+}
+
+/// The leases that this member has granted from the last eighth of the pool for tables.
+///
+/// A lease has no owner, so nobody knows who has filled the rest. But each identity gets only a part of the last eighth. So a flood of
+/// grants leaves room for other clients.
+#[derive(Default)]
+pub(super) struct LastLeases {
+    /// Each lease with its identity and the time of its proposal. The front is the next one to look at.
+    leases: VecDeque<(LeaseId, Arc<str>, Instant)>,
+    counts: BTreeMap<Arc<str>, usize>,
+}
+
+impl LastLeases {
+    /// Notes a lease, unless its identity has `most` of them. It first forgets some that have ended.
+    fn admit(&mut self, local: &LocalMember, identity: Arc<str>, id: LeaseId, most: usize) -> bool {
+        let now = local.runtime().now();
+        for _ in 0..self.leases.len().min(LAST_LEASES_CHECKED) {
+            let Some((lease, owner, proposed)) = self.leases.pop_front() else { break };
+            if now - proposed < GRANT_TIME || local.reader().lease(lease).is_some() {
+                self.leases.push_back((lease, owner, proposed));
+            } else if let Some(count @ 2..) = self.counts.get_mut(&owner) {
+                *count -= 1;
+            } else {
+                self.counts.remove(&owner);
+            }
+        }
+        if self.counts.get(&identity).is_some_and(|count| *count >= most) {
+            return false;
+        }
+        *self.counts.entry(identity.clone()).or_default() += 1;
+        self.leases.push_back((id, identity, now));
+        true
+    }
 }
 
 /// The leases that take no further keys, each with the time at which that was found.

@@ -1,9 +1,8 @@
 //! Wakes the watch streams of one serving thread, a few at a time.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
+use mainstay_runtime::yield_now;
 use mainstay_store::watch::Wake;
 use tokio::sync::{Notify, mpsc};
 
@@ -39,30 +38,14 @@ pub(crate) async fn wake_round_robin(mut due: Due) {
     let mut streams = Vec::with_capacity(WOKEN_TOGETHER);
     while due.recv_many(&mut streams, WOKEN_TOGETHER).await > 0 {
         streams.drain(..).for_each(|stream| stream.notify_one());
-        YieldNow::default().await;
-    }
-}
-
-/// Lets the other tasks of this thread run once.
-#[derive(Default)]
-pub(crate) struct YieldNow(bool);
-
-impl Future for YieldNow {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        if std::mem::replace(&mut self.0, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
+        yield_now().await;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
-    use std::task::Waker;
+    use std::task::{Context, Waker};
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mainstay_budget::{Charge, Claim, Shortage};
-use mainstay_runtime::{Executor, Runtime};
+use mainstay_runtime::{Executor, Runtime, yield_now};
 use mainstay_store::auth::Known;
 use mainstay_store::command::{Event, KeyValue};
 use mainstay_store::watch::{Hub, Need, RegisterError, Registered, StreamId, Taken, WatchSpec};
@@ -12,7 +12,6 @@ use mainstay_types::Revision;
 use tokio::sync::{Notify, oneshot};
 
 use super::handle::{Caller, Handle};
-use super::stream_waker::YieldNow;
 use crate::common::error::ServeError;
 
 /// If a stream has freed no memory for this long, its client is not reading.
@@ -260,7 +259,7 @@ impl WatchStream {
                 }
             }
             if next.is_some() {
-                YieldNow::default().await;
+                yield_now().await;
             }
         }
         if user.is_some() {
@@ -274,7 +273,7 @@ impl WatchStream {
         let mut next = Some(i64::MIN);
         while let Some(from) = next {
             next = self.hub().progress_tick(self.id, from);
-            YieldNow::default().await;
+            yield_now().await;
         }
     }
 

@@ -30,17 +30,17 @@ fn tree(widths: &[usize], leaf: &mut impl FnMut() -> Op) -> pb::TxnRequest {
 }
 
 #[test]
-fn a_stranger_cannot_make_the_member_read_a_large_message() {
+fn an_anonymous_client_cannot_make_the_member_read_a_large_message() {
     let dir = tempfile::tempdir().expect("dir");
     run(|rt| async move {
         let server = start(config(dir.path(), &[SMALL, CHEAP]), rt.clone()).await.expect("started");
-        let stranger = client(&rt, &server);
-        set_up(&stranger).await;
+        let anonymous = client(&rt, &server);
+        set_up(&anonymous).await;
         let applied = server.local().status().applied;
-        // The large one would not fit into the pool of strangers.
+        // The large one would not fit into the pool `unauthenticated`.
         for bytes in [1, 1 << 20] {
             let rejected =
-                stranger.put(put("a", bytes), None).await.map_err(told).expect_err("no user");
+                anonymous.put(put("a", bytes), None).await.map_err(told).expect_err("no user");
             assert_eq!(rejected.1, "etcdserver: user name is empty");
         }
         assert_eq!(server.local().status().applied, applied, "the log has the rejected puts");
@@ -157,6 +157,72 @@ fn compares_are_weighed_by_the_values_that_they_read() {
             let rejected = kv.txn(txn(120)).await.expect_err("they would read 360 MB");
             assert_eq!(rejected.message(), "etcdserver: too many operations in txn request");
         }
+        server.stop().await;
+    });
+}
+
+#[test]
+fn a_flood_of_grants_leaves_leases_for_other_users() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let server = start(config(dir.path(), &[SMALL, CHEAP]), rt.clone()).await.expect("started");
+        set_up(&client(&rt, &server)).await;
+        let (flooder, other) = (user(&rt, &server, "alice"), user(&rt, &server, "root"));
+        let grant = pb::LeaseGrantRequest { id: 0, ttl: 600 };
+        flooder.lease_grant(grant, None).await.expect("the first one");
+        let flood = || async {
+            loop {
+                if let Err(error) = flooder.lease_grant(grant, None).await {
+                    return told(error);
+                }
+            }
+        };
+        for (code, reason) in futures_util::future::join_all((0..50).map(|_| flood())).await {
+            assert_eq!(code, Code::ResourceExhausted);
+            assert!(reason.contains("further leases of this client"), "{reason}");
+        }
+        other.lease_grant(grant, None).await.expect("another user has a share");
+        server.stop().await;
+    });
+}
+
+#[test]
+fn the_peer_urls_of_a_member_are_limited() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let server = start(config(dir.path(), &[]), rt.clone()).await.expect("started");
+        let peer_urls = (1..1000).map(|port| format!("http://127.0.0.1:{port}")).collect();
+        let add = pb::MemberAddRequest { peer_urls, is_learner: true };
+        let rejected = client(&rt, &server).member_add(add, None).await.expect_err("too many");
+        assert_eq!(rejected.code(), Code::InvalidArgument);
+        server.stop().await;
+    });
+}
+
+#[test]
+fn the_unread_value_of_a_leader_is_charged() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let server = start(config(dir.path(), &[]), rt.clone()).await.expect("started");
+        kv(&rt, &server).put(put("election/1", 1 << 20)).await.expect("a put");
+        let address = server.client_addresses()[0].clone();
+        let (sender, connection) =
+            h2::client::handshake(rt.connect(&address).await.expect("a socket"))
+                .await
+                .expect("HTTP/2");
+        let _connection = rt.spawn(mainstay_runtime::Executor::Serve, "connection", async {
+            drop(connection.await)
+        });
+        let mut unread = Vec::new();
+        for _ in 0..8 {
+            let head = http::Request::post("http://member/v3electionpb.Election/Leader");
+            let head = head.header("content-type", "application/grpc").body(()).expect("a request");
+            let mut sender = sender.clone().ready().await.expect("it is open");
+            let (response, mut body) = sender.send_request(head, false).expect("a stream");
+            body.send_data(b"\0\0\0\0\x0a\x0a\x08election"[..].into(), true).expect("a body");
+            unread.push(response.await.expect("a response"));
+        }
+        assert!(server.local().budget().used(Pool::Requests) >= 8 << 20);
         server.stop().await;
     });
 }

@@ -237,6 +237,23 @@ fn the_cost_of_a_small_command_follows_the_state() {
 }
 
 #[test]
+fn a_deletion_is_weighed_by_the_names_of_its_own_keys() {
+    use crate::command::{DeleteRange, KeyRange, Put};
+    let mut world = World::new();
+    let long = (0..20).map(|n| format!("long/{n}{}", "x".repeat(30_000)));
+    for key in (0..1000).map(|n| format!("short/{n}")).chain(long) {
+        world.apply_op(Op::Put(Put { key: bytes(&key), ..Put::default() }));
+    }
+    let (store, most) = (world.machine().reader().store(), 1 << 20);
+    let needs = |start, end| {
+        let range = KeyRange::from_wire(bytes(start), bytes(end));
+        let delete = Op::DeleteRange(DeleteRange { range, prev_kv: false });
+        store.deleted_name_bytes(&store.passes(&delete, most), most)
+    };
+    assert!(needs("long/", "long0") > most && needs("short/", "short0") < most);
+}
+
+#[test]
 fn an_entry_that_may_take_long_is_left_to_somebody_else_and_does_the_same_there() {
     let put = |n: u32| {
         let key = bytes(&format!("k{n:04}"));
