@@ -1,5 +1,7 @@
 //! The combined permissions of a user's roles.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use crate::command::{KeyRange, Permission, RangeEnd};
@@ -16,34 +18,48 @@ pub struct Permissions {
 }
 
 impl Permissions {
-    /// Merges permissions.
-    pub fn of<'p>(root: bool, permissions: impl Iterator<Item = &'p Permission> + Clone) -> Self {
-        let reads = permissions.clone().filter(|permission| permission.access.reads());
-        let writes = permissions.filter(|permission| permission.access.writes());
+    /// Merges the permissions of one role.
+    pub(super) fn of_role(permissions: &[Permission]) -> Self {
+        let reads = permissions.iter().filter(|permission| permission.access.reads());
+        let writes = permissions.iter().filter(|permission| permission.access.writes());
         Self {
-            root,
+            root: false,
             read: Ranges::of(reads.map(|permission| &permission.range)),
             write: Ranges::of(writes.map(|permission| &permission.range)),
         }
     }
-}
 
-impl Permissions {
-    /// Estimates the memory of the ranges. They share their starts with the roles.
+    /// Combines the roles of a user. It shares their ranges, or else one grant would need memory for each user of its role.
+    pub(super) fn of_user<'p>(root: bool, roles: impl Iterator<Item = &'p Self> + Clone) -> Self {
+        Self {
+            root,
+            read: Ranges::union(roles.clone().map(|role| &role.read)),
+            write: Ranges::union(roles.map(|role| &role.write)),
+        }
+    }
+
+    /// Estimates the memory of a role's ranges.
     pub(super) fn bytes(&self) -> usize {
         let of = |(start, _): &(Bytes, RangeEnd)| size_of::<(Bytes, RangeEnd)>() + start.len();
-        self.read.0.iter().chain(&self.write.0).map(of).sum()
+        self.lists().flat_map(|list| list.iter()).map(of).sum()
     }
 
     /// Returns the number of ranges that the user may read or write.
     pub fn count(&self) -> usize {
-        self.read.0.len() + self.write.0.len()
+        self.lists().map(|list| list.len()).sum()
+    }
+
+    fn lists(&self) -> impl Iterator<Item = &List> {
+        self.read.0.iter().chain(&self.write.0)
     }
 }
 
-/// A set of keys, stored as sorted ranges. The ranges neither overlap nor touch.
+/// Sorted ranges that neither overlap nor touch.
+type List = Arc<[(Bytes, RangeEnd)]>;
+
+/// A set of keys: the union of some lists of ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ranges(Vec<(Bytes, RangeEnd)>);
+pub struct Ranges(Vec<List>);
 
 impl Ranges {
     /// Merges ranges. It ignores ranges that cannot be granted (see [`is_grantable`]).
@@ -63,12 +79,17 @@ impl Ranges {
                 _ => merged.push((start, end)),
             }
         }
-        Self(merged)
+        Self(vec![merged.into()])
+    }
+
+    /// Returns the union of sets, without copying their ranges.
+    pub(super) fn union<'r>(sets: impl Iterator<Item = &'r Self>) -> Self {
+        Self(sets.flat_map(|set| &set.0).filter(|list| !list.is_empty()).cloned().collect())
     }
 
     /// Tells whether every key of a range is in the set. For an empty range, this function only checks the start.
     pub fn cover(&self, range: &KeyRange) -> bool {
-        self.end_around(range.start()).is_some_and(|own_end| match range {
+        self.ends_from(range.start()).any(|own_end| match range {
             KeyRange::One(_) => true,
             KeyRange::Span { end, .. } => !ends_before(own_end, end),
         })
@@ -76,9 +97,22 @@ impl Ranges {
 
     /// Returns the end of the range that contains a key. The set contains all keys before that end.
     pub fn end_around(&self, key: &[u8]) -> Option<&RangeEnd> {
-        let after = self.0.partition_point(|(own, _)| own[..] <= *key);
-        let (_, end) = &self.0[after.checked_sub(1)?];
-        end.is_after(key).then_some(end)
+        self.ends_from(key).last()
+    }
+
+    /// Follows the ranges that continue each other from a key on, and returns their ends.
+    fn ends_from(&self, key: &[u8]) -> impl Iterator<Item = &RangeEnd> {
+        let around = |key: &[u8]| {
+            self.0.iter().find_map(|list| {
+                let after = list.partition_point(|(own, _)| own[..] <= *key);
+                let (_, end) = &list[after.checked_sub(1)?];
+                end.is_after(key).then_some(end)
+            })
+        };
+        std::iter::successors(around(key), move |end| match end {
+            RangeEnd::Open => None,
+            RangeEnd::Before(next) => around(next),
+        })
     }
 }
 
@@ -110,5 +144,20 @@ fn ends_before(a: &RangeEnd, b: &RangeEnd) -> bool {
         (RangeEnd::Open, _) => false,
         (RangeEnd::Before(_), RangeEnd::Open) => true,
         (RangeEnd::Before(a), RangeEnd::Before(b)) => a < b,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Access;
+
+    #[test]
+    fn the_users_of_a_role_share_its_ranges() {
+        let permission = Permission { access: Access::ReadWrite, range: KeyRange::One("k".into()) };
+        let role = Permissions::of_role(&[permission]);
+        let user = Permissions::of_user(false, [&role].into_iter());
+        assert_eq!(user.count(), 2);
+        assert!(user.lists().zip(role.lists()).all(|(a, b)| Arc::ptr_eq(a, b)));
     }
 }

@@ -69,6 +69,7 @@ pub struct Auth {
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Vec<Permission>>,
+    by_role: BTreeMap<String, Permissions>,
     by_user: BTreeMap<String, Permissions>,
 }
 
@@ -79,6 +80,7 @@ impl Default for Auth {
             revision: FIRST_REVISION,
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
+            by_role: BTreeMap::new(),
             by_user: BTreeMap::new(),
         }
     }
@@ -101,7 +103,7 @@ impl Auth {
         let role = |(name, all): (&String, &Vec<Permission>)| {
             ITEM + name.len() + all.iter().map(permission).sum::<usize>()
         };
-        let merged = self.by_user.values().map(Permissions::bytes);
+        let merged = self.by_role.values().map(Permissions::bytes);
         // A change is made in a copy of the table.
         2 * self
             .users
@@ -287,6 +289,13 @@ impl Auth {
                 self.holders(role)
             }
         };
+        if let AuthOp::RoleAdd { role }
+        | AuthOp::RoleDelete { role }
+        | AuthOp::RoleGrantPermission { role, .. }
+        | AuthOp::RoleRevokePermission { role, .. } = op
+        {
+            self.refresh_role(role);
+        }
         for user in &affected {
             writes.push(self.user_row(user));
             self.refresh(user);
@@ -410,12 +419,22 @@ impl Auth {
             self.by_user.remove(name);
             return;
         };
-        let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
-        let permissions = Permissions::of(user.roles.contains(ROOT), roles.flatten());
+        let roles = user.roles.iter().filter_map(|role| self.by_role.get(role));
+        let permissions = Permissions::of_user(user.roles.contains(ROOT), roles);
         self.by_user.insert(name.to_owned(), permissions);
     }
 
+    /// Merges the permissions of a role again. Its users must be refreshed afterwards.
+    fn refresh_role(&mut self, name: &str) {
+        match self.roles.get(name) {
+            Some(role) => self.by_role.insert(name.to_owned(), Permissions::of_role(role)),
+            None => self.by_role.remove(name),
+        };
+    }
+
     fn refresh_all(&mut self) {
+        let merge = |(name, role): (&String, &Vec<_>)| (name.clone(), Permissions::of_role(role));
+        self.by_role = self.roles.iter().map(merge).collect();
         self.by_user.clear();
         for name in self.users.keys().cloned().collect::<Vec<_>>() {
             self.refresh(&name);

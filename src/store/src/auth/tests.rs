@@ -319,7 +319,9 @@ proptest! {
         granted in proptest::collection::vec(any_range(), 0..5),
         asked in any_range(),
     ) {
-        let ranges = Ranges::of(granted.iter());
+        // The ranges of different roles may continue each other.
+        let roles: Vec<_> = granted.chunks(2).map(|role| Ranges::of(role.iter())).collect();
+        let ranges = Ranges::union(roles.iter());
         let wanted = all_keys()
             .iter()
             .filter(|key| asked.contains(key))
