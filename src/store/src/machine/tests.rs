@@ -244,6 +244,7 @@ fn a_deletion_is_weighed_by_the_names_of_its_own_keys() {
     for key in (0..1000).map(|n| format!("short/{n}")).chain(long) {
         world.apply_op(Op::Put(Put { key: bytes(&key), ..Put::default() }));
     }
+    world.flush();
     let (store, most) = (world.machine().reader().store(), 1 << 20);
     let needs = |start, end| {
         let range = KeyRange::from_wire(bytes(start), bytes(end));
@@ -251,6 +252,26 @@ fn a_deletion_is_weighed_by_the_names_of_its_own_keys() {
         store.deleted_name_bytes(&store.passes(&delete, most), most)
     };
     assert!(needs("long/", "long0") > most && needs("short/", "short0") < most);
+}
+
+#[test]
+fn deletions_are_weighed_by_the_tombstones_that_they_pass() {
+    use crate::command::{DeleteRange, KeyRange, Put, Txn, TxnOp};
+    let mut world = World::new();
+    for n in 0..10 {
+        let key = bytes(&format!("{n}{}", "x".repeat(100_000)));
+        world.apply_op(Op::Put(Put { key, ..Put::default() }));
+    }
+    let delete = DeleteRange { range: KeyRange::all(), prev_kv: false };
+    world.apply_op(Op::DeleteRange(delete.clone()));
+    let store = world.machine().reader().store();
+    let is_too_long = |count| {
+        let success = vec![TxnOp::DeleteRange(delete.clone()); count];
+        store.compares_too_much(
+            &store.passes(&Op::Txn(Txn { success, ..Txn::default() }), usize::MAX),
+        )
+    };
+    assert!(is_too_long(300) && !is_too_long(30));
 }
 
 #[test]

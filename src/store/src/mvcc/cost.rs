@@ -3,6 +3,8 @@
 //! A small command can delete a million keys, or copy a large value many times. Every member has to apply a committed entry, so only
 //! the proposing member can reject such a command. The state may change before the entry is applied, so the estimate is no guarantee.
 
+use super::read_view::{Direction, Flow, bounds_after};
+use super::scan::BATCH_KEYS;
 use super::{Read, Store};
 use crate::command::{
     CompareTarget, KeyRange, KeyValue, LongRange, Op, Put, Range, RangeChunk, Txn, TxnOp,
@@ -33,7 +35,7 @@ impl WriteCost {
     }
 }
 
-/// The compares of a transaction may read this many bytes, or the whole store twice if that is more.
+/// The compares and deletions of a transaction may read this many bytes, or the whole store twice if that is more.
 const COMPARED_BYTES_MAX: usize = 256 << 20;
 /// So many compares of single values are never too long.
 const COMPARED_VALUES_FREE: usize = 16;
@@ -43,6 +45,7 @@ const COMPARED_VALUES_FREE: usize = 16;
 #[derive(Debug, Default)]
 pub struct Passes {
     deleted: Vec<Range>,
+    /// The ranges of compares and of deletions. Many of them may pass the same keys and tombstones.
     compared: Vec<Range>,
 }
 
@@ -54,7 +57,9 @@ impl Passes {
 
     fn delete(&mut self, range: &KeyRange) {
         if matches!(range, KeyRange::Span { .. }) {
-            self.deleted.push(Range { keys_only: true, ..Range::newest(range.clone()) });
+            let keys = Range { keys_only: true, ..Range::newest(range.clone()) };
+            self.deleted.push(keys.clone());
+            self.compared.push(keys);
         }
     }
 
@@ -112,11 +117,38 @@ impl Store {
         COPIES * self.passed_bytes(&passes.deleted, bytes_max / COPIES)
     }
 
-    /// Tells whether the compares would take too long. It reads about as much as they may.
+    /// Tells whether the compares and deletions would take too long. It reads about as much as they may.
     pub fn compares_too_much(&self, passes: &Passes) -> bool {
         let all = usize::try_from(self.storage().used_bytes()).unwrap_or(usize::MAX);
         let most = COMPARED_BYTES_MAX.max(all.saturating_mul(2));
-        self.passed_bytes(&passes.compared, most) > most
+        let mut bytes = 0;
+        passes.compared.iter().any(|range| {
+            bytes += self.passed_bytes(std::slice::from_ref(range), most - bytes);
+            bytes += self.tombstone_bytes(&range.range, most.saturating_sub(bytes));
+            bytes > most
+        })
+    }
+
+    /// Weighs the deleted keys that a walk of a range passes, until they have more than `most` bytes.
+    fn tombstone_bytes(&self, range: &KeyRange, most: usize) -> usize {
+        let (mut bytes, mut after) = (0, None::<Vec<u8>>);
+        while bytes <= most && !range.is_empty() {
+            // A view keeps old pages in use, so each one reads only some keys.
+            let (entered, start) = (self.inner.enter_with(self.inner.published()), after.take());
+            let (from, to) = bounds_after(range, start.as_deref(), Direction::Up);
+            let mut passed = 0;
+            let walked =
+                entered.read_view(entered.revision).walk(from, to, Direction::Up, |key, state| {
+                    bytes += if state.tombstone { key.len() + KeyValue::OVERHEAD_BYTES } else { 0 };
+                    passed += 1;
+                    after = (passed == BATCH_KEYS || bytes > most).then(|| key.to_vec());
+                    Ok(if after.is_some() { Flow::Stop } else { Flow::Go })
+                });
+            if walked.is_err() || after.is_none() {
+                break;
+            }
+        }
+        bytes
     }
 
     /// Reads ranges until they have more than `most` bytes, and returns their bytes. Running the command will report any error.
