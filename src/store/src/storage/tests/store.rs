@@ -262,7 +262,7 @@ fn reopen_all(storage: Storage, dir: &Path) -> Storage {
 }
 
 #[test]
-fn installing_replaces_the_store_under_all_handles_and_waits_for_views() {
+fn installing_replaces_the_store_under_all_handles_but_not_under_views() {
     let dir = tempfile::tempdir().expect("a directory");
     let (old_dir, new_dir) = (dir.path().join("old"), dir.path().join("new"));
     let storage = open(&old_dir);
@@ -276,17 +276,10 @@ fn installing_replaces_the_store_under_all_handles_and_waits_for_views() {
     let new = loader.finish(at(50)).expect("finished");
 
     let view = storage.view();
-    let (installed, wait) = mpsc::channel();
     let other_handle = storage.clone();
-    let thread = std::thread::spawn(move || {
-        let closing = other_handle.install(new);
-        installed.send(()).expect("the test listens");
-        closing
-    });
-    assert!(wait.try_recv().is_err(), "a view is held");
-    assert!(view.get(Table::Keys, b"old").is_some());
+    let closing = std::thread::spawn(move || other_handle.install(new)).join().expect("no panic");
+    assert!(view.get(Table::Keys, b"old").is_some() && !closing.is_closed());
     drop(view);
-    let closing = thread.join().expect("no panic");
     assert_eq!(keys(&storage), ["new=9"]);
     assert_eq!((storage.applied(), storage.durable()), (at(50), at(50)));
     assert_eq!(stale.run().expect("nothing happens"), at(2));
