@@ -99,9 +99,10 @@ impl Lease for Api {
             let keys = if request.keys {
                 self.handle.lease_keys(&caller, &lease).await.map_err(fail)?
             } else {
-                Some(Vec::new())
+                Some(Default::default())
             };
-            if let Some(keys) = keys {
+            // The response gets a charge of its own before the next wait.
+            if let Some((keys, _charge)) = keys {
                 response.ttl = i64::try_from(millis / 1000).unwrap_or(i64::MAX);
                 (response.granted_ttl, response.keys) = (lease.granted_seconds, keys);
             }

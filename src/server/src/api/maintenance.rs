@@ -4,6 +4,7 @@ use std::pin::Pin;
 
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::maintenance_server::Maintenance;
+use mainstay_store::cluster::Alarm;
 use mainstay_store::command::{AlarmAction, Op, Outcome};
 use mainstay_types::NodeId;
 use tonic::codegen::tokio_stream::Stream;
@@ -42,8 +43,13 @@ impl Maintenance for Api {
                 )));
             }
         };
-        let op = Op::Alarm { action, member: request.member_id, alarm: request.alarm };
-        match self.handle.propose(&caller, op).await.map_err(fail)? {
+        let (member, kind) = (request.member_id, request.alarm);
+        let outcome = if action == AlarmAction::Activate {
+            self.handle.raise_alarm(&caller, Alarm { kind, member }).await
+        } else {
+            self.handle.propose(&caller, Op::Alarm { action, member, alarm: kind }).await
+        };
+        match outcome.map_err(fail)? {
             Outcome::Alarm { alarms, revision } => Ok(Response::new(pb::AlarmResponse {
                 header: self.header(revision),
                 alarms: alarms

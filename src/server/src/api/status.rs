@@ -17,7 +17,7 @@ use crate::common::ServeError;
 pub fn status(error: &ServeError) -> Status {
     let (code, text) = match error {
         ServeError::Rejected(rejection, _) => return rejected(rejection),
-        ServeError::NoSpaceForCopy(..) | ServeError::TablesFull(_) => {
+        ServeError::NoSpaceForCopy(..) | ServeError::TablesFull(_) | ServeError::TooManyAlarms => {
             return Status::resource_exhausted(format!("mainstay: {error}"));
         }
         ServeError::NoMemory(shortage) => return mainstay_net::grpc::no_memory(*shortage),

@@ -44,6 +44,9 @@ pub enum ServeError {
         "there is no memory for further {0}; remove some, or raise the server's --memory-budget-bytes"
     )]
     TablesFull(&'static str),
+    /// Clients have raised too many alarms that concern no member.
+    #[error("there are too many alarms; clear some with `alarm disarm`")]
+    TooManyAlarms,
     /// The encoded command is larger than the configured maximum.
     #[error("the request is too large")]
     TooLarge,

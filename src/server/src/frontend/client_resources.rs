@@ -16,6 +16,7 @@ pub(crate) struct ClientResources {
     background: Background,
     full_leases: FullLeases,
     last_leases: Mutex<LastLeases>,
+    raising_alarms: tokio::sync::Mutex<()>,
     compaction_backlog: CompactionBacklog,
     authentication: Arc<Authentication>,
 }
@@ -32,6 +33,7 @@ impl ClientResources {
         Self {
             full_leases: FullLeases::default(),
             last_leases: Mutex::default(),
+            raising_alarms: Default::default(),
             hub,
             background,
             compaction_backlog,
@@ -55,6 +57,10 @@ impl ClientResources {
 
     pub(super) fn last_leases(&self) -> MutexGuard<'_, LastLeases> {
         self.last_leases.lock().expect("a panic with this lock held ends the process")
+    }
+
+    pub(super) fn raising_alarms(&self) -> &tokio::sync::Mutex<()> {
+        &self.raising_alarms
     }
 
     pub(super) fn compaction_backlog(&self) -> &CompactionBacklog {

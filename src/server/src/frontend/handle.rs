@@ -10,9 +10,11 @@ use mainstay_budget::{Charge, Claim, Pool};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Runtime, latest, timeout};
 use mainstay_store::auth::{Auth, Identity, LeaseKeys, Permissions, Principal};
+use mainstay_store::cluster::alarms::{CORRUPT, NOSPACE};
 use mainstay_store::cluster::{Alarm, Member, Membership};
 use mainstay_store::command::{
-    AuthOp, KeyRange, Op, Outcome, Range, RangeOutcome, Rejection, Secret, Sender, Txn, TxnOutcome,
+    AlarmAction, AuthOp, KeyRange, Op, Outcome, Range, RangeOutcome, Rejection, Secret, Sender,
+    Txn, TxnOutcome,
 };
 use mainstay_store::command::{KeyValue, LongRange};
 use mainstay_store::machine::LeaseInfo;
@@ -41,6 +43,12 @@ const CHUNK_BYTES: usize = 1 << 20;
 const LEASE_BYTES: usize = 64;
 /// The serving thread reads at most this many keys of leases for a request.
 const LEASE_KEYS_MAX: usize = 100;
+
+/// The keys of a lease are read on another thread if they need more memory than this.
+const INLINE_LEASE_BYTES: usize = 32 << 10;
+
+/// From this number of alarms on, clients may raise only the known kinds for the cluster's members. Each status lists all alarms.
+const ALARMS_MAX: usize = 32;
 
 /// Checks that a user may do something with all keys of a lease.
 type LeaseCheck = fn(&Auth, &Identity, LeaseId, LeaseKeys<'_>) -> Result<(), Rejection>;
@@ -561,6 +569,24 @@ impl Handle {
         }
     }
 
+    /// Raises an alarm for a client.
+    ///
+    /// # Errors
+    /// As for [`Handle::propose`], and when there are too many alarms.
+    pub async fn raise_alarm(&self, caller: &Caller, alarm: Alarm) -> Result<Outcome, ServeError> {
+        // Otherwise, many requests would pass the check together.
+        let _turn = self.local.resources().raising_alarms().lock().await;
+        let reader = self.local.reader();
+        let is_real = matches!(alarm.kind, NOSPACE | CORRUPT)
+            && (alarm.member == 0 || reader.members().member(NodeId(alarm.member)).is_some());
+        let alarms = reader.alarms();
+        if alarms.len() >= ALARMS_MAX && !is_real && !alarms.contains(&alarm) {
+            return Err(ServeError::TooManyAlarms);
+        }
+        let Alarm { member, kind } = alarm;
+        self.propose(caller, Op::Alarm { action: AlarmAction::Activate, member, alarm: kind }).await
+    }
+
     /// Authenticates a user and returns a token.
     ///
     /// # Errors
@@ -741,26 +767,35 @@ impl Handle {
         Ok(left.and_then(|millis| Some((self.local.reader().lease(id)?, millis))))
     }
 
-    /// Returns the keys that are attached to a lease, in byte order. Returns `None` if the lease has ended meanwhile.
+    /// Returns the keys that are attached to a lease, in byte order, and the charge for a response with them. Returns `None` if
+    /// the lease has ended meanwhile.
     ///
     /// # Errors
-    /// When the caller may not read them.
+    /// When the caller may not read them, or gets no memory for them.
     pub async fn lease_keys(
         &self,
         caller: &Caller,
         lease: &LeaseInfo,
-    ) -> Result<Option<Vec<bytes::Bytes>>, ServeError> {
+    ) -> Result<Option<(Vec<bytes::Bytes>, Charge)>, ServeError> {
         let id = lease.id;
         let auth = self.permit_leases(caller, &[id], Auth::permits_lease_read).await?;
         let reader = self.local.reader().clone();
-        let is_short = reader.has_lease_keys_up_to(id, LEASE_KEYS_MAX);
+        // The keys and their encoded form.
+        let weight = |len| 2 * (len + KeyValue::OVERHEAD_BYTES);
+        let mut bytes = reader.weigh_lease(id, INLINE_LEASE_BYTES, weight);
+        let is_short = bytes <= INLINE_LEASE_BYTES;
+        if !is_short {
+            let (reader, most) = (reader.clone(), self.local.budget().limit(Pool::Requests));
+            bytes = self.job(caller, move || reader.weigh_lease(id, most, weight)).await?;
+        }
+        let charge = self.reserve(caller, bytes).await?;
         let (who, version) = (self.identify(caller, &auth)?, auth.version());
         let read = move || {
             // Somebody may have attached another key since the check.
             let keys = reader.lease_keys(id);
             let key_from =
                 |_, from: &[u8]| keys.get(keys.partition_point(|key| key < from)).cloned();
-            auth.permits_lease_read(&who, id, &key_from).map(|()| keys)
+            auth.permits_lease_read(&who, id, &key_from).map(|()| (keys, charge))
         };
         let found = if is_short { read() } else { self.job(caller, read).await? };
         let found = found.map_err(|rejection| self.rejected(rejection))?;

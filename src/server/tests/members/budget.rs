@@ -226,3 +226,47 @@ fn the_unread_value_of_a_leader_is_charged() {
         server.stop().await;
     });
 }
+
+#[test]
+fn the_keys_of_a_lease_are_charged_before_they_are_read() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let server = start(config(dir.path(), &[SMALL]), rt.clone()).await.expect("started");
+        let client = client(&rt, &server);
+        client.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }, None).await.expect("a lease");
+        for key in 0..20 {
+            let put = pb::PutRequest { lease: 7, ..put(vec![key + 1; 100_000], 0) };
+            client.put(put, None).await.expect("a put");
+        }
+        // Each response needs 4 MB, and so they have to wait for each other.
+        let channel = Channel::new(&rt, ChannelOptions::new(server.client_addresses()[0].clone()));
+        let leases = pb::lease_client::LeaseClient::new(channel);
+        let ask = |_| async {
+            leases
+                .clone()
+                .lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 7, keys: true })
+                .await
+        };
+        futures_util::future::try_join_all((0..10).map(ask)).await.expect("none is shed");
+        assert!(server.local().budget().usage(Pool::Requests).waits > 0);
+        server.stop().await;
+    });
+}
+
+#[test]
+fn invented_alarms_are_limited_and_real_ones_are_not() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let server = start(config(dir.path(), &[]), rt.clone()).await.expect("started");
+        let channel = Channel::new(&rt, ChannelOptions::new(server.client_addresses()[0].clone()));
+        let maintenance = pb::maintenance_client::MaintenanceClient::new(channel);
+        let raise = |member_id, alarm| {
+            let mut maintenance = maintenance.clone();
+            async move { maintenance.alarm(pb::AlarmRequest { action: 1, member_id, alarm }).await }
+        };
+        let raised = futures_util::future::join_all((1..100).map(|member| raise(member, 77))).await;
+        assert_eq!(raised.iter().flatten().count(), 32);
+        raise(server.local().id().0, 1).await.expect("it is about a member");
+        server.stop().await;
+    });
+}

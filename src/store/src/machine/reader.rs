@@ -124,28 +124,30 @@ impl Reader {
         lease_keys(&self.store(), id)
     }
 
-    /// Tells whether a lease has at most `most` keys.
-    pub fn has_lease_keys_up_to(&self, id: LeaseId, most: usize) -> bool {
-        lease_keys_up_to(&self.store(), id, most as u64) <= most as u64
-    }
-
     /// Tells whether the end of a lease would need more memory than `bytes_max`. It may pass all keys of the lease.
     pub fn is_lease_heavier(&self, id: LeaseId, bytes_max: usize) -> bool {
+        self.weigh_lease(id, bytes_max, WriteCost::deleted_key_bytes) > bytes_max
+    }
+
+    /// Adds up the keys of a lease, until the sum exceeds `most`. `weight` gets about the length of each key.
+    pub fn weigh_lease(&self, id: LeaseId, most: usize, weight: fn(usize) -> usize) -> usize {
         let (store, (from, to)) = (self.store(), lease::keys::rows(id));
-        let (mut bytes, mut after) = (0, None::<Vec<u8>>);
-        while bytes <= bytes_max {
+        let (mut sum, mut after) = (0, None::<Vec<u8>>);
+        loop {
             // A view keeps old pages in use, so each one reads only some keys.
             let (view, start) = (store.storage().view(), after.take());
             let start = start.as_deref().map_or(as_slice(&from), Bound::Excluded);
             for (row, _) in view.scan(Table::LeaseKeys, start, as_slice(&to)).take(1000) {
-                bytes += WriteCost::deleted_key_bytes(row.len());
+                sum += weight(row.len());
+                if sum > most {
+                    return sum;
+                }
                 after = Some(row.to_vec());
             }
             if after.is_none() {
-                return false;
+                return sum;
             }
         }
-        true
     }
 
     /// Finds the first key of a lease that does not come before `from`.

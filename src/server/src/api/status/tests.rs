@@ -99,6 +99,7 @@ serve_errors! {
     NoBackup("why".to_owned()) => FailedPrecondition, "mainstay: why";
     TablesFull("leases") => ResourceExhausted, "mainstay: there is no memory for further leases; remove some, or raise the server's --memory-budget-bytes";
     NoMemory(mainstay_budget::Shortage::Busy) => Unavailable, "mainstay: the member is short of memory, and this client uses more than its share; try again later";
+    TooManyAlarms => ResourceExhausted, "mainstay: there are too many alarms; clear some with `alarm disarm`";
     NoLeader => Unavailable, "etcdserver: no leader";
     Timeout => Unavailable, "etcdserver: request timed out";
     TimeoutLeaderFailed => Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";
