@@ -65,7 +65,7 @@ pub(crate) struct Gate {
     /// The connection that may run.
     holder: Option<Ticket>,
     waiting: BTreeMap<Ticket, Waker>,
-    /// The virtual time of the last holder, and the number of tickets so far.
+    /// The virtual time, and the number of tickets so far.
     clock: Ticket,
 }
 
@@ -82,7 +82,9 @@ impl Gate {
         ticket
     }
 
-    fn leave(&mut self, ticket: Ticket) {
+    /// Ends a turn or a wait. Each turn advances the clock, or else a stream of new connections would keep all others waiting.
+    fn leave(&mut self, ticket: Ticket, cost: Duration) {
+        self.clock.0 += cost / u32::try_from(self.waiting.len() + 1).unwrap_or(u32::MAX);
         self.waiting.remove(&ticket);
         self.holder.take_if(|holder| *holder == ticket);
         self.admit_next();
@@ -92,7 +94,7 @@ impl Gate {
         if self.holder.is_none()
             && let Some((ticket, waker)) = self.waiting.pop_first()
         {
-            (self.holder, self.clock.0) = (Some(ticket), ticket.0);
+            (self.holder, self.clock.0) = (Some(ticket), ticket.0.max(self.clock.0));
             waker.wake();
         }
     }
@@ -137,9 +139,9 @@ impl<'a> Weight<'a> {
         self.credit = (self.credit + if took >= LONG_TURN { -LONG_TURN_COST } else { 1 })
             .clamp(2 * CREDIT_MIN, CREDIT_MAX);
         if let Some(ticket) = self.ticket.take() {
-            self.finish =
-                ticket.0 + if took < LONG_TURN { Duration::ZERO } else { took.min(TURN_COST_MAX) };
-            lock(self.gate).leave(ticket);
+            let cost = if took < LONG_TURN { Duration::ZERO } else { took.min(TURN_COST_MAX) };
+            self.finish = ticket.0 + cost;
+            lock(self.gate).leave(ticket, cost);
         }
         done
     }
@@ -148,7 +150,7 @@ impl<'a> Weight<'a> {
 impl Drop for Weight<'_> {
     fn drop(&mut self) {
         if let Some(ticket) = self.ticket {
-            lock(self.gate).leave(ticket);
+            lock(self.gate).leave(ticket, Duration::ZERO);
         }
     }
 }
@@ -221,13 +223,27 @@ mod tests {
         let flood: Vec<_> = (0..100).map(|_| gate.join(Duration::ZERO, Waker::noop())).collect();
         let mut second_round = Vec::new();
         for ticket in &flood[..99] {
-            gate.leave(*ticket);
+            gate.leave(*ticket, Duration::ZERO);
             second_round.push(gate.join(TURN_COST_MAX, Waker::noop()));
         }
         let modest = gate.join(Duration::ZERO, Waker::noop());
         for next in [flood[99], modest, second_round[0]] {
             assert_eq!(gate.holder, Some(next));
-            gate.leave(next);
+            gate.leave(next, Duration::ZERO);
         }
+    }
+
+    #[test]
+    fn new_connections_do_not_starve_an_old_one() {
+        let mut gate = Gate::default();
+        (0..10).for_each(|_| _ = gate.join(Duration::ZERO, Waker::noop()));
+        let old = gate.join(TURN_COST_MAX, Waker::noop());
+        let mut holders = (0..30).map(|_| {
+            let holder = gate.holder.expect("the line is long");
+            gate.leave(holder, TURN_COST_MAX);
+            gate.join(Duration::ZERO, Waker::noop());
+            holder
+        });
+        assert!(holders.any(|holder| holder == old));
     }
 }
