@@ -14,7 +14,7 @@ use crate::runtime::trace::lock;
 use crate::world::endpoint::{Endpoint, RootToken};
 
 /// More keys than a serving thread reads itself.
-const KEYS: u32 = 101;
+const KEYS: u32 = 150;
 
 const LEASE: i64 = 1;
 
