@@ -16,6 +16,7 @@
 PATH=${K8S_BIN:+$(realpath -m "$K8S_BIN"):}$PATH
 export PYTHONPATH=$repository/jepsen/harness PYTHONDONTWRITEBYTECODE=1
 kubernetes_programs=(kube-apiserver kube-controller-manager kube-scheduler kubeadm kubectl)
+kubernetes_packages=(kubernetes-{server,client}=1.34.3) # of conda-forge; CI installs these
 member_flags=() apiserver_flags=() controllers_flags=() scheduler_flags=()
 
 needs_kubernetes() { needs "${script##*/}" "${kubernetes_programs[@]}" || { verdict; exit; }; }
@@ -100,5 +101,7 @@ start_part() {
     *) die "a control plane has no part called $part" ;;
     esac
     # Each call of kubectl takes CPU time from the part that starts, hence the longer pause.
-    until_true 180 eval '! alive "$part" || "${works[@]}" || ! sleep 0.5' && alive "$part" || die "the $part did not start"
+    until_true 180 eval '[ -n "$(dead_parts)" ] || "${works[@]}" || ! sleep 0.5' && [ -z "$(dead_parts)" ] || die "the $part did not start"
 }
+# dead_parts: prints the IDs of the members and other parts that have ended by themselves.
+dead_parts() { local id; for id in "${!pids[@]}"; do alive "$id" || echo "$id"; done; }
