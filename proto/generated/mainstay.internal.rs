@@ -642,6 +642,18 @@ pub struct ForwardMemberPromoteResponse {
     #[prost(uint64, tag = "1")]
     pub applied_index: u64,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PushProgressRequest {
+    #[prost(uint64, tag = "1")]
+    pub cluster_id: u64,
+    /// The key of the read. The watcher's range begins with it.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(int64, tag = "3")]
+    pub revision: i64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PushProgressResponse {}
 /// Generated client implementations.
 pub mod peer_client {
     #![allow(
@@ -930,6 +942,32 @@ pub mod peer_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Says that a client has read the current revision, and will wait until its watcher reports it. That watcher may be on any
+        /// member. Older releases respond with UNIMPLEMENTED, and the client then asks for the report.
+        pub async fn push_progress(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PushProgressRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PushProgressResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.internal.Peer/PushProgress",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.internal.Peer", "PushProgress"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1028,6 +1066,15 @@ pub mod peer_server {
             request: tonic::Request<super::ForwardMemberPromoteRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ForwardMemberPromoteResponse>,
+            tonic::Status,
+        >;
+        /// Says that a client has read the current revision, and will wait until its watcher reports it. That watcher may be on any
+        /// member. Older releases respond with UNIMPLEMENTED, and the client then asks for the report.
+        async fn push_progress(
+            &self,
+            request: tonic::Request<super::PushProgressRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PushProgressResponse>,
             tonic::Status,
         >;
     }
@@ -1488,6 +1535,49 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ForwardMemberPromoteSvc(inner);
+                        let codec = crate::proto::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.internal.Peer/PushProgress" => {
+                    #[allow(non_camel_case_types)]
+                    struct PushProgressSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::PushProgressRequest>
+                    for PushProgressSvc<T> {
+                        type Response = super::PushProgressResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PushProgressRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::push_progress(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PushProgressSvc(inner);
                         let codec = crate::proto::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -72,6 +72,7 @@ const EXPECTED: [(&str, &[&str], &[&str], &[&str]); 10] = [
             "ForwardLeaseKeepAlive",
             "ForwardLeaseTimeToLive",
             "ForwardMemberPromote",
+            "PushProgress",
         ],
         &["CopyState"],
         &["Exchange", "TransferSnapshot"],

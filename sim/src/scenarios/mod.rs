@@ -6,6 +6,7 @@
 pub mod archive;
 mod changed_password;
 mod changing_lease;
+mod consistent_list;
 mod disks;
 pub mod from_etcd;
 mod lagging_authority;
@@ -65,6 +66,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("long-entry", long_entry::run),
     ("renewal-behind-slow-write", renewal_behind_slow_write::run),
     ("read-then-watch", read_then_watch::run),
+    ("consistent-list", consistent_list::run),
     ("changed-password", changed_password::run),
     ("new-token", new_token::run),
     ("changing-lease", changing_lease::run),

@@ -267,6 +267,11 @@ impl Watcher {
                 let union = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
                 let _ = send.send(pb::WatchRequest { request_union: Some(union) });
             }
+            if turns % 8 == 0 && !stopping {
+                // This read makes the members push progress notices to the watchers whose range begins at its key.
+                let get = pb::RangeRequest { key: "k".into(), limit: 1, ..Default::default() };
+                within(Duration::from_millis(50), self.endpoint.kv(member).range(get)).await;
+            }
             if self.rng.below(60) == 0
                 && !stopping
                 && let Some(watch) = watches.iter().find(|w| w.id.is_some() && !w.over)

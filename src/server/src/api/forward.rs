@@ -1,12 +1,15 @@
-//! Calls that only the leader can serve. Other members pass them on to the leader.
+//! The calls that a member makes to other members for its clients. Most of them go to the leader.
 
 use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bytes::Bytes;
 use mainstay_proto::internal as wire;
-use mainstay_runtime::{BoxFuture, Instant, timeout};
+use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime, timeout};
 use mainstay_store::auth::Principal;
-use mainstay_types::{ClusterId, LeaseId, NodeId};
+use mainstay_types::{ClusterId, LeaseId, NodeId, Revision};
+use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use super::status::read_back;
@@ -17,15 +20,20 @@ use crate::transport::grpc::{Client, Transport};
 /// How long another member may take to hash its keys. It reads all of them.
 const HASH_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Calls that are passed on to the leader.
+/// A peer gets no further `PushProgress` call while this many are open.
+const PUSHES_MAX: usize = 16;
+
+/// Calls that are passed on to other members.
 pub(crate) struct Forward {
     transport: Transport,
+    /// The permits for `PushProgress` calls to each peer.
+    pushes: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
 }
 
 impl Forward {
     /// Makes a service that passes calls on over `transport`.
     pub(crate) fn new(transport: Transport) -> Self {
-        Self { transport }
+        Self { transport, pushes: Mutex::default() }
     }
 }
 
@@ -75,6 +83,33 @@ impl PeerCalls for Forward {
             let call = client.forward_lease_keep_alive(request);
             transport.call(call).await.map(|response| response.ttl).map_err(|s| forwarded(&s))
         })
+    }
+
+    fn push_progress(&self, runtime: &Runtime, key: &Bytes, revision: Revision) {
+        let connected = self.transport.connected();
+        let mut pushes = self.pushes.lock().expect("a panic with this lock held ends the process");
+        pushes.retain(|peer, _| connected.contains_key(peer));
+        for peer in connected.into_keys() {
+            let permits =
+                pushes.entry(peer).or_insert_with(|| Arc::new(Semaphore::new(PUSHES_MAX)));
+            let (Ok(permit), Some(mut client)) =
+                (permits.clone().try_acquire_owned(), self.transport.client(peer))
+            else {
+                continue;
+            };
+            let transport = self.transport.clone();
+            // A slice would keep the whole request of the client in memory.
+            let key = Bytes::copy_from_slice(key);
+            let request = wire::PushProgressRequest {
+                cluster_id: transport.cluster_id().0,
+                key,
+                revision: revision.0,
+            };
+            drop(runtime.spawn(Executor::Serve, "push progress", async move {
+                // If this fails, the client asks for its report.
+                drop((transport.call(client.push_progress(request)).await, permit));
+            }));
+        }
     }
 
     fn lease_remaining(

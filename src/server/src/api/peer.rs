@@ -11,10 +11,11 @@ use std::sync::Arc;
 use mainstay_config::ETCD_VERSION;
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_server::Peer;
+use mainstay_runtime::Executor;
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::UnsafeChange;
-use mainstay_types::{Index, LeaseId, NodeId};
-use tokio::sync::mpsc;
+use mainstay_types::{Index, LeaseId, NodeId, Revision};
+use tokio::sync::{mpsc, oneshot};
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -196,6 +197,23 @@ impl Peer for PeerApi {
         let keys =
             if request.keys && ttl >= 0 { self.local.reader().lease_keys(id) } else { Vec::new() };
         Ok(Response::new(wire::ForwardLeaseTimeToLiveResponse { ttl, granted_ttl, keys }))
+    }
+
+    async fn push_progress(
+        &self,
+        request: Request<wire::PushProgressRequest>,
+    ) -> Result<Response<wire::PushProgressResponse>, Status> {
+        let wire::PushProgressRequest { cluster_id, key, revision } = request.into_inner();
+        self.same_cluster(cluster_id)?;
+        let (local, (done, pushed)) = (self.local.clone(), oneshot::channel::<()>());
+        // This thread handles heartbeats, so it must not wait for the hub's lock.
+        drop(self.local.runtime().spawn(Executor::Serve, "push progress", async move {
+            local.resources().hub().push_progress(&key, Revision(revision));
+            drop(done);
+        }));
+        // The sender limits its open calls, and so these tasks.
+        drop(pushed.await);
+        Ok(Response::new(wire::PushProgressResponse {}))
     }
 
     async fn forward_member_promote(

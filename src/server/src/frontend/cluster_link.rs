@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use mainstay_runtime::{BoxFuture, Instant, Runtime};
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::{self, Change, Member, Membership, Reachable, UnsafeChange};
 use mainstay_store::command::Rejection;
-use mainstay_types::{Index, LeaseId, NodeId};
+use mainstay_types::{Index, LeaseId, NodeId, Revision};
 
 use super::driver_link::DriverLink;
 use super::facts::Facts;
@@ -45,7 +46,7 @@ pub enum PeerHash {
     Behind,
 }
 
-/// Calls that a member forwards to the leader.
+/// The calls that a member makes to other members.
 pub trait PeerCalls: Send + Sync {
     /// Renews a lease at the leader. Returns its TTL in seconds, or 0 if there is no such lease.
     fn lease_keep_alive(
@@ -53,6 +54,9 @@ pub trait PeerCalls: Send + Sync {
         leader: NodeId,
         id: LeaseId,
     ) -> BoxFuture<'static, Result<i64, ServeError>>;
+    /// Passes [`Hub::push_progress`](mainstay_store::watch::Hub::push_progress) on to all peers, in tasks on `runtime`. It may get lost.
+    fn push_progress(&self, runtime: &Runtime, key: &Bytes, revision: Revision);
+
     /// Asks the leader for the remaining milliseconds of a lease. Returns `None` if there is no such lease.
     fn lease_remaining(
         &self,
@@ -97,6 +101,11 @@ impl ClusterLink {
     /// Returns the peers that this member is connected to, and the start of each connection.
     pub(crate) fn connected(&self) -> BTreeMap<NodeId, Instant> {
         self.peers.connected()
+    }
+
+    /// Lets the other members report a revision to the watchers below a key. It does not wait for them.
+    pub(super) fn push_progress(&self, key: &Bytes, revision: Revision) {
+        self.peers.push_progress(&self.runtime, key, revision);
     }
 
     /// Renews a lease through the leader. Returns its TTL in seconds, or 0 if there is no such lease.

@@ -377,10 +377,28 @@ impl Handle {
             if charge.try_cover(bytes) {
                 // The result stays at its revision, so later changes of permissions do not matter.
                 self.still_permit(caller, &auth, check)?;
+                if linearizable && let Read::Done(outcome) = &read {
+                    self.push_progress(range, outcome);
+                }
                 return Ok((read, charge));
             }
             drop(read);
             charge.cover(bytes).await?;
+        }
+    }
+
+    /// Recognises the read with which Kubernetes learns the current revision, and reports this revision to the watcher that will be
+    /// awaited next. That watcher may be on any member, because clients spread their calls over all endpoints.
+    ///
+    /// The read asks for one missing key with a limit of 1. Other clients set no limit for one key, so their reads cost nothing extra.
+    fn push_progress(&self, range: &Range, outcome: &RangeOutcome) {
+        const KEY_BYTES_MAX: usize = 512;
+        if let Range { range: KeyRange::One(key), limit: 1, revision: ..=0, .. } = range
+            && outcome.count == 0
+            && key.len() <= KEY_BYTES_MAX
+        {
+            self.local.resources().hub().push_progress(key, outcome.revision);
+            self.local.cluster().push_progress(key, outcome.revision);
         }
     }
 

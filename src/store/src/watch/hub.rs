@@ -8,6 +8,7 @@ use mainstay_budget::{Budget, Charge, Claim, Pool};
 use mainstay_runtime::buggify;
 use mainstay_types::Revision;
 
+use super::awaited::Awaited;
 use super::catch_up::{Kept, Turn, Turns};
 use super::guards::{GuardKey, Guards};
 use super::index::{Index, KeyHasher, WatcherKey};
@@ -80,6 +81,8 @@ pub(super) struct Watcher {
     pub quiet: bool,
     /// Whether a progress report for this watcher is queued.
     pub reporting: bool,
+    /// The revision of the last report that [`Hub::push_progress`] has caused.
+    pub reported: Revision,
     pub guard: Option<GuardKey>,
     /// The number of the last delivery with its events: see [`Deliveries`].
     delivery: Option<u64>,
@@ -88,7 +91,7 @@ pub(super) struct Watcher {
 
 impl Watcher {
     /// Returns the first revision for which a progress report is correct and useful, if the watcher is synced.
-    fn first_report(&self) -> Revision {
+    pub fn first_report(&self) -> Revision {
         Revision(self.spec.start.max(self.next.0 - 1))
     }
 }
@@ -181,6 +184,7 @@ pub struct Hub {
     pub(super) stored: Revision,
     /// The number of progress requests of each stream that wait until `stored` is published.
     pub(super) progress_requests: BTreeMap<StreamId, usize>,
+    pub(super) awaited: Awaited,
     pub(super) ring: Ring,
     pub(super) watchers: Watchers,
     pub(super) next_watcher: WatcherKey,
@@ -213,6 +217,7 @@ impl Hub {
             revision,
             stored: revision,
             progress_requests: BTreeMap::new(),
+            awaited: Awaited::default(),
             ring: Ring::new(options.ring_bytes),
             watchers: Watchers::default(),
             next_watcher: 0,
@@ -353,12 +358,14 @@ impl Hub {
             state: State::Absent,
             quiet: true,
             reporting: false,
+            reported: Revision(0),
             guard: None,
             delivery: None,
             _charge: charge,
         };
         let key = self.next_watcher;
         self.next_watcher += 1;
+        self.awaited.add(&watcher.spec, key);
         self.watchers.0.insert(key, Box::new(watcher));
         self.watchers.1.insert(key);
         self.stream(stream).watchers.insert(watch_id, key);
@@ -404,7 +411,8 @@ impl Hub {
             stream.wake();
         }
         self.set_state(key, State::Absent, self.revision);
-        self.watchers.0.remove(&key);
+        let watcher = self.watchers.0.remove(&key).expect("the watcher exists");
+        self.awaited.remove(&watcher.spec, key);
         self.watchers.1.remove(&key);
         true
     }
@@ -629,6 +637,7 @@ impl Hub {
         }
         assert_eq!(self.heads.len(), self.streams.values().filter(|s| s.head.is_some()).count());
         self.ring.check(&references);
+        self.awaited.check(self.watchers.0.iter().map(|(key, watcher)| (*key, &watcher.spec)));
         let watchers: usize = self.streams.values().map(|stream| stream.watchers.len()).sum();
         assert_eq!(watchers, self.watchers.0.len(), "a watcher has no stream");
     }

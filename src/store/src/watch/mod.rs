@@ -33,6 +33,7 @@
 //!   queues are only filled and emptied between revisions.
 //! - *Bookmarkable*: a progress report for revision r comes after all events up to r and before all later ones.
 //!   It uses the same queue as the events, and the hub only makes it for synced watchers.
+//!   The hub also sends one without a request if a read shows that the client will wait for it (`awaited.rs`).
 //! - *Filtered*: a watcher never gets events from before its start revision, even if this revision is in the
 //!   future. It never gets events that its filters exclude.
 //! - *Not stale*: readers see a revision in the store a moment before the hub gets it. So a watcher without a start revision
@@ -64,6 +65,7 @@
 //! Left out: `prev_kv` (`api` reads it from the store with [`Encoded::event`]), splitting large responses
 //! (`api` does it, because it knows the maximum message size), permissions, and timers for progress reports.
 
+mod awaited;
 mod batch;
 mod bulk;
 mod catch_up;

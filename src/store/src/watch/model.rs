@@ -41,6 +41,8 @@ enum Step {
     Supply,
     Tick(usize),
     Progress(usize),
+    /// A read of this key at a member that is this many revisions ahead of the hub.
+    Push(u8, i64),
     Restore,
     Reopen(usize),
     Tidy,
@@ -84,6 +86,7 @@ fn any_step() -> impl Strategy<Value = Step> {
             5 => Just(Step::Supply),
             2 => stream.clone().prop_map(Step::Tick),
             3 => stream.clone().prop_map(Step::Progress),
+            5 => (0..5u8, 0..3i64).prop_map(|(key, ahead)| Step::Push(key, ahead)),
             1 => Just(Step::Restore),
     3 => Just(Step::Tidy),
     2 => Just(Step::Hog),
@@ -275,6 +278,9 @@ impl World {
             Step::Progress(stream) => {
                 self.hub.note_stored(self.store.revision());
                 self.hub.request_progress(self.streams[stream].id);
+            }
+            Step::Push(k, ahead) => {
+                self.hub.push_progress(&key(k), Revision(self.hub.revision().0 + ahead))
             }
             Step::Restore => self.hub.restore(self.store.revision()),
             Step::Many => {

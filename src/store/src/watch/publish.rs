@@ -82,7 +82,10 @@ impl Hub {
     /// Tells whether the published revisions have left no work for [`Hub::settle`].
     pub fn is_settled(&self) -> bool {
         let may_report = self.revision >= self.stored && !self.progress_requests.is_empty();
-        self.sweep.is_none() && self.cut.is_none() && !may_report
+        self.sweep.is_none()
+            && self.cut.is_none()
+            && !may_report
+            && !self.awaited.is_due(self.revision)
     }
 
     /// Does a slice of the work that the published revisions have left. Returns the number of steps.
@@ -93,6 +96,9 @@ impl Hub {
                 self.sweep_on(sweep)
             } else if let Some(cut) = self.cut {
                 self.cut_ring(cut)
+            } else if self.awaited.is_due(self.revision) {
+                self.report_awaited();
+                1
             } else {
                 let (id, requests) = self.progress_requests.pop_first().expect("one waits");
                 (0..requests).for_each(|_| self.request_progress(id));

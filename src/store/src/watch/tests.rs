@@ -282,6 +282,10 @@ impl Interpreter for World {
                 self.hub.note_stored(self.store.revision());
                 self.hub.request_progress(stream);
             }
+            "push" => self.hub.push_progress(
+                line.arg(0).as_bytes(),
+                Revision(line.number("at", self.store.revision().0)),
+            ),
             "cancel" => {
                 let stream = self.stream(line.arg(0));
                 let known = self.hub.cancel(stream, line.arg(1).parse().expect("an id"));
@@ -446,6 +450,20 @@ fn a_revision_for_many_watchers_takes_many_short_calls_and_delays_no_other_strea
     briefly(|| hub.progress_tick(many, i64::MIN));
     briefly(|| hub.restore(store.revision().next()));
     hub.check();
+}
+
+#[test]
+fn a_read_pushes_reports_to_only_a_few_of_many_watchers() {
+    let (mut hub, mut store) = (hub_with_small_slices(), Store::new());
+    let stream = hub.open_stream(Arc::new(Silent), &Claim::default());
+    let range = KeyRange::from_wire("pods/".into(), "pods0".into());
+    for _ in 0..5000 {
+        let spec = WatchSpec { progress_notify: true, ..WatchSpec::new(range.clone()) };
+        hub.register(stream, spec).expect("a watcher");
+    }
+    put(&mut hub, &mut store, 1, 1);
+    briefly(|| hub.push_progress(b"pods", store.revision()));
+    assert_eq!(hub.take(stream, usize::MAX).deliveries.len(), 32);
 }
 
 #[test]
