@@ -1,6 +1,6 @@
 //! How many Kubernetes nodes can a cluster carry?
 //!
-//! Three apiservers write what the nodes and their pods cause, and watch all objects. Each step has another number of nodes.
+//! Three apiservers write what the nodes and their pods cause, and watch the objects. Each step has another number of nodes.
 //! A step succeeds if 99 % of the lease renewals, and of the events at each apiserver, take less than [`LIMIT`] from the due
 //! time of the write. The number of nodes doubles until a step fails. Then the search halves the distance.
 //!
@@ -8,27 +8,25 @@
 //! This may take longer than a step, and it happens seldom. So it has its own columns, and does not change the number of
 //! nodes.
 //!
-//! The load of a step needs no pods that live for an hour. It has the rates of the steady state, and each write concerns
-//! another object. If all objects would be too large, only a part of the nodes has a status and pods. These change more often.
+//! The writes come from [`kubernetes_objects`]. They have the rates of the steady state, so a step needs no pods that live for
+//! an hour. If all objects would be too large, only a part of the nodes has a status and pods. These change more often.
 //!
 //! In production, the apiservers have CPUs of their own. So the kernel prefers the client to the servers, if it
 //! permits that.
 
-mod contents;
 mod watcher;
 mod writer;
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use harness::{cpu_time, cpu_time_of_all};
+use kubernetes_objects::{BYTES_PER_NODE, Kind, WRITES_PER_NODE};
 use mainstay_proto::etcdserverpb as pb;
 
-pub(super) use self::contents::{Contents, Kind};
-use self::watcher::{Arrivals, LAST, watch};
-use self::writer::{Load, Seen, WRITES_PER_NODE, Writer};
+use self::watcher::{Arrivals, LAST, is_watched, watch};
+use self::writer::{Load, Seen, Writer};
 use super::neighbours::{SMALL_NICE, each_thread};
 use super::subject::Subject;
 use super::wire::within;
@@ -203,12 +201,11 @@ struct Cluster {
 
 impl Cluster {
     async fn new(subject: Subject, time: Duration, object_bytes_max: u64) -> Result<Self> {
-        let contents = Arc::new(Contents::new(1));
         let mut writers = Vec::new();
         for place in 0..APISERVERS {
             // With three members, each apiserver uses its own, as on the usual control plane.
             let plan = &subject.plans[place as usize % subject.plans.len()];
-            writers.push(Writer::connect(&plan.endpoint, place, contents.clone()).await?);
+            writers.push(Writer::connect(&plan.endpoint, place).await?);
         }
         Ok(Self { subject, writers, time, object_bytes_max, complete_nodes: 0 })
     }
@@ -242,18 +239,14 @@ impl Cluster {
 
     /// Creates the objects that are missing for this number of nodes. Returns how many nodes have a status and pods.
     async fn grow(&mut self, nodes: u64) -> Result<u64> {
-        let bytes = Kind::Status.bytes() + 10 * Kind::Pod.bytes();
         // The objects of earlier steps stay.
-        let complete = nodes.min(self.object_bytes_max / bytes as u64).max(self.complete_nodes);
+        let complete =
+            nodes.min(self.object_bytes_max / BYTES_PER_NODE as u64).max(self.complete_nodes);
         self.complete_nodes = complete;
         let mut tasks = Vec::new();
         for mut writer in self.writers.drain(..) {
             tasks.push(tokio::spawn(async move {
-                for (kind, count) in
-                    [(Kind::Lease, nodes), (Kind::Status, complete), (Kind::Pod, 10 * complete)]
-                {
-                    writer.grow(kind, count.div_ceil(APISERVERS) as usize).await?;
-                }
+                writer.grow(nodes, complete).await?;
                 Ok::<_, anyhow::Error>(writer)
             }));
         }
@@ -279,7 +272,7 @@ impl Cluster {
             let work = async move { watch(&endpoint, from, begun).await };
             watchers.push(tokio::spawn(within(self.time + REST, work)));
         }
-        let seen = self.write(Load { begun, time: self.time, nodes: nodes / APISERVERS }).await?;
+        let seen = self.write(Load { begun, time: self.time, nodes }).await?;
         let mut arrivals = Vec::new();
         for watcher in watchers {
             arrivals.push(watcher.await??);
@@ -306,7 +299,7 @@ impl Cluster {
             listed: Duration::from_micros(listed.into()),
             rest: Duration::from_micros(end.into()).saturating_sub(self.time),
             errors: seen.iter().map(|seen| seen.errors.len()).sum(),
-            writes: seen.iter().map(|seen| seen.writes.len()).sum(),
+            writes: seen.iter().map(|seen| seen.succeeded).sum(),
             servers,
             client,
             others: all - servers - client,
@@ -318,7 +311,7 @@ impl Cluster {
         [self.subject.cpu(), cpu_time("self"), cpu_time_of_all()]
     }
 
-    /// Runs all writers. Then writes the last object of each kind, which ends the watches.
+    /// Runs all writers. Then writes the last object of each watched kind, which ends the watches.
     async fn write(&mut self, load: Load) -> Result<Vec<Seen>> {
         let mut tasks = Vec::new();
         for mut writer in self.writers.drain(..) {
@@ -333,7 +326,7 @@ impl Cluster {
             self.writers.push(writer);
             all.push(seen);
         }
-        for kind in Kind::ALL {
+        for kind in Kind::ALL.into_iter().filter(is_watched) {
             let key = format!("{}{LAST}", kind.prefix()).into();
             self.subject.kv().put(pb::PutRequest { key, ..Default::default() }).await?;
         }
@@ -345,7 +338,7 @@ impl Cluster {
 fn delays(revision: i64, seen: &[Seen], arrivals: &[Arrivals]) -> Result<[Duration; 2]> {
     let place = |of: i64| usize::try_from(of - revision).unwrap_or(0);
     let last = seen.iter().flat_map(|seen| &seen.writes).map(|write| place(write.0)).max();
-    // The revisions have no gaps, so a list finds the write of each one.
+    // The revisions are dense, so a list finds the write of each one.
     let mut writes = vec![None; last.unwrap_or(0) + 1];
     for write in seen.iter().flat_map(|seen| &seen.writes) {
         writes[place(write.0)] = Some(write.1);

@@ -1,4 +1,4 @@
-//! The watches of one apiserver: one for each kind of objects, on one connection.
+//! The watches of one apiserver: one for each kind of objects except events, on one connection.
 //!
 //! An apiserver that starts first lists all objects in pages at one revision, and then watches from that revision.
 
@@ -7,10 +7,10 @@ use std::time::Instant;
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use harness::Endpoint;
+use kubernetes_objects::Kind;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
 
-use super::contents::Kind;
 use super::writer::micros;
 use crate::cas_txn::header_revision;
 use crate::wire::{Value, Wire, field};
@@ -20,6 +20,11 @@ const PAGE: i64 = 500;
 
 /// The end of the last key of each kind. Its event ends the watch.
 pub const LAST: &str = "~end";
+
+/// Returns whether an apiserver watches a kind. It keeps no cache of events.
+pub fn is_watched(kind: &Kind) -> bool {
+    *kind != Kind::Event
+}
 
 /// The measurements of an apiserver. Times are in microseconds after the begin.
 #[derive(Default)]
@@ -64,10 +69,11 @@ pub async fn watch(endpoint: &Endpoint, from: Option<i64>, begun: Instant) -> Re
     let range = wire.method("/etcdserverpb.KV/Range");
     let watch = wire.method("/etcdserverpb.Watch/Watch");
     let mut arrivals = Arrivals::default();
-    let mut followers = Kind::ALL.map(|kind| {
+    let followers = Kind::ALL.into_iter().filter(is_watched).map(|kind| {
         let next = from.map_or(Next::List(kind.prefix().into()), Next::Watch);
         Follower { kind, stream: 0, watches: false, listed: 0, next }
     });
+    let mut followers: Vec<_> = followers.collect();
     while !followers.iter().all(|one| matches!(one.next, Next::End)) {
         for Follower { kind, stream, watches, listed, next } in &mut followers {
             // The byte `0` follows the slash at the end of the prefix.
