@@ -72,11 +72,6 @@ pub(super) struct Roots {
 }
 
 impl Roots {
-    /// Reads a CA file.
-    pub(super) fn load(path: &Path) -> Result<Self, TlsError> {
-        Ok(Self::new(certificates(path, &read(path)?)?))
-    }
-
     pub(super) fn new(mut certificates: Vec<CertificateDer<'static>>) -> Self {
         certificates.sort_by_cached_key(|root| webpki::anchor_from_trusted_cert(root).is_err());
         let anchors = certificates.iter().map_while(|root| {
@@ -84,14 +79,12 @@ impl Roots {
         });
         Self { anchors: anchors.collect(), certificates }
     }
+}
 
-    /// Reads the CAs of the system. Returns an error if there are none.
-    pub(super) fn of_the_system() -> Result<Self, TlsError> {
-        let path = SYSTEM_ROOTS.iter().map(Path::new).find(|path| path.exists());
-        Self::load(path.ok_or_else(|| {
-            TlsError::Options("no CA file was given and the system has none".into())
-        })?)
-    }
+/// Returns the file with the CAs of the system, or an error if there is none.
+pub(super) fn system_ca_file() -> Result<&'static Path, TlsError> {
+    let path = SYSTEM_ROOTS.into_iter().map(Path::new).find(|path| path.exists());
+    path.ok_or_else(|| TlsError::Options("no CA file was given and the system has none".into()))
 }
 
 /// Parses the certificates of a PEM file. There must be at least one.

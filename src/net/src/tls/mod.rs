@@ -4,20 +4,23 @@
 //! - If a server has a CA file, or if it has to authenticate clients, every client needs a certificate. Without
 //!   a CA file, the CAs of the system are trusted.
 //! - Both sides read certificate and key at each handshake, so that the files can be renewed without a restart.
-//!   If they are invalid at this moment, the handshake fails, and the old ones are not used. The CA file is
-//!   read only at the start. The revocation list is read for each connection.
+//!   If they are invalid at this moment, the handshake fails, and the old ones are not used. The same holds for the
+//!   revocation list.
+//! - Unlike etcd, both sides also read the CA file at each handshake. If it is invalid, the old CAs stay ([`bundle`]).
 //! - ALPN only offers `h2`. If a client only offers `http/1.1`, it is served as if it did not use ALPN.
 //! - Certificates that webpki rejects but Go accepts are accepted ([`verify`]).
 //! - Revocation and names are checked after the handshake, with the same code for both sides ([`Allowed`]). A server also
 //!   checks addresses ([`ServerTls::check_peer`]). So for a rejected peer, the handshake succeeds, and then the connection is
 //!   closed.
-//! - A client that resumes a session is checked as if it had presented its certificate again. Clients here resume no sessions.
+//! - A client that resumes a session is checked as if it had presented its certificate again. A change of the CAs or of the
+//!   server's certificate ends all sessions. Clients here resume none.
 //!
 //! Left out:
 //! - Cipher suites with CBC or without forward secrecy, because rustls has none. The server logs a warning if a flag
 //!   asks for one.
 //! - Generated certificates with P-521 keys, as etcd makes them. Ours have P-256 keys.
 
+mod bundle;
 mod chain;
 pub(super) mod generate;
 mod identity;
@@ -34,6 +37,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
+use bundle::{Bundle, Bundles};
 pub use generate::generate;
 pub use identity::{Allowed, PeerIdentity};
 use load::{Pair, Roots};
@@ -83,11 +87,12 @@ impl From<TlsError> for io::Error {
 }
 
 /// The parts of the runtime that TLS needs: the cryptography, and the wall clock for the validity periods of
-/// certificates.
+/// certificates. The clones of a platform also share the CA files that they have read.
 #[derive(Clone)]
 pub struct Platform {
     wall: Arc<dyn Fn() -> Duration + Send + Sync>,
     cryptography: Arc<CryptoProvider>,
+    bundles: Arc<Bundles>,
 }
 
 impl Platform {
@@ -95,7 +100,7 @@ impl Platform {
     pub fn of(runtime: &Runtime) -> Self {
         let cryptography = Arc::new(mainstay_runtime::secp521r1::added_to(runtime.cryptography()));
         let runtime = runtime.clone();
-        Self { wall: Arc::new(move || runtime.wall()), cryptography }
+        Self { wall: Arc::new(move || runtime.wall()), cryptography, bundles: Arc::default() }
     }
 
     /// Returns the cryptography, for signatures outside TLS.
@@ -172,15 +177,16 @@ pub struct ServerTls {
     options: ServerTlsOptions,
     platform: Platform,
     provider: Arc<CryptoProvider>,
-    roots: Option<Arc<Roots>>,
+    bundle: Option<Arc<Bundle>>,
     current: Mutex<ServerConfigs>,
 }
 
-/// The configurations for one certificate. They are kept as long as the files do not change, because they
-/// contain the sessions that clients can resume.
+/// The configurations for one certificate and one set of CAs. They contain the sessions that clients can resume, so they are
+/// kept exactly as long as the files do not change.
 #[derive(Clone)]
 struct ServerConfigs {
     pair: Pair,
+    roots: Option<Arc<Roots>>,
     /// Offers `h2`.
     http2: Arc<ServerConfig>,
     /// Does not use ALPN.
@@ -195,14 +201,12 @@ impl ServerTls {
     pub fn load(options: ServerTlsOptions, platform: Platform) -> Result<Self, TlsError> {
         options.allowed.check_options()?;
         let provider = Arc::new(provider(&platform.cryptography, &options.protocol)?);
-        let roots = match &options.trusted_ca_file {
-            Some(path) => Some(Arc::new(Roots::load(path)?)),
-            None if options.client_cert_auth => Some(Arc::new(Roots::of_the_system()?)),
-            None => None,
-        };
+        let open = || platform.bundles.open(options.trusted_ca_file.as_deref());
+        let bundle = options.asks_for_certificates().then(open).transpose()?;
+        let roots = bundle.as_deref().map(Bundle::roots);
         let pair = Pair::read(&options.cert_file, &options.key_file)?;
-        let current = server_configs(&options, &platform, &provider, roots.as_ref(), pair)?;
-        Ok(Self { options, platform, provider, roots, current: Mutex::new(current) })
+        let current = server_configs(&options, &platform, &provider, roots, pair)?;
+        Ok(Self { options, platform, provider, bundle, current: Mutex::new(current) })
     }
 
     /// Tells whether every client needs a certificate.
@@ -256,9 +260,12 @@ impl ServerTls {
         } else {
             Pair::read(&self.options.cert_file, &self.options.key_file)?
         };
-        if current.pair != pair {
-            let roots = self.roots.as_ref();
+        let roots = self.bundle.as_deref().map(Bundle::roots);
+        let is_renewed = current.pair != pair;
+        if is_renewed || !are_same(roots.as_ref(), current.roots.as_ref()) {
             *current = server_configs(&self.options, &self.platform, &self.provider, roots, pair)?;
+        }
+        if is_renewed {
             tracing::info!(file = %self.options.cert_file.display(), "certificate was replaced");
         }
         Ok(current.clone())
@@ -294,8 +301,8 @@ impl ServerTls {
     /// # Errors
     /// If the client may not connect.
     pub fn judge(&self, shown: &[CertificateDer<'_>]) -> io::Result<Option<PeerIdentity>> {
-        if let (Some(roots), Some((leaf, between))) = (&self.roots, shown.split_first()) {
-            let verifier = verify::clients(roots.clone(), &self.provider);
+        if let (Some(bundle), Some((leaf, between))) = (&self.bundle, shown.split_first()) {
+            let verifier = verify::clients(bundle.roots(), &self.provider);
             let verified = verifier.verify_client_cert(leaf, between, self.platform.unix_time());
             verified.map_err(|error| rejected(error.to_string()))?;
         }
@@ -310,27 +317,30 @@ fn rejected(words: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, words.into())
 }
 
+/// Tells whether a [`Bundle`] has returned the same CAs twice.
+fn are_same(one: Option<&Arc<Roots>>, other: Option<&Arc<Roots>>) -> bool {
+    one.map(Arc::as_ptr) == other.map(Arc::as_ptr)
+}
+
 fn server_configs(
     options: &ServerTlsOptions,
     platform: &Platform,
     provider: &Arc<CryptoProvider>,
-    roots: Option<&Arc<Roots>>,
+    roots: Option<Arc<Roots>>,
     pair: Pair,
 ) -> Result<ServerConfigs, TlsError> {
     let key = pair.certified(provider, &options.cert_file, &options.key_file)?;
     let builder = ServerConfig::builder_with_details(provider.clone(), Arc::new(platform.clone()))
         .with_protocol_versions(&versions(&options.protocol))
         .map_err(|error| TlsError::Options(error.to_string()))?;
-    let builder = match roots {
-        Some(roots) if options.asks_for_certificates() => {
-            builder.with_client_cert_verifier(verify::clients(roots.clone(), provider))
-        }
-        _ => builder.with_no_client_auth(),
+    let builder = match &roots {
+        Some(roots) => builder.with_client_cert_verifier(verify::clients(roots.clone(), provider)),
+        None => builder.with_no_client_auth(),
     };
     let silent = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
     let mut http2 = silent.clone();
     http2.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(ServerConfigs { pair, http2: Arc::new(http2), silent: Arc::new(silent) })
+    Ok(ServerConfigs { pair, roots, http2: Arc::new(http2), silent: Arc::new(silent) })
 }
 
 /// The TLS settings of a client.
@@ -356,8 +366,16 @@ pub struct ClientTls {
     options: ClientTlsOptions,
     platform: Platform,
     provider: Arc<CryptoProvider>,
+    bundle: Option<Arc<Bundle>>,
+    current: Mutex<CurrentClient>,
+}
+
+/// The configuration of a client, and what it was made from.
+#[derive(Debug)]
+struct CurrentClient {
+    pair: Option<Pair>,
     roots: Option<Arc<Roots>>,
-    current: Mutex<(Option<Pair>, Arc<ClientConfig>)>,
+    config: Arc<ClientConfig>,
 }
 
 impl ClientTls {
@@ -368,14 +386,13 @@ impl ClientTls {
     pub fn load(options: ClientTlsOptions, platform: Platform) -> Result<Self, TlsError> {
         options.allowed.check_options()?;
         let provider = Arc::new(provider(&platform.cryptography, &options.protocol)?);
-        let roots = match &options.trusted_ca_file {
-            _ if options.insecure_skip_verify => None,
-            Some(path) => Some(Arc::new(Roots::load(path)?)),
-            None => Some(Arc::new(Roots::of_the_system()?)),
-        };
+        let open = || platform.bundles.open(options.trusted_ca_file.as_deref());
+        let bundle = (!options.insecure_skip_verify).then(open).transpose()?;
+        let roots = bundle.as_deref().map(Bundle::roots);
         let pair = read_own_pair(&options)?;
         let config = client_config(&options, &platform, &provider, roots.as_ref(), pair.as_ref())?;
-        Ok(Self { options, platform, provider, roots, current: Mutex::new((pair, config)) })
+        let current = Mutex::new(CurrentClient { pair, roots, config });
+        Ok(Self { options, platform, provider, bundle, current })
     }
 
     /// Does the handshake with a server. `host` is the host of the connection.
@@ -401,7 +418,7 @@ impl ClientTls {
         })?;
         // Nothing was sent yet, so a server that is not allowed learns nothing.
         let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        self.options.allowed.check(shown, self.roots.is_some())?;
+        self.options.allowed.check(shown, self.bundle.is_some())?;
         if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -419,12 +436,14 @@ impl ClientTls {
     fn config(&self) -> Result<Arc<ClientConfig>, TlsError> {
         let pair = read_own_pair(&self.options)?;
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if current.0 != pair {
-            let (roots, own) = (self.roots.as_ref(), pair.as_ref());
-            let config = client_config(&self.options, &self.platform, &self.provider, roots, own)?;
-            *current = (pair, config);
+        let roots = self.bundle.as_deref().map(Bundle::roots);
+        if current.pair != pair || !are_same(roots.as_ref(), current.roots.as_ref()) {
+            let (trusted, own) = (roots.as_ref(), pair.as_ref());
+            let config =
+                client_config(&self.options, &self.platform, &self.provider, trusted, own)?;
+            *current = CurrentClient { pair, roots, config };
         }
-        Ok(current.1.clone())
+        Ok(current.config.clone())
     }
 }
 

@@ -14,6 +14,7 @@ use super::generate::Generated;
 use super::*;
 
 pub(crate) mod authority;
+mod rotation;
 
 use authority::{Ask, Authority};
 
@@ -21,6 +22,7 @@ use authority::{Ask, Authority};
 pub(crate) fn platform() -> Platform {
     Platform {
         wall: Arc::new(|| Duration::from_secs(1_893_456_000)),
+        bundles: Arc::default(),
         cryptography: Arc::new(mainstay_runtime::secp521r1::added_to(
             rustls::crypto::ring::default_provider(),
         )),

@@ -48,7 +48,7 @@ impl Validity {
 
     /// Reads a PEM file with CAs. Returns `None` if the file has no readable certificate.
     pub fn of_ca_file(path: &Path) -> Option<Self> {
-        Self::of_roots(&load::Roots::load(path).ok()?.certificates)
+        Self::of_roots(&load::certificates(path, &load::read(path).ok()?).ok()?)
     }
 
     /// Reads a certificate and its key as the next handshake will.
@@ -114,10 +114,10 @@ impl ServerTls {
         (&self.options.cert_file, &self.options.key_file)
     }
 
-    /// Returns the validity of the CAs that this server has read from its CA file at the start.
+    /// Reads the CA file as the next handshake will, and returns the validity of the CAs that are trusted then.
     pub fn ca_validity(&self) -> Option<Validity> {
         self.options.trusted_ca_file.as_ref()?;
-        Validity::of_roots(&self.roots.as_ref()?.certificates)
+        Validity::of_roots(&self.bundle.as_ref()?.roots().certificates)
     }
 }
 

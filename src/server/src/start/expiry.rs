@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mainstay_config::Config;
 use mainstay_metrics::Metrics;
-use mainstay_net::tls::{Platform, Validity};
+use mainstay_net::tls::{Platform, ServerTls, Validity};
 use mainstay_runtime::{Executor, LogLimit, Runtime, timestamp};
 use tracing::warn;
 
@@ -25,8 +25,8 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(3600);
 enum Source {
     /// A certificate and its key. Each handshake reads these files again.
     Files(PathBuf, PathBuf),
-    /// The CAs that the member has read at its start.
-    Loaded(Validity),
+    /// The CA file of a listener. The check also reloads it, so a broken file is reported without a handshake.
+    Cas(Arc<ServerTls>),
 }
 
 /// Starts the task that checks the certificates, if the member has any.
@@ -40,7 +40,7 @@ pub(super) fn monitor(config: &Config, tls: &Certificates, local: &LocalMember) 
         let Some(tls) = tls else { continue };
         let (cert, key) = tls.files();
         sources.push((cert_flag, Source::Files(cert.into(), key.into())));
-        sources.extend(tls.ca_validity().map(|validity| (ca_flag, Source::Loaded(validity))));
+        sources.extend(tls.ca_validity().map(|_| (ca_flag, Source::Cas(tls.clone()))));
     }
     if let Some((cert, key)) = config.peer_tls.dial_cert_and_key_files.clone() {
         sources.push(("peer-client-cert-file", Source::Files(cert, key)));
@@ -79,7 +79,7 @@ impl Checked {
     fn check(&self, runtime: &Runtime, metrics: &Metrics) {
         let read = match &self.source {
             Source::Files(cert, key) => Validity::of_pair(&Platform::of(runtime), cert, key),
-            Source::Loaded(validity) => Ok(*validity),
+            Source::Cas(tls) => Ok(tls.ca_validity().unwrap_or_default()),
         };
         let Validity { not_before, not_after } = read.as_ref().copied().unwrap_or_default();
         let gauges = metrics.certificates.of(self.flag);

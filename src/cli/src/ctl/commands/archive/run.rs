@@ -65,7 +65,11 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         tracing_subscriber::fmt::layer().with_writer(lines).with_ansi(false).with_target(false);
     tracing_subscriber::registry()
         .with(log)
-        .with(Targets::new().with_target("mainstay_archive", Level::INFO))
+        .with(
+            Targets::new()
+                .with_target("mainstay_archive", Level::INFO)
+                .with_target("mainstay_net::tls", Level::INFO),
+        )
         .init();
     let signal = shell.signal()?;
     archiver

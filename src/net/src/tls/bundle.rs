@@ -1,0 +1,97 @@
+//! Follows a file of trusted CAs, so that a CA can be added, renewed or removed without a restart.
+//!
+//! Each handshake reads the file, and parses it if a byte has changed. If the file is missing or cannot be parsed, the last
+//! usable CAs stay, because a slip with one file must not cut off all clients and members. The log gets one warning for that.
+//!
+//! Left out:
+//! - Open connections are not checked again.
+//! - A file that is cut off between two certificates looks complete. Only an atomic rename rules that out.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use tracing::{info, warn};
+
+use super::TlsError;
+use super::load::{self, Roots};
+
+/// The CAs of one file.
+#[derive(Debug)]
+pub(super) struct Bundle {
+    path: PathBuf,
+    /// False for a pipe, where a second read would find nothing or wait for ever.
+    is_file: bool,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// What the last read has found, usable or not. `None` if that read failed.
+    seen: Option<Vec<u8>>,
+    /// The CAs of the last usable content.
+    roots: Arc<Roots>,
+}
+
+impl Bundle {
+    /// Returns the CAs to trust now. The result is the same `Arc` as long as they do not change.
+    pub(super) fn roots(&self) -> Arc<Roots> {
+        // NB: The read happens under the lock. Otherwise, a slow thread could bring back an older content.
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if !self.is_file {
+            return state.roots.clone();
+        }
+        let read = load::read(&self.path);
+        if read.as_ref().ok() != state.seen.as_ref() {
+            state.seen = read.as_ref().ok().cloned();
+            let file = self.path.display();
+            match read.and_then(|pem| self.parse(&pem)) {
+                Ok(roots) => {
+                    info!(%file, certificates = roots.certificates.len(), "CA file was reloaded");
+                    if roots.certificates != state.roots.certificates {
+                        state.roots = Arc::new(roots);
+                    }
+                }
+                Err(error) => {
+                    warn!(%file, %error, "CA file is unusable; the previous CAs stay trusted")
+                }
+            }
+        }
+        state.roots.clone()
+    }
+
+    /// Parses a new content. A start skips a malformed certificate, but here it may be the damaged form of a trusted one.
+    fn parse(&self, pem: &[u8]) -> Result<Roots, TlsError> {
+        let roots = Roots::new(load::certificates(&self.path, pem)?);
+        let unknown_to_webpki = &roots.certificates[roots.anchors.len()..];
+        if unknown_to_webpki.iter().any(|der| x509_parser::parse_x509_certificate(der).is_err()) {
+            return Err(load::contents(&self.path, "x509: malformed certificate"));
+        }
+        Ok(roots)
+    }
+}
+
+/// The bundles that are in use, by their path. All users of a file share one bundle. So they agree on the last usable content,
+/// even if one of them had no handshake while that content was there.
+#[derive(Default)]
+pub(super) struct Bundles(Mutex<BTreeMap<PathBuf, Weak<Bundle>>>);
+
+impl Bundles {
+    /// Returns the bundle of a file, or that of the system. The file must be usable, unless its bundle is in use already.
+    pub(super) fn open(&self, path: Option<&Path>) -> Result<Arc<Bundle>, TlsError> {
+        let path = match path {
+            Some(path) => path,
+            None => load::system_ca_file()?,
+        };
+        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(bundle) = open.get(path).and_then(Weak::upgrade) {
+            return Ok(bundle);
+        }
+        let pem = load::read(path)?;
+        let roots = Arc::new(Roots::new(load::certificates(path, &pem)?));
+        let state = Mutex::new(State { seen: Some(pem), roots });
+        let bundle = Arc::new(Bundle { path: path.into(), is_file: path.is_file(), state });
+        open.insert(path.into(), Arc::downgrade(&bundle));
+        Ok(bundle)
+    }
+}
