@@ -42,8 +42,8 @@ impl Change {
 }
 
 impl Archive {
-    /// Returns the changes of the wanted keys in their order, from the last base before `from`, or else from the oldest base. After a
-    /// gap or an unusable object, it continues with the next base. It also returns a sentence for each part that it has left out.
+    /// Calls `each` with the changes of the wanted keys in their order, from the last base before `from`, or else from the oldest
+    /// base. After a gap or an unusable object, it continues with the next base. Returns a sentence for each part that it has left out.
     ///
     /// # Errors
     /// If the bucket or a temporary file fails.
@@ -52,15 +52,15 @@ impl Archive {
         from: RestorePoint,
         is_wanted: impl Fn(&[u8]) -> bool,
         scratch: &Scratch,
-    ) -> Result<(Vec<Change>, Vec<String>), Error> {
+        mut each: impl FnMut(Change, &KeyValue),
+    ) -> Result<Vec<String>, Error> {
         let first = self
             .bases
             .iter()
             .rposition(|base| from.includes(base.revision, base.time_ms))
             .unwrap_or(0);
         let last = self.head().await?.position.sequence;
-        let (mut changes, mut left_out, mut reached, mut broken_at) =
-            (Vec::new(), Vec::new(), 0, 0);
+        let (mut left_out, mut reached, mut broken_at) = (Vec::new(), 0, 0);
         if first > 0 {
             left_out.push(format!(
                 "the archive also has changes before {}",
@@ -74,7 +74,7 @@ impl Archive {
             let Some(image) = self.tolerate(self.download(base, scratch).await)? else { continue };
             base_rows(&image, |row, kv| {
                 if row.main.0 > reached && !kv.key.is_empty() && is_wanted(&kv.key) {
-                    changes.push(Change::new(row.main.0, &kv, Some(base.time_ms)));
+                    each(Change::new(row.main.0, &kv, Some(base.time_ms)), &kv);
                 }
                 Ok(())
             })?;
@@ -91,15 +91,13 @@ impl Archive {
                     let seen_ms = Some(revision.seen_ms);
                     let is_exact =
                         revision.seen_ms.abs_diff(revision.not_before_ms) <= crate::TOLERANCE_MS;
-                    let wanted = rows_of(revision).filter(|(_, kv)| is_wanted(&kv.key));
-                    changes.extend(wanted.map(|(row, kv)| Change {
-                        is_exact,
-                        ..Change::new(row.main.0, &kv, seen_ms)
-                    }));
+                    for (row, kv) in rows_of(revision).filter(|(_, kv)| is_wanted(&kv.key)) {
+                        each(Change { is_exact, ..Change::new(row.main.0, &kv, seen_ms) }, &kv);
+                    }
                 }
                 (reached, broken_at) = (reached.max(segment.end.revision), broken_at + 1);
             }
         }
-        Ok((changes, left_out))
+        Ok(left_out)
     }
 }

@@ -16,6 +16,7 @@ mod commands;
 pub(crate) mod completion;
 pub(crate) mod failure;
 pub(crate) mod globals;
+mod kubernetes;
 mod lines;
 pub(crate) mod printer;
 mod probe;

@@ -1,10 +1,10 @@
-//! Reads passwords from standard input, which is usually a terminal.
+//! Reads passwords and answers from standard input, which is usually a terminal.
 
-use std::io::{BufRead, Write};
+use std::io::{BufRead, IsTerminal, Write};
 
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
-use super::failure::{Failure, Outcome};
+use super::failure::{Failure, Outcome, failed};
 
 /// Asks for a password. A terminal does not echo it.
 pub(super) fn password(question: &str) -> Outcome<String> {
@@ -33,6 +33,23 @@ pub(super) fn new_password(user: &str) -> Outcome<String> {
         return Err(Failure::bad_args("given passwords are different"));
     }
     Ok(first)
+}
+
+/// Asks whether the command may go on. It fails unless the user says yes, and if there is no terminal to ask at.
+pub(super) fn confirm(question: &str) -> Outcome {
+    if !std::io::stdin().is_terminal() {
+        return Err(failed(
+            "nothing was changed, because there is no terminal to ask at: add --yes to go on",
+        ));
+    }
+    eprint!("{question} [y/N] ");
+    let mut line = String::new();
+    std::io::stdin().lock().read_line(&mut line).map_err(failed)?;
+    if ["y", "yes"].contains(&&*line.trim().to_lowercase()) {
+        Ok(())
+    } else {
+        Err(failed("nothing was changed"))
+    }
 }
 
 /// Reads the first word of a line, without a prompt.

@@ -204,7 +204,14 @@ pub(super) fn delete_request(matches: &ArgMatches) -> Outcome<DeleteRangeRequest
 }
 
 pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let request = range_request(matches)?;
+    let (request, decoder) = (range_request(matches)?, super::history::Decoder::of(matches)?);
+    if decoder.is_some()
+        && ["keys-only", "count-only", "print-value-only"].iter().any(|it| matches.flag(it))
+    {
+        return Err(Failure::bad_args(
+            "--decode cannot be used with --keys-only, --count-only or --print-value-only",
+        ));
+    }
     let client = shell.client()?;
     let response = if matches.contains_id("at") || matches.contains_id("archive") {
         super::history::get(shell, matches, request).await?
@@ -213,6 +220,9 @@ pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
     } else {
         client.range(request, shell.limit()).await?
     };
+    if let Some(decoder) = decoder {
+        return decoder.print_values(shell, &response.kvs);
+    }
     // As in etcdctl, these two errors come after the request.
     if matches.flag("count-only") && shell.style.format != Format::Fields {
         return Err(Failure::bad_args("--count-only is only for `--write-out=fields`"));

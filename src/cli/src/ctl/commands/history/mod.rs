@@ -1,10 +1,13 @@
-//! `history`, `diff`, `get --at` and `undelete`: find out what has happened to keys, and put them back.
+//! `history`, `diff`, `get --at`, `du` and `undelete`: find out what has happened to keys, and put them back.
 
+mod decoded;
+mod du;
 mod source;
 mod undelete;
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use clap::{Arg, ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint, date};
 use mainstay_metrics::stats::units::{UNKNOWN, printable};
@@ -14,11 +17,14 @@ use mainstay_proto::mvccpb::KeyValue;
 use mainstay_store::command::KeyRange;
 use serde_json::{Value, json};
 
-use self::source::Source;
+use self::decoded::Step;
+pub(super) use self::decoded::{Decoder, with_decoding};
+pub(super) use self::du::{definition as du, run as run_du};
+use self::source::{Selection, Source};
 pub(super) use self::undelete::{definition as undelete, run as run_undelete};
-use super::{lossy, range};
+use super::lossy;
 use crate::ctl::archives::{RESTORE_POINT_HELP, restore_point_of};
-use crate::ctl::cli::{Args, arguments, command, switch, text};
+use crate::ctl::cli::{arguments, command, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{base64, size};
 use crate::ctl::{Shell, print};
@@ -27,15 +33,20 @@ fn archive() -> Arg {
     text("archive", "read the history from this archive, which also knows times").value_name("URL")
 }
 
+fn namespace() -> Arg {
+    text("namespace", "only this namespace of Kubernetes and its objects")
+}
+
 /// Adds the flags that choose a restore point and its source.
 pub(super) fn with_restore_point(command: Command) -> Command {
     command.arg(text("at", RESTORE_POINT_HELP)).arg(archive())
 }
 
 pub(super) fn history() -> Command {
-    command("history", "Lists the revisions of a key with time, size and lease")
+    with_decoding(command("history", "Lists the revisions of a key with time, size and lease"))
         .arg(arguments("key"))
         .arg(switch("prefix", "list the changes of all keys with this prefix"))
+        .arg(namespace())
         .arg(text(
             "from",
             "the first revision or time (default: all of the server, or a day of an archive)",
@@ -44,26 +55,15 @@ pub(super) fn history() -> Command {
 }
 
 pub(super) fn diff() -> Command {
-    command("diff", "Lists the keys that were created, changed and deleted between two times")
-        .arg(arguments("prefix"))
-        .arg(text("from", RESTORE_POINT_HELP))
-        .arg(text("to", "the second time (default: the latest)"))
-        .arg(archive())
-}
-
-fn key_range(key: Vec<u8>, is_prefix: bool) -> KeyRange {
-    let (key, end) = range(key, None, is_prefix, false);
-    KeyRange::from_wire(key.into(), end.into())
-}
-
-/// Reads the one argument and `--prefix`.
-fn key_range_of(matches: &ArgMatches) -> Outcome<KeyRange> {
-    match matches.arguments().as_slice() {
-        [key] if !key.is_empty() || matches.flag("prefix") => {
-            Ok(key_range(key.clone(), matches.flag("prefix")))
-        }
-        _ => Err(Failure::bad_args("the command needs one key")),
-    }
+    with_decoding(command(
+        "diff",
+        "Lists the keys that were created, changed and deleted between two times",
+    ))
+    .arg(arguments("prefix"))
+    .arg(namespace())
+    .arg(text("from", RESTORE_POINT_HELP))
+    .arg(text("to", "the second time (default: the latest)"))
+    .arg(archive())
 }
 
 fn shown(key: &[u8]) -> String {
@@ -71,35 +71,81 @@ fn shown(key: &[u8]) -> String {
 }
 
 pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (range, from, wants_json) =
-        (key_range_of(matches)?, restore_point_of(shell, matches, "from")?, shell.wants_json()?);
-    let changes = Source::open(shell, matches).await?.changes(shell, &range, from).await?;
-    let kind = |change: &Change| match change.version {
+    let (selection, from) =
+        (Selection::of_key(matches)?, restore_point_of(shell, matches, "from")?);
+    let (decoder, wants_json) = (Decoder::of(matches)?, shell.wants_json()?);
+    let is_before = |change: &Change| match from {
+        Some(RestorePoint::Revision(revision)) => change.revision < revision,
+        Some(RestorePoint::Time(time)) => change.seen_ms.is_some_and(|seen| seen < time),
+        _ => false,
+    };
+    // The last value of each key, if values are decoded.
+    let (mut changes, mut values) = (Vec::new(), BTreeMap::<Vec<u8>, Vec<u8>>::new());
+    let note = |change: Change, kv: &KeyValue| {
+        let new = (change.version > 0).then_some(&kv.value[..]);
+        let old = values.remove(&change.key);
+        values
+            .extend(new.filter(|_| decoder.is_some()).map(|it| (change.key.clone(), it.to_vec())));
+        if !is_before(&change) {
+            let step = decoder.map(|it| it.step(&change.key, old.as_deref(), new));
+            changes.push((change, step));
+        }
+    };
+    let source = Source::open(shell, matches).await?;
+    let gaps = source.changes(shell, &selection, from, decoder.is_some(), note).await?;
+    gaps.iter().for_each(|gap| eprintln!("Note: {gap}"));
+    changes.sort_by_key(|(change, _)| change.revision);
+    let kind = |change: &Change, step: &Option<Step>| match change.version {
         0 => "deleted",
         1 => "created",
+        _ if step.as_ref().is_some_and(|it| it.begins_deletion) => "deleting",
         _ => "changed",
     };
     if wants_json {
-        let each = changes.iter().map(|it| {
-            json!({
+        let each = changes.iter().map(|(it, step)| {
+            let mut entry = json!({
                 "revision": it.revision, "time": it.seen_ms.map(date), "time_is_exact": it.is_exact,
-                "change": kind(it), "key": base64(&it.key),
+                "change": kind(it, step), "key": base64(&it.key),
                 "version": it.version, "value_bytes": it.value_bytes, "lease": it.lease,
-            })
+            });
+            step.iter().for_each(|step| step.add_to(&mut entry));
+            entry
         });
         return print(format!("{}\n", Value::from_iter(each)).as_bytes());
+    }
+    let known = |text: Option<String>| text.unwrap_or(UNKNOWN.to_owned());
+    let time = |it: &Change| {
+        it.seen_ms.map(|ms| {
+            if it.is_exact { date(ms) } else { format!("before {}Z", &date(ms + 1000)[..19]) }
+        })
+    };
+    if decoder.is_some() {
+        // An archive knows exact times. Otherwise, the object may know one.
+        let time = |it: &Change, step: &Step| {
+            known(step.author.time.clone().filter(|_| !it.is_exact).or(time(it)))
+        };
+        let steps =
+            || changes.iter().filter_map(|(it, step)| Some((it, step.as_ref()?, kind(it, step))));
+        let width = steps().map(|(it, step, _)| time(it, step).len()).max().unwrap_or(0).max(4);
+        let rows = steps().map(|(it, step, kind)| {
+            format!(
+                "{:>10}  {:width$}  {kind:8}  {}",
+                it.revision,
+                printable(&time(it, step)),
+                step.text(&it.key, 14)
+            )
+        });
+        let heads = format!("  REVISION  {:width$}  CHANGE    OBJECT\n", "TIME");
+        return print([heads].into_iter().chain(rows).collect::<String>().as_bytes());
     }
     let line = |[revision, time, change, size, lease, key]: [String; 6]| {
         format!("{revision:>10}  {time:27}  {change:7}  {size:>7}  {lease:16}  {key}\n")
     };
-    let known = |text: Option<String>| text.unwrap_or(UNKNOWN.to_owned());
-    let rows = changes.iter().map(|it| {
+    let rows = changes.iter().map(|(it, step)| {
         [
             it.revision.to_string(),
-            known(it.seen_ms.map(|ms| {
-                if it.is_exact { date(ms) } else { format!("before {}Z", &date(ms + 1000)[..19]) }
-            })),
-            kind(it).to_owned(),
+            known(time(it)),
+            kind(it, step).to_owned(),
             known((it.version > 0).then(|| size(it.value_bytes as u64))),
             known((it.lease != 0).then(|| format!("{:016x}", it.lease))),
             shown(&it.key),
@@ -110,39 +156,55 @@ pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome 
 }
 
 pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (mut prefixes, wants_json) = (matches.arguments(), shell.wants_json()?);
-    let (Some(from), 0 | 1) = (restore_point_of(shell, matches, "from")?, prefixes.len()) else {
-        return Err(Failure::bad_args("diff needs --from, and takes at most one prefix"));
-    };
+    let (selection, decoder, wants_json) =
+        (Selection::of_prefix(matches)?, Decoder::of(matches)?, shell.wants_json()?);
+    let from = restore_point_of(shell, matches, "from")?
+        .ok_or_else(|| Failure::bad_args("diff needs --from"))?;
     let points = [from, restore_point_of(shell, matches, "to")?.unwrap_or(RestorePoint::Latest)];
-    let (source, range) =
-        (Source::open(shell, matches).await?, key_range(prefixes.pop().unwrap_or_default(), true));
-    // The revision and the size of each key at both restore points.
-    let mut keys = BTreeMap::<Vec<u8>, [Option<(i64, u64)>; 2]>::new();
+    let source = Source::open(shell, matches).await?;
+    // Each key at both restore points.
+    let mut keys = BTreeMap::<Bytes, [Option<KeyValue>; 2]>::new();
     for (side, point) in points.into_iter().enumerate() {
-        for kv in source.keys(shell, &range, point).await?.kvs {
-            keys.entry(kv.key.to_vec()).or_default()[side] =
-                Some((kv.mod_revision, kv.value.len() as u64));
+        for kv in source.keys(shell, &selection, point).await?.kvs {
+            let sides = keys.entry(kv.key.clone()).or_default();
+            sides[side] = Some(kv);
         }
     }
-    let different = keys.iter().filter(|(_, [before, after])| before != after).map(
-        |(key, sides)| match sides {
-            [None, _] => ("created", key, sides),
-            [_, None] => ("deleted", key, sides),
-            _ => ("changed", key, sides),
-        },
-    );
+    let different =
+        keys.iter().filter(|(_, [before, after])| before != after).map(|(key, sides)| {
+            let change = match sides {
+                [None, _] => "created",
+                [_, None] => "deleted",
+                _ => "changed",
+            };
+            let [old, new] = sides.each_ref().map(|side| side.as_ref().map(|kv| &kv.value[..]));
+            let mut step = decoder.map(|it| it.step(key, old, new));
+            if let (Some(step), [None, Some(KeyValue { version: 2.., .. })]) = (&mut step, sides) {
+                // The object only tells who has changed it last, and not who has created it.
+                step.author = Default::default();
+            }
+            (change, key, sides.each_ref().map(Option::as_ref), step)
+        });
     if wants_json {
-        let each = different.map(|(change, key, sides)| {
-            let [from, to] =
-                sides.map(|side| side.map(|it| json!({"mod_revision": it.0, "value_bytes": it.1})));
-            json!({"change": change, "key": base64(key), "from": from, "to": to})
+        let each = different.map(|(change, key, sides, step)| {
+            let [from, to] = sides.map(|side| {
+                side.map(
+                    |it| json!({"mod_revision": it.mod_revision, "value_bytes": it.value.len()}),
+                )
+            });
+            let mut entry = json!({"change": change, "key": base64(key), "from": from, "to": to});
+            step.iter().for_each(|step| step.add_to(&mut entry));
+            entry
         });
         return print(format!("{}\n", Value::from_iter(each)).as_bytes());
     }
-    let lines = different.map(|(change, key, sides)| {
-        let [from, to] = sides.map(|side| side.map_or(UNKNOWN.to_owned(), |it| size(it.1)));
-        format!("{change}  {from:>7} → {to:7}  {}\n", shown(key))
+    let lines = different.map(|(change, key, sides, step)| {
+        let [from, to] =
+            sides.map(|side| side.map_or(UNKNOWN.to_owned(), |it| size(it.value.len() as u64)));
+        match step {
+            Some(step) => format!("{change}  {}", step.text(key, 4)),
+            None => format!("{change}  {from:>7} → {to:7}  {}\n", shown(key)),
+        }
     });
     print(lines.collect::<String>().as_bytes())
 }
@@ -164,7 +226,7 @@ pub(super) async fn get(
         return client.range(request, shell.limit()).await.map_err(source::explained);
     }
     let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
-    Ok(narrowed(source.keys(shell, &range, point).await?, &request))
+    Ok(narrowed(source.keys(shell, &Selection::all_of(range), point).await?, &request))
 }
 
 /// Applies the filters, the order and the limit of a request, as a server does.

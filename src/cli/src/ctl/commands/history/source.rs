@@ -7,21 +7,81 @@ use mainstay_archive::{Archive, Change, RestorePoint, compact_revision, millis};
 use mainstay_client::{self as client, Client, WatchSpec};
 use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, StatusRequest};
 use mainstay_proto::mvccpb::KeyValue;
-use mainstay_runtime::timeout;
+use mainstay_runtime::{Instant, timeout};
 use mainstay_store::command::KeyRange;
 use tonic::Code;
 
+use super::super::range;
+use crate::ctl::cli::Args;
 use crate::ctl::failure::{Failure, Outcome, failed};
+use crate::ctl::kubernetes::{DEFAULT_ROOT, ObjectKey};
 use crate::ctl::{Shell, archives};
 
-/// The number of keys in one response of the server.
-const PAGE_KEYS: i64 = 500;
+/// The first response of the server has this many keys. Later ones have up to the second number, and about [`PAGE_BYTES`].
+const PAGE_KEYS: (usize, usize) = (50, 5000);
+const PAGE_BYTES: usize = 4 << 20;
+
+/// The errors of a search that a compaction has interrupted contain this text.
+pub(super) const COMPACTED_MEANWHILE: &str = "compacted";
+
+/// The time between two lines about the progress of a long search.
+const NOTE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How far back a search in an archive goes, unless the user says otherwise.
 const LOOK_BACK: Duration = Duration::from_secs(86_400);
 
 /// How often a search in the server's history asks whether it is complete, and how often in a row it may get nothing.
 const PROGRESS: (Duration, u32) = (Duration::from_millis(100), 600);
+
+/// The keys that a command looks at.
+pub(super) struct Selection {
+    pub range: KeyRange,
+    /// Only this namespace of Kubernetes and the objects in it.
+    pub namespace: Option<String>,
+}
+
+impl Selection {
+    pub fn all_of(range: KeyRange) -> Self {
+        Self { range, namespace: None }
+    }
+
+    pub fn prefix(prefix: &[u8]) -> Self {
+        let (key, end) = range(prefix.to_vec(), None, true, false);
+        Self::all_of(KeyRange::from_wire(key.into(), end.into()))
+    }
+
+    /// Reads `--namespace`, and an optional argument that is a prefix.
+    pub fn of_prefix(matches: &ArgMatches) -> Outcome<Self> {
+        let namespace = matches.get_one::<String>("namespace").cloned();
+        if namespace.as_ref().is_some_and(|it| it.is_empty() || it.contains('/')) {
+            return Err(Failure::bad_args("--namespace needs the name of a namespace"));
+        }
+        match matches.arguments().as_slice() {
+            [] if namespace.is_some() => {
+                Ok(Self { namespace, ..Self::prefix(DEFAULT_ROOT.as_bytes()) })
+            }
+            [] => Ok(Self::prefix(&[])),
+            [prefix] => Ok(Self { namespace, ..Self::prefix(prefix) }),
+            _ => Err(Failure::bad_args("the command takes at most one prefix")),
+        }
+    }
+
+    /// Reads the argument, which is one key unless there is `--prefix` or `--namespace`.
+    pub fn of_key(matches: &ArgMatches) -> Outcome<Self> {
+        match matches.arguments().as_slice() {
+            _ if matches.contains_id("namespace") => Self::of_prefix(matches),
+            [prefix] if matches.flag("prefix") => Ok(Self::prefix(prefix)),
+            [key] if !key.is_empty() => Ok(Self::all_of(KeyRange::One(key.clone().into()))),
+            _ => Err(Failure::bad_args("the command needs one key")),
+        }
+    }
+
+    fn contains(&self, key: &[u8]) -> bool {
+        let is_in =
+            |namespace| ObjectKey::parse(key).is_some_and(|it| it.home() == Some(namespace));
+        self.range.contains(key) && self.namespace.as_deref().is_none_or(is_in)
+    }
+}
 
 pub(super) enum Source {
     Server(Client),
@@ -37,15 +97,22 @@ impl Source {
         })
     }
 
-    /// Returns all keys of a range at a restore point. The header has the revision of that restore point.
+    /// Returns the selected keys at a restore point. The header has the revision of that restore point.
     pub async fn keys(
         &self,
         shell: &Shell,
-        range: &KeyRange,
+        selection: &Selection,
         point: RestorePoint,
     ) -> Outcome<RangeResponse> {
         let (header, kvs) = match self {
-            Self::Server(client) => server_keys(shell, client, range, revision_of(point)?).await?,
+            Self::Server(client) => {
+                let mut kvs = Vec::new();
+                (
+                    server_values(shell, client, selection, revision_of(point)?, |kv| kvs.push(kv))
+                        .await?,
+                    kvs,
+                )
+            }
             Self::Archive(archive) => {
                 let (state, cluster_id) = (
                     archives::state(shell, archive, point).await?,
@@ -56,7 +123,7 @@ impl Source {
                     revision: state.revision,
                     ..ResponseHeader::default()
                 };
-                (header, state.keys(|key| range.contains(key)).map_err(failed)?)
+                (header, state.keys(|key| selection.contains(key)).map_err(failed)?)
             }
         };
         Ok(RangeResponse {
@@ -67,33 +134,39 @@ impl Source {
         })
     }
 
-    /// Returns the changes in a range, oldest first. It tells the user which parts of the history it has not seen.
+    /// Calls `each` with the changes of the selected keys from `from` on, and with their values. The changes of one key come oldest
+    /// first. The versions that existed before `from` may come too, and with `needs_state` they do.
+    ///
+    /// Returns a sentence for each part of the history that it has not seen.
     pub async fn changes(
         &self,
         shell: &Shell,
-        range: &KeyRange,
+        selection: &Selection,
         from: Option<RestorePoint>,
-    ) -> Outcome<Vec<Change>> {
+        needs_state: bool,
+        each: impl FnMut(Change, &KeyValue),
+    ) -> Outcome<Vec<String>> {
         let archive = match self {
             Self::Server(client) => {
-                return server_changes(shell, client, range, from.map_or(Ok(1), revision_of)?)
-                    .await;
+                return server_changes(
+                    shell,
+                    client,
+                    selection,
+                    from.map_or(Ok(1), revision_of)?,
+                    needs_state,
+                    each,
+                )
+                .await;
             }
             Self::Archive(archive) => archive,
         };
         let start = from
             .unwrap_or(RestorePoint::Time(millis(shell.runtime.wall().saturating_sub(LOOK_BACK))));
-        let found = archive.history(start, |key| range.contains(key), &archives::scratch()).await;
-        let (mut changes, left_out) = found.map_err(failed)?;
+        let found =
+            archive.history(start, |key| selection.contains(key), &archives::scratch(), each).await;
+        let gaps = found.map_err(failed)?;
         archives::warn_of_problems(archive);
-        left_out.iter().for_each(|text| eprintln!("Note: {text}"));
-        let is_before = |change: &Change| match from {
-            Some(RestorePoint::Revision(revision)) => change.revision < revision,
-            Some(RestorePoint::Time(time)) => change.seen_ms.is_some_and(|seen| seen < time),
-            _ => false,
-        };
-        changes.retain(|change| !is_before(change));
-        Ok(changes)
+        Ok(gaps)
     }
 }
 
@@ -117,47 +190,116 @@ pub(super) fn explained(error: client::Error) -> Failure {
     }
 }
 
-async fn server_keys(
+/// Reports the progress of a long search on standard error.
+struct Meter<'a> {
+    shell: &'a Shell,
+    last: Instant,
+}
+
+impl<'a> Meter<'a> {
+    fn new(shell: &'a Shell) -> Self {
+        Self { shell, last: shell.runtime.now() }
+    }
+
+    fn note(&mut self, text: impl FnOnce() -> String) {
+        if self.shell.runtime.now() - self.last >= NOTE_INTERVAL {
+            self.last = self.shell.runtime.now();
+            eprintln!("… {}", text());
+        }
+    }
+}
+
+/// Calls `each` with the selected keys at a revision, or at the latest one if that is 0. Returns a header with that revision.
+pub(super) async fn server_pages(
     shell: &Shell,
     client: &Client,
-    range: &KeyRange,
+    selection: &Selection,
     revision: i64,
-) -> Outcome<(ResponseHeader, Vec<KeyValue>)> {
-    let ((key, range_end), mut kvs) = (range.to_wire(), Vec::new());
+    keys_only: bool,
+    mut each: impl FnMut(KeyValue),
+) -> Outcome<ResponseHeader> {
+    let (key, range_end) = selection.range.to_wire();
     let mut request =
-        RangeRequest { key, range_end, revision, limit: PAGE_KEYS, ..RangeRequest::default() };
+        RangeRequest { key, range_end, revision, keys_only, ..RangeRequest::default() };
+    let (mut meter, mut limit) = (Meter::new(shell), PAGE_KEYS.0);
     loop {
+        request.limit = limit.try_into().unwrap_or(1);
         let page = client.range(request.clone(), shell.limit()).await.map_err(explained)?;
         let header = page.header.unwrap_or_default();
         if request.revision == 0 {
             request.revision = header.revision;
         }
-        kvs.extend(page.kvs);
-        match kvs.last() {
-            Some(last) if page.more => request.key = [&last.key[..], b"\0"].concat().into(),
-            _ => return Ok((ResponseHeader { revision: request.revision, ..header }, kvs)),
-        }
+        // The next keys may have larger values, so the pages grow slowly.
+        let bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        limit = (limit * PAGE_BYTES / bytes.max(1))
+            .clamp(1, (2 * limit).min(if keys_only { PAGE_KEYS.1 } else { PAGE_KEYS.1 / 10 }));
+        let next =
+            page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], b"\0"].concat());
+        page.kvs.into_iter().filter(|kv| selection.contains(&kv.key)).for_each(&mut each);
+        let Some(next) = next else {
+            return Ok(ResponseHeader { revision: request.revision, ..header });
+        };
+        request.key = next.into();
+        meter.note(|| format!("{} keys are left to read", page.count));
     }
+}
+
+/// Like [`server_pages`] with values. For a namespace, it does not fetch the values of other namespaces.
+async fn server_values(
+    shell: &Shell,
+    client: &Client,
+    selection: &Selection,
+    revision: i64,
+    mut each: impl FnMut(KeyValue),
+) -> Outcome<ResponseHeader> {
+    if selection.namespace.is_none() {
+        return server_pages(shell, client, selection, revision, false, each).await;
+    }
+    // The first and the last key of each resource.
+    let mut spans = Vec::<[Vec<u8>; 2]>::new();
+    let parent = |key: &[u8]| key.rsplitn(2, |byte| *byte == b'/').nth(1).map(<[u8]>::to_vec);
+    let note = |kv: KeyValue| match spans.last_mut() {
+        Some([first, last]) if parent(first) == parent(&kv.key) => *last = kv.key.to_vec(),
+        _ => spans.push([kv.key.to_vec(), kv.key.to_vec()]),
+    };
+    let header = server_pages(shell, client, selection, revision, true, note).await?;
+    for [first, last] in spans {
+        let range = KeyRange::from_wire(first.into(), [&last[..], b"\0"].concat().into());
+        server_pages(
+            shell,
+            client,
+            &Selection { range, namespace: selection.namespace.clone() },
+            header.revision,
+            false,
+            &mut each,
+        )
+        .await?;
+    }
+    Ok(header)
 }
 
 async fn server_changes(
     shell: &Shell,
     client: &Client,
-    range: &KeyRange,
+    selection: &Selection,
     from: i64,
-) -> Outcome<Vec<Change>> {
+    needs_state: bool,
+    mut each: impl FnMut(Change, &KeyValue),
+) -> Outcome<Vec<String>> {
+    let range = &selection.range;
     let compacted = compact_revision(client, range.to_wire().0, 0).await.map_err(failed)?;
     let status = client.status(StatusRequest {}, shell.limit()).await.unwrap_or_default();
     let end = archives::present(shell, client, range.to_wire().0).await?;
-    let mut changes = Vec::new();
-    if from < compacted {
-        eprintln!(
-            "Note: the server has compacted its history before revision {compacted}. --archive=URL may have more"
-        );
-        let (_, kvs) = server_keys(shell, client, range, compacted).await?;
-        let older = kvs.iter().filter(|kv| (from..compacted).contains(&kv.mod_revision));
-        changes.extend(older.map(|kv| Change::new(kv.mod_revision, kv, None)));
-        changes.sort_by_key(|change| change.revision);
+    let revision = from.max(compacted).max(2);
+    let gap = (from < compacted).then(|| format!("the server has compacted its history before revision {compacted}. --archive=URL may have more"));
+    if (gap.is_some() || needs_state) && revision <= end.revision {
+        // The watch below has the changes of the compact revision itself.
+        let older = |kv: KeyValue| {
+            if kv.mod_revision < revision {
+                each(Change::new(kv.mod_revision, &kv, None), &kv)
+            }
+        };
+        server_values(shell, client, selection, compacted.max(revision - 1), older).await?;
     }
     // etcd before 3.5.13 can report progress before older events. But in the whole key space, every revision has an event.
     let version: Vec<u32> =
@@ -166,7 +308,7 @@ async fn server_changes(
         version.is_empty() || version >= vec![3, 5, 13] || compacted == end.revision;
     let (key, range_end) =
         if trusts_progress { range.to_wire() } else { KeyRange::all().to_wire() };
-    let revision = from.max(compacted).max(2);
+    let mut meter = Meter::new(shell);
     let mut watch = client.watch(WatchSpec { key, range_end, revision, ..WatchSpec::default() });
     let (mut reached, mut silent, mut limit) = (revision - 1, 0, shell.globals.command_timeout);
     while reached < end.revision {
@@ -184,7 +326,7 @@ async fn server_changes(
         let response = response?;
         if response.canceled {
             let reason = if response.compact_revision > 0 {
-                "a compaction came in between"
+                "it has compacted its history meanwhile"
             } else {
                 &response.cancel_reason
             };
@@ -193,9 +335,12 @@ async fn server_changes(
             reached = response.header.unwrap_or_default().revision;
         }
         for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
-            changes.extend(range.contains(&kv.key).then(|| Change::new(kv.mod_revision, kv, None)));
+            if selection.contains(&kv.key) {
+                each(Change::new(kv.mod_revision, kv, None), kv);
+            }
             (reached, silent) = (kv.mod_revision, 0);
         }
+        meter.note(|| format!("reading the history at revision {reached} of {}", end.revision));
     }
-    Ok(changes)
+    Ok(Vec::from_iter(gap))
 }

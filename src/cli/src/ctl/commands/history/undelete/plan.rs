@@ -1,0 +1,252 @@
+//! Decides which objects of Kubernetes can come back, and in which order. It does no I/O.
+//!
+//! Controllers see each write at once, so the order has these rules:
+//! - The garbage collector deletes a dependent whose owner is missing. So an owner comes first.
+//! - A controller creates the dependents that its object lacks, with new UIDs. So an object and its direct dependents share a
+//!   transaction. Objects without relatives come even earlier, because a StatefulSet does not always own its volume claims.
+//! - The garbage collector remembers deleted owners. If it learns of a pod before its ReplicaSet, it examines the ReplicaSet, takes
+//!   the Deployment for deleted, and deletes both. So each further generation is a *wave* of its own, which follows after a pause.
+//! - Nothing can be created in a missing namespace. So the Namespace object comes last, and keeps controllers out until then.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mainstay_metrics::stats::units::printable;
+use mainstay_proto::mvccpb::KeyValue;
+use serde_json::Value;
+
+use super::super::shown;
+use crate::ctl::kubernetes::{Content, Object, ObjectKey, decode, items, string};
+
+/// The limits of one transaction. They are below the defaults of the server.
+const BATCH_KEYS_MAX: usize = 100;
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// An old version of a key, and what happens to it.
+pub(super) struct Entry {
+    pub kv: KeyValue,
+    pub content: Content,
+    pub action: Action,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Write it if the key still has this revision, or is still missing if that is 0.
+    Put(i64),
+    /// It exists, or nobody wants it back. The text is for the plan, unless it is empty.
+    Skip(String),
+    /// It cannot come back, for this reason. That makes the command fail.
+    LeaveOut(String),
+}
+
+impl Entry {
+    pub fn new(kv: KeyValue) -> Self {
+        Self { content: decode(&kv.value), kv, action: Action::Put(0) }
+    }
+
+    pub fn is_put(&self) -> bool {
+        matches!(self.action, Action::Put(_))
+    }
+
+    /// Returns the parts of the key, unless the value belongs to another application.
+    pub fn key(&self) -> Option<ObjectKey<'_>> {
+        ObjectKey::parse(&self.kv.key).filter(|_| !matches!(self.content, Content::Other))
+    }
+
+    /// Returns the kind and the name, fit for a terminal.
+    pub fn title(&self) -> (String, String) {
+        let title = self
+            .content
+            .title(&self.kv.key)
+            .map(|(kind, name)| (printable(&kind), printable(&name)));
+        title.unwrap_or_else(|| ("key".to_owned(), shown(&self.kv.key)))
+    }
+
+    pub fn owners(&self) -> &[Value] {
+        self.content.object().map_or(&[], |it| items(&it.metadata()["ownerReferences"]))
+    }
+
+    fn uid(&self) -> Option<&str> {
+        self.content.object().map(Object::uid)
+    }
+}
+
+/// Leaves out the objects whose owners are all missing, and then their dependents. `existing` has the UIDs of the owners that exist.
+pub(super) fn leave_out_orphans(entries: &mut [Entry], existing: &BTreeSet<String>) {
+    loop {
+        let returning: BTreeSet<String> = entries
+            .iter()
+            .filter(|it| it.is_put())
+            .filter_map(Entry::uid)
+            .map(str::to_owned)
+            .collect();
+        let is_missing = |owner: &Value| {
+            ![existing, &returning].iter().any(|uids| uids.contains(string(&owner["uid"])))
+        };
+        let mut has_changed = false;
+        for entry in entries.iter_mut().filter(|it| it.is_put()) {
+            if let [first, ..] = entry.owners()
+                && entry.owners().iter().all(is_missing)
+            {
+                let (kind, name) = (string(&first["kind"]), string(&first["name"]));
+                entry.action = Action::LeaveOut(format!(
+                    "its owner {kind} {name} is gone, so Kubernetes would delete it again"
+                ));
+                has_changed = true;
+            }
+        }
+        if !has_changed {
+            return;
+        }
+    }
+}
+
+/// The place of an object in the order of writes.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    wave: usize,
+    /// The number of the topmost owner, from 1 on. It is 0 for an object without relatives.
+    family: usize,
+    /// The number of owners above the object.
+    depth: usize,
+}
+
+/// Returns the waves, each with its transactions.
+pub(super) fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
+    let mut puts: Vec<&Entry> = entries.iter().filter(|it| it.is_put()).collect();
+    // An owner is usually older than its dependents. For encrypted objects, that is the only clue.
+    puts.sort_by_key(|it| it.kv.create_revision);
+    let by_uid: BTreeMap<&str, usize> =
+        puts.iter().enumerate().filter_map(|(at, it)| Some((it.uid()?, at))).collect();
+    let owners: Vec<Vec<usize>> = puts
+        .iter()
+        .map(|it| {
+            it.owners()
+                .iter()
+                .filter_map(|owner| by_uid.get(string(&owner["uid"])).copied())
+                .collect()
+        })
+        .collect();
+    let heads: BTreeSet<usize> = owners.iter().flatten().copied().collect();
+    let mut ranks: Vec<Option<Rank>> = vec![None; puts.len()];
+    let mut has_changed = true;
+    while std::mem::take(&mut has_changed) {
+        for (at, owners) in owners.iter().enumerate() {
+            let above: Option<Vec<Rank>> = owners.iter().map(|owner| ranks[*owner]).collect();
+            let (None, Some(above)) = (ranks[at], above) else { continue };
+            let depth = above.iter().map(|it| it.depth + 1).max().unwrap_or(0);
+            let family = above.iter().map(|it| it.family).max().unwrap_or(if heads.contains(&at) {
+                at + 1
+            } else {
+                0
+            });
+            ranks[at] = Some(Rank { wave: depth.saturating_sub(1), family, depth });
+            has_changed = true;
+        }
+    }
+    let place = |at: usize| {
+        let last = |wave| Rank { wave, ..Rank::default() };
+        match ranks[at] {
+            // A namespace that owns something must come before that.
+            _ if puts[at].key().is_some_and(|it| it.is_namespace()) && !heads.contains(&at) => {
+                last(usize::MAX)
+            }
+            Some(rank) if !matches!(puts[at].content, Content::Encrypted(_)) => rank,
+            // The owners are unknown, or they form a cycle.
+            _ => last(usize::MAX - 1),
+        }
+    };
+    let mut ranked: Vec<(Rank, &Entry)> = (0..puts.len()).map(|at| (place(at), puts[at])).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    let waves = ranked.chunk_by(|a, b| a.0.wave == b.0.wave);
+    waves
+        .map(|wave| wave.chunk_by(|a, b| a.0.family == b.0.family).flat_map(batches).collect())
+        .collect()
+}
+
+fn batches<'a>(family: &[(Rank, &'a Entry)]) -> Vec<Vec<&'a Entry>> {
+    let (mut batches, mut bytes) = (Vec::<Vec<&Entry>>::new(), 0);
+    for (_, entry) in family {
+        let own = 2 * entry.kv.key.len() + entry.kv.value.len();
+        bytes += own;
+        match batches.last_mut() {
+            Some(last) if last.len() < BATCH_KEYS_MAX && bytes <= BATCH_BYTES_MAX => {
+                last.push(entry)
+            }
+            _ => {
+                batches.push(vec![entry]);
+                bytes = own;
+            }
+        }
+    }
+    batches
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Makes objects from words such as `pods/a<rs`, which means that `rs` owns the pod `a`. Each name is also the UID.
+    fn entries(words: &str) -> Vec<Entry> {
+        let entry = |(create_revision, word): (i64, &str)| {
+            let mut parts = word.split('<');
+            let (resource, name) = parts.next().and_then(|it| it.split_once('/')).expect("a key");
+            let owners = Value::from_iter(
+                parts.map(|owner| json!({"kind": "Owner", "name": owner, "uid": owner})),
+            );
+            let object = json!({"apiVersion": "v1", "kind": resource, "metadata": {"name": name, "uid": name, "ownerReferences": owners}});
+            let value = if resource == "secrets" {
+                "k8s:enc:aescbc:v1:key:…".to_owned()
+            } else {
+                object.to_string()
+            };
+            let key = format!("/registry/{resource}/{name}").into();
+            Entry::new(KeyValue {
+                key,
+                value: value.into(),
+                create_revision,
+                ..KeyValue::default()
+            })
+        };
+        (1..).zip(words.split(' ')).map(entry).collect()
+    }
+
+    /// Shows waves with `|` between them, and transactions with a comma.
+    fn order(entries: &[Entry]) -> String {
+        let batch =
+            |batch: &Vec<&Entry>| batch.iter().map(|it| it.title().1).collect::<Vec<_>>().join(" ");
+        waves(entries)
+            .iter()
+            .map(|wave| wave.iter().map(batch).collect::<Vec<_>>().join(", "))
+            .collect::<Vec<_>>()
+            .join(" | ")
+    }
+
+    #[test]
+    fn owners_come_with_their_dependents_and_the_namespace_comes_last() {
+        let all = "namespaces/shop secrets/key claims/adopted<db pods/web-1<rs sets/rs<web deployments/web sets/db claims/data pods/both<db<web";
+        assert_eq!(order(&entries(all)), "data, web rs, db adopted both | web-1 | key | shop");
+    }
+
+    #[test]
+    fn owners_in_a_cycle_share_a_transaction() {
+        assert_eq!(order(&entries("things/a<b things/b<a things/c things/d<d")), "c | a b d");
+    }
+
+    #[test]
+    fn a_transaction_has_a_limited_size() {
+        let many: Vec<String> = (0..250).map(|number| format!("maps/{number}")).collect();
+        assert_eq!(
+            waves(&entries(&many.join(" ")))[0].iter().map(Vec::len).collect::<Vec<_>>(),
+            [100, 100, 50]
+        );
+    }
+
+    #[test]
+    fn dependents_of_a_missing_owner_are_left_out() {
+        let mut entries = entries("pods/a<rs sets/rs<gone pods/b<gone<exists pods/c<db sets/db");
+        leave_out_orphans(&mut entries, &BTreeSet::from(["exists".to_owned()]));
+        assert_eq!(order(&entries), "b, db c");
+    }
+}

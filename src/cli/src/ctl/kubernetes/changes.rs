@@ -1,0 +1,185 @@
+//! Finds out which fields differ between two versions of an object, and who changed them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::Value;
+
+use super::{Object, items, string};
+
+/// The items of a list are matched by the first of these fields that tells them apart, or else by their position.
+const ITEM_NAMES: [&str; 4] = ["name", "type", "uid", "key"];
+
+/// One field that was added, changed or removed.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::ctl) struct FieldChange {
+    /// The path, such as `spec.containers[web].image`.
+    pub field: String,
+    /// The old and the new value. `None` means that the field is missing.
+    pub values: [Option<Value>; 2],
+}
+
+/// A step of a path.
+#[derive(Clone)]
+enum Step<'a> {
+    Field(&'a str),
+    Item(String),
+}
+
+type Found<'a> = Vec<(Vec<Step<'a>>, [Option<&'a Value>; 2])>;
+
+/// Returns the changes between two versions, without Kubernetes' own records of them (`managedFields` and `generation`).
+pub(in crate::ctl) fn field_changes(
+    old: &Object,
+    new: &Object,
+    shows_secrets: bool,
+) -> Vec<FieldChange> {
+    let describe = |(path, values): (Vec<Step<'_>>, [Option<&Value>; 2])| {
+        let show = |value: &Value| {
+            let object = if old.kind() == "Secret" { old } else { new };
+            if shows_secrets { value.clone() } else { object.redacted_at(&mut names(&path), value) }
+        };
+        let steps = path.iter().map(|step| match step {
+            Step::Field(name) if name.contains(['.', '/', ' ']) => format!("[{name}]"),
+            Step::Field(name) => format!(".{name}"),
+            Step::Item(name) => format!("[{name}]"),
+        });
+        FieldChange {
+            field: steps.collect::<String>().trim_start_matches('.').to_owned(),
+            values: values.map(|it| it.map(show)),
+        }
+    };
+    differences(old, new).into_iter().map(describe).collect()
+}
+
+/// Returns the names of the fields in a path, up to its first list.
+fn names<'a>(path: &[Step<'a>]) -> Vec<&'a str> {
+    path.iter()
+        .map_while(|step| if let Step::Field(name) = step { Some(*name) } else { None })
+        .collect()
+}
+
+fn differences<'a>(old: &'a Object, new: &'a Object) -> Found<'a> {
+    let mut found = Vec::new();
+    compare(&mut Vec::new(), [Some(&old.tree), Some(&new.tree)], &mut found);
+    found
+}
+
+fn compare<'a>(path: &mut Vec<Step<'a>>, sides: [Option<&'a Value>; 2], found: &mut Found<'a>) {
+    if sides[0] == sides[1]
+        || matches!(
+            path[..],
+            [Step::Field("metadata"), Step::Field("managedFields" | "generation")]
+        )
+    {
+        return;
+    }
+    let mut parts = Vec::new();
+    // A map that appears or disappears is shown field by field, unless it is an item of a list.
+    let is_whole = sides.contains(&None) && matches!(path.last(), Some(Step::Item(_)));
+    let present = || sides.into_iter().flatten();
+    if !is_whole && present().all(Value::is_object) {
+        let mut seen = BTreeSet::new();
+        let fields = present()
+            .filter_map(Value::as_object)
+            .flat_map(|it| it.keys())
+            .filter(|name| seen.insert(*name));
+        parts.extend(fields.map(|name| (Step::Field(name), sides.map(|side| side?.get(name)))));
+    } else if !is_whole
+        && present().all(|it| it.as_array().is_some_and(|items| items.iter().all(Value::is_object)))
+    {
+        let lists = sides.map(|side| side.map_or(&[][..], items));
+        let tells_apart = |field: &&str| {
+            lists.iter().all(|list| {
+                list.iter().filter_map(|it| it[field].as_str()).collect::<BTreeSet<_>>().len()
+                    == list.len()
+            })
+        };
+        let field = ITEM_NAMES.into_iter().find(tells_apart);
+        let mut places = BTreeMap::new();
+        for (side, list) in lists.into_iter().enumerate() {
+            for (position, item) in list.iter().enumerate() {
+                let name = field
+                    .map_or_else(|| position.to_string(), |field| string(&item[field]).to_owned());
+                let place = *places.entry(name.clone()).or_insert(parts.len());
+                if place == parts.len() {
+                    parts.push((Step::Item(name), [None; 2]));
+                }
+                parts[place].1[side] = Some(item);
+            }
+        }
+    }
+    // Without a part that differs, the value is simple or empty, or only its order has changed.
+    if parts.iter().all(|(_, [old, new])| old == new) {
+        return found.push((path.clone(), sides));
+    }
+    for (step, sides) in parts {
+        path.push(step);
+        compare(path, sides, found);
+        path.pop();
+    }
+}
+
+/// What an object records about a write.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(in crate::ctl) struct Author {
+    /// The field managers, such as `kubectl-edit`. They name programs, and not users.
+    pub managers: Vec<String>,
+    /// The time by the API server's clock, in whole seconds.
+    pub time: Option<String>,
+}
+
+/// Returns who has made `new` from `old`, as far as `metadata.managedFields` tells. Without `old`, it returns the latest manager.
+///
+/// Kubernetes records no manager for a deletion, for the binding of a pod, and for a write that only removes fields.
+pub(in crate::ctl) fn author(old: Option<&Object>, new: &Object) -> Author {
+    let entries = items(&new.metadata()["managedFields"]);
+    let time = |entry: &Value| entry["time"].as_str().map(str::to_owned);
+    let mut chosen: Vec<&Value> = match old {
+        None => {
+            let latest = entries.iter().map(time).max().flatten();
+            entries.iter().filter(|it| time(it) == latest).collect()
+        }
+        Some(old) => {
+            let is_same = |a: &Value, b: &Value| {
+                ["manager", "operation", "subresource", "time"]
+                    .iter()
+                    .all(|field| a[field] == b[field])
+            };
+            let before = items(&old.metadata()["managedFields"]);
+            entries.iter().filter(|new| !before.iter().any(|old| is_same(old, new))).collect()
+        }
+    };
+    let time = chosen.iter().filter_map(|it| time(it)).max();
+    if let Some(old) = old.filter(|_| chosen.is_empty()) {
+        // A manager that writes twice in one second keeps its entry. It is the only one that owns all the written fields.
+        let written: Vec<_> = differences(old, new)
+            .into_iter()
+            .filter(|(_, [_, new])| new.is_some())
+            .map(|(path, _)| path)
+            .collect();
+        chosen.extend(entries.iter().filter(|it| {
+            !written.is_empty() && written.iter().all(|path| owns(&it["fieldsV1"], path))
+        }));
+        if chosen.len() > 1 {
+            chosen.clear();
+        }
+    }
+    let managers: BTreeSet<_> =
+        chosen.iter().filter_map(|it| it["manager"].as_str()).map(str::to_owned).collect();
+    Author { managers: managers.into_iter().collect(), time }
+}
+
+/// Tells whether a set of fields has a path, or an atomic value that contains it.
+fn owns(fields: &Value, path: &[Step<'_>]) -> bool {
+    let (Some(parts), [step, rest @ ..]) = (fields.as_object(), path) else {
+        return fields.is_object();
+    };
+    let leads_there = |name: &str| match step {
+        Step::Field(field) => name.strip_prefix("f:") == Some(field),
+        Step::Item(item) => {
+            name.starts_with("k:")
+                && (name.contains(&format!(":\"{item}\"")) || item.parse::<usize>().is_ok())
+        }
+    };
+    parts.is_empty() || parts.iter().any(|(name, part)| leads_there(name) && owns(part, rest))
+}

@@ -1,0 +1,67 @@
+//! The keys of objects: `ROOT[GROUP/]RESOURCE/[NAMESPACE/]NAME`.
+
+/// The root unless the API server has another `--etcd-prefix`.
+pub(in crate::ctl) const DEFAULT_ROOT: &str = "/registry/";
+
+/// The resources whose keys have another name, for historical reasons.
+const RENAMED: [(&str, &str); 5] = [
+    ("services/specs/", "services"),
+    ("services/endpoints/", "endpoints"),
+    ("minions/", "nodes"),
+    ("controllers/", "replicationcontrollers"),
+    ("ingress/", "ingresses"),
+];
+
+/// The parts of a key.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::ctl) struct ObjectKey<'a> {
+    /// The prefix of all keys of the cluster, with its last slash.
+    pub root: &'a str,
+    /// The name that kubectl knows, such as `pods` or `things.example.com`.
+    pub resource: String,
+    pub namespace: Option<&'a str>,
+    pub name: &'a str,
+}
+
+/// Returns the root of a key or a prefix. It ends with `/registry/`, or else after the first part of the path.
+pub(in crate::ctl) fn root_of(key: &[u8]) -> Option<&str> {
+    let key = std::str::from_utf8(key).ok()?;
+    let registry = key.find(DEFAULT_ROOT).map(|at| at + DEFAULT_ROOT.len());
+    Some(&key[..registry.or_else(|| Some(key.strip_prefix('/')?.find('/')? + 2))?])
+}
+
+impl<'a> ObjectKey<'a> {
+    /// Splits a key. Returns `None` if it has another shape.
+    pub fn parse(key: &'a [u8]) -> Option<Self> {
+        let root = root_of(key)?;
+        let rest = std::str::from_utf8(&key[root.len()..]).ok()?;
+        let renamed = RENAMED
+            .iter()
+            .find_map(|(old, new)| Some(((*new).to_owned(), rest.strip_prefix(old)?)));
+        let (resource, rest) = renamed.or_else(|| match rest.split_once('/')? {
+            // The name of a group has a dot, and that of a resource has none.
+            (group, rest) if group.contains('.') => {
+                rest.split_once('/').map(|(resource, rest)| (format!("{resource}.{group}"), rest))
+            }
+            (resource, rest) => Some((resource.to_owned(), rest)),
+        })?;
+        let (namespace, name) =
+            rest.split_once('/').map_or((None, rest), |(namespace, name)| (Some(namespace), name));
+        (!name.is_empty() && !name.contains('/')).then_some(Self {
+            root,
+            resource,
+            namespace,
+            name,
+        })
+    }
+
+    /// Tells whether this is the key of a Namespace object.
+    pub fn is_namespace(&self) -> bool {
+        self.resource == "namespaces" && self.namespace.is_none()
+    }
+
+    /// Returns the namespace that contains the object. A Namespace object belongs to itself.
+    pub fn home(&self) -> Option<&'a str> {
+        if self.is_namespace() { Some(self.name) } else { self.namespace }
+    }
+}

@@ -1,0 +1,195 @@
+//! Reads the keys and values of a Kubernetes API server.
+//!
+//! A value is protobuf, JSON or CBOR, and it may be encrypted. [`decode`] gives the same tree for the first three: the JSON that
+//! `kubectl get -o json` shows, without the resource version, which is not stored. Nothing here encodes or decrypts a value.
+
+mod changes;
+mod key;
+mod protobuf;
+#[cfg(test)]
+mod tests;
+mod yaml;
+
+use cbor4ii::core::Value as Cbor;
+use cbor4ii::core::dec::Decode as _;
+use cbor4ii::core::utils::SliceReader;
+use serde_json::Value;
+
+pub(super) use self::changes::{Author, FieldChange, author, field_changes};
+pub(super) use self::key::{DEFAULT_ROOT, ObjectKey, root_of};
+pub(super) use self::yaml::yaml;
+use super::text::{base64, size};
+
+const ENCRYPTED: &[u8] = b"k8s:enc:";
+const PROTOBUF: &[u8] = b"k8s\0";
+/// The tag with which CBOR describes itself (RFC 8949, section 3.4.6).
+const CBOR: &[u8] = b"\xd9\xd9\xf7";
+
+/// The content of a value.
+#[derive(Debug)]
+pub(super) enum Content {
+    Object(Object),
+    /// An object that is encrypted at rest, with the provider and the name of its key.
+    Encrypted(String),
+    /// The value begins like an object, but cannot be decoded. The text says why.
+    Damaged(String),
+    /// The value does not belong to Kubernetes.
+    Other,
+}
+
+/// A decoded object.
+#[derive(Debug)]
+pub(super) struct Object {
+    /// `protobuf`, `JSON` or `CBOR`.
+    pub encoding: &'static str,
+    pub tree: Value,
+}
+
+/// Decodes a value. It accepts any bytes.
+pub(super) fn decode(value: &[u8]) -> Content {
+    if let Some(rest) = value.strip_prefix(ENCRYPTED) {
+        // The prefix continues with `PROVIDER:VERSION:KEY:`.
+        let mut parts = rest.splitn(4, |byte| *byte == b':').map(String::from_utf8_lossy);
+        return match [(); 4].map(|()| parts.next()) {
+            [Some(provider), _, Some(key), Some(_)] => {
+                Content::Encrypted(format!("{provider}, key {key}"))
+            }
+            _ => Content::Damaged("the prefix of the encryption is incomplete".to_owned()),
+        };
+    }
+    if let Some(envelope) = value.strip_prefix(PROTOBUF) {
+        return match protobuf::decode(envelope) {
+            Ok(tree) => Content::Object(Object { encoding: "protobuf", tree }),
+            Err(reason) => Content::Damaged(reason),
+        };
+    }
+    let (encoding, tree) = match value.strip_prefix(CBOR) {
+        Some(item) => ("CBOR", Cbor::decode(&mut SliceReader::new(item)).ok().map(from_cbor)),
+        None => ("JSON", serde_json::from_slice::<Value>(value).ok()),
+    };
+    tree.filter(|it| {
+        it["apiVersion"].is_string() && it["kind"].is_string() && it["metadata"].is_object()
+    })
+    .map_or(Content::Other, |tree| Content::Object(Object { encoding, tree }))
+}
+
+/// Tells whether a key and its value look like those of Kubernetes. Unlike [`decode`], it reads only the first bytes.
+pub(super) fn is_probable(key: &[u8], value: &[u8]) -> bool {
+    let starts: [&[u8]; 5] = [ENCRYPTED, PROTOBUF, CBOR, b"{\"apiVersion\":", b"{\"kind\":"];
+    key.starts_with(DEFAULT_ROOT.as_bytes()) || starts.iter().any(|start| value.starts_with(start))
+}
+
+/// Kubernetes writes text as byte strings. It marks real bytes with the tag that asks for base64 (RFC 8949, section 3.4.5.2).
+fn from_cbor(item: Cbor) -> Value {
+    match item {
+        Cbor::Bool(it) => it.into(),
+        Cbor::Integer(it) => serde_json::Number::from_i128(it).into(),
+        Cbor::Float(it) => it.into(),
+        Cbor::Bytes(it) => String::from_utf8_lossy(&it).into(),
+        Cbor::Text(it) => it.into(),
+        Cbor::Array(items) => items.into_iter().map(from_cbor).collect(),
+        Cbor::Map(pairs) => {
+            let pairs =
+                pairs.into_iter().map(|(key, value)| (plain(&from_cbor(key)), from_cbor(value)));
+            let mut map: serde_json::Map<_, _> = pairs.collect();
+            // The stored order is random.
+            map.sort_keys();
+            map.into()
+        }
+        Cbor::Tag(tag, item) => match *item {
+            Cbor::Bytes(bytes) if tag == 22 => base64(&bytes).into(),
+            item => from_cbor(item),
+        },
+        _ => Value::Null,
+    }
+}
+
+/// Returns a string without quotes, and anything else as JSON.
+fn plain(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+/// Returns the items of a list. Anything else has none.
+pub(super) fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+/// Returns a string. Anything else is empty.
+pub(super) fn string(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+impl Content {
+    pub fn object(&self) -> Option<&Object> {
+        if let Self::Object(object) = self { Some(object) } else { None }
+    }
+
+    /// Tells whether the deletion of the object has begun. That is unknown for an encrypted one, so the result is `false`.
+    pub fn is_terminating(&self) -> bool {
+        self.object().is_some_and(|it| it.metadata()["deletionTimestamp"].is_string())
+    }
+
+    /// Returns the kind and the name with its namespace, such as `("Pod", "shop/db-0")`. If the value does not tell them, the
+    /// result has the resource and the name from the key. For a value of another application, it is `None`.
+    pub fn title(&self, key: &[u8]) -> Option<(String, String)> {
+        let qualified = |namespace: &str, name: &str| {
+            if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
+        };
+        match self {
+            Self::Object(it) if it.metadata()["name"].is_string() => Some((
+                it.kind().to_owned(),
+                qualified(string(&it.metadata()["namespace"]), string(&it.metadata()["name"])),
+            )),
+            Self::Other => None,
+            _ => ObjectKey::parse(key)
+                .map(|it| (it.resource, qualified(it.namespace.unwrap_or_default(), it.name))),
+        }
+    }
+}
+
+impl Object {
+    pub fn kind(&self) -> &str {
+        string(&self.tree["kind"])
+    }
+
+    pub fn metadata(&self) -> &Value {
+        &self.tree["metadata"]
+    }
+
+    pub fn uid(&self) -> &str {
+        string(&self.metadata()["uid"])
+    }
+
+    /// Tells whether a field of this object may hold a secret. `path` names the field from the top.
+    ///
+    /// NB: The annotations of a Secret count too, because `kubectl apply` stores a copy of the data there.
+    fn is_secret(&self, path: &[&str]) -> bool {
+        self.kind() == "Secret"
+            && !matches!(path, [] | ["apiVersion" | "kind" | "type" | "immutable" | "metadata"])
+            && !matches!(path, ["metadata", field, ..] if *field != "annotations")
+    }
+
+    /// Returns the tree, in which the values of a Secret are replaced by their sizes.
+    pub fn redacted(&self) -> Value {
+        self.redacted_at(&mut Vec::new(), &self.tree)
+    }
+
+    /// Like [`Object::redacted`], for the part of the object at `path`.
+    fn redacted_at<'a>(&self, path: &mut Vec<&'a str>, value: &'a Value) -> Value {
+        if let Value::Object(fields) = value {
+            let each = |(name, value): (&'a String, &'a Value)| {
+                path.push(name);
+                let value = self.redacted_at(path, value);
+                path.pop();
+                (name.clone(), value)
+            };
+            return fields.iter().map(each).collect();
+        } else if !self.is_secret(path) {
+            return value.clone();
+        }
+        let text = plain(value);
+        let bytes =
+            if path[0] == "data" { text.trim_end_matches('=').len() * 3 / 4 } else { text.len() };
+        format!("<redacted {}>", size(bytes as u64)).into()
+    }
+}

@@ -1,0 +1,223 @@
+//! Converts Kubernetes' protobuf to its JSON, with a table of field numbers.
+//!
+//! The crate k8s-pb has generated types instead. They cannot list their fields or become JSON, and there are 1,260 to compile.
+//!
+//! `scripts/kubernetes-fields` writes `fields.txt`. Each line has a message and its fields, as `NUMBER:NAME:TYPE`.
+//! - JSON merges a field without a name into its parent.
+//! - A type that begins with `[]` is a list, and one with `{}` is a map. With `!`, JSON also shows a zero. A leading dot stands for
+//!   the package of the message.
+//!
+//! A field that the table lacks is shown as `#NUMBER`. So the objects of a newer Kubernetes lose only some names.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use chrono::{DateTime, SecondsFormat};
+use prost::encoding::{WireType, decode_key, decode_varint};
+use serde_json::{Map, Value};
+
+use crate::ctl::text::base64;
+
+/// Messages are nested at most this deep. Real objects need about a dozen levels.
+const DEPTH_MAX: usize = 64;
+
+/// All kinds have their metadata in the first field.
+const UNKNOWN_KIND: &str = "unknown.Kind 1:metadata:meta/v1.ObjectMeta";
+
+/// The names and the types of the fields of each message.
+static MESSAGES: LazyLock<BTreeMap<&str, BTreeMap<u32, (&str, &str)>>> = LazyLock::new(|| {
+    let field = |text: &'static str| {
+        let (number, rest) = text.split_once(':')?;
+        Some((number.parse().ok()?, rest.split_once(':')?))
+    };
+    let lines = include_str!("fields.txt").lines().skip(1).chain([UNKNOWN_KIND]);
+    let messages = lines.map(|line| line.split_once(' ').unwrap_or((line, "")));
+    messages.map(|(name, fields)| (name, fields.split(' ').filter_map(field).collect())).collect()
+});
+
+/// The value of a field on the wire.
+#[derive(Clone, Copy)]
+enum Wire<'a> {
+    Number(u64),
+    Bytes(&'a [u8]),
+}
+
+/// The fields of one message, in their order.
+struct Fields<'a>(Vec<(u32, Wire<'a>)>);
+
+impl<'a> Fields<'a> {
+    fn read(mut bytes: &'a [u8]) -> Result<Self, String> {
+        let mut fields = Vec::new();
+        while !bytes.is_empty() {
+            let (number, wire_type) = decode_key(&mut bytes).map_err(|error| error.to_string())?;
+            let mut varint = || decode_varint(&mut bytes).map_err(|error| error.to_string());
+            let length = match wire_type {
+                WireType::Varint => {
+                    fields.push((number, Wire::Number(varint()?)));
+                    continue;
+                }
+                WireType::LengthDelimited => usize::try_from(varint()?).unwrap_or(usize::MAX),
+                WireType::SixtyFourBit => 8,
+                WireType::ThirtyTwoBit => 4,
+                WireType::StartGroup | WireType::EndGroup => {
+                    return Err("the protobuf has a group".to_owned());
+                }
+            };
+            let value;
+            (value, bytes) = bytes.split_at_checked(length).ok_or("the protobuf ends too early")?;
+            fields.push((number, Wire::Bytes(value)));
+        }
+        Ok(Self(fields))
+    }
+
+    /// Returns the last value of a field, which is the one that counts.
+    fn get(&self, number: u32) -> Option<Wire<'a>> {
+        self.0.iter().rfind(|(it, _)| *it == number).map(|(_, value)| *value)
+    }
+
+    fn bytes(&self, number: u32) -> &'a [u8] {
+        if let Some(Wire::Bytes(bytes)) = self.get(number) { bytes } else { &[] }
+    }
+
+    fn text(&self, number: u32) -> String {
+        String::from_utf8_lossy(self.bytes(number)).into_owned()
+    }
+
+    fn integer(&self, number: u32) -> i64 {
+        if let Some(Wire::Number(it)) = self.get(number) { it.cast_signed() } else { 0 }
+    }
+}
+
+/// Decodes the envelope `runtime.Unknown` and the object in it.
+pub(super) fn decode(envelope: &[u8]) -> Result<Value, String> {
+    let envelope = Fields::read(envelope)?;
+    let type_meta = Fields::read(envelope.bytes(1))?;
+    let (api_version, kind) = (type_meta.text(1), type_meta.text(2));
+    if kind.is_empty() || envelope.get(2).is_none() {
+        return Err("the envelope has no object".to_owned());
+    }
+    let (group, version) = api_version.split_once('/').unwrap_or(("core", &api_version));
+    let name = format!("{}/{version}.{kind}", group.split('.').next().unwrap_or(group));
+    let name = if MESSAGES.contains_key(&*name) { &name } else { "unknown.Kind" };
+    let mut tree = Map::from_iter([
+        ("apiVersion".to_owned(), api_version.as_str().into()),
+        ("kind".to_owned(), kind.into()),
+    ]);
+    message(name, envelope.bytes(2), 0, &mut tree)?;
+    Ok(tree.into())
+}
+
+/// Adds the fields of a message to a tree.
+fn message(
+    name: &str,
+    bytes: &[u8],
+    depth: usize,
+    tree: &mut Map<String, Value>,
+) -> Result<(), String> {
+    if depth > DEPTH_MAX {
+        return Err("the protobuf is nested too deeply".to_owned());
+    }
+    let package = name.split('.').next().unwrap_or(name);
+    for (number, wire) in Fields::read(bytes)?.0 {
+        let Some(&(field, marked)) = MESSAGES.get(name).and_then(|fields| fields.get(&number))
+        else {
+            if !matches!(wire, Wire::Number(0) | Wire::Bytes([])) {
+                append(
+                    tree.entry(format!("#{number}")).or_insert(Value::Null),
+                    unknown(wire, depth),
+                );
+            }
+            continue;
+        };
+        let kind = marked.trim_start_matches(['[', ']', '{', '}', '!']);
+        let kind = if kind.starts_with('.') { &format!("{package}{kind}") } else { kind };
+        match wire {
+            Wire::Bytes(bytes) if field.is_empty() => message(kind, bytes, depth + 1, tree)?,
+            Wire::Bytes(bytes) if marked.starts_with("{}") => {
+                let entry = Fields::read(bytes)?;
+                let value = value(kind, entry.get(2).unwrap_or(Wire::Bytes(&[])), depth)?;
+                if let Value::Object(map) = tree.entry(field).or_insert(Map::new().into()) {
+                    map.insert(entry.text(1), value);
+                }
+            }
+            _ if marked.starts_with("[]") => {
+                if let Value::Array(list) = tree.entry(field).or_insert(Value::Array(Vec::new())) {
+                    list.push(value(kind, wire, depth)?);
+                }
+            }
+            _ => {
+                let value = value(kind, wire, depth)?;
+                let is_zero = value == 0
+                    || value == false
+                    || value == ""
+                    || value.as_object().is_some_and(Map::is_empty);
+                if !value.is_null() && (!is_zero || marked.starts_with('!')) {
+                    tree.insert(field.to_owned(), value);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+fn value(kind: &str, wire: Wire<'_>, depth: usize) -> Result<Value, String> {
+    let bytes = match wire {
+        Wire::Number(number) if kind == "bool" => return Ok((number != 0).into()),
+        Wire::Number(number) => return Ok(number.cast_signed().into()),
+        Wire::Bytes(bytes) => bytes,
+    };
+    if kind.contains('.') {
+        let mut tree = Map::new();
+        message(kind, bytes, depth + 1, &mut tree)?;
+        return Ok(tree.into());
+    }
+    let fields = || Fields::read(bytes);
+    Ok(match kind {
+        "string" => String::from_utf8_lossy(bytes).into(),
+        "strings" => fields()?
+            .0
+            .into_iter()
+            .map(|(_, it)| value("string", it, depth))
+            .collect::<Result<_, _>>()?,
+        "quantity" => fields()?.text(1).into(),
+        "int-or-string" if fields()?.integer(1) == 0 => fields()?.integer(2).into(),
+        "int-or-string" => fields()?.text(3).into(),
+        "json" => {
+            serde_json::from_slice(fields()?.bytes(1)).unwrap_or_else(|_| unknown(wire, depth))
+        }
+        "time" | "micro-time" if bytes.is_empty() => Value::Null,
+        "time" | "micro-time" => {
+            let (seconds, nanoseconds) =
+                (fields()?.integer(1), fields()?.integer(2).try_into().unwrap_or(0));
+            let format = if kind == "time" { SecondsFormat::Secs } else { SecondsFormat::Micros };
+            DateTime::from_timestamp(seconds, nanoseconds)
+                .map(|it| it.to_rfc3339_opts(format, true))
+                .into()
+        }
+        _ => base64(bytes).into(),
+    })
+}
+
+/// Guesses the type of a field that the table lacks.
+fn unknown(wire: Wire<'_>, depth: usize) -> Value {
+    let bytes = match wire {
+        Wire::Number(number) => return number.cast_signed().into(),
+        Wire::Bytes(bytes) => bytes,
+    };
+    let mut tree = Map::new();
+    match std::str::from_utf8(bytes) {
+        Ok(text) if !text.contains(char::is_control) => text.into(),
+        _ if message("", bytes, depth + 1, &mut tree).is_ok() => tree.into(),
+        Ok(text) => text.into(),
+        Err(_) => base64(bytes).into(),
+    }
+}
+
+/// Gives an unknown field one more value. It becomes a list with the second one.
+fn append(field: &mut Value, value: Value) {
+    match field {
+        Value::Null => *field = value,
+        Value::Array(list) => list.push(value),
+        first => *first = Value::Array(vec![first.take(), value]),
+    }
+}

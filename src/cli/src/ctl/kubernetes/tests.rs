@@ -1,0 +1,179 @@
+//! Tests with made-up values. `jepsen/e2e/kubernetes/objects.sh` compares all objects of a real API server with its JSON.
+
+use prost::encoding::{WireType, encode_key, encode_varint};
+use serde_json::json;
+
+use super::*;
+
+/// Encodes fields that have a length.
+fn message(fields: &[(u32, &[u8])]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for (number, value) in fields {
+        encode_key(*number, WireType::LengthDelimited, &mut bytes);
+        encode_varint(value.len() as u64, &mut bytes);
+        bytes.extend(*value);
+    }
+    bytes
+}
+
+fn stored(api_version: &str, kind: &str, object: &[u8]) -> Vec<u8> {
+    let type_meta = message(&[(1, api_version.as_bytes()), (2, kind.as_bytes())]);
+    [PROTOBUF, &message(&[(1, &type_meta), (2, object)])].concat()
+}
+
+fn secret() -> Vec<u8> {
+    let metadata = message(&[
+        (1, b"login"),
+        (2, b""),
+        (3, b"shop"),
+        (12, &message(&[(1, b"applied"), (2, b"hunter2")])),
+    ]);
+    stored(
+        "v1",
+        "Secret",
+        &message(&[
+            (1, &metadata),
+            (2, &message(&[(1, b"password"), (2, b"hunter2")])),
+            (99, b"hunter2"),
+        ]),
+    )
+}
+
+fn object(value: &[u8]) -> Object {
+    match decode(value) {
+        Content::Object(object) => object,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn of(tree: Value) -> Object {
+    Object { encoding: "JSON", tree }
+}
+
+#[test]
+fn a_secret_shows_only_the_sizes_of_its_data_its_annotations_and_its_unknown_fields() {
+    let secret = object(&secret());
+    assert_eq!(
+        (&secret.tree["data"]["password"], &secret.tree["#99"]),
+        (&json!("aHVudGVyMg=="), &json!("hunter2"))
+    );
+    let hidden = "<redacted 7 B>";
+    let metadata =
+        json!({"name": "login", "namespace": "shop", "annotations": {"applied": hidden}});
+    assert_eq!(
+        secret.redacted(),
+        json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": {"password": hidden}, "#99": hidden})
+    );
+}
+
+#[test]
+fn an_unknown_kind_has_metadata_and_numbered_fields() {
+    let spec = message(&[(1, b"a"), (1, b"b")]);
+    let tree = object(&stored(
+        "example.com/v9",
+        "Novel",
+        &message(&[(1, &message(&[(1, b"n")])), (2, &spec)]),
+    ))
+    .tree;
+    assert_eq!(
+        (&tree["metadata"], &tree["#2"]),
+        (&json!({"name": "n"}), &json!({"#1": ["a", "b"]}))
+    );
+}
+
+#[test]
+fn damaged_values_cause_no_panic() {
+    let whole = secret();
+    for at in PROTOBUF.len()..whole.len() {
+        assert!(matches!(decode(&whole[..at]), Content::Damaged(_)), "cut at {at}");
+        for byte in [0, 1, 0x7f, 0x80, 0xff] {
+            let mut changed = whole.clone();
+            changed[at] = byte;
+            decode(&changed).object().map(|it| {
+                (yaml(&it.redacted()), field_changes(it, &object(&whole), false), author(None, it))
+            });
+        }
+    }
+    let deep = (0..5000).fold(Vec::new(), |inner, _| message(&[(2, &inner)]));
+    assert!(decode(&stored("example.com/v1", "Deep", &deep)).object().is_some());
+    assert!(matches!(decode(&[CBOR, &[0x81; 100_000]].concat()), Content::Other));
+}
+
+#[test]
+fn other_values_are_recognised() {
+    assert!(
+        matches!(decode(b"k8s:enc:kms:v2:vault:\xff:"), Content::Encrypted(how) if how == "kms, key vault")
+    );
+    assert!(matches!(decode(br#"{"kind": "apple"}"#), Content::Other));
+    let cbor = b"\xd9\xd9\xf7\xa4\x44kind\x41K\x48metadata\xa0\x4aapiVersion\x42v1\x41x\x82\xd6\x41\xff\xf9\x38\x00";
+    assert_eq!(
+        object(cbor).tree,
+        json!({"apiVersion": "v1", "kind": "K", "metadata": {}, "x": ["/w==", 0.5]})
+    );
+}
+
+#[test]
+fn yaml_has_no_control_characters() {
+    let text = yaml(&json!({"a\u{1b}": "\u{1b}[2J\u{9b}\r", "b": ["1", 1]}));
+    assert!(
+        !text.contains(|it: char| it.is_control() && it != '\n')
+            && text.ends_with("  - \"1\"\n  - 1\n"),
+        "{text}"
+    );
+}
+
+#[test]
+fn keys_are_split_like_the_api_server_joins_them() {
+    let parts = |key: &str| {
+        ObjectKey::parse(key.as_bytes())
+            .map(|it| format!("{} {} {:?} {}", it.root, it.resource, it.home(), it.name))
+    };
+    for (key, expected) in [
+        ("/registry/pods/shop/a", r#"/registry/ pods Some("shop") a"#),
+        ("/registry/namespaces/shop", r#"/registry/ namespaces Some("shop") shop"#),
+        ("/registry/clusterroles/shop", "/registry/ clusterroles None shop"),
+        ("/registry/services/specs/shop/a", r#"/registry/ services Some("shop") a"#),
+        ("/registry/example.com/shop/a", "/registry/ shop.example.com None a"),
+        ("/kubernetes.io/minions/a.b", "/kubernetes.io/ nodes None a.b"),
+        (
+            "/tenants/1/registry/example.com/things/shop/a",
+            r#"/tenants/1/registry/ things.example.com Some("shop") a"#,
+        ),
+    ] {
+        assert_eq!(parts(key).as_deref(), Some(expected));
+    }
+    for key in ["compact_rev_key", "/registry/health", "/registry/pods/a/b/c", "/"] {
+        assert_eq!(parts(key), None);
+    }
+}
+
+#[test]
+fn items_of_lists_are_matched_by_their_names() {
+    let old = of(
+        json!({"list": [{"name": "a", "n": 1}, {"name": "b"}], "order": [{"name": "a"}, {"name": "b"}], "metadata": {"generation": 1}}),
+    );
+    let new = of(
+        json!({"list": [{"name": "c"}, {"name": "a", "n": 2}], "order": [{"name": "b"}, {"name": "a"}], "metadata": {"labels": {"x/y": "z"}}}),
+    );
+    let fields: Vec<String> =
+        field_changes(&old, &new, false).into_iter().map(|it| it.field).collect();
+    assert_eq!(fields, ["list[a].n", "list[b]", "list[c]", "order", "metadata.labels[x/y]"]);
+}
+
+#[test]
+fn the_author_is_named_only_if_the_object_tells() {
+    let version = |tree: Value, second_time: &str| {
+        let mut version = of(tree);
+        version.tree["metadata"]["managedFields"] = json!([
+            {"manager": "first", "time": "1", "fieldsV1": {"f:spec": {"f:a": {}}}},
+            {"manager": "second", "time": second_time, "fieldsV1": {"f:spec": {"f:b": {}}}},
+        ]);
+        version
+    };
+    let old = version(json!({"spec": {"a": 1, "b": 1}}), "1");
+    let by = |tree, time| author(Some(&old), &version(tree, time)).managers.join(" ");
+    assert_eq!(by(json!({"spec": {"a": 1, "b": 2}}), "2"), "second");
+    assert_eq!(by(json!({"spec": {"a": 2, "b": 1}}), "1"), "first", "in the same second");
+    assert_eq!(by(json!({"spec": {"a": 1}}), "1"), "", "a removal");
+    assert_eq!(by(json!({"spec": {"a": 1, "b": 1, "node": "n"}}), "1"), "", "a binding");
+}
