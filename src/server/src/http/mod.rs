@@ -3,7 +3,7 @@
 //! Kubelets and load balancers use `/health`, `/livez`, `/readyz`, `/version` and `/metrics`, so paths and messages
 //! are the same as in etcd. [`gateway`] serves the gRPC API as JSON, and [`access`] decides which web pages may
 //! use a client port. [`short_bodies`] makes sure that a client sees a response that comes early. [`clean_paths`]
-//! corrects paths such as `//health`. [`status`] is a page for people.
+//! corrects paths such as `//health`. [`status`] is a page for people. [`stranded_etcd`] stops an etcd that has lost its quorum to Mainstay.
 //!
 //! Invariant: a probe runs the same code as a client's request, with a real range and a real read barrier. So a
 //! member that cannot serve clients never reports that it is healthy.
@@ -16,6 +16,7 @@ mod health;
 pub mod metrics;
 pub mod short_bodies;
 pub mod status;
+mod stranded_etcd;
 
 use axum::Router;
 use axum::http::{Method, StatusCode, header};
@@ -45,6 +46,7 @@ pub fn peer_routes(local: LocalMember) -> Router {
     Router::new()
         .route("/version", any(version))
         .route("/members", any(members))
+        .route("/raft/stream/{*rest}", any(stranded_etcd::stream))
         .fallback(not_found)
         .with_state(local)
 }
