@@ -5,6 +5,9 @@
 //! for the hash at that revision. If a peer has the same compact revision but another hash, one of the two members
 //! has damaged data. This member then refuses to serve, because it cannot know which of the two it is.
 //!
+//! A member whose data was just imported from etcd skips the check, because all members are about to get copies of one
+//! state. Its peers could only respond after that transfer, and clients would wait meanwhile.
+//!
 //! In these cases, the check cannot compare the hashes and only logs a warning:
 //! - The peer does not respond.
 //! - The peer has another compact revision.

@@ -320,8 +320,9 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         "starting etcd server"
     );
     let store_id = booted.store_id;
-    let checks =
-        origin != Origin::New && config.feature_gates.enabled(Feature::InitialCorruptCheck);
+    let checks = origin != Origin::New
+        && booted.machine.imported_from().is_none()
+        && config.feature_gates.enabled(Feature::InitialCorruptCheck);
     let (member, driver) =
         assemble(&config, &runtime, booted, &tls, &paths, tokens).map_err(add_remedy)?;
     let local = member.local[0].clone();
