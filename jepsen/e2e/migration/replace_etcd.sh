@@ -9,6 +9,7 @@ setup "$@"
 # is_rejected WHAT REGEX FLAG…: member 3 must end by itself with an empty directory, and its last lines must match.
 is_rejected() { launch 3 --data-dir "$dir/empty" "${@:3}"; ended; like "$1" "$2" "$(tail -3 "$dir/m3.log")"; }
 next() { client=$all c replace-etcd --data-dir "$dir" "$@" 2>&1; }
+running() { local n; for n in 1 2 3; do alive $n && echo; done | wc -l; }
 # says TEXT: waits until the guide says it.
 says() { [[ $(next) == *"$1"* ]]; }
 
@@ -41,9 +42,20 @@ for step in 1 2 3; do
     n=$(next | sed -n 's/.*Replace m\([123]\) next.*/\1/p')
     stop "$n"
     like "import m$n" 'belongs to Mainstay now' "$("$mainstayutl" import --data-dir "$dir/m$n.etcd" 2>&1)"
+    if [ $step = 1 ]; then
+        cp -r "$dir/m$n.etcd" "$dir/copy"
+        start "$n" --data-dir "$dir/copy" --force-new-cluster
+        sleep 1
+        same "a member that is a cluster of its own stops no etcd" 3 "$(running)"
+        stop "$n"
+    fi
     launch "$n"
     if [ $step = 1 ]; then soon "a replaced member waits" '1 of 3 members run Mainstay' next
     else until_true 6 e get x; same "m$n serves within 6 seconds" 0 $?; fi
+    if [ $step = 2 ]; then
+        soon "the last etcd exits" '^2$' running
+        soon "the guide says why" 'Mainstay has stopped its etcd: keep the data directory' next
+    fi
 done
 until_true 60 says "The replacement is complete" || fail "the end" "The replacement is complete" "$(next)"
 same "all keys are there" 50 "$(client=$all e get key/ --prefix --keys-only | grep -c key/)"

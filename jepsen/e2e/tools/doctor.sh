@@ -25,6 +25,7 @@ dead_members() {
     soon "JSON without findings" '^\{"status":"ok","findings":\[\]' doctor -w json
     crash 3
     finds "a dead member" 'ERROR \[health\] m3 does not respond.*systemctl restart.*member replace [0-9a-f]+.*exit 2'
+    finds "a dead static pod" 'm3 does not respond.*tail -n 50 /var/log/pods.*mv /etc/kubernetes/manifests/etcd.yaml' --supervisor=static-pod
     logs "the log names the peer" 1 'prober detected unhealthy status'
     crash 2
     finds "no quorum" 'no leader. 1 of 3 voters respond.*systemctl start.*--force-new-cluster.*member add.*exit 2'

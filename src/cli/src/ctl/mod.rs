@@ -22,6 +22,7 @@ pub(crate) mod printer;
 mod probe;
 mod prompt;
 pub(crate) mod restore;
+mod supervisor;
 pub(crate) mod text;
 
 use std::collections::BTreeMap;

@@ -13,6 +13,9 @@
 //! sides with a majority, unless no order can avoid this. With four members, for example, two have to be replaced
 //! right after one another.
 //!
+//! When Mainstay has the majority, it stops the remaining members of etcd. So from then on, a member that does not respond is
+//! the next one.
+//!
 //! A replaced member does not serve clients before a majority is replaced. The command then asks it at its peer URL. If the
 //! certificate is not accepted there, the operator has to name the member with `--replaced`.
 
@@ -31,6 +34,7 @@ use tonic::Code;
 use super::{hex_id, lossy};
 use crate::ctl::cli::{Args, arguments, command, list, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
+use crate::ctl::supervisor::{PARKED, Supervisor, start_pod, stop_pod};
 use crate::ctl::{NAME, Shell, print};
 
 /// How long to wait for a member that may be down.
@@ -57,6 +61,7 @@ pub(super) fn definition() -> Command {
     )
     .arg(text("wal-dir", "the --wal-dir of etcd, for the printed commands"))
     .arg(list("replaced", "members that run Mainstay and wait, if this command cannot see it"))
+.arg(Supervisor::flag())
 }
 
 /// The program of a member.
@@ -128,14 +133,18 @@ fn next_step(seen: &[Seen], wanted: &str) -> Result<Step, String> {
     let of = |program| -> Vec<usize> {
         (0..seen.len()).filter(|place| seen[*place].program == program).collect()
     };
-    let (etcds, replaced) = (of(Program::Etcd), of(Program::Mainstay));
-    if let Some(lost) = of(Program::Unknown).first().map(|place| seen[*place].name()) {
+    let (mut etcds, replaced) = (of(Program::Etcd), of(Program::Mainstay));
+    // Only a majority lets a member of Mainstay respond to clients.
+    let has_moved =
+        replaced.len() >= quorum || replaced.iter().any(|place| seen[*place].status.is_some());
+    if has_moved {
+        etcds.extend(of(Program::Unknown));
+    } else if let Some(lost) = of(Program::Unknown).first().map(|place| seen[*place].name()) {
         return Err(format!(
             "{lost} does not respond. If it runs Mainstay and waits for the others, use --replaced={lost}. Otherwise, start it \
              again first: without it, the next step could cost the majority"
         ));
     }
-    let has_moved = replaced.len() >= quorum;
     if has_moved {
         let waiting = replaced.iter().copied().filter(|place| seen[*place].status.is_none());
         let waiting: Vec<usize> = waiting.collect();
@@ -169,7 +178,9 @@ fn next_step(seen: &[Seen], wanted: &str) -> Result<Step, String> {
         order.insert(0, place);
     }
     // After this many members, one of the two sides has a majority.
-    let serves = |count: &usize| etcds.len() - count >= quorum || replaced.len() + count >= quorum;
+    let serves = |count: &usize| {
+        has_moved || etcds.len() - count >= quorum || replaced.len() + count >= quorum
+    };
     let count = (1..=etcds.len()).find(serves).unwrap_or(etcds.len());
     let pauses = !has_moved && etcds.len() - count < quorum;
     order.truncate(count);
@@ -243,7 +254,11 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     if is_first || step == Step::Done {
         compare_data(shell, &seen).await?;
     }
+    let names: Vec<String> = seen.iter().map(|one| one.name().to_owned()).collect();
+    let readable = seen.iter().find(|one| one.status.is_some());
+    let client = readable.map(|one| shell.client_of(one.member.client_urls.clone())).transpose()?;
     let plan = Plan {
+        supervisor: Supervisor::find(matches, client.as_ref(), &names).await,
         again: again(shell),
         data_dir: matches.string("data-dir").to_owned(),
         wal_dir: matches.string("wal-dir").to_owned(),
@@ -362,6 +377,7 @@ fn again(shell: &Shell) -> String {
 
 /// The values that the printed commands contain.
 struct Plan {
+    supervisor: Option<Supervisor>,
     again: String,
     data_dir: String,
     wal_dir: String,
@@ -376,8 +392,9 @@ impl Plan {
         let all = seen.len();
         match step {
             Step::Done => format!(
-                "All {all} members run Mainstay, serve, and have equal data. The replacement is complete.\n\n\
+                "All {all} members run Mainstay, serve, and have equal data. The replacement is complete.\n{}\n\
                  When you do not need etcd's old files any more, free their space on each machine:\n    rm {}/member/snap/db.before-import\n",
+                self.for_pods(|label| back_into_pods(label, all)),
                 self.data_dir
             ),
             Step::Wait { members } => format!(
@@ -391,22 +408,19 @@ impl Plan {
             Step::Replace { members, pauses } => {
                 let mut text = format!("{done} of {all} members run Mainstay. ");
                 text.push_str(&format!("Replace {} next.", names(members)));
-                text.push_str(match (pauses, members.len()) {
-                    (false, _) => " The others serve meanwhile.\n",
-                    (true, 1) => " Reads and writes wait until it runs Mainstay.\n",
-                    (true, _) => {
-                        " Do this without a break, because reads and writes wait until all of them run Mainstay.\n"
-                    }
-                });
+                text.push_str(&outlook(seen, members, *pauses));
                 if done == 0 {
                     text.push_str(&format!(
                         "\nSave a backup first, and do not change the members until the end:\n    {} snapshot save \
                          before-mainstay.db\n",
                         self.again
                     ));
+                    if all > 1 {
+                        text.push_str(&self.for_pods(|label| gateway(label, seen, members)));
+                    }
                 }
                 for place in members {
-                    text.push_str(&self.swap(&seen[*place].member));
+                    text.push_str(&self.swap(&seen[*place].member, all, *pauses));
                 }
                 text.push_str(&format!(
                     "\nThen run this command again:\n    {} replace-etcd\n",
@@ -417,22 +431,142 @@ impl Plan {
         }
     }
 
-    /// Returns the commands that replace one member.
-    fn swap(&self, member: &Member) -> String {
+    /// Returns the advice that only static pods need.
+    fn for_pods(&self, advice: impl Fn(&str) -> String) -> String {
+        let candidates = Supervisor::candidates(self.supervisor).into_iter();
+        candidates
+            .filter(|(it, _)| *it == Supervisor::StaticPod)
+            .map(|(_, label)| advice(label))
+            .collect()
+    }
+
+    /// Returns the commands that replace one of `all` members. They form one command, so that nobody waits for the operator.
+    fn swap(&self, member: &Member, all: usize, pauses: bool) -> String {
         let wal_dir = match self.wal_dir.as_str() {
             "" => String::new(),
             dir => format!(" --wal-dir={dir}"),
         };
-        format!(
-            "\nOn the machine of {} ({}):\n    systemctl stop etcd\n    mainstayutl import --data-dir={}{wal_dir}\n    systemctl \
-             start mainstay\n`mainstay` needs the flags and variables that etcd had. If the import fails, start etcd \
-             again: nothing has changed.\nWith the Debian package, the data also needs another place and owner: see \
-             /usr/share/doc/mainstay/README.md.\n",
-            member.name,
-            member.client_urls.join(","),
-            self.data_dir
-        )
+        let import = format!("mainstayutl import --data-dir={}{wal_dir}", self.data_dir);
+        // NB: After SIGTERM, etcd refuses connections for 7 seconds while clients watch. Their pauses between two attempts
+        // grow meanwhile, so they would find Mainstay many seconds late. With static pods, the gateway hides this.
+        let kill = pauses.then(|| "systemctl kill --signal=KILL etcd".to_owned());
+        let mut text = String::new();
+        for (supervisor, label) in Supervisor::candidates(self.supervisor) {
+            let (stop, start, note) = match supervisor {
+                Supervisor::Systemd => (
+                    [kill.as_slice(), &["systemctl stop etcd".to_owned()]].concat(),
+                    vec!["systemctl start --no-block mainstay || systemctl start etcd".to_owned()],
+                    "`mainstay` needs the flags and variables that etcd had. With the Debian package, the data also needs \
+                     another place and owner: see /usr/share/doc/mainstay/install.md.",
+                ),
+                Supervisor::StaticPod if all == 1 => {
+                    (stop_pod().to_vec(), start_image().to_vec(), IMAGE)
+                }
+                Supervisor::StaticPod => (
+                    stop_pod().to_vec(),
+                    vec![format!(
+                        "systemd-run --collect --unit=mainstay-interim mainstay $(sed -n 's/^ *- --/--/p' {PARKED})"
+                    )],
+                    "The member runs outside its pod for now. The kubelet would start it too late, and kill it while it waits.",
+                ),
+            };
+            text.push_str(&format!(
+                "\nOn the machine of {} ({}){label}:\n{}{note}\n",
+                member.name,
+                member.client_urls.join(","),
+                chain(&[stop, vec![import.clone()], start].concat())
+            ));
+        }
+        text + "If the import fails, start etcd again: nothing has changed.\n"
     }
+}
+
+/// Says what clients get while these members are replaced.
+fn outlook(seen: &[Seen], members: &[usize], pauses: bool) -> String {
+    if pauses {
+        return match members.len() {
+            1 => " Reads and writes wait from the end of its etcd until it runs Mainstay, so run its commands as one.\n",
+            _ => " Do this without a break, because reads and writes wait until all of them run Mainstay.\n",
+        }
+        .to_owned();
+    }
+    let serves =
+        |one: &Seen| one.status.as_ref().is_some_and(|it| it.leader != 0) && one.error.is_none();
+    let others =
+        seen.iter().enumerate().filter(|(place, one)| !members.contains(place) && serves(one));
+    let others: Vec<&str> = others.map(|(_, one)| one.name()).collect();
+    let mut text = format!(" Meanwhile, clients must be able to use {}.\n", others.join(" or "));
+    for one in seen.iter().filter(|one| !serves(one)) {
+        let name = one.name();
+        text.push_str(&match one.program {
+            Program::Etcd => format!("{name} has no quorum but accepts connections, so its clients stall. Stop it now.\n"),
+            Program::Unknown => format!(
+                "{name} does not respond. If you have replaced it, wait or read its log. Otherwise, Mainstay has stopped its \
+                 etcd: keep the data directory, although etcd's log says to remove it.\n"
+            ),
+            Program::Mainstay => format!("{name} waits for a majority and serves nobody.\n"),
+        });
+    }
+    text
+}
+
+/// Explains the variable in [`start_image`].
+const IMAGE: &str = "IMAGE is the name of Mainstay's image, which the node must have.";
+
+/// The arguments of iptables for the rule that leads an API server to the gateway.
+const RULE: &str = "OUTPUT -d 127.0.0.1 -p tcp --syn --dport 2379 -j REDIRECT --to-ports 23790";
+
+/// Returns the commands that let each API server use the members that serve until the majority moves.
+fn gateway(label: &str, seen: &[Seen], first: &[usize]) -> String {
+    let later = (0..seen.len()).filter(|place| !first.contains(place));
+    let mut last: Vec<&Member> =
+        later.rev().take(seen.len() / 2 + 1).map(|place| &seen[place].member).collect();
+    last.reverse();
+    let urls: Vec<&str> =
+        last.iter().filter_map(|it| it.client_urls.first()).map(String::as_str).collect();
+    let names: Vec<&str> = last.iter().map(|it| it.name.as_str()).collect();
+    format!(
+        "\nEach API server knows only the member on its node. So first run this on every control plane node{label}:\n{}\
+         The gateway uses {}. Replace these members last, and name the next member to this command.\n",
+        chain(&[
+            format!(
+                "systemd-run --collect --unit=mainstay-gateway mainstay gateway start --retry-delay=100ms --endpoints={}",
+                urls.join(",")
+            ),
+            format!("iptables -t nat -I {RULE}"),
+        ]),
+        names.join(" and "),
+    )
+}
+
+/// Returns the commands that end the replacement of `all` static pods.
+fn back_into_pods(label: &str, all: usize) -> String {
+    let mut text = String::new();
+    if all > 1 {
+        text = format!(
+            "\nIf members still run outside their pods{label}, move one at a time, and run this command in between:\n{}{IMAGE}\n\
+             \nThen remove the gateway on every control plane node:\n{}",
+            chain(&[&["systemctl stop mainstay-interim".to_owned()][..], &start_image()].concat()),
+            chain(&[
+                format!("iptables -t nat -D {RULE}"),
+                "systemctl stop mainstay-gateway".to_owned()
+            ]),
+        );
+    }
+    text + &format!(
+        "\nSet imageRepository and imageTag under etcd.local{label}, or `kubeadm upgrade` and `kubeadm join` bring etcd back:\n    \
+         kubectl -n kube-system edit configmap kubeadm-config\n"
+    )
+}
+
+/// Returns the commands that start the parked pod with Mainstay's image.
+fn start_image() -> [String; 2] {
+    [format!("sed -i \"s|image: .*|image: ${{IMAGE:?}}|\" {PARKED}"), start_pod()]
+}
+
+/// Returns one indented command that ends at the first failure.
+fn chain(commands: &[String]) -> String {
+    format!("    {}\n", commands.join(" &&\n    "))
 }
 
 #[cfg(test)]
@@ -482,6 +616,7 @@ mod tests {
         assert_eq!(step("lwe"), replace(&[2], true));
         assert_eq!(step("xwm"), Ok(Step::Wait { members: vec![1] }));
         assert_eq!(step("xmm"), replace(&[0], false));
+        assert_eq!(step("?mm"), replace(&[0], false), "Mainstay has stopped the last etcd");
         assert_eq!(step("mmm"), Ok(Step::Done));
     }
 
@@ -495,6 +630,7 @@ mod tests {
         assert_eq!(step("lweee"), replace(&[2], false));
         assert_eq!(step("lwwee"), replace(&[3], true));
         assert_eq!(step("xmmmx"), replace(&[0], false));
+        assert_eq!(step("?mmm?"), replace(&[0], false));
     }
 
     #[test]
@@ -537,16 +673,71 @@ mod tests {
         assert_eq!(chosen("lwe", "m9"), Err("there is no member m9".to_owned()));
     }
 
+    fn advice(supervisor: Option<Supervisor>, letters: &str) -> String {
+        let (again, data_dir) = ("mainstayctl".to_owned(), "/var/lib/etcd".to_owned());
+        let plan = Plan { supervisor, again, data_dir, wal_dir: String::new() };
+        plan.text(&cluster(letters), &step(letters).expect("a step"))
+    }
+
+    #[test]
+    fn only_members_that_serve_are_said_to_serve() {
+        let says = |letters, part: &str| {
+            let text = advice(Some(Supervisor::Systemd), letters);
+            assert!(text.contains(part), "{text}");
+        };
+        says("lee", "use m1 or m3.\n");
+        says("lweee", "use m1 or m4 or m5.\nm2 waits");
+        says("lwe", "Reads and writes wait");
+        says("lwe", "systemctl kill");
+        says("xmm", "use m2 or m3.\nm1 has no quorum but accepts connections");
+        says("?mm", "use m2 or m3.\nm1 does not respond");
+    }
+
+    /// `scripts/kubeadm-check` runs the commands of that page.
+    #[test]
+    fn the_commands_for_static_pods_are_those_of_the_guide() {
+        let guide = include_str!("../../../../../docs/migrate-kubeadm.md");
+        let text = ["lee", "lwe", "?mm", "mmm", "l"]
+            .map(|it| advice(Some(Supervisor::StaticPod), it))
+            .concat();
+        let text = text.replace("http://m1:2379,http://m3:2379", "$LAST");
+        let commands = text.lines().filter_map(|line| line.strip_prefix("    "));
+        let commands: Vec<&str> = commands
+            .filter(|it| {
+                !["mainstayctl", "kubectl", "rm "].iter().any(|other| it.starts_with(other))
+            })
+            .collect();
+        assert!(commands.len() > 20, "{text}");
+        for command in commands {
+            assert!(guide.contains(command), "the guide lacks {command}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_supervisor_gets_both_kinds_of_commands() {
+        let has = |supervisor| {
+            let text = advice(supervisor, "lee");
+            ["systemctl stop etcd", "/etc/kubernetes/manifests"].map(|part| text.contains(part))
+        };
+        assert_eq!(has(Some(Supervisor::Systemd)), [true, false]);
+        assert_eq!(has(Some(Supervisor::StaticPod)), [false, true]);
+        assert_eq!(has(None), [true, true]);
+    }
+
     #[test]
     fn the_instructions_have_the_commands_of_the_step() {
         let plan = Plan {
+            supervisor: Some(Supervisor::Systemd),
             again: "mainstayctl --endpoints=a".to_owned(),
             data_dir: "/d".to_owned(),
             wal_dir: "/w".to_owned(),
         };
         let text = |letters| plan.text(&cluster(letters), &step(letters).expect("a step"));
         let first = text("lee");
-        assert!(first.contains("\n    mainstayutl import --data-dir=/d --wal-dir=/w\n"), "{first}");
+        assert!(
+            first.contains("\n    mainstayutl import --data-dir=/d --wal-dir=/w &&\n"),
+            "{first}"
+        );
         assert!(first.contains("\n    mainstayctl --endpoints=a snapshot save "), "{first}");
         assert!(text("lwee").contains("Replace m3 and m4 next. Do this without a break"));
         assert!(text("xwm").contains("m2 gets the state"));

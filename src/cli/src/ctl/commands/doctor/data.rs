@@ -7,6 +7,7 @@ use mainstay_metrics::stats::units;
 use super::Severity::{Error, Warning};
 use super::{Facts, Finding, Report, quoted};
 use crate::ctl::probe::Seen;
+use crate::ctl::supervisor::Action;
 
 pub(super) fn alarms(facts: &Facts, report: &mut Report) {
     let service = facts.service();
@@ -23,12 +24,19 @@ pub(super) fn alarms(facts: &Facts, report: &mut Report) {
         } else {
             finding.why("The keys of the members differ. The cluster rejects all writes.");
             match named {
-                Some(_) if service == "mainstay" => finding.step(
+                Some(_) if service == "mainstay" => finding.act(
                     format!("At {name}, fetch the keys of the majority"),
-                    "systemctl stop mainstay && mainstayutl rebuild DATA_DIR && systemctl start mainstay",
+                    facts,
+                    Action::WhileStopped("mainstayutl rebuild DATA_DIR"),
                 ),
-                Some(seen) => finding.step(format!("Stop {name}, and replace it"), facts.command(&format!("member replace {}", seen.id()))),
-                None => finding.step("Find the member whose hash differs, and replace it", facts.command("endpoint hashkv --cluster")),
+                Some(seen) => finding.step(
+                    format!("Stop {name}, and replace it"),
+                    facts.command(&format!("member replace {}", seen.id())),
+                ),
+                None => finding.step(
+                    "Find the member whose hash differs, and replace it",
+                    facts.command("endpoint hashkv --cluster"),
+                ),
             };
         }
         finding.step("If the alarm stays after that, clear it", facts.command("alarm disarm"));

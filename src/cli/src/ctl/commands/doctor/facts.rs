@@ -22,6 +22,7 @@ use crate::ctl::cli::Args;
 use crate::ctl::commands::cluster::alarms;
 use crate::ctl::failure::Outcome;
 use crate::ctl::probe::{Probe, Prober, Seen, Silence};
+use crate::ctl::supervisor::Supervisor;
 use crate::ctl::{NAME, Shell, archives};
 
 /// The time between the two probes.
@@ -54,6 +55,8 @@ pub(super) struct Facts {
     pub access_flags: String,
     /// Whether the endpoints come from the environment. Then the flag would be an error.
     pub endpoints_in_environment: bool,
+    /// What runs the members, if that is known.
+    pub supervisor: Option<Supervisor>,
 }
 
 impl Facts {
@@ -65,11 +68,14 @@ impl Facts {
         let globals = &shell.globals;
         let mut prober = Prober::new(shell, matches, globals.dial_timeout)?;
         let before = prober.probe().await;
-        let (failed_reads, failed_write, shown) = tokio::join!(
+        let names: Vec<String> = before.members.iter().map(Seen::name).collect();
+        let client = before.newest().and_then(|(seen, _)| prober.client(&seen.endpoint));
+        let (failed_reads, failed_write, shown, supervisor) = tokio::join!(
             biased;
             read_everywhere(shell, &prober, &before),
             write_for_a_while(shell, &prober, &before),
             certificates(shell, &before),
+            Supervisor::find(matches, client, &names),
         );
         let own = [
             ("cert", globals.cert.as_deref().and_then(Validity::of_chain_file)),
@@ -83,6 +89,7 @@ impl Facts {
             failed_reads,
             failed_write,
             shown,
+            supervisor,
             own: own.into_iter().filter_map(|(flag, validity)| Some((flag, validity?))).collect(),
             backups: match matches.get_one::<String>("backups") {
                 Some(url) if url.contains("://") => {

@@ -9,6 +9,7 @@ use mainstay_runtime::timestamp;
 use super::Severity::{Error, Warning};
 use super::{Facts, Finding, Report, Severity};
 use crate::ctl::probe::Seen;
+use crate::ctl::supervisor::Action;
 
 /// The largest difference between two clocks without a warning, in seconds. etcd's log has the same limit.
 const CLOCK_DIFFERENCE_MAX: f64 = 1.0;
@@ -68,15 +69,16 @@ fn certificate(facts: &Facts, report: &mut Report, owner: &str, flag: &str, vali
         _ => {
             finding
                 .step("Renew the CA with its old key, so that its certificates stay valid", "openssl x509 -in ca.crt -signkey ca.key -days 3650 -out new-ca.crt")
-                .step("Replace the file at all members and clients. Restart one member after the other", format!("systemctl restart {}", facts.service()));
+                .step("Replace the file at all members and clients. Mainstay reloads it by itself, but etcd needs a restart", "mv new-ca.crt ca.crt");
             return;
         }
     };
     if not_after.is_zero() {
         finding
-            .step(
+            .act(
                 "The member's log names the file. Put it back; no restart is needed",
-                format!("journalctl -u {} -g certificate", facts.service()),
+                facts,
+                Action::SearchLog("certificate"),
             )
             .step(
                 "With kubeadm, remove what is left of the pair, and make a new one",
@@ -161,9 +163,10 @@ fn latency(facts: &Facts, report: &mut Report, seen: &Seen) {
         .add(severity, format!("The disk of {name} {state}. The election timeout is {}.", units::time(timeout)))
         .why("Every write waits for the syncs of a quorum, and a leader with a slow disk can lose its leadership.");
     move_leader(facts, finding, seen);
-    finding.step(format!("Find out what else uses the disk of {name}"), "pidstat -d 1 5").step(
+    finding.step(format!("Find out what else uses the disk of {name}"), "pidstat -d 1 5").act(
         "Give the member priority. If that is not enough, it needs an SSD of its own",
-        format!("ionice -c2 -n0 -p $(ls /proc/$(pidof -s {})/task)", facts.service()),
+        facts,
+        Action::PrioritiseDisk,
     );
 }
 
@@ -192,18 +195,19 @@ pub(super) fn files(facts: &Facts, report: &mut Report) {
         if open < 0.8 * limit && limit > 1024.0 {
             continue;
         }
-        let (name, service, wanted) = (seen.name(), facts.service(), (limit * 2.0).max(65_536.0));
+        let (name, wanted) = (seen.name(), (limit * 2.0).max(65_536.0));
         report
             .add(
                 Severity::error_if(open >= 0.95 * limit),
                 format!("{name} may open only {limit} files, and has {open} open."),
             )
             .why("Each connection takes one. Near the limit, new clients get no response.")
-            .step(
+            .act(
                 format!(
                     "At {name}, set LimitNOFILE={wanted} in the section [Service], and restart"
                 ),
-                format!("systemctl edit {service} && systemctl restart {service}"),
+                facts,
+                Action::EditLimits,
             );
     }
 }

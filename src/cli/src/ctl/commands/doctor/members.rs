@@ -7,12 +7,13 @@ use mainstay_metrics::stats::units;
 use super::Severity::{Error, Warning};
 use super::{Facts, Report, quoted};
 use crate::ctl::probe::{Probe, Seen, Silence};
+use crate::ctl::supervisor::Action;
 
 /// A member lags if it has applied this many entries fewer than another one had at the first probe.
 const LAG_ENTRIES: u64 = 1000;
 
 pub(super) fn health(facts: &Facts, report: &mut Report) {
-    let (probe, log) = (&facts.now, format!("journalctl -u {} -n 50", facts.service()));
+    let probe = &facts.now;
     if probe.newest().is_some() && !probe.has_leader() {
         no_leader(facts, report);
     } else if let Some(reason) = &facts.failed_write {
@@ -22,7 +23,7 @@ pub(super) fn health(facts: &Facts, report: &mut Report) {
                 format!("The cluster has a leader, but did not commit a request: {reason}."),
             )
             .why("Writes fail. The disks of a quorum may hang, or the leader has just changed.")
-            .step("Read the leader's log", &log);
+            .act("Read the leader's log", facts, Action::ReadLog);
     }
     let applied_before = facts.before.newest().map_or(0, |(_, status)| status.raft_applied_index);
     for seen in probe.members.iter().filter(|seen| !seen.endpoint.is_empty()) {
@@ -46,7 +47,7 @@ pub(super) fn health(facts: &Facts, report: &mut Report) {
             report
                 .add(severity, format!("{name} {state}."))
                 .why("Its clients wait or get errors, and the cluster cannot rely on it.")
-                .step(format!("The log of {name} names the reason"), &log);
+                .act(format!("The log of {name} names the reason"), facts, Action::ReadLog);
         }
         if seen.metrics.is_none() {
             report
@@ -62,8 +63,7 @@ pub(super) fn health(facts: &Facts, report: &mut Report) {
 
 fn no_leader(facts: &Facts, report: &mut Report) {
     let voters = || facts.now.members.iter().filter(|seen| !seen.member.is_learner);
-    let (up, all, service) =
-        (voters().filter(|it| it.status.is_ok()).count(), voters().count(), facts.service());
+    let (up, all) = (voters().filter(|it| it.status.is_ok()).count(), voters().count());
     let finding = report
         .add(
             Error,
@@ -74,31 +74,32 @@ fn no_leader(facts: &Facts, report: &mut Report) {
         )
         .why("All writes and consistent reads fail.");
     if up > all / 2 {
-        finding.step(
+        finding.act(
             "Fix the network or the disks. The members' logs name the reason",
-            format!("journalctl -u {service} -n 50"),
+            facts,
+            Action::ReadLog,
         );
         return;
     }
     finding
-        .step("Start the missing members with their data. Then nothing is lost", format!("systemctl start {service}"))
-        .step(
+        .act("Start the missing members with their data. Then nothing is lost", facts, Action::Start)
+        .act(
             "Only if they are gone for good: stop all members, copy their data, and start the one with the newest log once with this flag. \
              It may lack the last writes",
-            format!("{service} --force-new-cluster USUAL_FLAGS"),
+            facts,
+            Action::StartAsNewCluster,
         )
         .step("Then restart it without the flag, and add the others again, one at a time", facts.command("member add NAME --learner --peer-urls=URL"));
 }
 
 fn silent(facts: &Facts, report: &mut Report, seen: &Seen, silence: &Silence) {
-    let (name, url, reason, service) =
-        (seen.name(), &seen.endpoint, &silence.reason, facts.service());
+    let (name, url, reason) = (seen.name(), &seen.endpoint, &silence.reason);
     if seen.runs_without_leader() {
         report
             .add(Error, format!("{name} runs, but has no leader."))
             .why("Without a quorum, all requests fail, and nobody can authenticate.")
-            .step("Start the missing members with their data. Then nothing is lost", format!("systemctl start {service}"))
-            .step("Only if they are gone for good, restart this member once as a cluster of one. It may lack the last writes", format!("{service} ITS_FLAGS --force-new-cluster"));
+            .act("Start the missing members with their data. Then nothing is lost", facts, Action::Start)
+            .act("Only if they are gone for good, restart this member once as a cluster of one. It may lack the last writes", facts, Action::StartAsNewCluster);
         return;
     }
     if silence.is_denied {
@@ -122,7 +123,7 @@ fn silent(facts: &Facts, report: &mut Report, seen: &Seen, silence: &Silence) {
         report
             .add(Error, format!("{url} does not respond: {reason}."))
             .why("The member is down or waits for a quorum, or this client has the wrong URL or certificates.")
-            .step("Check --endpoints, --cacert, --cert and --key. Then look at the member", format!("systemctl status {service}"));
+            .act("Check --endpoints, --cacert, --cert and --key. Then look at the member", facts, Action::ShowStatus);
         return;
     }
     let finding = report.add(Error, format!("{name} does not respond at {url}: {reason}."));
@@ -130,12 +131,13 @@ fn silent(facts: &Facts, report: &mut Report, seen: &Seen, silence: &Silence) {
     if facts.now.responding().any(is_connected) {
         finding
             .why("Other members are still connected to it. It may hang, or only clients cannot reach it.")
-            .step(format!("Check the firewall, the certificate and --advertise-client-urls of {name}, and read its log"), format!("journalctl -u {service} -n 50"));
+            .act(format!("Check the firewall, the certificate and --advertise-client-urls of {name}, and read its log"), facts, Action::ReadLog);
         return;
     }
-    finding.why("The cluster stops when half of its voters are missing.").step(
+    finding.why("The cluster stops when half of its voters are missing.").act(
         format!("At {name}, find out why, and start it"),
-        format!("journalctl -u {service} -n 50; systemctl restart {service}"),
+        facts,
+        Action::Revive,
     );
     if facts.now.has_leader() {
         finding.step(
@@ -172,11 +174,11 @@ pub(super) fn network(facts: &Facts, report: &mut Report) {
         } else if let Some(slow) = round_trip
             .filter(|it| it.count >= 100.0 && it.mean > facts.election_seconds(from) / 5.0)
         {
-            let (service, millis) = (facts.service(), (slow.mean * 1000.0).ceil());
+            let millis = (slow.mean * 1000.0).ceil();
             report
                 .add(Warning, format!("A round trip from {source} to {target} takes {}.", units::time(slow.mean)))
                 .why("An election timeout of only a few round trips causes needless elections.")
-                .step(format!("Set --heartbeat-interval={millis} and --election-timeout={} at all members. Restart one after the other", millis * 10.0), format!("systemctl restart {service}"));
+                .act(format!("Set --heartbeat-interval={millis} and --election-timeout={} at all members. Restart one after the other", millis * 10.0), facts, Action::Restart);
         }
     }
 }
@@ -234,7 +236,6 @@ pub(super) fn versions(facts: &Facts, report: &mut Report) {
             names.entry(version).or_default().push(seen.name());
         }
     }
-    let restart = format!("systemctl restart {}", facts.service());
     if names.len() > 1 {
         let each: Vec<_> = names
             .iter()
@@ -250,9 +251,10 @@ pub(super) fn versions(facts: &Facts, report: &mut Report) {
                     facts.command("replace-etcd"),
                 );
         } else {
-            finding.why("Mixed versions are only meant for the time of an upgrade.").step(
+            finding.why("Mixed versions are only meant for the time of an upgrade.").act(
                 "Install the newest one everywhere. Restart one member after the other",
-                &restart,
+                facts,
+                Action::Restart,
             );
         }
     }
@@ -261,7 +263,11 @@ pub(super) fn versions(facts: &Facts, report: &mut Report) {
             report
                 .add(Warning, format!("{version} runs at {}.", names.join(", ")))
                 .why("This version can lose committed writes in a crash (etcd issue 13766).")
-                .step("Install a later version. Restart one member after the other", &restart);
+                .act(
+                    "Install a later version. Restart one member after the other",
+                    facts,
+                    Action::Restart,
+                );
         }
     }
 }

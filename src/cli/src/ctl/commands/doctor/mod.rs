@@ -23,6 +23,7 @@ use self::facts::Facts;
 use crate::ctl::cli::{Args, OPTIONS_HINT, command, duration, list, switch, text};
 use crate::ctl::failure::Outcome;
 use crate::ctl::probe::metrics_flag;
+use crate::ctl::supervisor::{Action, Supervisor};
 use crate::ctl::{Shell, print};
 
 /// The checks by their names. Causes come before their effects.
@@ -46,6 +47,7 @@ pub(super) fn definition() -> Command {
         .arg(duration("max-backup-age", "warn if the last backup is older").default_value("25h"))
         .arg(duration("election-timeout", "that of etcd's members, which do not report it").default_value("1s"))
         .arg(metrics_flag())
+.arg(Supervisor::flag())
         .arg(list("skip", "checks to leave out").value_parser(CHECKS.map(|(name, _)| name)))
         .arg(switch("verbose", "print a summary, and what could not be checked; the default at a terminal"))
         .after_help(format!(
@@ -126,6 +128,17 @@ impl Finding {
 
     fn step(&mut self, instruction: impl AsRef<str>, command: impl AsRef<str>) -> &mut Self {
         self.steps.push((printable(instruction.as_ref()), printable(command.as_ref())));
+        self
+    }
+
+    /// Adds a step whose command depends on the members' supervisor.
+    fn act(&mut self, instruction: impl AsRef<str>, facts: &Facts, action: Action) -> &mut Self {
+        for (supervisor, label) in Supervisor::candidates(facts.supervisor) {
+            self.step(
+                format!("{}{label}", instruction.as_ref()),
+                supervisor.command(action, facts.service()),
+            );
+        }
         self
     }
 }

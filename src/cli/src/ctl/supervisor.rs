@@ -1,0 +1,158 @@
+//! The shell commands that control a member. They depend on what runs it: systemd, or the kubelet as a static pod.
+//!
+//! kubeadm names each member after its node, and the store itself holds those nodes and their pods. So the keys tell which
+//! supervisor a cluster has. If no member can be read, the advice has the commands for both.
+
+use std::time::Duration;
+
+use clap::{Arg, ArgMatches};
+use mainstay_client::Client;
+use mainstay_proto::etcdserverpb::RangeRequest;
+
+use super::cli::{Args, text};
+
+/// The manifest of kubeadm's static pod.
+const MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
+
+/// The place of the manifest while the pod must not run.
+pub(super) const PARKED: &str = "/etc/kubernetes/etcd.yaml";
+
+/// How long a member may take to say whether it has a key.
+const LIMIT: Duration = Duration::from_secs(2);
+
+/// What starts and stops the members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Supervisor {
+    Systemd,
+    StaticPod,
+}
+
+/// What an operator does to a member.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Action<'a> {
+    ReadLog,
+    /// Find the lines of the log that have this word.
+    SearchLog(&'a str),
+    ShowStatus,
+    Start,
+    Restart,
+    /// Find out why it is down, and start it.
+    Revive,
+    /// Run this command while the member is stopped.
+    WhileStopped(&'a str),
+    StartAsNewCluster,
+    EditLimits,
+    PrioritiseDisk,
+}
+
+impl Supervisor {
+    const ALL: [Self; 2] = [Self::Systemd, Self::StaticPod];
+
+    /// Returns the flag that overrides the detection.
+    pub fn flag() -> Arg {
+        text("supervisor", "what runs the members, for the printed commands; detected by default")
+            .value_parser(["systemd", "static-pod"])
+    }
+
+    /// Returns the supervisor that the flag names, or else the one that the keys of a member show.
+    pub async fn find(
+        matches: &ArgMatches,
+        client: Option<&Client>,
+        members: &[String],
+    ) -> Option<Self> {
+        match matches.string("supervisor") {
+            "systemd" => return Some(Self::Systemd),
+            "static-pod" => return Some(Self::StaticPod),
+            _ => {}
+        }
+        let has = |key: String| async move {
+            let request = RangeRequest {
+                key: key.into(),
+                serializable: true,
+                count_only: true,
+                ..RangeRequest::default()
+            };
+            Some(client?.range(request, Some(LIMIT)).await.ok()?.count > 0)
+        };
+        let is_kubeadm = has("/registry/configmaps/kube-system/kubeadm-config".to_owned()).await?;
+        for name in members {
+            // A pod is missing while its manifest is parked, but the node stays.
+            if has(format!("/registry/pods/kube-system/etcd-{name}")).await?
+                || is_kubeadm && has(format!("/registry/minions/{name}")).await?
+            {
+                return Some(Self::StaticPod);
+            }
+        }
+        Some(Self::Systemd)
+    }
+
+    /// Returns the supervisors that need advice. Each comes with the words that tell it from the other one, if there are two.
+    pub fn candidates(found: Option<Self>) -> Vec<(Self, &'static str)> {
+        let label = |it| match it {
+            Self::Systemd => (it, " (with systemd)"),
+            Self::StaticPod => (it, " (with a static pod)"),
+        };
+        found.map_or_else(|| Self::ALL.map(label).to_vec(), |it| vec![(it, "")])
+    }
+
+    /// Returns the command for an action. `service` is the name of the unit and of its program.
+    pub fn command(self, action: Action, service: &str) -> String {
+        const LOGS: &str = "/var/log/pods/kube-system_etcd-*/etcd/*.log";
+        let also = |action| self.command(action, service);
+        match (self, action) {
+            (_, Action::Revive) => format!("{}; {}", also(Action::ReadLog), also(Action::Restart)),
+            (Self::Systemd, Action::ReadLog) => format!("journalctl -u {service} -n 50"),
+            (Self::Systemd, Action::SearchLog(word)) => {
+                format!("journalctl -u {service} -g {word}")
+            }
+            (Self::Systemd, Action::ShowStatus) => format!("systemctl status {service}"),
+            (Self::Systemd, Action::Start) => format!("systemctl start {service}"),
+            (Self::Systemd, Action::Restart) => format!("systemctl restart {service}"),
+            (Self::Systemd, Action::WhileStopped(command)) => {
+                format!("systemctl stop {service} && {command} && systemctl start {service}")
+            }
+            (Self::Systemd, Action::StartAsNewCluster) => {
+                format!("{service} --force-new-cluster USUAL_FLAGS")
+            }
+            (Self::Systemd, Action::EditLimits) => {
+                format!("systemctl edit {service} && {}", also(Action::Restart))
+            }
+            (Self::StaticPod, Action::ReadLog | Action::ShowStatus) => format!("tail -n 50 {LOGS}"),
+            (Self::StaticPod, Action::SearchLog(word)) => format!("grep {word} {LOGS}"),
+            // The kubelet may look at its manifests only every 20 seconds.
+            (Self::StaticPod, Action::Start | Action::Restart) => {
+                also(Action::WhileStopped("sleep 20"))
+            }
+            (Self::StaticPod, Action::WhileStopped(command)) => {
+                format!("{} && {command} && {}", stop_pod().join(" && "), start_pod())
+            }
+            (Self::StaticPod, Action::StartAsNewCluster) => {
+                format!("vi {MANIFEST}   # add --force-new-cluster to the command")
+            }
+            // A container inherits the limits of its runtime.
+            (Self::StaticPod, Action::EditLimits) => {
+                format!(
+                    "systemctl edit containerd && systemctl restart containerd && {}",
+                    also(Action::Restart)
+                )
+            }
+            (_, Action::PrioritiseDisk) => {
+                let program = if self == Self::StaticPod { "etcd" } else { service };
+                format!("ionice -c2 -n0 -p $(ls /proc/$(pidof -s {program})/task)")
+            }
+        }
+    }
+}
+
+/// Returns the commands that stop the static pod and wait for that. A member closes its peer port last.
+pub(super) fn stop_pod() -> [String; 2] {
+    [
+        format!("mv {MANIFEST} {PARKED}"),
+        "while ss -Hltn sport = 2380 | grep -q .; do sleep 0.1; done".to_owned(),
+    ]
+}
+
+/// Returns the command that starts the static pod again.
+pub(super) fn start_pod() -> String {
+    format!("mv {PARKED} {MANIFEST}")
+}
