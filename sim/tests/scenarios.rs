@@ -51,6 +51,7 @@ scenarios! {
     a_slow_write_delays_no_renewal = "renewal-behind-slow-write",
     a_watch_begins_after_what_its_client_has_read = "read-then-watch",
     a_read_of_the_current_revision_pushes_progress = "consistent-list",
+    a_leader_that_stops_causes_no_rejected_watch = "watch-during-transfer",
     an_old_token_is_rejected_as_soon_as_the_new_password_is_applied = "changed-password",
     a_new_token_waits_for_the_driver_of_a_lagging_member = "new-token",
     time_to_live_checks_the_keys_and_the_lease_after_its_read = "changing-lease",

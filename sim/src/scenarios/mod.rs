@@ -21,6 +21,7 @@ mod renewal_behind_slow_write;
 mod slow_links;
 mod slow_snapshot;
 mod snapshot;
+mod watch_during_transfer;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,6 +68,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("renewal-behind-slow-write", renewal_behind_slow_write::run),
     ("read-then-watch", read_then_watch::run),
     ("consistent-list", consistent_list::run),
+    ("watch-during-transfer", watch_during_transfer::run),
     ("changed-password", changed_password::run),
     ("new-token", new_token::run),
     ("changing-lease", changing_lease::run),

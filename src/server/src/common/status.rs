@@ -1,6 +1,7 @@
 //! The state of a member. The driver publishes it in each turn.
 
 use mainstay_raft::{Node, Role};
+use mainstay_runtime::Instant;
 use mainstay_types::{Index, LogPosition, NodeId, Term};
 
 use super::StopReason;
@@ -12,6 +13,8 @@ pub struct NodeStatus {
     pub term: Term,
     /// The leader, if known.
     pub leader: Option<NodeId>,
+    /// When this member last lost a leader.
+    pub(crate) leader_lost: Option<Instant>,
     /// The role of this member.
     pub role: Role,
     /// Whether this member is a learner, so that it has no vote.
@@ -39,6 +42,7 @@ impl NodeStatus {
         Self {
             term: Term(0),
             leader: None,
+            leader_lost: None,
             role: Role::Follower,
             is_learner: false,
             commit: applied.index,

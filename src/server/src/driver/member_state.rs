@@ -80,6 +80,11 @@ impl MemberState {
             }
             None if was.is_some() => {
                 info!(term = soft.term.0, "lost leader");
+                // The next publication removes the leader, and wakes those who wait.
+                self.status.send_if_modified(|status| {
+                    status.leader_lost = Some(now);
+                    false
+                });
                 false
             }
             _ => false,

@@ -110,7 +110,7 @@ impl Handle {
         if request.garbled_version {
             return Err(ServeError::GarbledVersion);
         }
-        if request.wants_leader && !has_leader {
+        if request.wants_leader && !has_leader && !self.election_succeeds().await {
             return Err(ServeError::NoLeader);
         }
         let authentication = self.local.resources().authentication();
@@ -128,6 +128,26 @@ impl Handle {
             origin: request.origin,
             claim: request.claim,
         })
+    }
+
+    /// Waits for a new leader, until one election timeout has passed since this member lost the last one.
+    ///
+    /// NB: A leader that stops sends its clients away just before it transfers leadership. So they arrive at the other members
+    /// during that election. If its watch is rejected, kube-apiserver drops its cache and ends the watches of all its clients.
+    async fn election_succeeds(&self) -> bool {
+        let mut status = self.watch_status();
+        let Some(lost) = status.borrow().leader_lost else { return false };
+        let left = (lost + self.limits().election_timeout).saturating_since(self.runtime().now());
+        let elected = async {
+            while status.borrow_and_update().leader.is_none() {
+                if status.changed().await.is_err() {
+                    return false;
+                }
+            }
+            true
+        };
+        // The box keeps the future of every other request small.
+        Box::pin(mainstay_runtime::timeout(self.runtime(), left, elected)).await.unwrap_or(false)
     }
 
     /// Identifies the caller with a table of users.
