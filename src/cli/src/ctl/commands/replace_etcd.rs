@@ -88,6 +88,10 @@ impl Seen {
         &self.member.name
     }
 
+    fn leads(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.leader == self.member.id)
+    }
+
     /// Returns why this member does not serve as it should. `newest` is the last index of the cluster's log.
     fn problem(&self, newest: u64) -> Option<String> {
         let Some(status) = &self.status else { return Some("it does not respond".to_owned()) };
@@ -159,13 +163,9 @@ fn next_step(seen: &[Seen], wanted: &str) -> Result<Step, String> {
         return Ok(Step::Done);
     }
     check_versions(seen, &etcds)?;
-    let leads = |place: &usize| {
-        let status = seen[*place].status.as_ref();
-        status.is_some_and(|status| status.leader == seen[*place].member.id)
-    };
     let mut order = etcds.clone();
-    // The leader comes last, so that the cluster elects as few leaders as possible.
-    order.sort_by_key(leads);
+    // The leader comes last, because etcd drops the writes that reach it while it passes its leadership on.
+    order.sort_by_key(|place| seen[*place].leads());
     if !wanted.is_empty() {
         let id = hex_id(wanted.as_bytes()).ok();
         let is_wanted = |one: &Seen| one.member.name == wanted || Some(one.member.id) == id;
@@ -518,16 +518,16 @@ const RULE: &str = "OUTPUT -d 127.0.0.1 -p tcp --syn --dport 2379 -j REDIRECT --
 
 /// Returns the commands that let each API server use the members that serve until the majority moves.
 fn gateway(label: &str, seen: &[Seen], first: &[usize]) -> String {
-    let later = (0..seen.len()).filter(|place| !first.contains(place));
-    let mut last: Vec<&Member> =
-        later.rev().take(seen.len() / 2 + 1).map(|place| &seen[place].member).collect();
-    last.reverse();
+    let mut order: Vec<usize> = (0..seen.len()).collect();
+    order.sort_by_key(|place| (!first.contains(place), seen[*place].leads()));
+    let last = order[(seen.len() - 1) / 2..].iter().map(|place| &seen[*place].member);
+    let last: Vec<&Member> = last.collect();
     let urls: Vec<&str> =
         last.iter().filter_map(|it| it.client_urls.first()).map(String::as_str).collect();
     let names: Vec<&str> = last.iter().map(|it| it.name.as_str()).collect();
     format!(
         "\nEach API server knows only the member on its node. So first run this on every control plane node{label}:\n{}\
-         The gateway uses {}. Replace these members last, and name the next member to this command.\n",
+         The gateway uses {}. Replace these members last.\n",
         chain(&[
             format!(
                 "systemd-run --collect --unit=mainstay-gateway mainstay gateway start --retry-delay=100ms --endpoints={}",
@@ -700,13 +700,18 @@ mod tests {
         let text = ["lee", "lwe", "?mm", "mmm", "l"]
             .map(|it| advice(Some(Supervisor::StaticPod), it))
             .concat();
-        let text = text.replace("http://m1:2379,http://m3:2379", "$LAST");
+        let text = text.replace("http://m3:2379,http://m1:2379", "$LAST");
         let commands = text.lines().filter_map(|line| line.strip_prefix("    "));
         let commands: Vec<&str> = commands
             .filter(|it| {
                 !["mainstayctl", "kubectl", "rm "].iter().any(|other| it.starts_with(other))
             })
             .collect();
+        let five = advice(Some(Supervisor::StaticPod), "leeee");
+        assert!(
+            five.contains("The gateway uses m4 and m5 and m1."),
+            "the leader comes last: {five}"
+        );
         assert!(commands.len() > 20, "{text}");
         for command in commands {
             assert!(guide.contains(command), "the guide lacks {command}");
