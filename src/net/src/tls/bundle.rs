@@ -67,6 +67,15 @@ impl Bundle {
         if unknown_to_webpki.iter().any(|der| x509_parser::parse_x509_certificate(der).is_err()) {
             return Err(load::contents(&self.path, "x509: malformed certificate"));
         }
+        // The parser skips a block whose first line is damaged.
+        if String::from_utf8_lossy(pem)
+            .lines()
+            .filter(|it| it.starts_with("-----END CERTIFICATE-----"))
+            .count()
+            > roots.certificates.len()
+        {
+            return Err(load::contents(&self.path, "a certificate has no valid BEGIN line"));
+        }
         Ok(roots)
     }
 }

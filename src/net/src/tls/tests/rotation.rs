@@ -133,8 +133,13 @@ fn an_unusable_ca_file_keeps_the_old_cas_and_causes_one_warning() {
     let new = pem(&it.new);
     let half = &new[..new.len() / 2];
     let malformed = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
-    let contents =
-        [String::new(), half.into(), format!("{new}{half}"), format!("{new}{malformed}")];
+    let contents = [
+        String::new(),
+        half.into(),
+        format!("{new}{half}"),
+        format!("{new}{malformed}"),
+        format!("{new}{}", &new[1..]),
+    ];
     for content in contents.map(Some).into_iter().chain([None]) {
         match &content {
             Some(content) => fs::write(&it.file, content).expect("write"),
