@@ -46,7 +46,7 @@ pub fn peer_routes(local: LocalMember) -> Router {
     Router::new()
         .route("/version", any(version))
         .route("/members", any(members))
-        .route("/raft/stream/{*rest}", any(stranded_etcd::stream))
+        .route("/raft/stream/{kind}/{id}", any(stranded_etcd::stream))
         .fallback(not_found)
         .with_state(local)
 }
