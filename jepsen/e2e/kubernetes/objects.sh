@@ -24,6 +24,7 @@ kubectl apply -f "$here/objects/cluster.yaml" >/dev/null && kubectl wait --for c
 printf '{"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s%s"}}' {1..110} | k create -f - >/dev/null
 kubectl create deployment other --image other:1 --replicas 2 >/dev/null
 kubectl create deployment front --image front:1 >/dev/null
+kubectl create deployment kept --image kept:1 >/dev/null; kubectl create secret generic taken >/dev/null
 soon "the controllers make pods" '^4$' eval 'k get pods -o name | wc -l'
 soon "the claims are bound" '^Bound Bound$' k get pvc -o 'jsonpath={.items[*].status.phase}'
 
@@ -47,7 +48,7 @@ for command in "get /registry/secrets/shop/login" "history /registry/secrets/sho
     done
     like "$command shows them on request" aHVudGVyMw "$(c $command --decode --show-secrets)"
 done
-like "du by resource" $'\nsecrets +111 ' "$(c du --top 0)"
+like "du by resource" $'\nsecrets +112 ' "$(c du --top 0)"
 like "du by namespace" $'^NAMESPACE [^\n]*\nshop [^\n]*\ntotal ' "$(c du --namespace shop --by namespace)"
 soon "the rollout has begun" '^5$' eval 'k get pods -o name | wc -l'
 
@@ -59,27 +60,36 @@ inside=$(uids -n shop $kinds) others=$(uids deployments,replicasets,pods) intact
 kubectl delete clusterrolebinding revoked >/dev/null
 kubectl delete namespace shop --wait=false >/dev/null
 kubectl delete deployment other >/dev/null
+kubectl delete pods -l app=kept >/dev/null; kubectl delete secret taken >/dev/null; kubectl create secret generic taken >/dev/null
 kubectl delete deployment front --cascade=foreground --timeout 60s >/dev/null
 soon "the namespace loses its secrets" '^0$' eval 'k get secrets -o name | wc -l'
-soon "the garbage collector has worked" '^0$' eval 'kubectl get pods,replicasets -o name | wc -l'
+soon "the garbage collector has worked" '^0$' eval 'kubectl get pods,replicasets -l app!=kept -o name | wc -l'
 
 like "history shows the start of a deletion" 'deleting +Namespace shop' "$(c history --namespace shop --decode)"
 like "--raw knows no objects" '^would put back /registry/secrets/shop/login' "$(c undelete /registry/secrets/shop/login --raw --dry-run)"
 like "an object needs its namespace" 'its namespace is deleted; use --namespace shop.*cannot be put back' "$(c undelete /registry/secrets/shop/login 2>&1)"
 like "an object needs its owner" 'its owner Deployment other is gone' "$(c undelete --prefix /registry/replicasets/default/other --at "$intact" --yes 2>&1)"
-like "a wide plan points out cluster-wide objects" 'put back +ClusterRoleBinding +revoked +cluster-wide' "$(c undelete --prefix /registry/ --at "$intact" --dry-run)"
+like "a wide plan points out cluster-wide objects" 'put back +ClusterRoleBinding +revoked +cluster-wide' "$(c undelete --prefix /registry/ --at "$intact" --dry-run 2>&1)"
 like "without a terminal, it needs --yes" 'put back +StatefulSet +shop/db.*nothing was changed.*--yes' "$(c undelete --namespace shop 2>&1 </dev/null)"
 like "at a terminal, it asks" 'Put back [0-9]+ objects\? .y/N.*nothing was changed' \
     "$(echo n | script -qec "'$mainstayctl' undelete --namespace shop" /dev/null)"
+# A namespace is created again while the question is open. It has another prefix, so that no controller interferes.
+answer_late() { until_true 30 grep -q 'y/N' late.out; c put /elsewhere/namespaces/late "$(late 2 '')" >/dev/null; echo y; }
+late() { echo '{"apiVersion":"v1","kind":"Namespace","metadata":{"name":"late","uid":"'"$1\"$2"'}}'; }
+for mark in '' ',"deletionTimestamp":"2030-01-01T00:00:00Z"'; do c put /elsewhere/namespaces/late "$(late 1 "$mark")" >/dev/null; done
+answer_late | script -qec "'$mainstayctl' undelete --namespace late /elsewhere" /dev/null >late.out
+like "an outdated plan is not carried out" 'plan is outdated.*"uid":"2"' "$(cat late.out; c get /elsewhere/namespaces/late)"
 same "nothing was written yet" 0 "$(k get secrets -o name | wc -l)"
 
 # -- Putting back
 
 c undelete --namespace shop --yes >shop.out 2>&1 & shop=$!
-c undelete /registry/deployments/default/front >front.out 2>&1; code=$?
-same "the version from before a deletion in the foreground stays" "0 Put back 1 object." "$code $(tail -n 1 front.out)"
-c undelete --namespace default --at "$intact" --yes >default.out 2>&1
+c undelete /registry/deployments/default/front --yes >front.out 2>&1; code=$?
+same "after a deletion in the foreground, an object stays with its dependents" "0 Put back 3 objects." "$code $(tail -n 1 front.out)"
+c undelete --namespace default --at "$intact" --overwrite --yes >default.out 2>&1
 like "objects come back in a namespace that exists" 'put back +Deployment +default/other' "$(cat default.out)"
+like "a replaced pod stays deleted" 'skip +Pod +default/kept[^ ]* +its controller exists' "$(cat default.out)"
+like "a new object is never overwritten" 'leave out +Secret +default/taken +a new object has its name' "$(cat default.out)"
 wait $shop; code=$?
 same "the namespace comes back: $(tail -n 5 shop.out)" 0 $code
 like "a deletion that is going on is stopped" 'The deletion has stopped.*overwrite +Thing +shop/first' "$(cat shop.out)"

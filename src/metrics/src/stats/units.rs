@@ -75,9 +75,15 @@ pub fn mean(latency: Option<Latency>) -> String {
     latency.map_or(UNKNOWN.to_owned(), |latency| time(latency.mean))
 }
 
-/// Escapes the control characters in a string from outside, because a terminal would interpret them.
+/// Escapes the control characters in a string from outside, because a terminal would interpret them. That includes those that
+/// change the direction of the text.
 pub fn printable(text: &str) -> String {
-    let shown =
-        |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
+    let shown = |c: char| {
+        if c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
+            c.escape_default().to_string()
+        } else {
+            c.to_string()
+        }
+    };
     text.chars().map(shown).collect()
 }

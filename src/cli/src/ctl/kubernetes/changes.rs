@@ -126,6 +126,8 @@ pub(in crate::ctl) struct Author {
     pub managers: Vec<String>,
     /// The time by the API server's clock, in whole seconds.
     pub time: Option<String>,
+    /// Whether a field has changed that none of the managers owns. After several writes, that hints at a further author.
+    pub is_partial: bool,
 }
 
 /// Returns who has made `new` from `old`, as far as `metadata.managedFields` tells. Without `old`, it returns the latest manager.
@@ -150,13 +152,11 @@ pub(in crate::ctl) fn author(old: Option<&Object>, new: &Object) -> Author {
         }
     };
     let time = chosen.iter().filter_map(|it| time(it)).max();
-    if let Some(old) = old.filter(|_| chosen.is_empty()) {
+    let changed = old.map(|old| differences(old, new)).unwrap_or_default();
+    let written: Vec<_> =
+        changed.into_iter().filter(|(_, [_, new])| new.is_some()).map(|(path, _)| path).collect();
+    if chosen.is_empty() {
         // A manager that writes twice in one second keeps its entry. It is the only one that owns all the written fields.
-        let written: Vec<_> = differences(old, new)
-            .into_iter()
-            .filter(|(_, [_, new])| new.is_some())
-            .map(|(path, _)| path)
-            .collect();
         chosen.extend(entries.iter().filter(|it| {
             !written.is_empty() && written.iter().all(|path| owns(&it["fieldsV1"], path))
         }));
@@ -166,7 +166,9 @@ pub(in crate::ctl) fn author(old: Option<&Object>, new: &Object) -> Author {
     }
     let managers: BTreeSet<_> =
         chosen.iter().filter_map(|it| it["manager"].as_str()).map(str::to_owned).collect();
-    Author { managers: managers.into_iter().collect(), time }
+    let is_partial =
+        !written.iter().all(|path| chosen.iter().any(|it| owns(&it["fieldsV1"], path)));
+    Author { managers: managers.into_iter().collect(), time, is_partial }
 }
 
 /// Tells whether a set of fields has a path, or an atomic value that contains it.

@@ -89,8 +89,10 @@ fn from_cbor(item: Cbor) -> Value {
         Cbor::Text(it) => it.into(),
         Cbor::Array(items) => items.into_iter().map(from_cbor).collect(),
         Cbor::Map(pairs) => {
-            let pairs =
-                pairs.into_iter().map(|(key, value)| (plain(&from_cbor(key)), from_cbor(value)));
+            // NB: Only strings are names. The text of a key that is a map would double its escapes at each level.
+            let pairs = pairs
+                .into_iter()
+                .map(|(key, value)| (string(&from_cbor(key)).to_owned(), from_cbor(value)));
             let mut map: serde_json::Map<_, _> = pairs.collect();
             // The stored order is random.
             map.sort_keys();

@@ -96,6 +96,10 @@ fn damaged_values_cause_no_panic() {
     }
     let deep = (0..5000).fold(Vec::new(), |inner, _| message(&[(2, &inner)]));
     assert!(decode(&stored("example.com/v1", "Deep", &deep)).object().is_some());
+    assert!(
+        matches!(decode(&[CBOR, &[0xa1; 60], &[0; 61]].concat()), Content::Other),
+        "maps as keys"
+    );
     assert!(matches!(decode(&[CBOR, &[0x81; 100_000]].concat()), Content::Other));
 }
 
@@ -114,9 +118,9 @@ fn other_values_are_recognised() {
 
 #[test]
 fn yaml_has_no_control_characters() {
-    let text = yaml(&json!({"a\u{1b}": "\u{1b}[2J\u{9b}\r", "b": ["1", 1]}));
+    let text = yaml(&json!({"a\u{1b}": "\u{1b}[2J\u{9b}\r\u{202e}", "b": ["1", 1]}));
     assert!(
-        !text.contains(|it: char| it.is_control() && it != '\n')
+        !text.contains(|it: char| it.is_control() && it != '\n' || it == '\u{202e}')
             && text.ends_with("  - \"1\"\n  - 1\n"),
         "{text}"
     );
@@ -175,5 +179,7 @@ fn the_author_is_named_only_if_the_object_tells() {
     assert_eq!(by(json!({"spec": {"a": 1, "b": 2}}), "2"), "second");
     assert_eq!(by(json!({"spec": {"a": 2, "b": 1}}), "1"), "first", "in the same second");
     assert_eq!(by(json!({"spec": {"a": 1}}), "1"), "", "a removal");
+    let with_more = version(json!({"spec": {"a": 1, "b": 2, "replicas": 2}}), "2");
+    assert!(author(Some(&old), &with_more).is_partial);
     assert_eq!(by(json!({"spec": {"a": 1, "b": 1, "node": "n"}}), "1"), "", "a binding");
 }

@@ -72,7 +72,7 @@ impl Decoder {
         let mut text = format!("# {}\n# {}\n", shown(&kv.key), printable(&facts));
         match &content {
             Content::Object(object) => {
-                if let Author { managers, time: Some(time) } = author(None, object) {
+                if let Author { managers, time: Some(time), .. } = author(None, object) {
                     text += &printable(&format!(
                         "# last recorded change: {time} by {}",
                         managers.join(", ")

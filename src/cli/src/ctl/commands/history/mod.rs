@@ -179,8 +179,13 @@ pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
             };
             let [old, new] = sides.each_ref().map(|side| side.as_ref().map(|kv| &kv.value[..]));
             let mut step = decoder.map(|it| it.step(key, old, new));
-            if let (Some(step), [None, Some(KeyValue { version: 2.., .. })]) = (&mut step, sides) {
-                // The object only tells who has changed it last, and not who has created it.
+            let [first, last] =
+                sides.each_ref().map(|side| side.as_ref().map_or(0, |kv| kv.version));
+            if let Some(step) = &mut step
+                && last != first + 1
+                && (first == 0 || step.author.is_partial)
+            {
+                // After several writes, the object may name only some of the authors.
                 step.author = Default::default();
             }
             (change, key, sides.each_ref().map(Option::as_ref), step)

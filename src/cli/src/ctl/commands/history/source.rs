@@ -14,7 +14,7 @@ use tonic::Code;
 use super::super::range;
 use crate::ctl::cli::Args;
 use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::kubernetes::{DEFAULT_ROOT, ObjectKey};
+use crate::ctl::kubernetes::{DEFAULT_ROOT, ObjectKey, root_of};
 use crate::ctl::{Shell, archives};
 
 /// The first response of the server has this many keys. Later ones have up to the second number, and about [`PAGE_BYTES`].
@@ -61,6 +61,10 @@ impl Selection {
                 Ok(Self { namespace, ..Self::prefix(DEFAULT_ROOT.as_bytes()) })
             }
             [] => Ok(Self::prefix(&[])),
+            // The API server's --etcd-prefix has no slash at its end.
+            [root] if namespace.is_some() && root_of(root).is_none() => {
+                Ok(Self { namespace, ..Self::prefix(&[&root[..], b"/"].concat()) })
+            }
             [prefix] => Ok(Self { namespace, ..Self::prefix(prefix) }),
             _ => Err(Failure::bad_args("the command takes at most one prefix")),
         }
@@ -76,7 +80,7 @@ impl Selection {
         }
     }
 
-    fn contains(&self, key: &[u8]) -> bool {
+    pub fn contains(&self, key: &[u8]) -> bool {
         let is_in =
             |namespace| ObjectKey::parse(key).is_some_and(|it| it.home() == Some(namespace));
         self.range.contains(key) && self.namespace.as_deref().is_none_or(is_in)

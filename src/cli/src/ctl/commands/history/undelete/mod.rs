@@ -10,6 +10,7 @@ mod plan;
 
 use std::collections::{BTreeSet, VecDeque};
 
+use bytes::Bytes;
 use clap::{ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint};
 use mainstay_client::Client;
@@ -25,7 +26,7 @@ use super::{namespace, shown, with_restore_point};
 use crate::ctl::archives::{self, restore_point_of};
 use crate::ctl::cli::{Args, arguments, command, switch};
 use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::kubernetes::{Content, decode};
+use crate::ctl::kubernetes::{Content, ObjectKey, decode};
 use crate::ctl::{Shell, print};
 
 pub(in crate::ctl) fn definition() -> Command {
@@ -86,7 +87,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     if matches.flag("without-lease") {
         old.iter_mut().for_each(|kv| kv.lease = 0);
     }
-    if !matches.flag("raw") && old.iter().any(|kv| !matches!(decode(&kv.value), Content::Other)) {
+    if !matches.flag("raw") && old.iter().any(is_object) {
         return job.put_objects_back(old, revision, point.is_none()).await;
     }
     let present = job.present().await?;
@@ -113,6 +114,15 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         eprintln!("Keys that exist and stay as they are: {existing}");
     }
     if left_out > 0 { Err(failed(format!("keys that were left out: {left_out}"))) } else { Ok(()) }
+}
+
+/// Tells whether an API server has stored a key. Other programs store manifests, which have no UID.
+fn is_object(kv: &KeyValue) -> bool {
+    ObjectKey::parse(&kv.key).is_some()
+        && match decode(&kv.value) {
+            Content::Object(object) => !object.uid().is_empty(),
+            content => !matches!(content, Content::Other),
+        }
 }
 
 /// Looks up a key in an ordered list.
@@ -230,22 +240,25 @@ impl Job<'_> {
     }
 }
 
+fn unchanged(key: &Bytes, mod_revision: i64) -> Compare {
+    Compare {
+        key: key.clone(),
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Mod.into(),
+        target_union: Some(TargetUnion::ModRevision(mod_revision)),
+        ..Compare::default()
+    }
+}
+
 fn put_if(puts: &[(&KeyValue, i64)]) -> TxnRequest {
     let each = puts.iter().map(|(kv, mod_revision)| {
-        let unchanged = Compare {
-            key: kv.key.clone(),
-            result: CompareResult::Equal.into(),
-            target: CompareTarget::Mod.into(),
-            target_union: Some(TargetUnion::ModRevision(*mod_revision)),
-            ..Compare::default()
-        };
         let put = PutRequest {
             key: kv.key.clone(),
             value: kv.value.clone(),
             lease: kv.lease,
             ..PutRequest::default()
         };
-        (unchanged, RequestOp { request: Some(Request::RequestPut(put)) })
+        (unchanged(&kv.key, *mod_revision), RequestOp { request: Some(Request::RequestPut(put)) })
     });
     let (compare, success) = each.unzip();
     TxnRequest { compare, success, failure: Vec::new() }

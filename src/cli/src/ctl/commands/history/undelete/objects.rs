@@ -8,19 +8,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_archive::{Change, RestorePoint};
 use mainstay_metrics::stats::units::printable;
-use mainstay_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest};
+use mainstay_proto::etcdserverpb::request_op::Request;
+use mainstay_proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_store::command::KeyRange;
 use serde_json::Value;
 
 use super::plan::{self, Action, Entry};
-use super::{Job, find};
+use super::{Job, find, unchanged};
 use crate::ctl::cli::Args;
+use crate::ctl::commands::history::shown;
 use crate::ctl::commands::history::source::{Selection, Source, server_pages};
 use crate::ctl::failure::{Outcome, failed};
-use crate::ctl::kubernetes::{
-    Content, DEFAULT_ROOT, Object, ObjectKey, decode, items, root_of, string,
-};
+use crate::ctl::kubernetes::{Content, DEFAULT_ROOT, ObjectKey, decode, items, root_of, string};
 use crate::ctl::text::columns;
 use crate::ctl::{print, prompt};
 
@@ -30,8 +30,9 @@ const WAVE_PAUSE: Duration = Duration::from_secs(2);
 /// The objects must stay for this long. The slowest controller, that of namespaces, acts after 5 s.
 const CHECK_AFTER: Duration = Duration::from_secs(10);
 
-/// The controller has stopped emptying a namespace when nothing in it has changed for this many seconds.
-const QUIET_SECONDS: u32 = 5;
+/// The controller has stopped emptying a namespace when nothing in it has changed for this many seconds. An admission webhook may
+/// delay each of its deletions by up to 30 s.
+const QUIET_SECONDS: u32 = 35;
 
 /// What the present cluster means for the plan, beside the actions.
 #[derive(Default)]
@@ -146,19 +147,23 @@ impl Job<'_> {
                 })
         });
         let expiring = count - entries.len();
-        if is_one || is_last_deletion {
-            self.take_intact_versions(&mut entries).await?;
+        let began = if is_one || is_last_deletion {
+            self.take_intact_versions(&mut entries).await?
+        } else {
+            None
+        };
+        let revision = began.map_or(revision, |began| began - 1);
+        let mut surroundings = self.decide(&mut entries).await?;
+        if self.add_dependents(&mut entries, revision).await? {
+            surroundings = self.decide(&mut entries).await?;
         }
-        // For one object, its own revision says more.
-        let revision = if is_one { entries[0].kv.mod_revision } else { revision };
-        let surroundings = self.decide(&mut entries).await?;
         print(plan_text(&entries, revision, expiring).as_bytes())?;
         surroundings.warnings.iter().for_each(|it| eprintln!("Warning: {}", printable(it)));
 
         let puts = entries.iter().filter(|it| it.is_put()).count();
         let mut failures = 0;
         if puts > 0 && !self.matches.flag("dry-run") {
-            if !is_one && !self.matches.flag("yes") {
+            if (!is_one || entries.len() > 1) && !self.matches.flag("yes") {
                 prompt::confirm(&format!("Put back {}?", objects(puts)))?;
             }
             if !surroundings.terminating.is_empty() {
@@ -169,7 +174,7 @@ impl Job<'_> {
                         .as_bytes(),
                 )?;
             }
-            failures = self.write_and_check(&entries).await?;
+            failures = self.write_and_check(&entries, !surroundings.terminating.is_empty()).await?;
         }
         match failures
             + entries.iter().filter(|it| matches!(it.action, Action::LeaveOut(_))).count()
@@ -179,24 +184,73 @@ impl Job<'_> {
         }
     }
 
-    /// Replaces each version whose deletion has begun with the last one from before.
-    async fn take_intact_versions(&self, entries: &mut [Entry]) -> Outcome {
+    /// Adds the dependents that the returning objects had at a revision, if the selection lacks them. Otherwise, a StatefulSet would
+    /// come back without its volume claims, and get empty ones. Returns whether there were any.
+    async fn add_dependents(&self, entries: &mut Vec<Entry>, revision: i64) -> Outcome<bool> {
+        let owners = || {
+            entries
+                .iter()
+                .filter(|it| it.is_put() && it.key().is_some_and(|key| key.namespace.is_some()))
+        };
+        let homes: BTreeSet<_> =
+            owners().filter_map(Entry::key).map(|key| (key.root, key.namespace)).collect();
+        let Some(&(root, namespace)) = homes.first() else { return Ok(false) };
+        let around = Selection {
+            namespace: namespace.filter(|_| homes.len() == 1).map(str::to_owned),
+            ..Selection::prefix(root.as_bytes())
+        };
+        if around.range == self.selection.range {
+            return Ok(false);
+        }
+        let mut uids: BTreeSet<String> = owners().filter_map(|it| it.uid.clone()).collect();
+        let known: BTreeSet<Bytes> = entries.iter().map(|it| it.kv.key.clone()).collect();
+        let found =
+            self.source.keys(self.shell, &around, RestorePoint::Revision(revision)).await?.kvs;
+        let mut others: Vec<Entry> = found
+            .into_iter()
+            .filter(|kv| !known.contains(&kv.key))
+            .map(Entry::new)
+            .filter(|it| !it.owners().is_empty())
+            .collect();
+        loop {
+            let dependents: Vec<Entry> = others
+                .extract_if(.., |it| {
+                    it.owners().iter().any(|owner| uids.contains(string(&owner["uid"])))
+                })
+                .collect();
+            if dependents.is_empty() {
+                return Ok(entries.len() > known.len());
+            }
+            uids.extend(dependents.iter().filter_map(|it| it.uid.clone()));
+            entries.extend(dependents);
+        }
+    }
+
+    /// Replaces each version whose deletion has begun with the last one from before. Returns the revision at which the last of these
+    /// deletions began.
+    async fn take_intact_versions(&self, entries: &mut [Entry]) -> Outcome<Option<i64>> {
         let terminating = entries.iter_mut().filter(|it| it.content.is_terminating());
         let mut wanted: BTreeMap<Bytes, (&mut Entry, Option<KeyValue>)> =
             terminating.map(|it| (it.kv.key.clone(), (it, None))).collect();
         let Some(oldest) = wanted.values().map(|(it, _)| it.kv.mod_revision).min() else {
-            return Ok(());
+            return Ok(None);
         };
+        let mut began = None;
         let remember = |change: Change, kv: &KeyValue| {
-            if let Some((entry, intact)) = wanted.get_mut(&kv.key)
-                && (entry.kv.create_revision..entry.kv.mod_revision).contains(&change.revision)
-                && !decode(&kv.value).is_terminating()
-            {
+            let Some((entry, intact)) = wanted.get_mut(&kv.key) else { return };
+            if !(entry.kv.create_revision..=entry.kv.mod_revision).contains(&change.revision) {
+                return;
+            }
+            if !decode(&kv.value).is_terminating() {
                 *intact = Some(KeyValue {
                     value: Bytes::copy_from_slice(&kv.value),
                     mod_revision: change.revision,
                     ..entry.kv.clone()
                 });
+                // An earlier deletion of this object was stopped.
+                began = None;
+            } else if intact.is_some() {
+                began.get_or_insert(change.revision);
             }
         };
         self.source
@@ -208,20 +262,36 @@ impl Job<'_> {
                 None => entry.action = Action::LeaveOut("the history has no version from before its deletion began; see --at and --archive".to_owned()),
             }
         }
-        Ok(())
+        Ok(began)
+    }
+
+    async fn read(&self, key: Bytes) -> Outcome<Option<KeyValue>> {
+        Ok(self
+            .client
+            .range(RangeRequest { key, ..RangeRequest::default() }, self.shell.limit())
+            .await?
+            .kvs
+            .pop())
     }
 
     async fn get(&self, key: Bytes) -> Outcome<Option<Content>> {
-        let found = self
-            .client
-            .range(RangeRequest { key, ..RangeRequest::default() }, self.shell.limit())
-            .await?;
-        Ok(found.kvs.first().map(|kv| decode(&kv.value)))
+        Ok(self.read(key).await?.map(|kv| decode(&kv.value)))
     }
 
-    /// Compares the old objects with the present cluster, and chooses the action for each.
+    /// Like [`Job::present`], with the dependents outside the selection.
+    async fn present_with(&self, entries: &[Entry]) -> Outcome<Vec<KeyValue>> {
+        let mut present = self.present().await?;
+        for entry in entries.iter().filter(|it| !self.selection.contains(&it.kv.key)) {
+            present.extend(self.read(entry.kv.key.clone()).await?);
+        }
+        present.sort_by(|a, b| a.key.cmp(&b.key));
+        Ok(present)
+    }
+
+    /// Compares the old objects with the present cluster, and chooses the action for each one that is still to be put back.
     async fn decide(&self, entries: &mut [Entry]) -> Outcome<Surroundings> {
-        let present = self.present().await?;
+        plan::infer_uids(entries);
+        let present = self.present_with(entries).await?;
         let mut surroundings = Surroundings::default();
         let home =
             |entry: &Entry| entry.key().and_then(|key| Some(namespace_key(key.root, key.home()?)));
@@ -235,13 +305,14 @@ impl Job<'_> {
             namespaces.insert(key.clone(), self.get(key).await?);
         }
         for entry in entries.iter_mut().filter(|it| it.is_put()) {
-            let mut now = find(&present, &entry.kv.key);
+            let (mut now, mut is_live) = (find(&present, &entry.kv.key), true);
             if entry.content.is_terminating() {
                 entry.action = Action::Skip("its deletion had already begun".to_owned());
                 continue;
             } else if let Some(key) = home(entry)
                 && namespaces[&key].as_ref().is_none_or(Content::is_terminating)
             {
+                is_live = false;
                 if !returning.contains(&key) {
                     let name = entry.key().and_then(|it| it.namespace).unwrap_or_default();
                     entry.action = Action::LeaveOut(format!(
@@ -255,7 +326,9 @@ impl Job<'_> {
                 }
             }
             entry.action = now.map_or(Action::Put(0), |now| {
-                action_for_existing(entry, now, self.matches.flag("overwrite"))
+                // In a namespace that was being deleted, an encrypted object has probably changed because of that.
+                let is_suspect = !is_live && entry.is_encrypted();
+                action_for_existing(entry, now, is_suspect || self.matches.flag("overwrite"))
             });
         }
         let is_stopped = |key: &Bytes| {
@@ -266,7 +339,39 @@ impl Job<'_> {
         };
         surroundings.warnings.extend(surroundings.terminating.iter().map(is_stopped));
         self.leave_out_clashing_services(entries).await?;
-        plan::leave_out_orphans(entries, &self.existing_owners(entries).await?);
+        let existing = self.existing_owners(entries).await?;
+        for entry in entries
+            .iter_mut()
+            .filter(|it| it.is_put() && it.key().is_some_and(|key| key.resource == "pods"))
+        {
+            // The controller would see too many pods, and might delete those that run.
+            let is_live = home(entry).is_some_and(|key| {
+                namespaces[&key].as_ref().is_some_and(|it| !it.is_terminating())
+            });
+            if is_live
+                && entry
+                    .owners()
+                    .iter()
+                    .any(|it| it["controller"] == true && existing.contains(string(&it["uid"])))
+            {
+                entry.action = Action::Skip("its controller exists, and replaces it".to_owned());
+            }
+        }
+        plan::leave_out_orphans(entries, &existing);
+        let puts = || entries.iter().filter(|it| it.is_put());
+        let caveats = [
+            (
+                puts().any(Entry::is_encrypted),
+                "the command cannot read encrypted objects. Check with kubectl that none of them is terminating",
+            ),
+            (
+                puts().any(|it| allocations(it).iter().any(|it| it.starts_with("node port"))),
+                "the API server needs up to 3 minutes to reserve the node ports again. Create no Service with a node port until then",
+            ),
+        ];
+        surroundings.warnings.extend(
+            caveats.iter().filter(|(applies, _)| *applies).map(|(_, text)| (*text).to_owned()),
+        );
         for entry in entries.iter().filter(|it| it.is_put()) {
             if let Some((key, what)) = needed_beside(entry)
                 && !returning.contains(&key)
@@ -282,8 +387,10 @@ impl Job<'_> {
     /// Returns the UIDs of the owners that exist and stay. An encrypted object counts if it has the name of an owner.
     async fn existing_owners(&self, entries: &[Entry]) -> Outcome<BTreeSet<String>> {
         let puts = || entries.iter().filter(|it| it.is_put());
-        let returning: BTreeSet<&str> =
-            puts().filter_map(|it| it.content.object()).map(Object::uid).collect();
+        let returning: BTreeSet<&str> = puts()
+            .filter(|it| it.action == Action::Put(0))
+            .filter_map(|it| it.uid.as_deref())
+            .collect();
         // The UIDs by the name of the owner.
         let (mut wanted, mut roots) = (BTreeMap::<&str, BTreeSet<&str>>::new(), BTreeSet::new());
         for entry in puts() {
@@ -359,14 +466,29 @@ impl Job<'_> {
     /// Stops the controller that empties these namespaces, by removing their keys. That also freezes the objects in them, so a
     /// volume claim that is still there keeps its volume. The keys come back with the last wave.
     async fn stop_deletions(&self, namespaces: &BTreeSet<Bytes>) -> Outcome {
-        eprintln!("Stopping the deletion. If the command is interrupted from here on, repeat it");
+        eprintln!(
+            "Stopping the deletion, which takes at least {QUIET_SECONDS} s. If the command is interrupted from here on, repeat it"
+        );
         for key in namespaces {
-            self.client
-                .delete_range(
-                    DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() },
-                    self.shell.limit(),
-                )
-                .await?;
+            while let Some(kv) = self.read(key.clone()).await? {
+                if !decode(&kv.value).is_terminating() {
+                    return Err(failed(format!(
+                        "somebody has created {} again, so the plan is outdated. Repeat the command",
+                        shown(key)
+                    )));
+                }
+                let delete = Request::RequestDeleteRange(DeleteRangeRequest {
+                    key: key.clone(),
+                    ..DeleteRangeRequest::default()
+                });
+                let (compare, success) = (
+                    vec![unchanged(key, kv.mod_revision)],
+                    vec![RequestOp { request: Some(delete) }],
+                );
+                self.client
+                    .txn(TxnRequest { compare, success, failure: Vec::new() }, self.shell.limit())
+                    .await?;
+            }
         }
         // The controller completes the pass that it has begun.
         let (mut before, mut quiet_seconds) = (None, 0);
@@ -389,8 +511,9 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Writes the objects. Returns how many of them were not written or did not stay.
-    async fn write_and_check(&self, entries: &[Entry]) -> Outcome<usize> {
+    /// Writes the objects. Returns how many of them were not written or did not stay. After a deletion was stopped, the objects that it
+    /// has not reached must stay too.
+    async fn write_and_check(&self, entries: &[Entry], was_stopped: bool) -> Outcome<usize> {
         let (runtime, waves) = (&self.shell.runtime, plan::waves(entries));
         let (mut written, mut failures) = (Vec::new(), 0);
         let mut fail = |entry: &Entry, reason: &str| {
@@ -430,9 +553,21 @@ impl Job<'_> {
             eprintln!("Checking in {} s that Kubernetes keeps them", CHECK_AFTER.as_secs());
             runtime.sleep(CHECK_AFTER).await;
             let present = self
-                .present()
+                .present_with(entries)
                 .await
                 .map_err(|it| it.with_context("the objects were written, but not checked: ", ""))?;
+            for entry in
+                entries.iter().filter(|it| was_stopped && it.action == Action::Skip(String::new()))
+            {
+                if find(&present, &entry.kv.key)
+                    .is_none_or(|now| decode(&now.value).is_terminating())
+                {
+                    fail(
+                        entry,
+                        "the deletion went on; restart kube-controller-manager, and repeat the command",
+                    );
+                }
+            }
             written.retain(|(entry, revision)| {
                 // An object that a controller has replaced was created after the write.
                 let stays = find(&present, &entry.kv.key).is_some_and(|now| {
@@ -443,6 +578,11 @@ impl Job<'_> {
                 }
                 stays
             });
+            if written.iter().any(|(it, _)| !it.owners().is_empty()) {
+                eprintln!(
+                    "Note: the garbage collector may still take the owners for deleted. A restart of kube-controller-manager clears that"
+                );
+            }
             print(format!("Put back {}.\n", objects(written.len())).as_bytes())?;
         }
         Ok(failures)
@@ -455,16 +595,31 @@ fn action_for_existing(entry: &Entry, now: &KeyValue, overwrites: bool) -> Actio
         .object()
         .zip(entry.content.object())
         .is_some_and(|(now, old)| now.uid() != old.uid());
-    let is_pod = entry.key().is_some_and(|it| it.resource == "pods");
-    if content.is_terminating() && (is_pod || is_another) {
+    let (kind, name) = entry.key().map(|it| (it.resource, it.name)).unwrap_or_default();
+    // Kubernetes makes these by itself, and any one is as good as the old one.
+    let is_replaceable = matches!(
+        (&*kind, name),
+        ("namespaces", _) | ("serviceaccounts", "default") | ("configmaps", "kube-root-ca.crt")
+    );
+    let is_controlled_pod = kind == "pods" && !entry.owners().is_empty();
+    if content.is_terminating() && (kind == "pods" || is_another) {
         // A kubelet does not resume a pod that it has begun to stop.
         Action::LeaveOut(
             "Kubernetes is still deleting it; repeat the command when it is gone".to_owned(),
         )
+    } else if is_another && (is_replaceable || is_controlled_pod) {
+        Action::Skip("it was created anew".to_owned())
+    } else if is_another {
+        // An overwrite would bypass the finalizers of the new object, and release its volume.
+        Action::LeaveOut(
+            "a new object has its name; delete that with kubectl to get the old one".to_owned(),
+        )
     } else if content.is_terminating() || (overwrites && now.value != entry.kv.value) {
         Action::Put(now.mod_revision)
-    } else if is_another {
-        Action::Skip("a new object has its name; see --overwrite".to_owned())
+    } else if entry.is_encrypted() && now.value != entry.kv.value {
+        Action::Skip(
+            "it has changed, and is encrypted; if it is being deleted, use --overwrite".to_owned(),
+        )
     } else {
         Action::Skip(String::new())
     }
@@ -522,7 +677,7 @@ fn plan_text(entries: &[Entry], revision: i64, expiring: usize) -> String {
             Action::Put(revision) => {
                 let remarks = [
                     is_wide.then_some("cluster-wide"),
-                    matches!(entry.content, Content::Encrypted(_)).then_some("encrypted"),
+                    entry.is_encrypted().then_some("encrypted"),
                 ];
                 (
                     0,

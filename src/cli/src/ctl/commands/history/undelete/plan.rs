@@ -15,7 +15,7 @@ use mainstay_proto::mvccpb::KeyValue;
 use serde_json::Value;
 
 use super::super::shown;
-use crate::ctl::kubernetes::{Content, Object, ObjectKey, decode, items, string};
+use crate::ctl::kubernetes::{Content, ObjectKey, decode, items, string};
 
 /// The limits of one transaction. They are below the defaults of the server.
 const BATCH_KEYS_MAX: usize = 100;
@@ -25,6 +25,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 pub(super) struct Entry {
     pub kv: KeyValue,
     pub content: Content,
+    /// For an encrypted object, only its dependents can tell this.
+    pub uid: Option<String>,
     pub action: Action,
 }
 
@@ -40,7 +42,13 @@ pub(super) enum Action {
 
 impl Entry {
     pub fn new(kv: KeyValue) -> Self {
-        Self { content: decode(&kv.value), kv, action: Action::Put(0) }
+        let content = decode(&kv.value);
+        Self {
+            uid: content.object().map(|it| it.uid().to_owned()),
+            content,
+            kv,
+            action: Action::Put(0),
+        }
     }
 
     pub fn is_put(&self) -> bool {
@@ -65,20 +73,52 @@ impl Entry {
         self.content.object().map_or(&[], |it| items(&it.metadata()["ownerReferences"]))
     }
 
-    fn uid(&self) -> Option<&str> {
-        self.content.object().map(Object::uid)
+    pub fn is_encrypted(&self) -> bool {
+        matches!(self.content, Content::Encrypted(_))
+    }
+}
+
+/// Gives an encrypted object the UID of an owner reference with its name, its namespace and its kind.
+pub(super) fn infer_uids(entries: &mut [Entry]) {
+    let mut references = BTreeMap::<String, Vec<_>>::new();
+    for entry in entries.iter() {
+        for owner in entry.owners() {
+            let namespace = entry.key().and_then(|it| it.namespace).map(str::to_owned);
+            // The name of a resource is usually the plural of the kind.
+            let stem = string(&owner["kind"]).to_lowercase().trim_end_matches('y').to_owned();
+            references.entry(string(&owner["name"]).to_owned()).or_default().push((
+                namespace,
+                stem,
+                string(&owner["uid"]).to_owned(),
+            ));
+        }
+    }
+    for entry in entries.iter_mut().filter(|it| it.is_encrypted()) {
+        entry.uid = entry.key().and_then(|key| {
+            let fits = |(namespace, stem, _): &&(Option<String>, String, String)| {
+                key.resource.starts_with(stem)
+                    && (key.namespace.is_none() || key.namespace == namespace.as_deref())
+            };
+            Some(references.get(key.name)?.iter().find(fits)?.2.clone())
+        });
+    }
+}
+
+/// Guesses the generation of an object whose owners cannot be read, from 0 to 2.
+fn usual_generation(resource: &str) -> usize {
+    match resource {
+        "deployments" | "cronjobs" => 0,
+        custom if custom.contains('.') => 0,
+        "replicasets" | "statefulsets" | "daemonsets" | "jobs" | "services" => 1,
+        _ => 2,
     }
 }
 
 /// Leaves out the objects whose owners are all missing, and then their dependents. `existing` has the UIDs of the owners that exist.
 pub(super) fn leave_out_orphans(entries: &mut [Entry], existing: &BTreeSet<String>) {
     loop {
-        let returning: BTreeSet<String> = entries
-            .iter()
-            .filter(|it| it.is_put())
-            .filter_map(Entry::uid)
-            .map(str::to_owned)
-            .collect();
+        let returning: BTreeSet<String> =
+            entries.iter().filter(|it| it.is_put()).filter_map(|it| it.uid.clone()).collect();
         let is_missing = |owner: &Value| {
             ![existing, &returning].iter().any(|uids| uids.contains(string(&owner["uid"])))
         };
@@ -113,10 +153,10 @@ struct Rank {
 /// Returns the waves, each with its transactions.
 pub(super) fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
     let mut puts: Vec<&Entry> = entries.iter().filter(|it| it.is_put()).collect();
-    // An owner is usually older than its dependents. For encrypted objects, that is the only clue.
+    // An owner is usually older than its dependents, which helps with encrypted objects.
     puts.sort_by_key(|it| it.kv.create_revision);
     let by_uid: BTreeMap<&str, usize> =
-        puts.iter().enumerate().filter_map(|(at, it)| Some((it.uid()?, at))).collect();
+        puts.iter().enumerate().filter_map(|(at, it)| Some((it.uid.as_deref()?, at))).collect();
     let owners: Vec<Vec<usize>> = puts
         .iter()
         .map(|it| {
@@ -150,9 +190,11 @@ pub(super) fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
             _ if puts[at].key().is_some_and(|it| it.is_namespace()) && !heads.contains(&at) => {
                 last(usize::MAX)
             }
-            Some(rank) if !matches!(puts[at].content, Content::Encrypted(_)) => rank,
+            Some(rank) if !puts[at].is_encrypted() || heads.contains(&at) => rank,
             // The owners are unknown, or they form a cycle.
-            _ => last(usize::MAX - 1),
+            _ => {
+                last(usize::MAX - 3 + puts[at].key().map_or(2, |it| usual_generation(&it.resource)))
+            }
         }
     };
     let mut ranked: Vec<(Rank, &Entry)> = (0..puts.len()).map(|at| (place(at), puts[at])).collect();
@@ -196,7 +238,7 @@ mod tests {
                 parts.map(|owner| json!({"kind": "Owner", "name": owner, "uid": owner})),
             );
             let object = json!({"apiVersion": "v1", "kind": resource, "metadata": {"name": name, "uid": name, "ownerReferences": owners}});
-            let value = if resource == "secrets" {
+            let value = if ["secrets", "owners", "jobs", "cronjobs"].contains(&resource) {
                 "k8s:enc:aescbc:v1:key:…".to_owned()
             } else {
                 object.to_string()
@@ -227,6 +269,14 @@ mod tests {
     fn owners_come_with_their_dependents_and_the_namespace_comes_last() {
         let all = "namespaces/shop secrets/key claims/adopted<db pods/web-1<rs sets/rs<web deployments/web sets/db claims/data pods/both<db<web";
         assert_eq!(order(&entries(all)), "data, web rs, db adopted both | web-1 | key | shop");
+    }
+
+    #[test]
+    fn encrypted_objects_are_ordered_by_their_dependents_or_else_by_their_resources() {
+        let mut entries = entries("secrets/key jobs/job cronjobs/cron pods/a<hidden owners/hidden");
+        infer_uids(&mut entries);
+        leave_out_orphans(&mut entries, &BTreeSet::new());
+        assert_eq!(order(&entries), "hidden a | cron | job | key");
     }
 
     #[test]
