@@ -63,11 +63,14 @@ kubectl delete deployment other >/dev/null
 kubectl delete pods -l app=kept >/dev/null; kubectl delete secret taken >/dev/null; kubectl create secret generic taken >/dev/null
 kubectl delete deployment front --cascade=foreground --timeout 60s >/dev/null
 soon "the namespace loses its secrets" '^0$' eval 'k get secrets -o name | wc -l'
+soon "the deletion has reached the custom resource" 'Z$' k get thing first -o 'jsonpath={.metadata.deletionTimestamp}'
 soon "the garbage collector has worked" '^0$' eval 'kubectl get pods,replicasets -l app!=kept -o name | wc -l'
 
 like "history shows the start of a deletion" 'deleting +Namespace shop' "$(c history --namespace shop --decode)"
 like "--raw knows no objects" '^would put back /registry/secrets/shop/login' "$(c undelete /registry/secrets/shop/login --raw --dry-run)"
 like "an object needs its namespace" 'its namespace is deleted; use --namespace shop.*cannot be put back' "$(c undelete /registry/secrets/shop/login 2>&1)"
+like "a point during a deletion is too late" 'Thing .*name an earlier point.*cannot be put back' \
+    "$(c undelete --prefix /registry/example.com/ --at "$(revision)" --yes 2>&1)"
 like "an object needs its owner" 'its owner Deployment other is gone' "$(c undelete --prefix /registry/replicasets/default/other --at "$intact" --yes 2>&1)"
 like "a wide plan points out cluster-wide objects" 'put back +ClusterRoleBinding +revoked +cluster-wide' "$(c undelete --prefix /registry/ --at "$intact" --dry-run 2>&1)"
 like "without a terminal, it needs --yes" 'put back +StatefulSet +shop/db.*nothing was changed.*--yes' "$(c undelete --namespace shop 2>&1 </dev/null)"

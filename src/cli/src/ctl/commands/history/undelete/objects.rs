@@ -307,7 +307,16 @@ impl Job<'_> {
         for entry in entries.iter_mut().filter(|it| it.is_put()) {
             let (mut now, mut is_live) = (find(&present, &entry.kv.key), true);
             if entry.content.is_terminating() {
-                entry.action = Action::Skip("its deletion had already begun".to_owned());
+                // Some pods are ending at any time, and nobody misses them.
+                let is_missed = self.matches.contains_id("at")
+                    && entry.key().is_some_and(|key| key.resource != "pods");
+                entry.action = match is_missed {
+                    true => Action::LeaveOut(
+                        "its deletion had already begun; name an earlier point with --at"
+                            .to_owned(),
+                    ),
+                    false => Action::Skip("its deletion had already begun".to_owned()),
+                };
                 continue;
             } else if let Some(key) = home(entry)
                 && namespaces[&key].as_ref().is_none_or(Content::is_terminating)
