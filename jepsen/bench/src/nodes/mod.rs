@@ -140,6 +140,17 @@ impl Capacity {
     }
 }
 
+/// Repeats a call between two steps for up to [`REST`], because a server may still be busy with the writes before it.
+async fn patiently<T>(call: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let begun = Instant::now();
+    loop {
+        match call().await {
+            Err(_) if begun.elapsed() < REST => tokio::time::sleep(Duration::from_secs(1)).await,
+            result => return result,
+        }
+    }
+}
+
 /// Formats a time in milliseconds. Requests that fail count as the longest time.
 fn millis(time: Duration) -> String {
     if time == Duration::from_micros(u32::MAX.into()) {
@@ -260,8 +271,17 @@ impl Cluster {
     async fn step(&mut self, nodes: u64, starts: bool) -> Result<Step> {
         let complete_nodes = self.grow(nodes).await?;
         // An apiserver compacts every five minutes, so the store does not grow without limit.
-        let revision = self.subject.revision().await?;
-        self.subject.kv().compact(pb::CompactionRequest { revision, physical: false }).await?;
+        let revision = patiently(async || {
+            // A compaction that has timed out may have happened, and the same revision cannot be compacted twice.
+            self.subject
+                .kv()
+                .put(pb::PutRequest { key: "compact_rev_key".into(), ..Default::default() })
+                .await?;
+            let revision = self.subject.revision().await?;
+            self.subject.kv().compact(pb::CompactionRequest { revision, physical: false }).await?;
+            Ok(revision)
+        })
+        .await?;
         let begun = Instant::now() + Duration::from_millis(200);
         let before = self.used();
         let mut watchers = Vec::new();
