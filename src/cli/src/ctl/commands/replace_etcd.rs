@@ -696,7 +696,9 @@ mod tests {
     /// `scripts/kubeadm-check` runs the commands of that page.
     #[test]
     fn the_commands_for_static_pods_are_those_of_the_guide() {
-        let guide = include_str!("../../../../../docs/migrate-kubeadm.md");
+        // The copy of the source for mutants has no documentation, and must still compile.
+        let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/migrate-kubeadm.md");
+        let guide = std::fs::read_to_string(guide).expect("the guide exists");
         let text = ["lee", "lwe", "?mm", "mmm", "l"]
             .map(|it| advice(Some(Supervisor::StaticPod), it))
             .concat();
