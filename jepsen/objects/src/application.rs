@@ -372,7 +372,7 @@ impl Application {
             meta.managed(CONTROLLERS, meta.created, "", &spec),
             meta.managed(CONTROLLERS, now, "status", status),
         );
-        // A new generation and the status that observes it take turns.
+        // A new generation and the status that observes it alternate.
         let body = format!(
             "2(1={live} 2(1(1'{NAME}' 2'{name}') 1(1'pod-template-hash' 2'{hash}')) 3(1({NO_META} {labels} {annotations}) {}) 4=0)
              3(1={live} 2={live} 3={} 4={ready} 5={ready})",

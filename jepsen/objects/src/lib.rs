@@ -36,7 +36,7 @@ const PODS_PER_NODE: usize = 10;
 const RENEWALS: usize = 360;
 const STATUSES: usize = 12;
 const HOURLY: usize = RENEWALS + STATUSES + PODS_PER_NODE * STEPS;
-/// The sizes of deployments, which take turns. Random ones would give each seed another mean.
+/// The sizes of deployments, used round-robin. Random ones would give each seed another mean.
 const REPLICAS: [usize; 12] = [3, 10, 2, 5, 20, 1, 3, 60, 2, 5, 3, 10];
 /// The most pods that wait between two steps. So the writes to one object do not follow each other at once.
 const WAITING_MAX: usize = 16;
@@ -256,7 +256,7 @@ impl Cluster {
         (self.pods, self.is_steady) = (self.pods + replicas, false);
     }
 
-    /// Does the next step in the replacement of a pod. The steps take turns, so any short time has the same mix of writes.
+    /// Does the next step in the replacement of a pod. The steps run round-robin, so any short time has the same mix of writes.
     fn replace(&mut self) -> Write {
         let waiting = WAITING_MAX.min(self.pods / (2 * STEPS));
         let (step, pod) = loop {

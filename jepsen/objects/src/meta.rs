@@ -1,4 +1,4 @@
-//! What all objects share: the key, the envelope and `ObjectMeta`. The texts are in the [`notation`].
+//! The parts that all objects share: the key, the envelope and `ObjectMeta`. The texts are in the [`notation`].
 
 use std::fmt;
 

@@ -27,7 +27,7 @@ pub(super) struct Bundle {
 
 #[derive(Debug)]
 struct State {
-    /// What the last read has found, usable or not. `None` if that read failed.
+    /// The bytes of the last read, usable or not. `None` if that read failed.
     seen: Option<Vec<u8>>,
     /// The CAs of the last usable content.
     roots: Arc<Roots>,

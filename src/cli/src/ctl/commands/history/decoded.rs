@@ -125,7 +125,7 @@ fn encoding(content: &Content) -> String {
     }
 }
 
-/// What has happened to an object between two of its versions.
+/// The difference between two versions of an object, and its author.
 pub(super) struct Step {
     /// The kind and the name.
     title: Option<(String, String)>,

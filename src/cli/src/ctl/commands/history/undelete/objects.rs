@@ -34,7 +34,7 @@ const CHECK_AFTER: Duration = Duration::from_secs(10);
 /// delay each of its deletions by up to 30 s.
 const QUIET_SECONDS: u32 = 35;
 
-/// What the present cluster means for the plan, beside the actions.
+/// The namespaces whose deletion must be stopped, and the warnings that follow the plan.
 #[derive(Default)]
 struct Surroundings {
     /// The keys of the namespaces that come back, but whose deletion is still going on.
