@@ -18,7 +18,7 @@ done
 
 fill() { # replaces the names and ports in the standard input
     sed -e "s|{pki}|$dir/$kind|g; s|{data}|$dir/$installer.etcd|g; s|{ip}|$ip|g; s|0\.0\.0\.0|$ip|g" \
-        -e "s|:2379|:${ports[0]}|g; s|:2380|:${ports[1]}|g; s|:2381|:${ports[2]}|g; s|:2382|:${ports[3]}|g"
+        -e "s|:2379\b|:${ports[0]}|g; s|:2380\b|:${ports[1]}|g; s|:2381\b|:${ports[2]}|g; s|:2382\b|:${ports[3]}|g"
 }
 e() {
     "$etcdctl" --command-timeout 30s --cacert "$dir/$kind/ca.pem" --cert "$dir/$kind/client.pem" --key "$dir/$kind/client.key" \
