@@ -1,4 +1,4 @@
-# Tests for `promtool test rules`. Each rule must fire for the job "bad" and stay silent for the job "good".
+# Tests for `promtool test rules`. Each rule must fire for what is bad, and stay silent for the job or the archive "good".
 rule_files: [alerts.yml]
 tests:
   - interval: 1m
@@ -34,15 +34,7 @@ tests:
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="mainstay-bad", le="+Inf"}', values: 0+100x900}
       - {series: 'mainstay_certificate_not_after_seconds{job="mainstay-good"}', values: 2592000+0x900}
       - {series: 'mainstay_certificate_not_after_seconds{job="mainstay-bad"}', values: 604800+0x900}
-      # A standby archiver reports 0. A healthy archive must not hide one that is stuck or whose archiver is gone.
-      - {series: 'up{job="archiver-good"}', values: 1+0x900}
-      - {series: 'up{job="archiver-bad"}', values: 1+0x900}
-      - {series: 'up{job="archiver-gone"}', values: 0+0x900}
-      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver-good", instance="a"}', values: 0+60x900}
-      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver-good", instance="b"}', values: 0+0x900}
-      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver-bad"}', values: 60+0x900}
-      - {series: 'mainstay_archive_base_timestamp_seconds{job="archiver-good"}', values: 0+50x900}
-      - {series: 'mainstay_archive_base_timestamp_seconds{job="archiver-bad"}', values: 60+0x900}
+      - {series: 'up{job="mainstay-gone"}', values: 1+0x60 stale}
     promql_expr_test:
       # One missed scrape and one election alert nobody.
       - expr: max_over_time(ALERTS{alertstate="firing", job=~".*-good"}[15h])
@@ -53,6 +45,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="MainstayMemberDown"}', value: 2}
           - {labels: '{alertname="MainstayNoQuorum"}', value: 1}
+          - {labels: '{alertname="MainstayClusterGone"}', value: 1}
           - {labels: '{alertname="MainstayNoLeader"}', value: 1}
           - {labels: '{alertname="MainstayFrequentElections"}', value: 1}
           - {labels: '{alertname="MainstayNoSpace"}', value: 1}
@@ -63,5 +56,46 @@ tests:
           - {labels: '{alertname="MainstayDiskSlow"}', value: 1}
           - {labels: '{alertname="MainstayDiskHangs"}', value: 1}
           - {labels: '{alertname="MainstayCertificateExpires"}', value: 1}
-          - {labels: '{alertname="MainstayArchiveStopped"}', value: 2}
-          - {labels: '{alertname="MainstayArchiveBaseOld"}', value: 1}
+
+  # All archives share one job, so a healthy one could hide the others.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="archiver", instance="a"}', values: 1 0 1+0x360}
+      - {series: 'up{job="archiver", instance="never-started"}', values: 0+0x360}
+      # The archiver b stands by, and takes over when a vanishes. Each one needs an hour for its first verification.
+      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver", archive="good", instance="a"}', values: 0+60x200 stale}
+      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver", archive="good", instance="b"}', values: 0+0x201 12120+60x160}
+      - {series: 'mainstay_archive_verified_timestamp_seconds{job="archiver", archive="good", instance="a"}', values: 0+0x59 3600+60x140 stale}
+      - {series: 'mainstay_archive_verified_timestamp_seconds{job="archiver", archive="good", instance="b"}', values: 0+0x261 15720+60x100}
+      - {series: 'mainstay_archive_status{job="archiver", archive="good", instance="a"}', values: 0 1 1 0+0x190 stale}
+      - {series: 'mainstay_archive_status{job="archiver", archive="good", instance="b"}', values: 0+0x360}
+      - {series: 'mainstay_archive_base_overdue{job="archiver", archive="good", instance="b"}', values: 0+0x360}
+      # Each of these archives has one fault.
+      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver", archive="stuck", instance="c"}', values: 60+0x360}
+      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver", archive="only-standby", instance="d"}', values: 0+0x360}
+      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver", archive="vanished", instance="e"}', values: 0+60x10 stale}
+      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver", archive="future", instance="f"}', values: 9000000+0x360}
+      - {series: 'mainstay_archive_status{job="archiver", archive="error", instance="g"}', values: 2+0x360}
+      - {series: 'mainstay_archive_status{job="archiver", archive="error", instance="h"}', values: 0+0x360}
+      - {series: 'mainstay_archive_status{job="archiver", archive="warning", instance="i"}', values: 1+0x360}
+      - {series: 'mainstay_archive_base_overdue{job="archiver", archive="overdue", instance="j"}', values: 1+0x360}
+      - {series: 'mainstay_archive_base_overdue{job="archiver", archive="overdue", instance="k"}', values: 0+0x360}
+      - {series: 'mainstay_archive_verified_timestamp_seconds{job="archiver", archive="verified-once", instance="l"}', values: 3600+0x360}
+      - {series: 'mainstay_archive_verified_timestamp_seconds{job="archiver", archive="never-verified", instance="m"}', values: 0+0x360}
+    promql_expr_test:
+      - expr: max_over_time(ALERTS{alertstate="firing", archive="good"}[7h])
+        eval_time: 6h
+        exp_samples: []
+      - expr: count by (alertname, archive, instance) (ALERTS{alertstate="firing"})
+        eval_time: 6h
+        exp_samples:
+          - {labels: '{alertname="MainstayArchiverDown", instance="never-started"}', value: 1}
+          - {labels: '{alertname="MainstayArchiveBehind", archive="stuck"}', value: 1}
+          - {labels: '{alertname="MainstayArchiveBehind", archive="only-standby"}', value: 1}
+          - {labels: '{alertname="MainstayArchiveBehind", archive="vanished"}', value: 1}
+          - {labels: '{alertname="MainstayArchiveBehind", archive="future"}', value: 1}
+          - {labels: '{alertname="MainstayArchiveError", archive="error"}', value: 1}
+          - {labels: '{alertname="MainstayArchiveWarning", archive="warning"}', value: 1}
+          - {labels: '{alertname="MainstayArchiveBaseOverdue", archive="overdue"}', value: 1}
+          - {labels: '{alertname="MainstayArchiveNotVerified", archive="verified-once"}', value: 1}
+          - {labels: '{alertname="MainstayArchiveNotVerified", archive="never-verified"}', value: 1}

@@ -12,6 +12,12 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "Half of the members of {{ $labels.job }} or more are down.", runbook: "runbooks/lost-quorum.md"}
+      # Service discovery removes the targets of deleted pods, and then no other rule has a series to look at.
+      - alert: MainstayClusterGone
+        expr: group by (job) (last_over_time(up{job=~"mainstay.*"}[7d])) unless on (job) up
+        for: 3m
+        labels: {severity: critical}
+        annotations: {summary: "All members of {{ $labels.job }} have vanished.", runbook: "runbooks/lost-quorum.md"}
       - alert: MainstayNoLeader
         expr: etcd_server_has_leader{job=~"mainstay.*"} == 0
         for: 1m
@@ -57,13 +63,42 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "--{{ $labels.flag }} of {{ $labels.instance }} expires within 14 days or is unusable.", runbook: "runbooks/expired-certificate.md"}
-      - alert: MainstayArchiveStopped
-        expr: count by (job) (up{job=~"archiver.*"}) unless on (job) (time() - mainstay_archive_restorable_timestamp_seconds < 120)
+
+  # Each rule judges each archive by itself. An archiver that stands by reports 0, so a rule asks whether any archiver has a recent time.
+  # A time in the future comes from a wrong clock, and is not recent.
+  - name: mainstay-archive
+    rules:
+      - alert: MainstayArchiverDown
+        expr: up{job=~"archiver.*"} == 0
+        for: 3m
+        labels: {severity: warning}
+        annotations: {summary: "The archiver {{ $labels.instance }} is down.", runbook: "runbooks/archive.md#the-archive-is-behind"}
+      # The rule remembers an archive for a week after its last archiver has vanished.
+      - alert: MainstayArchiveBehind
+        expr: |
+          group by (job, archive) (last_over_time(mainstay_archive_restorable_timestamp_seconds{job=~"archiver.*"}[7d]))
+          unless on (job, archive) abs(time() - mainstay_archive_restorable_timestamp_seconds) < 120
         for: 3m
         labels: {severity: critical}
-        annotations: {summary: "The archive of {{ $labels.job }} is not being written.", runbook: "archive.md#check-it"}
-      - alert: MainstayArchiveBaseOld
-        expr: time() - max by (job) (mainstay_archive_base_timestamp_seconds) > 13 * 3600
-        for: 10m
+        annotations: {summary: "{{ $labels.archive }} is not being written.", runbook: "runbooks/archive.md#the-archive-is-behind"}
+      - alert: MainstayArchiveError
+        expr: max by (job, archive) (mainstay_archive_status) == 2
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.archive }} has an error. `archive status` names it.", runbook: "runbooks/archive.md#history-is-lost"}
+      - alert: MainstayArchiveWarning
+        expr: max by (job, archive) (mainstay_archive_status) == 1
+        for: 15m
         labels: {severity: warning}
-        annotations: {summary: "The archive of {{ $labels.job }} has no recent base.", runbook: "archive.md#check-it"}
+        annotations: {summary: "{{ $labels.archive }} has a warning. `archive status` names it.", runbook: "runbooks/archive.md"}
+      - alert: MainstayArchiveBaseOverdue
+        expr: max by (job, archive) (mainstay_archive_base_overdue) == 1
+        labels: {severity: critical}
+        annotations: {summary: "A base of {{ $labels.archive }} is overdue.", runbook: "runbooks/archive.md#a-base-is-overdue"}
+      # This rule expects the default of --verify-interval, one hour.
+      - alert: MainstayArchiveNotVerified
+        expr: |
+          group by (job, archive) (mainstay_archive_verified_timestamp_seconds)
+          unless on (job, archive) abs(time() - mainstay_archive_verified_timestamp_seconds) < 2 * 3600
+        for: 2h
+        labels: {severity: warning}
+        annotations: {summary: "No test restore of {{ $labels.archive }} has succeeded for hours.", runbook: "runbooks/archive.md#a-verification-has-failed"}
