@@ -100,7 +100,7 @@ impl Client {
                 let request =
                     AuthenticateRequest { name: user.clone(), password: password.clone() };
                 let mut client = AuthClient::new(channel.clone());
-                match self.unless_silent(channel, client.authenticate(request)).await {
+                match self.unless_frozen(channel, client.authenticate(request)).await {
                     Ok(response) => Token::Known(ascii(&response.into_inner().token)?),
                     Err(status) if is_off(&status) => Token::None,
                     Err(status) if status.code() == Code::Unavailable => {
@@ -136,7 +136,7 @@ impl Client {
         let mut renewed = false;
         loop {
             let (channel, token) = self.authenticated().await?;
-            match self.unless_silent(&channel, open(channel.clone(), token)).await {
+            match self.unless_frozen(&channel, open(channel.clone(), token)).await {
                 Err(status) if is_stale(&status) && !renewed && self.renew_token() => {
                     renewed = true;
                 }

@@ -20,15 +20,6 @@ use tonic::{Request, Status};
 use super::auth::signed;
 use super::{Client, Effect, Error};
 
-/// Adds the deadline to a message, so that the server can stop when the caller does not wait any more.
-fn bounded<T>(message: T, limit: Option<Duration>) -> Request<T> {
-    let mut request = Request::new(message);
-    if let Some(limit) = limit {
-        request.set_timeout(limit);
-    }
-    request
-}
-
 macro_rules! calls {
     ($($(#[$doc:meta])* $name:ident = $service:ident($request:ty) -> $response:ty, $effect:ident;)*) => {
         impl Client {$(
@@ -46,7 +37,7 @@ macro_rules! calls {
                     let mut client = $service::new(channel)
                         .max_encoding_message_size(usize::MAX)
                         .max_decoding_message_size(self.shared.receive_bytes_max);
-                    let request = signed(bounded(request.clone(), limit), token);
+                    let request = signed(self.bounded(request.clone(), limit), token);
                     async move { client.$name(request).await }
                 })
                 .await
@@ -135,6 +126,15 @@ calls! {
 }
 
 impl Client {
+    /// Adds the deadline to a message, so that the server can stop when the caller does not wait any more.
+    fn bounded<T>(&self, message: T, limit: Option<Duration>) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(limit) = limit.filter(|_| !self.is_patient) {
+            request.set_timeout(limit);
+        }
+        request
+    }
+
     /// Rejects a message that is too large, with grpc-go's error. NB: tonic would only notice this while it
     /// sends the message, and would break the stream without a reason.
     fn check_size(&self, message: &impl Message) -> Result<(), Error> {
@@ -158,7 +158,7 @@ impl Client {
         self.run(Effect::Reads, limit, |channel: Channel, token| {
             let mut client =
                 KvClient::new(channel).max_decoding_message_size(self.shared.receive_bytes_max);
-            let request = signed(bounded(request.clone(), limit), token);
+            let request = signed(self.bounded(request.clone(), limit), token);
             async move {
                 let mut pieces = client.range_stream(request).await?.into_inner();
                 let mut whole = RangeResponse::default();

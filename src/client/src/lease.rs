@@ -84,7 +84,7 @@ impl KeepAlive {
             return Err(Error::Status(tonic::Status::unavailable("the stream has ended")));
         }
         let ((_, responses), channel) = self.stream.as_mut().expect("made above");
-        let response = self.client.unless_silent(channel, responses.message()).await;
+        let response = self.client.unless_frozen(channel, responses.message()).await;
         match response.map_err(Error::of)? {
             Some(response) => Ok(response),
             None => Err(Error::Status(tonic::Status::unavailable("the stream has ended"))),

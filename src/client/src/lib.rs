@@ -16,6 +16,7 @@
 //! - [`Client`] has a method for each unary call. [`watch`](Client::watch) returns a watch that survives a
 //!   broken connection ([`Watcher`](watch::Watcher)), and [`keep_alive`](Client::keep_alive) renews a lease.
 //! - [`queue_up`](Client::queue_up) and [`first_in_queue`](Client::first_in_queue) get locks and win elections.
+//! - [`unless_silent`](Client::unless_silent) and [`patient`](Client::patient) have time limits that suit a slow link.
 //! - [`Credentials`] say who the user is. The client authenticates at its first call.
 //! - [`servers`] finds the endpoints of a cluster in DNS.
 //! - [`Error`] has the same messages as in etcd's Go client, because scripts depend on them.
@@ -32,6 +33,7 @@ mod dns;
 mod endpoint;
 mod error;
 mod lease;
+mod silence;
 mod snapshot;
 mod watch;
 
@@ -131,14 +133,11 @@ const RETRIES_MAX: u32 = 100;
 const CONNECT_PAUSE: Duration = Duration::from_millis(50);
 
 /// A client of one cluster. Clones share the connections.
+#[derive(Clone)]
 pub struct Client {
     shared: Arc<Channels>,
-}
-
-impl Clone for Client {
-    fn clone(&self) -> Self {
-        Self { shared: self.shared.clone() }
-    }
+    /// Whether the limit of a call applies to silence instead of the whole response.
+    is_patient: bool,
 }
 
 /// The channels of a client, and what all calls on them use.
@@ -210,6 +209,7 @@ impl Client {
                 send_bytes_max: options.send_bytes_max,
                 receive_bytes_max: options.receive_bytes_max,
             }),
+            is_patient: false,
         })
     }
 
@@ -252,7 +252,7 @@ impl Client {
 
     /// Waits for a response that can also come from another endpoint. If the server of the channel is silent, this
     /// returns `Unavailable`, unless there is no other endpoint.
-    async fn unless_silent<T>(
+    async fn unless_frozen<T>(
         &self,
         channel: &Channel,
         response: impl Future<Output = Result<T, Status>>,
@@ -291,11 +291,17 @@ impl Client {
             let response = call(channel.clone(), token);
             let response = async {
                 match effect {
-                    Effect::Reads => self.unless_silent(&channel, response).await,
+                    Effect::Reads => self.unless_frozen(&channel, response).await,
                     Effect::Writes => response.await,
                 }
             };
-            let status = match self.until(deadline, response).await? {
+            let response = match limit.filter(|_| self.is_patient) {
+                Some(limit) => {
+                    self.unless_silent(limit, response).await.map_err(|_| Error::Deadline(None))
+                }
+                None => self.until(deadline, response).await,
+            };
+            let status = match response? {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };

@@ -83,7 +83,7 @@ impl Watcher {
         loop {
             let result = match &mut self.stream {
                 Some((stream, channel)) => {
-                    self.client.unless_silent(channel, stream.responses.message()).await
+                    self.client.unless_frozen(channel, stream.responses.message()).await
                 }
                 None => match self.open().await {
                     Ok(stream) => {

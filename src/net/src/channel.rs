@@ -141,6 +141,8 @@ struct Connector {
     state: Mutex<State>,
     /// When the server last sent anything, in milliseconds of the monotonic clock.
     heard: Arc<AtomicU64>,
+    /// The bytes that callers have read from the bodies of all responses.
+    body_bytes: Arc<AtomicU64>,
 }
 
 enum State {
@@ -180,6 +182,7 @@ impl Channel {
                 authority,
                 state: Mutex::new(idle),
                 heard: Arc::default(),
+                body_bytes: Arc::default(),
             }),
         }
     }
@@ -228,6 +231,11 @@ impl Channel {
             }
             self.shared.runtime.sleep(left).await;
         }
+    }
+
+    /// Returns how many bytes callers have read from the bodies of responses. It also grows within a long message.
+    pub fn body_bytes(&self) -> u64 {
+        self.shared.body_bytes.load(Ordering::Relaxed)
     }
 
     /// Starts to connect, unless there is a connection or the backoff time has not passed. Does not wait.
@@ -507,13 +515,13 @@ impl Service<Request<Body>> for Channel {
                 // HTTP/2 gives a request back if the connection was closed before it took the request.
                 if error.message().is_some() { not_sent(status) } else { status }
             });
-            Ok(response?.map(ResponseBody))
+            Ok(response?.map(|body| ResponseBody(body, shared.body_bytes.clone())))
         })
     }
 }
 
 /// The body of a response. An error while it is read becomes a [`Status`] with the code `Unavailable`.
-pub struct ResponseBody(Incoming);
+pub struct ResponseBody(Incoming, Arc<AtomicU64>);
 
 impl http_body::Body for ResponseBody {
     type Data = Bytes;
@@ -523,7 +531,12 @@ impl http_body::Body for ResponseBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Pin::new(&mut self.get_mut().0).poll_frame(cx).map_err(|error| {
+        let Self(body, bytes) = self.get_mut();
+        let polled = Pin::new(body).poll_frame(cx);
+        if let Poll::Ready(Some(Ok(frame))) = &polled {
+            bytes.fetch_add(frame.data_ref().map_or(0, Bytes::len) as u64, Ordering::Relaxed);
+        }
+        polled.map_err(|error| {
             unavailable(&format!("error reading from server: {}", explain(&error)))
         })
     }
