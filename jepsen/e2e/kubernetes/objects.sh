@@ -67,7 +67,7 @@ soon "the deletion has reached the custom resource" 'Z$' k get thing first -o 'j
 soon "the garbage collector has worked" '^0$' eval 'kubectl get pods,replicasets -l app!=kept -o name | wc -l'
 
 like "history shows the start of a deletion" 'deleting +Namespace shop' "$(c history --namespace shop --decode)"
-like "--raw knows no objects" '^would put back /registry/secrets/shop/login' "$(c undelete /registry/secrets/shop/login --raw --dry-run)"
+like "--raw knows no objects" 'put back +key +/registry/secrets/shop/login' "$(c undelete /registry/secrets/shop/login --raw --dry-run)"
 like "an object needs its namespace" 'its namespace is deleted; use --namespace shop.*cannot be put back' "$(c undelete /registry/secrets/shop/login 2>&1)"
 like "a point during a deletion is too late" 'Thing .*name an earlier point.*cannot be put back' \
     "$(c undelete --prefix /registry/example.com/ --at "$(revision)" --yes 2>&1)"

@@ -113,7 +113,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         Some(Ok(top)) => (top, top),
         Some(Err(_)) => return Err(Failure::bad_args("--top must not be negative")),
     };
-    let client = shell.client()?;
+    let client = shell.client()?.patient();
     let keys = scan(shell, &Source::Server(client.clone()), &selection).await?;
     // A user without the role root may not ask for it.
     let status = client.status(StatusRequest {}, shell.limit()).await.ok();

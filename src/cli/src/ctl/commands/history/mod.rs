@@ -29,8 +29,12 @@ use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{base64, size};
 use crate::ctl::{Shell, print};
 
-fn archive() -> Arg {
-    text("archive", "read the history from this archive, which also knows times").value_name("URL")
+fn archive() -> [Arg; 2] {
+    [
+        text("archive", "read the history from this archive, which also knows times")
+            .value_name("URL"),
+        switch("allow-stale", "use the archive even if it lacks the cluster's latest changes"),
+    ]
 }
 
 fn namespace() -> Arg {
@@ -39,7 +43,7 @@ fn namespace() -> Arg {
 
 /// Adds the flags that choose a restore point and its source.
 pub(super) fn with_restore_point(command: Command) -> Command {
-    command.arg(text("at", RESTORE_POINT_HELP)).arg(archive())
+    command.arg(text("at", RESTORE_POINT_HELP)).args(archive())
 }
 
 pub(super) fn history() -> Command {
@@ -51,7 +55,7 @@ pub(super) fn history() -> Command {
             "from",
             "the first revision or time (default: all of the server, or a day of an archive)",
         ))
-        .arg(archive())
+        .args(archive())
 }
 
 pub(super) fn diff() -> Command {
@@ -63,7 +67,7 @@ pub(super) fn diff() -> Command {
     .arg(namespace())
     .arg(text("from", RESTORE_POINT_HELP))
     .arg(text("to", "the second time (default: the latest)"))
-    .arg(archive())
+    .args(archive())
 }
 
 fn shown(key: &[u8]) -> String {
@@ -92,6 +96,7 @@ pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome 
         }
     };
     let source = Source::open(shell, matches).await?;
+    source.check_end(shell, matches, &selection, None).await?;
     let gaps = source.changes(shell, &selection, from, decoder.is_some(), note).await?;
     gaps.iter().for_each(|gap| eprintln!("Note: {gap}"));
     changes.sort_by_key(|(change, _)| change.revision);
@@ -162,6 +167,9 @@ pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
         .ok_or_else(|| Failure::bad_args("diff needs --from"))?;
     let points = [from, restore_point_of(shell, matches, "to")?.unwrap_or(RestorePoint::Latest)];
     let source = Source::open(shell, matches).await?;
+    if points.contains(&RestorePoint::Latest) {
+        source.check_end(shell, matches, &selection, None).await?;
+    }
     // Each key at both restore points.
     let mut keys = BTreeMap::<Bytes, [Option<KeyValue>; 2]>::new();
     for (side, point) in points.into_iter().enumerate() {
@@ -231,7 +239,11 @@ pub(super) async fn get(
         return client.range(request, shell.limit()).await.map_err(source::explained);
     }
     let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
-    Ok(narrowed(source.keys(shell, &Selection::all_of(range), point).await?, &request))
+    let selection = Selection::all_of(range);
+    if point == RestorePoint::Latest {
+        source.check_end(shell, matches, &selection, None).await?;
+    }
+    Ok(narrowed(source.keys(shell, &selection, point).await?, &request))
 }
 
 /// Applies the filters, the order and the limit of a request, as a server does.

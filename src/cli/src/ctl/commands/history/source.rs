@@ -1,9 +1,12 @@
 //! Reads the history of keys, from an archive or from the revisions that the server has not compacted. Only an archive knows times.
+//!
+//! The archiver may have died. So a command whose result depends on the end of an archive first calls [`Source::check_end`].
 
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::ArgMatches;
-use mainstay_archive::{Archive, Change, RestorePoint, compact_revision, millis};
+use mainstay_archive::{Archive, Change, RestorePoint, compact_revision, date, millis};
 use mainstay_client::{self as client, Client, WatchSpec};
 use mainstay_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, StatusRequest};
 use mainstay_proto::mvccpb::KeyValue;
@@ -30,8 +33,15 @@ const NOTE_INTERVAL: Duration = Duration::from_secs(3);
 /// How far back a search in an archive goes, unless the user says otherwise.
 const LOOK_BACK: Duration = Duration::from_secs(86_400);
 
-/// How often a search in the server's history asks whether it is complete, and how often in a row it may get nothing.
-const PROGRESS: (Duration, u32) = (Duration::from_millis(100), 600);
+/// How often a search in the server's history asks whether it is complete, and how long it may get nothing.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// Without a response from the cluster, an archive counts as current up to this age. An idle archiver writes every 10 s.
+const CURRENT_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// The characters of a progress bar.
+const BAR_WIDTH: usize = 40;
 
 /// The keys that a command looks at.
 pub(super) struct Selection {
@@ -97,8 +107,66 @@ impl Source {
     pub async fn open(shell: &Shell, matches: &ArgMatches) -> Outcome<Self> {
         Ok(match matches.get_one::<String>("archive") {
             Some(url) => Self::Archive(archives::open(shell, url, true).await?),
-            None => Self::Server(shell.client()?),
+            None => Self::Server(shell.client()?.patient()),
         })
+    }
+
+    /// Fails if an archive may lack the latest changes, so that no script takes an old result for a current one. It waits for changes
+    /// that are on their way. `client` is for a command that needs the cluster anyway. Others wait only briefly for it.
+    pub async fn check_end(
+        &self,
+        shell: &Shell,
+        matches: &ArgMatches,
+        selection: &Selection,
+        client: Option<&Client>,
+    ) -> Outcome {
+        let Self::Archive(archive) = self else { return Ok(()) };
+        let ending = |(revision, ms)| format!("ends with revision {revision} at {}", date(ms));
+        // NB: The cluster is asked afterwards, so it must have this revision.
+        let end = archive.end().await.map_err(failed)?;
+        if matches.flag("allow-stale") {
+            eprintln!("Note: the archive {}", ending(end));
+            return Ok(());
+        }
+        let key = selection.range.to_wire().0;
+        let cluster = match client {
+            Some(client) => Ok(archives::present(shell, client, key).await?),
+            None => {
+                let ask = async { archives::present(shell, &shell.client()?, key).await };
+                timeout(&shell.runtime, shell.globals.dial_timeout, ask)
+                    .await
+                    .unwrap_or_else(|_| Err(failed("no response")))
+            }
+        };
+        let doubt = match cluster {
+            Ok(it) if archive.cluster_id() != Some(it.cluster_id) => {
+                "the endpoints belong to another cluster".to_owned()
+            }
+            Ok(it) if it.revision < end.0 => format!(
+                "the cluster has only revision {}, so it was restored or replaced",
+                it.revision
+            ),
+            Ok(it)
+                if it.revision == end.0
+                    || archives::wait_for(shell, archive, RestorePoint::Revision(it.revision))
+                        .await? =>
+            {
+                return Ok(());
+            }
+            Ok(it) => format!("the cluster is at revision {}", it.revision),
+            Err(failure) => {
+                let doubt = format!("the cluster cannot be asked ({})", failure.text);
+                if millis(shell.runtime.wall()).abs_diff(end.1) <= millis(CURRENT_AGE_MAX) {
+                    eprintln!("Note: the archive {}, and {doubt}", ending(end));
+                    return Ok(());
+                }
+                doubt
+            }
+        };
+        Err(failed(format!(
+            "the archive may lack the latest changes: it {}, and {doubt}. To use it as it is, add --allow-stale",
+            ending(archive.end().await.map_err(failed)?)
+        )))
     }
 
     /// Returns the selected keys at a restore point. The header has the revision of that restore point.
@@ -194,15 +262,26 @@ pub(super) fn explained(error: client::Error) -> Failure {
     }
 }
 
-/// Reports the progress of a long search on standard error.
-struct Meter<'a> {
+/// Reports the progress of long work on standard error.
+pub(super) struct Meter<'a> {
     shell: &'a Shell,
     last: Instant,
 }
 
 impl<'a> Meter<'a> {
-    fn new(shell: &'a Shell) -> Self {
+    pub fn new(shell: &'a Shell) -> Self {
         Self { shell, last: shell.runtime.now() }
+    }
+
+    /// Draws a bar on a terminal, and erases it when all is done. Elsewhere, it prints a line from time to time.
+    pub fn bar(&mut self, done: usize, total: usize) {
+        if !std::io::stderr().is_terminal() {
+            self.note(|| format!("{done} of {total}"));
+        } else if done < total {
+            eprint!("[{:BAR_WIDTH$}] {done} of {total}\r", "#".repeat(done * BAR_WIDTH / total));
+        } else {
+            eprint!("\x1b[K");
+        }
     }
 
     fn note(&mut self, text: impl FnOnce() -> String) {
@@ -314,20 +393,27 @@ async fn server_changes(
         if trusts_progress { range.to_wire() } else { KeyRange::all().to_wire() };
     let mut meter = Meter::new(shell);
     let mut watch = client.watch(WatchSpec { key, range_end, revision, ..WatchSpec::default() });
-    let (mut reached, mut silent, mut limit) = (revision - 1, 0, shell.globals.command_timeout);
+    let (mut reached, mut pause) = (revision - 1, shell.globals.command_timeout);
     while reached < end.revision {
-        let Ok(response) =
-            timeout(&shell.runtime, std::mem::replace(&mut limit, PROGRESS.0), watch.next()).await
-        else {
-            silent += 1;
-            if silent > PROGRESS.1 {
-                return Err(failed("the server does not send its history"));
-            } else if trusts_progress {
-                watch.request_progress().await;
+        let next = async {
+            loop {
+                match timeout(
+                    &shell.runtime,
+                    std::mem::replace(&mut pause, PROGRESS_INTERVAL),
+                    watch.next(),
+                )
+                .await
+                {
+                    Ok(response) => return response,
+                    Err(_) if trusts_progress => watch.request_progress().await,
+                    Err(_) => {}
+                }
             }
-            continue;
         };
-        let response = response?;
+        let response = client
+            .unless_silent(SILENCE_MAX, next)
+            .await
+            .map_err(|_| failed("the server does not send its history"))??;
         if response.canceled {
             let reason = if response.compact_revision > 0 {
                 "it has compacted its history meanwhile"
@@ -342,7 +428,7 @@ async fn server_changes(
             if selection.contains(&kv.key) {
                 each(Change::new(kv.mod_revision, kv, None), kv);
             }
-            (reached, silent) = (kv.mod_revision, 0);
+            reached = kv.mod_revision;
         }
         meter.note(|| format!("reading the history at revision {reached} of {}", end.revision));
     }

@@ -1,33 +1,36 @@
-//! `undelete`: puts deleted keys back, with their values and leases.
+//! `undelete`: puts deleted keys back. It shows a plan, asks, and writes.
 //!
 //! Each write does nothing if its key has changed since the command looked at it. So the command overwrites nothing unless the user
 //! asks for that, and it can be repeated after an interruption.
+//!
+//! A key with a lease usually says that a process is alive or holds a lock. So it comes back only with a flag.
 //!
 //! Controllers delete an object of Kubernetes again if it comes back in the wrong version or order. `objects.rs` handles those.
 
 mod objects;
 mod plan;
+mod writer;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use clap::{ArgMatches, Command};
 use mainstay_archive::{Change, RestorePoint};
 use mainstay_client::Client;
-use mainstay_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use mainstay_proto::etcdserverpb::request_op::Request;
-use mainstay_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_store::command::KeyRange;
-use tonic::Code;
 
+use self::plan::{Action, Entry, counted};
+use self::writer::Writer;
 use super::source::{Selection, Source};
-use super::{namespace, shown, with_restore_point};
+use super::{namespace, with_restore_point};
 use crate::ctl::archives::{self, restore_point_of};
 use crate::ctl::cli::{Args, arguments, command, switch};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::kubernetes::{Content, ObjectKey, decode};
-use crate::ctl::{Shell, print};
+use crate::ctl::{Shell, print, prompt};
+
+/// The remedy for a key that had a lease.
+const LEASE_FLAGS: &str = "add --with-lease or --without-lease";
 
 pub(in crate::ctl) fn definition() -> Command {
     with_restore_point(command(
@@ -38,12 +41,10 @@ pub(in crate::ctl) fn definition() -> Command {
     .arg(switch("prefix", "put back keys with this prefix"))
     .arg(namespace().help("put back this namespace of Kubernetes with its objects"))
     .arg(switch("overwrite", "also give existing keys their old values"))
-    .arg(switch(
-        "without-lease",
-        "put the keys back without their leases, so that they never expire",
-    ))
-    .arg(switch("dry-run", "only list the keys"))
-    .arg(switch("yes", "put back objects of Kubernetes without asking"))
+    .arg(switch("with-lease", "also put back keys that had a lease, if it still exists; a released lock is then held again"))
+    .arg(switch("without-lease", "also put back keys that had a lease, so that they never expire"))
+    .arg(switch("dry-run", "only show the plan"))
+    .arg(switch("yes", "do not ask before several keys are written"))
     .arg(switch(
         "raw",
         "treat objects of Kubernetes like any other value; controllers may delete them again",
@@ -62,10 +63,15 @@ struct Job<'a> {
 }
 
 pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (selection, point, client) =
-        (Selection::of_key(matches)?, restore_point_of(shell, matches, "at")?, shell.client()?);
+    let (selection, point, client) = (
+        Selection::of_key(matches)?,
+        restore_point_of(shell, matches, "at")?,
+        shell.client()?.patient(),
+    );
     if matches.flag("raw") && selection.namespace.is_some() {
         return Err(Failure::bad_args("use either --raw or --namespace"));
+    } else if matches.flag("with-lease") && matches.flag("without-lease") {
+        return Err(Failure::bad_args("use either --with-lease or --without-lease"));
     }
     let job =
         Job { shell, matches, client, source: Source::open(shell, matches).await?, selection };
@@ -74,7 +80,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         Some(namespace) => Some(job.before_deletion_of(namespace, point).await?),
         None => point,
     };
-    let (revision, mut old) = match point {
+    let (revision, old) = match point {
         Some(point) => {
             let found = job.source.keys(shell, &job.selection, point).await?;
             (found.header.unwrap_or_default().revision, found.kvs)
@@ -84,36 +90,24 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
     if old.is_empty() {
         return Err(failed("no such key existed at that point in time"));
     }
-    if matches.flag("without-lease") {
-        old.iter_mut().for_each(|kv| kv.lease = 0);
+    if !job.allows_leases() && old.iter().all(|kv| kv.lease != 0) {
+        return Err(failed(format!(
+            "only keys with leases were found, and they may be locks that were released. To put them back, {LEASE_FLAGS}"
+        )));
     }
     if !matches.flag("raw") && old.iter().any(is_object) {
-        return job.put_objects_back(old, revision, point.is_none()).await;
+        job.put_objects_back(old, revision, point.is_none()).await
+    } else {
+        job.put_keys_back(old, revision).await
     }
-    let present = job.present().await?;
-    let (mut existing, mut left_out) = (0, 0);
-    for kv in old {
-        let now = find(&present, &kv.key);
-        if now.is_some_and(|now| !matches.flag("overwrite") || now.value == kv.value) {
-            existing += 1;
-            continue;
-        }
-        let name = format!("{} from revision {}", shown(&kv.key), kv.mod_revision);
-        if matches.flag("dry-run") {
-            print(format!("would put back {name}\n").as_bytes())?;
-        } else if let [Err(reason)] =
-            job.put(&[(&kv, now.map_or(0, |now| now.mod_revision))]).await?[..]
-        {
-            left_out += 1;
-            eprintln!("left out {name}: {reason}");
-        } else {
-            print(format!("put back {name}\n").as_bytes())?;
-        }
+}
+
+/// Returns the result of the command. `failures` counts the writes that have failed.
+fn verdict(entries: &[Entry], failures: usize, noun: &str) -> Outcome {
+    match failures + entries.iter().filter(|it| matches!(it.action, Action::LeaveOut(_))).count() {
+        0 => Ok(()),
+        count => Err(failed(format!("{} cannot be put back", counted(count, noun)))),
     }
-    if existing > 0 {
-        eprintln!("Keys that exist and stay as they are: {existing}");
-    }
-    if left_out > 0 { Err(failed(format!("keys that were left out: {left_out}"))) } else { Ok(()) }
 }
 
 /// Tells whether an API server has stored a key. Other programs store manifests, which have no UID.
@@ -131,28 +125,71 @@ fn find<'a>(kvs: &'a [KeyValue], key: &[u8]) -> Option<&'a KeyValue> {
 }
 
 impl Job<'_> {
-    /// Fails if the command has to search for a deletion in an archive that is not up to date.
+    /// Fails if the command has to search for the last deletion in an archive that is not up to date.
     async fn check_archive(&self, point: Option<RestorePoint>) -> Outcome {
-        let Source::Archive(archive) = &self.source else { return Ok(()) };
-        let cluster =
-            archives::present(self.shell, &self.client, self.selection.range.to_wire().0).await?;
-        let is_own = archive.cluster_id() == Some(cluster.cluster_id);
-        if point.is_none()
-            && !(is_own
-                && archives::wait_for(
-                    self.shell,
-                    archive,
-                    RestorePoint::Revision(cluster.revision),
-                )
-                .await?)
-        {
-            return Err(failed(
-                "the archive lacks this cluster's latest changes, so it may not know the last deletion: name a point in time with --at",
-            ));
-        } else if !is_own {
-            eprintln!("Note: the archive is that of another cluster");
+        let Self { shell, matches, client, source, selection } = self;
+        if point.is_none() {
+            source.check_end(shell, matches, selection, Some(client)).await?;
+        }
+        if let Source::Archive(archive) = source {
+            let cluster = archives::present(shell, client, selection.range.to_wire().0).await?;
+            if archive.cluster_id() != Some(cluster.cluster_id) {
+                eprintln!("Note: the archive is that of another cluster");
+            }
         }
         Ok(())
+    }
+
+    /// Puts back the keys that existed at `revision`, whatever their values mean.
+    async fn put_keys_back(&self, old: Vec<KeyValue>, revision: i64) -> Outcome {
+        let present = self.present().await?;
+        let mut entries: Vec<Entry> = old.into_iter().map(Entry::plain).collect();
+        for entry in &mut entries {
+            entry.action = match find(&present, &entry.kv.key) {
+                None => Action::Put(0),
+                Some(now) if !self.matches.flag("overwrite") || now.value == entry.kv.value => {
+                    Action::Skip(String::new())
+                }
+                Some(now) if now.lease != 0 && !self.allows_leases() => {
+                    Action::Skip(format!("it has a lease now; {LEASE_FLAGS}"))
+                }
+                Some(now) => Action::Put(now.mod_revision),
+            };
+        }
+        self.decide_leases(&mut entries);
+        print(plan::text(&entries, revision, "key").as_bytes())?;
+        let puts: Vec<&Entry> = entries.iter().filter(|it| it.is_put()).collect();
+        if !self.confirm(puts.len(), "key", puts.len() > 1)? {
+            return Ok(());
+        }
+        let written =
+            Writer::new(self.shell, &self.client).write(std::slice::from_ref(&puts)).await?;
+        print(format!("Put back {}.\n", counted(written.len(), "key")).as_bytes())?;
+        verdict(&entries, puts.len() - written.len(), "key")
+    }
+
+    fn allows_leases(&self) -> bool {
+        self.matches.flag("with-lease") || self.matches.flag("without-lease")
+    }
+
+    /// Applies the flags to the keys that had a lease.
+    fn decide_leases(&self, entries: &mut [Entry]) {
+        for entry in entries.iter_mut().filter(|it| it.is_put() && it.kv.lease != 0) {
+            if self.matches.flag("without-lease") {
+                entry.kv.lease = 0;
+            } else if !self.allows_leases() {
+                entry.action = Action::Skip(format!("it had a lease; {LEASE_FLAGS}"));
+            }
+        }
+    }
+
+    /// Tells whether the command is to write `count` keys. For a bulk change, it fails unless the user agrees.
+    fn confirm(&self, count: usize, noun: &str, is_bulk: bool) -> Outcome<bool> {
+        let writes = count > 0 && !self.matches.flag("dry-run");
+        if writes && is_bulk && !self.matches.flag("yes") {
+            prompt::confirm(&format!("Put back {}?", counted(count, noun)))?;
+        }
+        Ok(writes)
     }
 
     /// Returns the selected keys that the cluster has now.
@@ -209,57 +246,4 @@ impl Job<'_> {
         let notes: String = gaps.iter().map(|gap| format!("\nNote: {gap}")).collect();
         failed(format!("{what}. Name a point in time with --at{notes}"))
     }
-
-    /// Writes keys, each only if it still has the given revision. A missing key has the revision 0. The keys are written in one
-    /// transaction if that succeeds, or else one by one.
-    ///
-    /// Returns the new revision of each key, or the reason why it was not written.
-    async fn put(&self, puts: &[(&KeyValue, i64)]) -> Outcome<Vec<Result<i64, &'static str>>> {
-        let (mut batches, mut results) = (VecDeque::from([puts]), Vec::new());
-        while let Some(batch) = batches.pop_front() {
-            match self.client.txn(put_if(batch), self.shell.limit()).await {
-                Ok(response) if response.succeeded => {
-                    results
-                        .extend(vec![Ok(response.header.unwrap_or_default().revision); batch.len()])
-                }
-                Ok(_) if batch.len() == 1 => results.push(Err("somebody has written it meanwhile")),
-                Err(error) if batch.len() == 1 && error.code() == Code::NotFound => {
-                    results.push(Err("its lease has ended; see --without-lease"))
-                }
-                // A server may have lower limits for transactions.
-                Err(error)
-                    if batch.len() == 1
-                        || ![Code::NotFound, Code::InvalidArgument].contains(&error.code()) =>
-                {
-                    return Err(error.into());
-                }
-                _ => batches.extend(batch.chunks(1)),
-            }
-        }
-        Ok(results)
-    }
-}
-
-fn unchanged(key: &Bytes, mod_revision: i64) -> Compare {
-    Compare {
-        key: key.clone(),
-        result: CompareResult::Equal.into(),
-        target: CompareTarget::Mod.into(),
-        target_union: Some(TargetUnion::ModRevision(mod_revision)),
-        ..Compare::default()
-    }
-}
-
-fn put_if(puts: &[(&KeyValue, i64)]) -> TxnRequest {
-    let each = puts.iter().map(|(kv, mod_revision)| {
-        let put = PutRequest {
-            key: kv.key.clone(),
-            value: kv.value.clone(),
-            lease: kv.lease,
-            ..PutRequest::default()
-        };
-        (unchanged(&kv.key, *mod_revision), RequestOp { request: Some(Request::RequestPut(put)) })
-    });
-    let (compare, success) = each.unzip();
-    TxnRequest { compare, success, failure: Vec::new() }
 }

@@ -14,15 +14,15 @@ use mainstay_proto::mvccpb::KeyValue;
 use mainstay_store::command::KeyRange;
 use serde_json::Value;
 
-use super::plan::{self, Action, Entry};
-use super::{Job, find, unchanged};
+use super::plan::{self, Action, Entry, counted};
+use super::writer::{Writer, unchanged};
+use super::{Job, find, verdict};
 use crate::ctl::cli::Args;
 use crate::ctl::commands::history::shown;
 use crate::ctl::commands::history::source::{Selection, Source, server_pages};
 use crate::ctl::failure::{Outcome, failed};
 use crate::ctl::kubernetes::{Content, DEFAULT_ROOT, ObjectKey, decode, items, root_of, string};
-use crate::ctl::text::columns;
-use crate::ctl::{print, prompt};
+use crate::ctl::print;
 
 /// The time in which controllers learn of one wave, before the next one is written.
 const WAVE_PAUSE: Duration = Duration::from_secs(2);
@@ -157,31 +157,32 @@ impl Job<'_> {
         if self.add_dependents(&mut entries, revision).await? {
             surroundings = self.decide(&mut entries).await?;
         }
-        print(plan_text(&entries, revision, expiring).as_bytes())?;
+        print(plan::text(&entries, revision, "object").as_bytes())?;
+        if expiring > 0 {
+            print(
+                format!("Events and other expiring objects, which are not put back: {expiring}\n")
+                    .as_bytes(),
+            )?;
+        }
         surroundings.warnings.iter().for_each(|it| eprintln!("Warning: {}", printable(it)));
 
         let puts = entries.iter().filter(|it| it.is_put()).count();
         let mut failures = 0;
-        if puts > 0 && !self.matches.flag("dry-run") {
-            if (!is_one || entries.len() > 1) && !self.matches.flag("yes") {
-                prompt::confirm(&format!("Put back {}?", objects(puts)))?;
-            }
+        if self.confirm(puts, "object", !is_one || entries.len() > 1)? {
             if !surroundings.terminating.is_empty() {
                 self.stop_deletions(&surroundings.terminating).await?;
                 self.decide(&mut entries).await?;
                 print(
-                    format!("The deletion has stopped. {}", plan_text(&entries, revision, 0))
-                        .as_bytes(),
+                    format!(
+                        "The deletion has stopped. {}",
+                        plan::text(&entries, revision, "object")
+                    )
+                    .as_bytes(),
                 )?;
             }
             failures = self.write_and_check(&entries, !surroundings.terminating.is_empty()).await?;
         }
-        match failures
-            + entries.iter().filter(|it| matches!(it.action, Action::LeaveOut(_))).count()
-        {
-            0 => Ok(()),
-            count => Err(failed(format!("{} cannot be put back", objects(count)))),
-        }
+        verdict(&entries, failures, "object")
     }
 
     /// Adds the dependents that the returning objects had at a revision, if the selection lacks them. Otherwise, a StatefulSet would
@@ -347,6 +348,7 @@ impl Job<'_> {
             )
         };
         surroundings.warnings.extend(surroundings.terminating.iter().map(is_stopped));
+        self.decide_leases(entries);
         self.leave_out_clashing_services(entries).await?;
         let existing = self.existing_owners(entries).await?;
         for entry in entries
@@ -524,12 +526,7 @@ impl Job<'_> {
     /// has not reached must stay too.
     async fn write_and_check(&self, entries: &[Entry], was_stopped: bool) -> Outcome<usize> {
         let (runtime, waves) = (&self.shell.runtime, plan::waves(entries));
-        let (mut written, mut failures) = (Vec::new(), 0);
-        let mut fail = |entry: &Entry, reason: &str| {
-            let (kind, name) = entry.title();
-            eprintln!("Not put back: {kind} {name}: {reason}");
-            failures += 1;
-        };
+        let (mut writer, mut written) = (Writer::new(self.shell, &self.client), Vec::new());
         for (number, wave) in waves.iter().enumerate() {
             if number > 0 {
                 runtime.sleep(WAVE_PAUSE).await;
@@ -540,24 +537,14 @@ impl Job<'_> {
                 number + 1,
                 waves.len()
             );
-            for batch in wave {
-                let puts: Vec<_> = batch
-                    .iter()
-                    .map(|it| {
-                        (&it.kv, if let Action::Put(revision) = it.action { revision } else { 0 })
-                    })
-                    .collect();
-                let results = self.put(&puts).await.map_err(|it| {
-                    it.with_context("", ". Repeat the command to put back the rest")
-                })?;
-                for (entry, result) in batch.iter().zip(results) {
-                    result.map_or_else(
-                        |reason| fail(entry, reason),
-                        |revision| written.push((entry, revision)),
-                    );
-                }
-            }
+            written.extend(writer.write(wave).await?);
         }
+        let mut failures = entries.iter().filter(|it| it.is_put()).count() - written.len();
+        let mut fail = |entry: &Entry, reason: &str| {
+            let (kind, name) = entry.title();
+            eprintln!("Not put back: {kind} {name}: {reason}");
+            failures += 1;
+        };
         if !written.is_empty() {
             eprintln!("Checking in {} s that Kubernetes keeps them", CHECK_AFTER.as_secs());
             runtime.sleep(CHECK_AFTER).await;
@@ -671,49 +658,5 @@ fn needed_beside(entry: &Entry) -> Option<(Bytes, String)> {
 }
 
 fn objects(count: usize) -> String {
-    format!("{count} {}", if count == 1 { "object" } else { "objects" })
-}
-
-fn plan_text(entries: &[Entry], revision: i64, expiring: usize) -> String {
-    let (mut rows, mut unchanged) = (Vec::new(), 0);
-    for entry in entries {
-        let is_wide = entry.key().is_some_and(|it| it.home().is_none());
-        let (order, action, remark) = match &entry.action {
-            Action::Skip(reason) if reason.is_empty() => {
-                unchanged += 1;
-                continue;
-            }
-            Action::Put(revision) => {
-                let remarks = [
-                    is_wide.then_some("cluster-wide"),
-                    entry.is_encrypted().then_some("encrypted"),
-                ];
-                (
-                    0,
-                    if *revision == 0 { "put back" } else { "overwrite" },
-                    remarks.into_iter().flatten().collect::<Vec<_>>().join(", "),
-                )
-            }
-            Action::Skip(reason) => (1, "skip", printable(reason)),
-            Action::LeaveOut(reason) => (2, "leave out", printable(reason)),
-        };
-        let (kind, name) = entry.title();
-        // The lines that need attention are last, next to the question.
-        rows.push(((order, is_wide), [format!("  {action}"), kind, name, remark]));
-    }
-    rows.sort();
-    let mut text = match rows.is_empty() {
-        true => format!("No object of revision {revision} is missing.\n"),
-        false => format!(
-            "The plan, from revision {revision}:\n{}",
-            columns(rows.into_iter().map(|(_, row)| row), 0..0)
-        ),
-    };
-    for (count, what) in [
-        (unchanged, "Objects that exist and stay as they are"),
-        (expiring, "Events and other expiring objects, which are not put back"),
-    ] {
-        text.extend((count > 0).then(|| format!("{what}: {count}\n")));
-    }
-    text
+    counted(count, "object")
 }

@@ -1,4 +1,4 @@
-//! Decides which objects of Kubernetes can come back, and in which order. It does no I/O.
+//! The plan: what happens to each key, and in which order objects of Kubernetes come back. It does no I/O.
 //!
 //! Controllers see each write at once, so the order has these rules:
 //! - The garbage collector deletes a dependent whose owner is missing. So an owner comes first.
@@ -16,10 +16,7 @@ use serde_json::Value;
 
 use super::super::shown;
 use crate::ctl::kubernetes::{Content, ObjectKey, decode, items, string};
-
-/// The limits of one transaction. They are below the defaults of the server.
-const BATCH_KEYS_MAX: usize = 100;
-const BATCH_BYTES_MAX: usize = 1 << 20;
+use crate::ctl::text::columns;
 
 /// An old version of a key, and what happens to it.
 pub(super) struct Entry {
@@ -49,6 +46,11 @@ impl Entry {
             kv,
             action: Action::Put(0),
         }
+    }
+
+    /// Makes an entry whose value is not decoded.
+    pub fn plain(kv: KeyValue) -> Self {
+        Self { kv, content: Content::Other, uid: None, action: Action::Put(0) }
     }
 
     pub fn is_put(&self) -> bool {
@@ -150,7 +152,7 @@ struct Rank {
     depth: usize,
 }
 
-/// Returns the waves, each with its transactions.
+/// Returns the waves, each with the groups that should share a transaction.
 pub(super) fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
     let mut puts: Vec<&Entry> = entries.iter().filter(|it| it.is_put()).collect();
     // An owner is usually older than its dependents, which helps with encrypted objects.
@@ -201,26 +203,59 @@ pub(super) fn waves(entries: &[Entry]) -> Vec<Vec<Vec<&Entry>>> {
     ranked.sort_by_key(|(rank, _)| *rank);
     let waves = ranked.chunk_by(|a, b| a.0.wave == b.0.wave);
     waves
-        .map(|wave| wave.chunk_by(|a, b| a.0.family == b.0.family).flat_map(batches).collect())
+        .map(|wave| {
+            wave.chunk_by(|a, b| a.0.family == b.0.family)
+                .map(|family| family.iter().map(|it| it.1).collect())
+                .collect()
+        })
         .collect()
 }
 
-fn batches<'a>(family: &[(Rank, &'a Entry)]) -> Vec<Vec<&'a Entry>> {
-    let (mut batches, mut bytes) = (Vec::<Vec<&Entry>>::new(), 0);
-    for (_, entry) in family {
-        let own = 2 * entry.kv.key.len() + entry.kv.value.len();
-        bytes += own;
-        match batches.last_mut() {
-            Some(last) if last.len() < BATCH_KEYS_MAX && bytes <= BATCH_BYTES_MAX => {
-                last.push(entry)
+pub(super) fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Shows the plan as a table. `noun` says what the entries are.
+pub(super) fn text(entries: &[Entry], revision: i64, noun: &str) -> String {
+    let (mut rows, mut unchanged) = (Vec::new(), 0);
+    for entry in entries {
+        let is_wide = entry.key().is_some_and(|it| it.home().is_none());
+        let (order, action, remark) = match &entry.action {
+            Action::Skip(reason) if reason.is_empty() => {
+                unchanged += 1;
+                continue;
             }
-            _ => {
-                batches.push(vec![entry]);
-                bytes = own;
+            Action::Put(revision) => {
+                let remarks = [
+                    is_wide.then_some("cluster-wide"),
+                    entry.is_encrypted().then_some("encrypted"),
+                    (entry.kv.lease != 0).then_some("with its lease"),
+                ];
+                (
+                    0,
+                    if *revision == 0 { "put back" } else { "overwrite" },
+                    remarks.into_iter().flatten().collect::<Vec<_>>().join(", "),
+                )
             }
-        }
+            Action::Skip(reason) => (1, "skip", printable(reason)),
+            Action::LeaveOut(reason) => (2, "leave out", printable(reason)),
+        };
+        let (kind, name) = entry.title();
+        // The lines that need attention are last, next to the question.
+        rows.push(((order, is_wide), [format!("  {action}"), kind, name, remark]));
     }
-    batches
+    rows.sort();
+    let mut text = match rows.is_empty() {
+        true => format!("No {noun} of revision {revision} is missing.\n"),
+        false => format!(
+            "The plan, from revision {revision}:\n{}",
+            columns(rows.into_iter().map(|(_, row)| row), 0..0)
+        ),
+    };
+    text.extend(
+        (unchanged > 0).then(|| format!("Existing {noun}s, which stay as they are: {unchanged}\n")),
+    );
+    text
 }
 
 #[cfg(test)]
@@ -282,15 +317,6 @@ mod tests {
     #[test]
     fn owners_in_a_cycle_share_a_transaction() {
         assert_eq!(order(&entries("things/a<b things/b<a things/c things/d<d")), "c | a b d");
-    }
-
-    #[test]
-    fn a_transaction_has_a_limited_size() {
-        let many: Vec<String> = (0..250).map(|number| format!("maps/{number}")).collect();
-        assert_eq!(
-            waves(&entries(&many.join(" ")))[0].iter().map(Vec::len).collect::<Vec<_>>(),
-            [100, 100, 50]
-        );
     }
 
     #[test]

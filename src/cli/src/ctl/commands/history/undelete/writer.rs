@@ -1,0 +1,126 @@
+//! Writes the keys of a plan in batches. Each key is written only if it is still as the plan has found it.
+//!
+//! A server does not tell its limits for transactions. So the writer begins below the defaults, and halves a limit when the server
+//! rejects a batch. It also halves a batch that fails because of some of its keys, until it has found them.
+
+use bytes::Bytes;
+use mainstay_client::Client;
+use mainstay_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use mainstay_proto::etcdserverpb::request_op::Request;
+use mainstay_proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
+use tonic::Code;
+
+use super::super::source::Meter;
+use super::plan::{Action, Entry};
+use crate::ctl::Shell;
+use crate::ctl::failure::{Failure, Outcome};
+
+pub(super) struct Writer<'a> {
+    shell: &'a Shell,
+    client: &'a Client,
+    /// The limits of one transaction.
+    keys_max: usize,
+    bytes_max: usize,
+}
+
+impl<'a> Writer<'a> {
+    pub fn new(shell: &'a Shell, client: &'a Client) -> Self {
+        Self { shell, client, keys_max: 100, bytes_max: 1 << 20 }
+    }
+
+    /// Writes the groups in their order, each in as few transactions as possible. Returns the written entries with their new revisions,
+    /// and reports the others on standard error.
+    pub async fn write<'e>(&mut self, groups: &[Vec<&'e Entry>]) -> Outcome<Vec<(&'e Entry, i64)>> {
+        let (mut meter, total) = (Meter::new(self.shell), groups.iter().map(Vec::len).sum());
+        let (mut written, mut rejected) = (Vec::new(), Vec::new());
+        // The next batch is at the end.
+        let mut waiting: Vec<&[&Entry]> = groups.iter().rev().map(Vec::as_slice).collect();
+        let mut result = Ok(());
+        while let Some(next) = waiting.pop() {
+            meter.bar(written.len() + rejected.len(), total);
+            let (batch, rest) = next.split_at(self.fitting(next));
+            waiting.extend((!rest.is_empty()).then_some(rest));
+            match (self.put(batch).await, batch) {
+                (Ok(Ok(revision)), _) => written.extend(batch.iter().map(|it| (*it, revision))),
+                (Ok(Err(reason)), [entry]) => rejected.push((entry.title(), reason)),
+                (Ok(Err(_)), _) => waiting.extend(batch.chunks(batch.len().div_ceil(2)).rev()),
+                (Err(failure), _) => {
+                    result =
+                        Err(failure.with_context("", ". Repeat the command to put back the rest"));
+                    break;
+                }
+            }
+        }
+        meter.bar(total, total);
+        for ((kind, name), reason) in rejected {
+            eprintln!("Not put back: {kind} {name}: {reason}");
+        }
+        result.map(|()| written)
+    }
+
+    /// Returns how many of the first entries fit into a transaction. One always does.
+    fn fitting(&self, entries: &[&Entry]) -> usize {
+        let mut sum = 0;
+        let fits = |entry: &&&Entry| {
+            sum += bytes(entry);
+            sum <= self.bytes_max
+        };
+        entries.iter().take(self.keys_max).take_while(fits).count().max(1)
+    }
+
+    /// Sends one transaction. Returns its revision, or the reason for a rejection that a part of the batch might avoid.
+    async fn put(&mut self, batch: &[&Entry]) -> Outcome<Result<i64, &'static str>> {
+        let error = match self.client.txn(put_if(batch), self.shell.limit()).await {
+            Ok(response) if response.succeeded => {
+                return Ok(Ok(response.header.unwrap_or_default().revision));
+            }
+            Ok(_) => return Ok(Err("somebody has written it meanwhile")),
+            Err(error) => error,
+        };
+        let text = error.to_string();
+        if error.code() == Code::NotFound {
+            Ok(Err("its lease has ended; see --without-lease"))
+        } else if text.contains("too many operations") && batch.len() > 1 {
+            self.keys_max = batch.len().div_ceil(2);
+            Ok(Err("the server allows fewer operations"))
+        } else if text.contains("request is too large") || text.contains("larger than max") {
+            if batch.len() > 1 {
+                self.bytes_max = batch.iter().map(|it| bytes(it)).sum::<usize>() / 2;
+            }
+            Ok(Err("it is too large; see --max-request-bytes of the server and of this command"))
+        } else {
+            Err(Failure::from(error))
+        }
+    }
+}
+
+/// A transaction has each key twice.
+fn bytes(entry: &Entry) -> usize {
+    2 * entry.kv.key.len() + entry.kv.value.len()
+}
+
+/// Makes the condition that a key has this revision. A missing key has the revision 0.
+pub(super) fn unchanged(key: &Bytes, mod_revision: i64) -> Compare {
+    Compare {
+        key: key.clone(),
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Mod.into(),
+        target_union: Some(TargetUnion::ModRevision(mod_revision)),
+        ..Compare::default()
+    }
+}
+
+fn put_if(batch: &[&Entry]) -> TxnRequest {
+    let each = batch.iter().map(|Entry { kv, action, .. }| {
+        let put = PutRequest {
+            key: kv.key.clone(),
+            value: kv.value.clone(),
+            lease: kv.lease,
+            ..PutRequest::default()
+        };
+        let expected = if let Action::Put(revision) = action { *revision } else { 0 };
+        (unchanged(&kv.key, expected), RequestOp { request: Some(Request::RequestPut(put)) })
+    });
+    let (compare, success) = each.unzip();
+    TxnRequest { compare, success, failure: Vec::new() }
+}
