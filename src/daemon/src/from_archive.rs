@@ -2,28 +2,35 @@
 //!
 //! `mainstayctl archive restore` does the work, so the server contains no client for object stores. A file in the directory names
 //! the source. So the same command line restarts the fork, and it never starts on the data of a real member.
+//!
+//! The child gets SIGTERM when the server ends, for any reason. It then removes its files.
 
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Child, Command};
 
 use mainstay_config::{Config, texts};
+use mainstay_runtime::Runtime;
 use mainstay_runtime::files::Files;
 use mainstay_store::datadir::{self, DataDirPaths};
 
-/// Restores from the archive, unless an earlier start has done that.
+/// Restores from the archive, unless an earlier start has done that. Returns the name of the signal, if one has come meanwhile.
 ///
 /// # Errors
 /// If the directory has another member, or the restore fails.
-pub(crate) fn prepare(config: &Config) -> Result<(), String> {
+pub(crate) async fn prepare(
+    runtime: &Runtime,
+    config: &Config,
+    signal: impl Future<Output = &'static str>,
+) -> Result<Option<&'static str>, String> {
     let (url, at, data_dir) = (&config.from_archive, &config.at, &config.data_dir);
     if url.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
     let (note, source) = (data_dir.join("forked-from"), format!("{url}\n{at}\n"));
     if datadir::exists(&Files, &DataDirPaths::new(data_dir, config.wal_dir.as_deref())) {
         if std::fs::read_to_string(&note).is_ok_and(|text| text == source) {
             tracing::info!(url, at, "continuing the fork that an earlier start has made");
-            return Ok(());
+            return Ok(None);
         }
         return Err(format!(
             "{} already has a member with other data: choose a new --data-dir",
@@ -57,13 +64,47 @@ pub(crate) fn prepare(config: &Config) -> Result<(), String> {
         .arg("--wal-dir")
         .arg(config.wal_dir.clone().unwrap_or_default());
     restore.args((!at.is_empty()).then(|| format!("--at={at}")));
-    match restore.status() {
-        Ok(status) if status.success() => {
-            std::fs::write(&note, source).map_err(|error| format!("{}: {error}", note.display()))
+    let mut child = spawn(restore).map_err(|error| {
+        format!("mainstayctl must be beside the server or on the PATH: {error}")
+    })?;
+    let (pid, worker) = (child.id().cast_signed(), runtime.worker("restore"));
+    let mut ended = std::pin::pin!(worker.ask(move || child.wait()));
+    let (status, signal) = tokio::select! {
+        biased;
+        status = &mut ended => (status, None),
+        name = signal => {
+            // SAFETY: The call takes no pointers.
+            unsafe { libc::kill(pid, libc::SIGTERM) };
+            (ended.await, Some(name))
         }
-        Ok(_) => {
-            Err("mainstayctl archive restore has failed; its output has the reason".to_owned())
-        }
-        Err(error) => Err(format!("mainstayctl must be beside the server or on the PATH: {error}")),
+    };
+    // NB: The restore may have finished in spite of the signal.
+    if status.and_then(Result::ok).is_some_and(|status| status.success()) {
+        std::fs::write(&note, source).map_err(|error| format!("{}: {error}", note.display()))?;
+    } else if signal.is_none() {
+        return Err("mainstayctl archive restore has failed; its output has the reason".to_owned());
     }
+    Ok(signal)
+}
+
+/// Starts a child. Linux sends it SIGTERM when this thread ends, also after SIGKILL.
+fn spawn(mut command: Command) -> std::io::Result<Child> {
+    #[cfg(target_os = "linux")]
+    {
+        use std::os::unix::process::{CommandExt, parent_id};
+        let server = std::process::id();
+        // SAFETY: Between fork and exec, the closure only makes system calls, which take no pointers.
+        unsafe {
+            command.pre_exec(move || {
+                // The child must not swallow the signal with the server's handler.
+                libc::signal(libc::SIGTERM, libc::SIG_DFL);
+                libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM as libc::c_ulong);
+                if parent_id() != server {
+                    libc::_exit(1);
+                }
+                Ok(())
+            });
+        }
+    }
+    command.spawn()
 }

@@ -121,10 +121,6 @@ fn main() -> ExitCode {
         sink.print(line);
     }
     let log = logging::install(sink);
-    if let Err(error) = from_archive::prepare(&config) {
-        logging::fatal("failed to start from the archive", &error);
-        return ExitCode::FAILURE;
-    }
     let settings = Settings {
         reuse_port: config.socket_reuse_port,
         peer_source: config.peer_source_address,
@@ -186,6 +182,14 @@ async fn run(runtime: Runtime, config: config::Config) -> End {
         }
     };
     let mut signal = std::pin::pin!(signal);
+    match from_archive::prepare(&runtime, &config, &mut signal).await {
+        Ok(None) => {}
+        Ok(Some(name)) => return End::Signal(name),
+        Err(error) => {
+            logging::fatal("failed to start from the archive", &error);
+            return End::Exit(1);
+        }
+    }
     let starting = start(config, runtime);
     let mut server = tokio::select! {
         biased;

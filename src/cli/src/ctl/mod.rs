@@ -14,6 +14,7 @@ mod buckets;
 pub(crate) mod cli;
 mod commands;
 pub(crate) mod completion;
+mod consistency;
 pub(crate) mod failure;
 pub(crate) mod globals;
 mod kubernetes;
@@ -24,6 +25,7 @@ mod prompt;
 pub(crate) mod restore;
 mod supervisor;
 pub(crate) mod text;
+pub(crate) mod unfinished;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

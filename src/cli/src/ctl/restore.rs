@@ -1,6 +1,6 @@
 //! Makes the data directory of a new cluster's member from a backup, for `snapshot restore` and `archive restore`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use clap::{ArgMatches, Command};
@@ -17,6 +17,7 @@ use serde_json::Value;
 use super::cli::{Args, integer, switch, text};
 use super::failure::{Failure, Outcome, failed};
 use super::text::quote;
+use super::unfinished::{Removals, Unfinished};
 
 /// Adds the flags that describe the new member.
 pub(crate) fn with_flags(command: Command) -> Command {
@@ -81,10 +82,16 @@ impl Restore {
         self.config.initial_cluster.len() == 1
     }
 
-    /// Makes the data directory, and reports the steps on standard error.
-    pub fn run(self, runtime: &Runtime, image: &Image, skips_hash: bool) -> Outcome {
+    /// Makes the data directory, and reports the steps on standard error. The directory stays locked as long as `unfinished` exists.
+    pub fn run(
+        self,
+        runtime: &Runtime,
+        image: &Image,
+        skips_hash: bool,
+        unfinished: &Unfinished,
+    ) -> Outcome {
         let Self { config, member, wal_dir, bump_revision } = self;
-        let (disk, data_dir) = (runtime.disk(), config.data_dir.clone());
+        let data_dir = config.data_dir.clone();
         let paths = DataDirPaths::new(&data_dir, wal_dir.as_deref());
         let facts = |more: Value| {
             let mut facts = serde_json::json!({
@@ -99,13 +106,10 @@ impl Restore {
         };
         log(runtime, LogLevel::Info, "restoring snapshot", &facts(Value::Null));
         check_hash(image, skips_hash)?;
-        let lock = datadir::take(&*disk, &paths).map_err(failed)?;
-        // Another restore may have ended a moment ago.
-        check_room(&*disk, &paths, &data_dir, wal_dir.as_deref())?;
+        occupy(runtime, &paths, &data_dir, wal_dir.as_deref(), &mut unfinished.hold())?;
         let options = RestoreOptions { bump_revision };
-        let restored = make(runtime, &paths, &member, image, options);
-        drop(lock);
-        let (revision, alarms) = restored.map_err(failed)?;
+        let (revision, alarms) =
+            make(runtime, &paths, &member, image, options, unfinished).map_err(failed)?;
         if bump_revision > 0 {
             let fields = serde_json::json!({
                 "latest-revision": i128::from(revision) - i128::from(bump_revision),
@@ -208,6 +212,31 @@ fn check_room(
     Ok(())
 }
 
+/// Creates and locks the directories. If the restore does not finish, only those stay that existed before, and they are empty.
+fn occupy(
+    runtime: &Runtime,
+    paths: &DataDirPaths,
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+    removals: &mut Removals,
+) -> Outcome {
+    let disk = runtime.disk();
+    let above = [data_dir].into_iter().chain(wal_dir).flat_map(Path::ancestors);
+    for dir in above.filter(|dir| !disk.exists(dir)).map(Path::to_path_buf).collect::<BTreeSet<_>>()
+    {
+        removals.add(move || std::fs::remove_dir(&dir));
+    }
+    let lock = datadir::take(&*disk, paths).map_err(failed)?;
+    // Another restore may have ended a moment ago.
+    check_room(&*disk, paths, data_dir, wal_dir)?;
+    let paths = paths.clone();
+    removals.add(move || {
+        let _held = &lock;
+        datadir::remove_unrestored(&*disk, &paths)
+    });
+    Ok(())
+}
+
 /// Makes the data directory. Returns the revision of the store, and how many alarms are on.
 fn make(
     runtime: &Runtime,
@@ -215,10 +244,16 @@ fn make(
     member: &NewMember,
     image: &Image,
     options: RestoreOptions,
+    unfinished: &Unfinished,
 ) -> Result<(i64, usize), MakeError> {
     let mut told = (0, 0);
+    // Only the long step, which stays within the store's directory, may run while a signal removes the files.
+    let mut held = Some(unfinished.hold());
     let fill = |dir: &Path| -> Result<_, MakeError> {
-        let Restored { storage, revision, alarms } = restore(image, dir, options)?;
+        held = None;
+        let restored = restore(image, dir, options);
+        held = Some(unfinished.hold());
+        let Restored { storage, revision, alarms } = restored?;
         told = (revision.0, alarms);
         Ok(storage)
     };

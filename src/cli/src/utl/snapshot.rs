@@ -16,6 +16,7 @@ use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::printer::{Lines, Object, Printable, Style};
 use crate::ctl::restore::{Restore, with_flags};
 use crate::ctl::text::{size, table};
+use crate::ctl::unfinished::Unfinished;
 
 pub(super) fn definition() -> Command {
     let file =
@@ -108,18 +109,30 @@ impl Printable for Status {
 pub(super) fn run_restore(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
     let path = path(matches, "restore")?;
     let restore = Restore::plan(runtime, matches, &BTreeMap::new())?;
-    let disk = &*runtime.disk();
+    let (disk, unfinished) = (&*runtime.disk(), Unfinished::new(runtime)?);
     let wal_dir =
         Some(matches.string("source-wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
     match Source::find(disk, path, wal_dir).map_err(|error| unsalvaged(path, error))? {
-        Some(source) => salvage(runtime, restore, &source, path)?,
-        None => restore.run(runtime, &open(disk, path)?, matches.flag("skip-hash-check"))?,
+        Some(source) => salvage(runtime, restore, &source, path, &unfinished)?,
+        None => restore.run(
+            runtime,
+            &open(disk, path)?,
+            matches.flag("skip-hash-check"),
+            &unfinished,
+        )?,
     }
+    unfinished.keep();
     Ok(Vec::new())
 }
 
 /// Restores the data of a member that does not start, by way of a temporary backup.
-fn salvage(runtime: &Runtime, restore: Restore, source: &Source, path: &Path) -> Outcome {
+fn salvage(
+    runtime: &Runtime,
+    restore: Restore,
+    source: &Source,
+    path: &Path,
+    unfinished: &Unfinished,
+) -> Outcome {
     // Initial members that are salvaged from different directories would form one cluster with different data.
     if !restore.is_alone() {
         return Err(Failure::bad_args(
@@ -127,12 +140,21 @@ fn salvage(runtime: &Runtime, restore: Restore, source: &Source, path: &Path) ->
              with `mainstayctl member add`",
         ));
     }
+    let mut removals = unfinished.hold();
     let (disk, scratch) = (runtime.disk(), tempfile::tempdir().map_err(failed)?);
+    let dir = scratch.path().to_owned();
+    removals.add(move || std::fs::remove_dir_all(&dir));
+    drop(removals);
     let backup = scratch.path().join("backup");
     let salvaged =
         source.save(&*disk, scratch.path(), &backup).map_err(|error| unsalvaged(path, error))?;
     let file = disk.open(&backup, OpenMode::Read).map_err(failed)?;
-    restore.run(runtime, &Image::open(file, path.display().to_string()).map_err(failed)?, false)?;
+    restore.run(
+        runtime,
+        &Image::open(file, path.display().to_string()).map_err(failed)?,
+        false,
+        unfinished,
+    )?;
     let fields = serde_json::json!({
         "store-index": salvaged.store.0,
         "entries-from-log": salvaged.last.0 - salvaged.store.0,

@@ -363,8 +363,10 @@ fn remove_store(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> 
     made.and_then(|()| disk.sync_dir(&paths.member)).map_err(io(stores))
 }
 
+/// Removes all that a restore has made. The caller must hold the lock.
+///
 /// NB: The store id goes last, because its mark prevents a start.
-fn remove_unrestored(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+pub fn remove_unrestored(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     for name in disk.list(&paths.log).map_err(io(&paths.log))? {
         if !VOLUME_NAMES.contains(&name.as_str()) {
             let path = paths.log.join(name);

@@ -11,6 +11,7 @@ use sha2::{Digest, Sha256};
 use crate::ctl::cli::{Args, arguments, command};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::text::size;
+use crate::ctl::unfinished::Unfinished;
 use crate::ctl::{Shell, print};
 
 /// How many bytes the hash at the end has.
@@ -55,14 +56,15 @@ pub(super) async fn run_save(
     let mut part = path.clone().into_os_string();
     part.push(".part");
     let part = PathBuf::from(part);
-    let saving = save(shell, &*disk, &part);
+    let unfinished = Unfinished::new(&shell.runtime)?;
+    let saving = save(shell, &*disk, &part, &unfinished);
     let saved = match limit {
         None => saving.await,
         Some(limit) => timeout(&shell.runtime, limit, saving)
             .await
             .unwrap_or_else(|_| Err(interrupted("context deadline exceeded"))),
     };
-    let put = saved.and_then(|version| {
+    let version = saved.and_then(|version| {
         let placed = disk.rename(&part, &path).and_then(|()| disk.sync_dir(directory(&path)));
         placed.map(|()| version).map_err(|error| {
             interrupted(format!(
@@ -71,11 +73,8 @@ pub(super) async fn run_save(
                 path.display()
             ))
         })
-    });
-    let version = put.inspect_err(|_| {
-        // There may be none.
-        let _ = disk.remove_file(&part);
     })?;
+    unfinished.keep();
     log("saved", serde_json::json!({ "path": path.display().to_string() }));
     let mut text = format!("Snapshot saved at {}\n", path.display());
     if !version.is_empty() {
@@ -102,12 +101,21 @@ fn log(message: &str, facts: serde_json::Value) {
 }
 
 /// Fetches a backup into a file, and makes it durable there; returns the server's version.
-async fn save(shell: &Shell, disk: &dyn Disk, part: &Path) -> Outcome<String> {
+async fn save(
+    shell: &Shell,
+    disk: &dyn Disk,
+    part: &Path,
+    unfinished: &Unfinished,
+) -> Outcome<String> {
     let endpoint = &shell.globals.endpoints[0];
     let client =
         shell.client().map_err(|failure| Failure { code: exit::INTERRUPTED, ..failure })?;
-    let file = disk
-        .open(part, OpenMode::Create)
+    let opened = {
+        let (mut removals, name) = (unfinished.hold(), part.to_owned());
+        removals.add(move || std::fs::remove_file(&name));
+        disk.open(part, OpenMode::Create)
+    };
+    let file = opened
         .map_err(|error| interrupted(format!("could not open {} ({error})", part.display())))?;
     log("created temporary db file", serde_json::json!({ "path": part.display().to_string() }));
     let mut stream = client.snapshot(shell.globals.command_timeout).await.map_err(interrupted)?;

@@ -1,0 +1,79 @@
+//! Removes the files of a command that does not finish, because of an error or because of SIGTERM or SIGINT.
+//!
+//! A restore blocks its thread for minutes, so another thread waits for the signal. It removes the files and ends the process with
+//! that signal. A mutex keeps the command from creating or completing anything meanwhile.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use mainstay_runtime::tokio::stop_signal;
+use mainstay_runtime::{Executor, Runtime};
+use signal_hook::consts::{SIGINT, SIGTERM};
+
+use super::failure::{Outcome, failed};
+
+/// A removal can fail because the command has just added a file to the directory.
+const ATTEMPTS: usize = 3;
+
+/// The files of a running command. Dropping this removes them, unless [`Unfinished::keep`] was called.
+pub(crate) struct Unfinished(Arc<Mutex<Removals>>);
+
+/// The steps that remove the files. They run in reverse order.
+#[derive(Default)]
+pub(crate) struct Removals {
+    steps: Vec<Box<dyn Fn() -> bool + Send>>,
+    /// Whether the command has its result. A signal does not change that any more.
+    is_over: bool,
+}
+
+impl Unfinished {
+    /// Begins to wait for a signal. Call it early, because the first process of a container ignores signals until then.
+    pub fn new(runtime: &Runtime) -> Outcome<Self> {
+        let signal = stop_signal()
+            .map_err(|error| failed(format!("signals cannot be received: {error}")))?;
+        let removals = Arc::<Mutex<Removals>>::default();
+        let shared = removals.clone();
+        runtime.spawn(Executor::Engine, "signal", async move {
+            let number = if signal.await == "interrupt" { SIGINT } else { SIGTERM };
+            let mut removals = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            if !removals.is_over {
+                removals.run();
+                // A shell leaves its loop only if the signal ends the process. The first process cannot end like that.
+                if std::process::id() != 1 {
+                    let _ = signal_hook::low_level::emulate_default_handler(number);
+                }
+                std::process::exit(128 + number);
+            }
+        });
+        Ok(Self(removals))
+    }
+
+    /// Makes a signal wait until the result is dropped. Create a file and add its removal in that time.
+    pub fn hold(&self) -> MutexGuard<'_, Removals> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Declares all files complete.
+    pub fn keep(self) {
+        *self.hold() = Removals { steps: Vec::new(), is_over: true };
+    }
+}
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        self.hold().run();
+    }
+}
+
+impl Removals {
+    /// Adds a step. Its errors are ignored, because its files may be gone already.
+    pub fn add<E>(&mut self, remove: impl Fn() -> Result<(), E> + Send + 'static) {
+        self.steps.push(Box::new(move || remove().is_ok()));
+    }
+
+    fn run(&mut self) {
+        self.is_over = true;
+        while let Some(step) = self.steps.pop() {
+            let _ = (0..ATTEMPTS).any(|_| step());
+        }
+    }
+}
