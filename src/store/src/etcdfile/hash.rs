@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::Revision;
 
 use super::read::{FileError, Image};
@@ -57,75 +58,78 @@ pub fn hash_kv(image: &Image, revision: i64) -> Result<FileHash, HashError> {
         return Err(HashError::Compacted);
     }
     let upto = if revision == 0 { Revision(i64::MAX) } else { Revision(revision) };
-    let written = match compact {
-        Some(compact) => written(image, facts.finished.unwrap_or_default(), compact, upto)?,
-        None => BTreeMap::new(),
+    let rows = |each: &mut dyn FnMut(RowKey, &KeyValue, &[u8])| {
+        for found in image.walk()?.bucket(KEY)? {
+            let (key, value, offset) = found?;
+            let (row, kv) = key_row(image, &key, value.clone(), offset)?;
+            each(row, &kv, &value);
+        }
+        Ok::<(), FileError>(())
     };
+    let (hash, newest) = hash_rows(rows, facts.finished.unwrap_or_default(), compact, upto)?;
+    if revision > newest.0 {
+        return Err(HashError::Future);
+    }
+    Ok(FileHash {
+        hash,
+        compact_revision: compact.map_or(-1, |compact| compact.0),
+        hash_revision: if revision == 0 { newest.0 } else { revision },
+    })
+}
+
+/// Hashes the rows up to a revision, as if they were compacted at `compact`. Also returns their newest revision.
+///
+/// `rows` passes all rows in their order, each with its decoded and its stored value. Below `finished`, each key has one row.
+///
+/// # Errors
+/// Those of `rows`.
+pub fn hash_rows<E>(
+    rows: impl Fn(&mut dyn FnMut(RowKey, &KeyValue, &[u8])) -> Result<(), E>,
+    finished: Revision,
+    compact: Option<Revision>,
+    upto: Revision,
+) -> Result<(u32, Revision), E> {
+    let mut written: BTreeMap<Bytes, Written> = BTreeMap::new();
+    if let Some(compact) = compact {
+        rows(&mut |row, kv, _| {
+            if (finished..=upto).contains(&row.main) {
+                // Copy the key, because a slice would keep its whole page in memory.
+                let entry = written.entry(Bytes::copy_from_slice(&kv.key)).or_default();
+                if row.main <= compact {
+                    entry.kept = Some(row);
+                } else {
+                    entry.later = true;
+                }
+            }
+        })?;
+    }
     let mut newest = compact.unwrap_or_default().max(Revision(1));
     let (mut keeping, mut keeping_all) = (crc32c::crc32c(KEY), crc32c::crc32c(KEY));
     let mut alive = 0;
-    let mut walk = image.walk()?;
-    for found in walk.bucket(KEY)? {
-        let (key, value, offset) = found?;
-        let (row, kv) = key_row(image, &key, value.clone(), offset)?;
+    rows(&mut |row, kv, value| {
         newest = newest.max(row.main);
         if row.main > upto {
-            break;
+            return;
         }
         let mut keep = true;
         if compact.is_some_and(|compact| row.main <= compact) {
             let written = written.get(&kv.key);
             let gone = written.and_then(|written| written.kept).is_some_and(|kept| kept > row);
             if row.tombstone || gone {
-                continue;
+                return;
             }
             keep = !written.is_some_and(|written| written.later);
             alive += 1;
         } else {
-            alive += change_of(&row, &kv);
+            alive += change_of(&row, kv);
         }
-        let add = |crc| crc32c::crc32c_append(crc32c::crc32c_append(crc, &key), &value);
+        let key = row.encode();
+        let add = |crc| crc32c::crc32c_append(crc32c::crc32c_append(crc, &key), value);
         keeping_all = add(keeping_all);
         if keep {
             keeping = add(keeping);
         }
-    }
-    if revision > newest.0 {
-        return Err(HashError::Future);
-    }
-    Ok(FileHash {
-        // If no key exists, etcd hashes all rows.
-        hash: if alive == 0 { keeping_all } else { keeping },
-        compact_revision: compact.map_or(-1, |compact| compact.0),
-        hash_revision: if revision == 0 { newest.0 } else { revision },
-    })
-}
-
-/// Finds the keys that were written from one revision up to another.
-fn written(
-    image: &Image,
-    from: Revision,
-    compact: Revision,
-    upto: Revision,
-) -> Result<BTreeMap<Bytes, Written>, FileError> {
-    let mut written: BTreeMap<Bytes, Written> = BTreeMap::new();
-    let mut walk = image.walk()?;
-    for found in walk.bucket(KEY)? {
-        let (key, value, offset) = found?;
-        let (row, kv) = key_row(image, &key, value, offset)?;
-        if row.main > upto {
-            break;
-        }
-        if row.main < from {
-            continue;
-        }
-        // Copy the key, because a slice would keep its whole page in memory.
-        let entry = written.entry(Bytes::copy_from_slice(&kv.key)).or_default();
-        if row.main <= compact {
-            entry.kept = Some(row);
-        } else {
-            entry.later = true;
-        }
-    }
-    Ok(written)
+    })?;
+    // If no key exists, etcd hashes all rows.
+    Ok((if alive == 0 { keeping_all } else { keeping }, newest))
 }

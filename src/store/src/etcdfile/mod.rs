@@ -47,7 +47,7 @@ pub(crate) mod tests;
 mod wal;
 mod write;
 
-pub use hash::{FileHash, hash_kv};
+pub use hash::{FileHash, hash_kv, hash_rows};
 pub use page::KEY_BYTES_MAX;
 pub use read::{FileError, Image};
 pub use status::{FileStatus, key_row, status};
