@@ -2,13 +2,15 @@
 //!
 //! | name | content |
 //! |---|---|
-//! | `identity` | [`Identity`] |
+//! | `identity` | a [`Header`]; it is never encrypted |
 //! | `log/GROUP/SEQUENCE` | a [`Segment`]; a group has 10,000, so that a file system has small directories |
 //! | `bases/SEQUENCE-TIME` | a [`Base`]; it is written after all its parts |
+//! | `waivers/SEQUENCE-TIME` | a [`Waiver`] for everything before the base with this label |
 //! | `parts/SEQUENCE-TIME/NUMBER.zst` | a piece of a backup; `cat *.zst \| zstd -d` gives the file for `etcdutl` |
 //!
-//! The first three consist of [`MAGIC`], one byte for the version, a protobuf message compressed with zstd,
-//! and the SHA-256 of all that. Times are milliseconds since the Unix epoch. Never reuse a field number.
+//! All but the parts consist of [`MAGIC`], one byte for the version, a protobuf message compressed with zstd, and the SHA-256 of
+//! all that. `keys.rs` describes their encrypted form; an encrypted part ends with `.zst.age`. Times are milliseconds since the
+//! Unix epoch. Never reuse a field number.
 
 use bytes::Bytes;
 use mainstay_proto::mvccpb::Event;
@@ -19,7 +21,12 @@ use crate::Error;
 
 const MAGIC: &[u8] = b"mainstay-archive";
 const VERSION: u8 = 1;
+/// The version of an encrypted archive's header. It stops releases that would continue the archive without encryption.
+const ENCRYPTED: u8 = 2;
 const HASH_BYTES: usize = 32;
+
+/// No record is this short.
+pub(crate) const FRAME_BYTES: u64 = (MAGIC.len() + 1 + HASH_BYTES) as u64;
 
 /// The archiver runs beside a member, so it takes the fastest ordinary level.
 const ZSTD_LEVEL: i32 = 1;
@@ -28,10 +35,56 @@ pub(crate) const IDENTITY: &str = "identity";
 pub(crate) const LOG: &str = "log";
 pub(crate) const BASES: &str = "bases";
 pub(crate) const PARTS: &str = "parts";
+pub(crate) const WAIVERS: &str = "waivers";
 
 pub(crate) const MISSING: &str = "is missing";
 pub(crate) const DAMAGED: &str = "is damaged: its checksum is wrong";
 pub(crate) const FOREIGN: &str = "does not belong to this archive, or not to this place in it";
+pub(crate) const WRONG_SIZE: &str = "is damaged: its size is wrong";
+pub(crate) const FORGED: &str = "is forged or damaged: no holder of the keys has stored it here";
+pub(crate) const NO_KEY: &str = "needs another key, or is damaged";
+
+/// The number of a segment, and a time. It names a base, and it orders bases, waivers and losses.
+pub(crate) type Label = (u64, u64);
+
+/// The object that is written first. It begins like an [`Identity`].
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Header {
+    #[prost(fixed64, tag = "1")]
+    pub archive_id: u64,
+    #[prost(fixed64, tag = "2")]
+    pub cluster_id: u64,
+    /// The ids of the first keys. They only serve to report a wrong key before there is a base.
+    #[prost(fixed64, repeated, tag = "3")]
+    pub keys: Vec<u64>,
+}
+
+impl Header {
+    pub fn encoded(
+        Identity {
+            archive_id,
+            cluster_id,
+        }: Identity,
+        keys: Vec<u64>,
+    ) -> Bytes {
+        let version = if keys.is_empty() { VERSION } else { ENCRYPTED };
+        encode_version(
+            version,
+            &Self {
+                archive_id,
+                cluster_id,
+                keys,
+            },
+        )
+    }
+}
+
+/// The permission to miss the objects before a base.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Waiver {
+    #[prost(message, required, tag = "1")]
+    pub identity: Identity,
+}
 
 /// Distinguishes an archive from all others. Every segment and base repeats it.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -70,9 +123,7 @@ pub(crate) struct Position {
     pub run: u64,
     #[prost(int64, tag = "3")]
     pub revision: i64,
-    /// The hash of that revision's events, if they were seen. It shows whether a cluster still has the same history.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub fingerprint: Bytes,
+    // Field 4 was the hash of the last revision alone.
     /// The cluster has acknowledged no later revision before this time.
     #[prost(uint64, tag = "5")]
     pub complete_ms: u64,
@@ -85,9 +136,117 @@ pub(crate) struct Position {
     /// An index of the cluster's Raft log. A restored cluster begins at 1 again, even if its revision was moved on.
     #[prost(uint64, tag = "8")]
     pub raft_index: u64,
-    /// The periods that the archivers' clocks have shown twice, because they went back.
+    /// Only from releases without `spans`: the periods over which a clock went back.
     #[prost(message, repeated, tag = "9")]
     pub repeated: Vec<Period>,
+    /// A chain of hashes over the events up to `revision`. See [`extend`].
+    #[prost(bytes = "bytes", tag = "10")]
+    pub digest: Bytes,
+    /// The newest one of this run. It is not later than `revision`.
+    #[prost(message, optional, tag = "11")]
+    pub checkpoint: Option<Checkpoint>,
+    /// Oldest first. See `clock.rs`.
+    #[prost(message, repeated, tag = "12")]
+    pub spans: Vec<Span>,
+    /// The first release did not write it.
+    #[prost(message, optional, tag = "13")]
+    pub upkeep: Option<Upkeep>,
+    /// When the cluster was last seen to have the users and roles of the newest base.
+    #[prost(uint64, tag = "14")]
+    pub users_ms: u64,
+}
+
+/// A response to HashKV. The hash covers the whole history that the cluster keeps, up to a revision.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Checkpoint {
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// The compact revision, on which the hash depends, or 0.
+    #[prost(int64, tag = "2")]
+    pub compacted: i64,
+    #[prost(fixed32, tag = "3")]
+    pub hash: u32,
+    /// The log's digest at this revision.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub digest: Bytes,
+}
+
+/// A part of the log during which the clock ran steadily.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Span {
+    #[prost(uint64, tag = "1")]
+    pub first_sequence: u64,
+    #[prost(uint64, tag = "2")]
+    pub first_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub last_ms: u64,
+}
+
+/// The state of the archiver's work besides the log. With it, a reader can tell what is overdue or lost.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Upkeep {
+    /// The settings of the archiver.
+    #[prost(uint64, tag = "1")]
+    pub interval_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub base_interval_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub verify_interval_ms: u64,
+    /// When the first archiver with this record began.
+    #[prost(uint64, tag = "4")]
+    pub began_ms: u64,
+    /// All later segments must exist, unless they are waived. The first release deleted without waivers.
+    #[prost(uint64, tag = "5")]
+    pub promised_after: u64,
+    /// The name of the newest base.
+    #[prost(string, tag = "6")]
+    pub base: String,
+    /// Why the next base has failed, if it has.
+    #[prost(string, tag = "7")]
+    pub base_failure: String,
+    /// The cluster's last known value of [`Base::auth_version`].
+    #[prost(uint64, tag = "8")]
+    pub auth_version: u64,
+    /// When a verification last succeeded, or 0.
+    #[prost(uint64, tag = "9")]
+    pub verified_ms: u64,
+    /// Why the next one could not be completed, if it could not.
+    #[prost(string, tag = "10")]
+    pub verify_failure: String,
+    /// The last loss that an archiver has found. A waiver for it covers all earlier ones.
+    #[prost(message, optional, tag = "11")]
+    pub loss: Option<Loss>,
+}
+
+/// History that cannot be restored any more.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Loss {
+    /// The first label of a base that it does not affect.
+    #[prost(uint64, tag = "1")]
+    pub sequence: u64,
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
+    #[prost(string, tag = "3")]
+    pub text: String,
+}
+
+impl Upkeep {
+    /// Keeps the later one of this loss and the known one.
+    pub fn note_loss(&mut self, (sequence, time_ms): Label, text: String) {
+        if self.loss_label() < (sequence, time_ms) {
+            self.loss = Some(Loss {
+                sequence,
+                time_ms,
+                text,
+            });
+        }
+    }
+
+    pub fn loss_label(&self) -> Label {
+        self.loss
+            .as_ref()
+            .map_or((0, 0), |loss| (loss.sequence, loss.time_ms))
+    }
 }
 
 /// A period with its first and its last time.
@@ -148,30 +307,58 @@ pub(crate) struct Base {
     /// Twice the revision of users and roles before the backup, plus 1 if authentication was on.
     #[prost(uint64, tag = "8")]
     pub auth_version: u64,
+    /// The length of each stored part.
+    #[prost(uint64, repeated, tag = "9")]
+    pub part_bytes: Vec<u64>,
+    /// The cluster's hash for `revision`, unless a compaction came first.
+    #[prost(message, optional, tag = "10")]
+    pub checkpoint: Option<Checkpoint>,
+    /// The name of the base before it.
+    #[prost(string, tag = "11")]
+    pub previous: String,
+    /// The ids of the keys that open it.
+    #[prost(fixed64, repeated, tag = "12")]
+    pub keys: Vec<u64>,
 }
 
 impl Base {
-    fn label(&self) -> String {
-        format!("{:012}-{}", self.after.sequence, self.time_ms)
+    pub fn label(&self) -> Label {
+        (self.after.sequence, self.time_ms)
+    }
+
+    pub fn name_in(&self, folder: &str) -> String {
+        format!("{folder}/{:012}-{}", self.after.sequence, self.time_ms)
     }
 
     pub fn name(&self) -> String {
-        format!("{BASES}/{}", self.label())
-    }
-
-    pub fn parts_folder(&self) -> String {
-        format!("{PARTS}/{}", self.label())
+        self.name_in(BASES)
     }
 
     pub fn part_name(&self, number: usize) -> String {
-        format!("{}/{number:06}.zst", self.parts_folder())
+        let end = if self.keys.is_empty() {
+            "zst"
+        } else {
+            "zst.age"
+        };
+        format!("{}/{number:06}.{end}", self.name_in(PARTS))
     }
 }
 
-/// Reads the sequence and the time from the name of a base or a part.
-pub(crate) fn label_of(name: &str) -> Option<(u64, u64)> {
+/// Reads the label from the name of a base, a part or a waiver.
+pub(crate) fn label_of(name: &str) -> Option<Label> {
     let (sequence, time) = name.split('/').nth(1)?.split_once('-')?;
-    Some((sequence.parse().ok().filter(|_| sequence.len() == 12)?, time.parse().ok()?))
+    Some((
+        sequence.parse().ok().filter(|_| sequence.len() == 12)?,
+        time.parse().ok()?,
+    ))
+}
+
+/// Returns the first label of a base that needs neither this object nor an older one.
+pub(crate) fn label_after(name: &str) -> Option<Label> {
+    let after_base = || label_of(name).map(|(sequence, time)| (sequence, time.saturating_add(1)));
+    sequence_of(name)
+        .map(|sequence| (sequence, 0))
+        .or_else(after_base)
 }
 
 pub(crate) fn segment_name(sequence: u64) -> String {
@@ -180,26 +367,41 @@ pub(crate) fn segment_name(sequence: u64) -> String {
 
 /// Returns the number of a segment, or `None` for any other name.
 pub(crate) fn sequence_of(name: &str) -> Option<u64> {
-    let digits = name.rsplit('/').next().filter(|digits| digits.len() == 12)?;
-    digits.parse().ok().filter(|sequence| segment_name(*sequence) == name)
+    let digits = name
+        .rsplit('/')
+        .next()
+        .filter(|digits| digits.len() == 12)?;
+    digits
+        .parse()
+        .ok()
+        .filter(|sequence| segment_name(*sequence) == name)
 }
 
 pub(crate) fn hash(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&Sha256::digest(bytes))
 }
 
-pub(crate) fn fingerprint(events: &[Event]) -> Bytes {
-    let mut hasher = Sha256::new();
-    events.iter().for_each(|event| hasher.update(event.encode_length_delimited_to_vec()));
+/// Returns the digest after the events of one more revision.
+pub(crate) fn extend(digest: &[u8], events: &[Event]) -> Bytes {
+    let mut hasher = Sha256::new_with_prefix(digest);
+    events
+        .iter()
+        .for_each(|event| hasher.update(event.encode_length_delimited_to_vec()));
     Bytes::copy_from_slice(&hasher.finalize())
 }
 
 pub(crate) fn compress(bytes: &[u8]) -> Bytes {
-    zstd::bulk::compress(bytes, ZSTD_LEVEL).expect("the level is valid").into()
+    zstd::bulk::compress(bytes, ZSTD_LEVEL)
+        .expect("the level is valid")
+        .into()
 }
 
 pub(crate) fn encode_object(message: &impl Message) -> Bytes {
-    let mut encoded = [MAGIC, &[VERSION], &compress(&message.encode_to_vec())].concat();
+    encode_version(VERSION, message)
+}
+
+fn encode_version(version: u8, message: &impl Message) -> Bytes {
+    let mut encoded = [MAGIC, &[version], &compress(&message.encode_to_vec())].concat();
     encoded.extend_from_slice(&hash(&encoded));
     encoded.into()
 }
@@ -215,9 +417,11 @@ pub(crate) fn decode_object<M: Message + Default>(name: &str, encoded: &[u8]) ->
         .filter(|(content, stored)| hash(content) == stored[..]);
     let (content, _) = whole.ok_or_else(|| Error::object(name, DAMAGED))?;
     let message = match content.strip_prefix(MAGIC) {
-        Some([VERSION, compressed @ ..]) => zstd::decode_all(compressed).ok(),
+        Some([VERSION | ENCRYPTED, compressed @ ..]) => zstd::decode_all(compressed).ok(),
         Some(_) => {
-            return Err(Error::Rejected(format!("a newer release has written the object {name}")));
+            return Err(Error::Rejected(format!(
+                "a newer release has written the object {name}"
+            )));
         }
         None => None,
     };
@@ -237,10 +441,18 @@ mod tests {
         let segment: Segment = decode_object("", SEGMENT).expect("a segment");
         let base: Base = decode_object("", include_bytes!("fixtures/base-1")).expect("a base");
         let kv = segment.revisions[0].events[0].kv.as_ref().expect("a put");
-        assert_eq!((&kv.key[..], &kv.value[..]), (&b"greeting"[..], &b"hello"[..]));
-        assert_eq!((base.revision, base.parts.len(), segment.end.revision), (1, 1, 2));
-        assert_eq!((base.identity, base.after_hash), (segment.identity, segment.previous));
-        assert_eq!(segment.end.fingerprint, fingerprint(&segment.revisions[0].events));
+        assert_eq!(
+            (&kv.key[..], &kv.value[..]),
+            (&b"greeting"[..], &b"hello"[..])
+        );
+        assert_eq!(
+            (base.revision, base.parts.len(), segment.end.revision),
+            (1, 1, 2)
+        );
+        assert_eq!(
+            (base.identity, base.after_hash),
+            (segment.identity, segment.previous)
+        );
     }
 
     #[test]
@@ -250,7 +462,10 @@ mod tests {
             changed[at] ^= 1;
             for bytes in [&changed, &SEGMENT[..at]] {
                 assert!(
-                    matches!(decode_object::<Segment>("", bytes), Err(Error::Object { .. })),
+                    matches!(
+                        decode_object::<Segment>("", bytes),
+                        Err(Error::Object { .. })
+                    ),
                     "at {at}"
                 );
             }

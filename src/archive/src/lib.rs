@@ -9,37 +9,52 @@
 //! The segments between two gaps are a *run*, and each run needs a base of its own.
 //!
 //! - [`archiver`] writes an archive.
-//! - [`Archive`] reads one: a restore point as a backup, the history of keys, and what can be restored.
+//! - [`Archive`] reads one: a restore point as a backup, and the history of keys. It also reports on its health, verifies it, and
+//!   gives up old or lost history.
+//! - [`Keys`] encrypt and authenticate the objects.
 //! - [`Bucket`] is the object store. `mainstayctl` has the real ones, and the simulator has one that fails.
 //!
 //! # Invariants
 //! - An object never changes. An archiver creates a segment only if its number is free, so the bucket decides who writes.
 //! - A segment has whole revisions. Within a run, each revision is in exactly one segment, in order.
 //! - A reader returns exactly the restore point that the caller asks for, or an error. It never returns an older one instead.
+//! - A run has one history. The log records the cluster's HashKV, which each archiver and each restore compares.
+//! - History disappears only behind a waiver. Any other missing object is an error.
 //!
 //! # What is not exact
 //! - Times come from the archiver's clock. If it has shown a time twice, readers reject that time.
 //! - Every key keeps its lease, and each lease starts again with its whole TTL. A lease without keys can be missing if it is
 //!   less than ten seconds old. One that has ended can come back, and then expires again.
-//! - The API does not show the hashes of passwords. So a change of users or roles causes a new base, at most once a minute.
+//! - The API does not show the hashes of passwords. So a change of users or roles causes a new base.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod archiver;
 mod bucket;
+mod clock;
+mod cluster;
 mod format;
+mod health;
+mod keys;
 mod reader;
+mod retention;
 mod spool;
+mod verify;
 
 use std::io;
 use std::time::Duration;
 
-pub use archiver::compact_revision;
 pub use bucket::{Bucket, Object};
+pub use cluster::compact_revision;
+pub use health::{Depth, Problem, Report};
+pub use keys::Keys;
 use mainstay_client as client;
+use mainstay_runtime::Worker;
 use mainstay_store::etcdfile::FileError;
 pub use reader::{Archive, Change, Inventory, RestorePoint, State, Window, Written};
+pub use retention::Expired;
 pub use spool::{Scratch, Spool};
+pub use verify::Verified;
 
 /// The accuracy of times. A state is valid for a time if it was still the newest one at most this long before.
 const TOLERANCE_MS: u64 = 1000;
@@ -56,6 +71,9 @@ pub enum Error {
     /// The cluster has failed.
     #[error("the cluster has failed: {0}")]
     Cluster(String),
+    /// The wall clock has jumped.
+    #[error("the clock has jumped")]
+    Clock,
     /// A backup is not a database of etcd.
     #[error(transparent)]
     File(#[from] FileError),
@@ -70,6 +88,9 @@ pub enum Error {
     /// The archive does not have the restore point.
     #[error("{0}")]
     RestorePoint(String),
+    /// The archive's objects are intact, but they do not restore what the cluster had.
+    #[error("{0}")]
+    Mismatch(String),
     /// This program must not use the archive. Another attempt does not help.
     #[error("{0}")]
     Rejected(String),
@@ -77,7 +98,10 @@ pub enum Error {
 
 impl Error {
     fn object(name: &str, problem: &'static str) -> Self {
-        Self::Object { name: name.to_owned(), problem }
+        Self::Object {
+            name: name.to_owned(),
+            problem,
+        }
     }
 }
 
@@ -87,9 +111,23 @@ impl From<client::Error> for Error {
     }
 }
 
+/// Runs long work on a worker, so that the caller's other tasks go on.
+async fn offload<T: Send + 'static>(
+    worker: &Worker,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    worker
+        .ask(work)
+        .await
+        .expect("a worker lives as long as its owner")
+}
+
 /// Formats milliseconds since the Unix epoch, in a form that `--at` accepts.
 pub fn date(ms: u64) -> String {
-    format!("{}Z", &mainstay_runtime::timestamp(Duration::from_millis(ms))[..23])
+    format!(
+        "{}Z",
+        &mainstay_runtime::timestamp(Duration::from_millis(ms))[..23]
+    )
 }
 
 /// Converts a time to milliseconds, the unit of all times in an archive.

@@ -66,7 +66,9 @@ impl Run {
     }
 
     async fn open(&self) -> Result<(Archive, Inventory), Violation> {
-        let archive = Archive::open(Arc::new(self.bucket.clone())).await.map_err(broken)?;
+        let archive = Archive::open(Arc::new(self.bucket.clone()), Default::default())
+            .await
+            .map_err(broken)?;
         let inventory = archive.inventory(true).await.map_err(broken)?;
         Ok((archive, inventory))
     }

@@ -69,6 +69,8 @@ pub fn run(seed: u64, options: &Options) -> Held {
                 base_interval: Duration::from_secs(*rng.pick(&[10, 30, 3600])),
                 base_bytes: 0,
                 new_base: false,
+                verify_interval: Duration::from_secs(20),
+                may_init: true,
                 keep: (seed % 3 == 0).then_some(Duration::from_secs(60)),
             },
             compacts: seed % 2 == 1,
@@ -100,8 +102,13 @@ fn broken(error: impl std::fmt::Display) -> Violation {
 impl Run {
     fn start_archiver(&self, scene: &Scene, number: usize) -> JoinHandle<Result<(), Error>> {
         let client = client(scene, &format!("archiver{number}"));
-        let archiver =
-            Archiver::new(client, Arc::new(self.bucket.clone()), scratch(), self.options.clone());
+        let archiver = Archiver::new(
+            client,
+            Arc::new(self.bucket.clone()),
+            Default::default(),
+            scratch(),
+            self.options.clone(),
+        );
         madsim::task::spawn_local(async move { archiver.run(pin!(std::future::pending())).await })
     }
 

@@ -5,17 +5,20 @@
 //!
 //! The time as the writer is an *epoch*. It starts from the last segment, and it ends when the watch breaks. During an epoch, these
 //! loops run side by side, so a slow one does not delay the segments:
-//! - `follow` reads the events, and asks for the cluster's revision to give them their times.
+//! - `follow` proves that the cluster continues the log, reads the events, and gives them their times.
 //! - `leases` asks for leases.
-//! - `segments` writes what the first two have collected.
-//! - `bases` makes bases and deletes old objects.
+//! - `segments` writes what the others have collected.
+//! - `bases` makes bases.
+//! - `checks` records the cluster's hashes and the version of its users, and verifies the archive.
 
 mod bases;
+mod checks;
 mod follow;
 mod leases;
 mod segments;
 
 use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -25,14 +28,12 @@ use mainstay_metrics::{Counter, Gauge};
 use mainstay_runtime::{LogLimit, Runtime, Worker, timeout};
 use tracing::{info, warn};
 
-pub use self::follow::compact_revision;
 use self::follow::{Collected, Probe};
-use crate::format::{IDENTITY, Identity, encode_object};
+use crate::format::{Base, Checkpoint, Header, IDENTITY, Identity, Position, Upkeep, segment_name};
 use crate::reader::Head;
-use crate::{Archive, Bucket, Error, Scratch, millis};
-
-/// The time limit of a short call to the cluster.
-const CALL_LIMIT: Duration = Duration::from_secs(5);
+use crate::{
+    Archive, Bucket, Error, Keys, RestorePoint, Scratch, TOLERANCE_MS, cluster, millis, offload,
+};
 
 /// The pause before anything that has failed is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -44,7 +45,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 /// The settings of an archiver.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Options {
     /// The time between two segments while the cluster changes.
     pub interval: Duration,
@@ -54,8 +55,12 @@ pub struct Options {
     pub base_bytes: u64,
     /// Whether the archiver makes a base at its start in any case.
     pub new_base: bool,
-    /// How long each restore point stays restorable. `None` means for ever.
+    /// How long each restore point stays restorable. With `None`, the archiver deletes nothing.
     pub keep: Option<Duration>,
+    /// The time between two verifications.
+    pub verify_interval: Duration,
+    /// Whether the archiver may begin a new archive.
+    pub may_init: bool,
 }
 
 /// The state of an archiver, for monitoring.
@@ -71,6 +76,12 @@ pub struct Metrics {
     pub restorable: Gauge,
     /// The time of the newest base, in seconds since the Unix epoch.
     pub last_base: Gauge,
+    /// 1 while the next base is late.
+    pub is_base_overdue: Gauge,
+    /// The time of the last successful verification, in seconds since the Unix epoch.
+    pub verified: Gauge,
+    /// The writer's [`Problem::code`](crate::Problem::code), apart from its lag.
+    pub status: Gauge,
     /// The bytes that this archiver has stored.
     pub stored_bytes: Counter,
     /// Failed attempts of any kind.
@@ -82,14 +93,20 @@ pub struct Archiver {
     runtime: Runtime,
     client: Client,
     bucket: Arc<dyn Bucket>,
+    keys: Keys,
     scratch: Scratch,
     options: Options,
-    /// The wall time of the start, in milliseconds.
-    started_ms: u64,
+    /// Whether the base that the operator has asked for is still to be made.
+    owes_base: AtomicBool,
+    /// The wall time minus the monotonic time at the beginning of the epoch, in milliseconds.
+    clock_offset: AtomicU64,
+    /// The last position that this archiver has written or read. It shows if the bucket loses the end of the log.
+    seen: Mutex<Option<(Identity, Position)>>,
     metrics: Arc<Metrics>,
     problems: LogLimit,
     segment_worker: Worker,
     base_worker: Worker,
+    verify_worker: Worker,
 }
 
 /// What the loops of one epoch share.
@@ -120,19 +137,24 @@ impl Archiver {
     pub fn new(
         client: Client,
         bucket: Arc<dyn Bucket>,
+        keys: Keys,
         scratch: Scratch,
         options: Options,
     ) -> Self {
         let runtime = client.runtime().clone();
         Self {
-            started_ms: millis(runtime.wall()),
+            owes_base: options.new_base.into(),
+            clock_offset: AtomicU64::default(),
+            seen: Mutex::default(),
             metrics: Arc::default(),
             problems: LogLimit::new(&runtime, Duration::from_secs(30)),
             segment_worker: runtime.worker("segments"),
             base_worker: runtime.worker("bases"),
+            verify_worker: runtime.worker("verification"),
             runtime,
             client,
             bucket,
+            keys,
             scratch,
             options,
         }
@@ -146,7 +168,8 @@ impl Archiver {
     /// Archives until `stop` completes. Failures of the cluster and the bucket are logged and tried again.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if the archive has another history than the cluster, or if the bucket has no conditional writes.
+    /// [`Error::Rejected`] if the archive is missing, has another history than the cluster or needs other keys, or if the
+    /// bucket has no conditional writes.
     pub async fn run(
         &self,
         mut stop: Pin<&mut (dyn Future<Output = ()> + Send)>,
@@ -170,6 +193,12 @@ impl Archiver {
                 End::Failed(error) => self.failed("follow the cluster", &error).await,
                 End::Overtaken => overtaken_at = reached,
                 End::Deposed => {
+                    let Metrics {
+                        restorable, last_base, is_base_overdue, verified, status, ..
+                    } = &*self.metrics;
+                    for gauge in [restorable, last_base, is_base_overdue, verified, status] {
+                        gauge.set(0);
+                    }
                     info!("somebody else has changed the archive, so this archiver stands by")
                 }
             }
@@ -185,55 +214,152 @@ impl Archiver {
         if is_deposed {
             self.stand_by().await?;
         }
-        let archive = Archive::open(self.bucket.clone()).await?;
+        let archive = self.init().await?;
+        let identity = archive.identity.expect("`init` has checked it");
         let mut head = archive.head().await?;
+        archive.check_keys(&head)?;
+        self.note_lost_end(identity, &mut head);
         // NB: Ask the cluster after the archive. Otherwise, another writer could make the archive seem ahead of the cluster.
-        let probe = self.probe().await?;
-        let identity = self.claim(&archive, &probe).await?;
-        probe.check(identity, head.position.revision)?;
-        if head.hash.is_empty() || overtaken_at == Some(head.position.revision) {
+        cluster::check(&cluster::present(&self.client).await?, identity, head.position.revision)?;
+        let expected = match head.hash.is_empty() || overtaken_at == Some(head.position.revision) {
+            true => None,
+            false => self.expected_hash(&archive, &mut head.position).await?,
+        };
+        self.clock_offset.store(self.present_offset(), Ordering::Relaxed);
+        let probe = self.probe(identity, head.position.revision).await?;
+        if expected.is_none() {
             if head.position.sequence > 0 {
-                self.check_raft_index(head.position.raft_index).await?;
-                let reason = if head.hash.is_empty() {
-                    "its last segment is not usable"
-                } else {
-                    "a compaction has overtaken it"
+                cluster::check_raft_index(&self.client, head.position.raft_index).await?;
+                let reason = match head.hash.is_empty() {
+                    true => "its last segment is not usable",
+                    false => {
+                        "the cluster has compacted what would prove that it continues the archive"
+                    }
                 };
-                warn!(
-                    after = head.position.revision,
-                    until = probe.revision,
-                    reason,
-                    "the archive gets a gap and a new base"
-                );
+                let (after, until) = (head.position.revision, probe.revision);
+                warn!(after, until, reason, "the archive gets a gap and a new base");
             }
             head.begin_run(&probe);
         }
-        Ok(WriterEpoch {
-            archiver: self,
-            identity,
-            collected: Mutex::new(Collected::new(head, probe)),
-        })
+        head.position.set_clock(probe.asked_ms);
+        let upkeep = self.upkeep(&archive, &head.position, probe.asked_ms);
+        let collected = Mutex::new(Collected::new(head, probe, expected, upkeep));
+        Ok(WriterEpoch { archiver: self, identity, collected })
     }
 
-    /// Returns the identity of the archive, and makes one for a new archive. It also tests the bucket's conditional writes.
-    async fn claim(&self, archive: &Archive, probe: &Probe) -> Result<Identity, Error> {
-        let new = Identity { archive_id: self.runtime.random_u64(), cluster_id: probe.cluster_id };
-        let identity = archive.identity.unwrap_or(new);
-        let create = || self.bucket.create(IDENTITY, encode_object(&identity));
-        let is_created = create().await.map_err(Error::Bucket)?;
-        if is_created && create().await.map_err(Error::Bucket)? {
+    /// Opens the archive, and begins it if there is none. It also tests the bucket's conditional writes.
+    ///
+    /// # Errors
+    /// If the bucket or the cluster fails. [`Error::Rejected`] if another attempt would not help.
+    pub async fn init(&self) -> Result<Archive, Error> {
+        let archive = self.open().await?;
+        let seen = self.seen().as_ref().map(|seen| seen.0);
+        let identity = match archive.identity.or(seen) {
+            Some(identity) => identity,
+            None if self.options.may_init => Identity {
+                cluster_id: cluster::present(&self.client).await?.cluster_id,
+                archive_id: self.runtime.random_u64(),
+            },
+            None => {
+                let text = "there is no archive at this URL. If there was one, its history is lost. `archive init` begins a new one";
+                return Err(Error::Rejected(text.to_owned()));
+            }
+        };
+        let create = || self.bucket.create(IDENTITY, Header::encoded(identity, self.keys.ids()));
+        if create().await.map_err(Error::Bucket)? && create().await.map_err(Error::Bucket)? {
             let text = "the bucket ignores conditional writes (If-None-Match), so two archivers could overwrite each other";
             return Err(Error::Rejected(text.to_owned()));
         }
-        if !is_created && archive.identity.is_none() {
-            return Err(Error::object(IDENTITY, "has just appeared, or is not readable"));
+        let archive = if archive.identity.is_some() { archive } else { self.open().await? };
+        match archive.identity {
+            Some(_) => Ok(archive),
+            None => Err(Error::object(IDENTITY, "is not readable; delete it")),
         }
-        Ok(identity)
+    }
+
+    async fn open(&self) -> Result<Archive, Error> {
+        Archive::open(self.bucket.clone(), self.keys.clone()).await
+    }
+
+    /// Records a loss if the log does not end with a usable segment, or ends before one that this archiver has seen.
+    fn note_lost_end(&self, identity: Identity, head: &mut Head) {
+        let last = head.position.sequence;
+        let text = match self.seen().clone() {
+            Some((other, _)) if other != identity => {
+                "the archive was replaced by a new one".to_owned()
+            }
+            Some((_, position)) if position.sequence > last => {
+                *head = Head { position, hash: Bytes::new() };
+                format!("the objects after {} have disappeared", segment_name(last))
+            }
+            _ if head.hash.is_empty() && last > 0 => {
+                format!("the object {} is not usable", segment_name(last))
+            }
+            _ => return,
+        };
+        let position = &mut head.position;
+        position.upkeep.get_or_insert_default().note_loss((position.sequence + 1, 0), text);
+    }
+
+    /// Returns a hash that the cluster must have if it continues the log, or `None` if there is none.
+    async fn expected_hash(
+        &self,
+        archive: &Archive,
+        end: &mut Position,
+    ) -> Result<Option<Checkpoint>, Error> {
+        let compacted = cluster::compact_revision(&self.client, cluster::ZERO, 0).await?;
+        let known = end.checkpoint.as_ref().map_or(0, |it| it.compacted).max(end.compacted);
+        if compacted.max(1) < known {
+            return Err(cluster::other_history(&format!(
+                "the cluster's compact revision went back from {known} to {compacted}"
+            )));
+        } else if end.checkpoint.as_ref().is_some_and(|it| it.compacted == compacted) {
+            return Ok(end.checkpoint.clone());
+        } else if compacted > end.revision {
+            return Ok(None);
+        }
+        // Each compaction changes all hashes.
+        info!(
+            revision = end.revision,
+            "rebuilding the archive's last revision, to compare it with the cluster"
+        );
+        let state = match archive
+            .rebuild(end, RestorePoint::Revision(end.revision), &self.scratch)
+            .await
+        {
+            Err(Error::RestorePoint(_)) => {
+                for (label, text) in archive.losses().filter(|(label, _)| label.0 <= end.sequence) {
+                    end.upkeep.get_or_insert_default().note_loss(label, text);
+                }
+                return Ok(None);
+            }
+            state => state?,
+        };
+        let (revision, digest) = (end.revision, end.digest.clone());
+        let hash = offload(&self.verify_worker, move || state.hash(revision, compacted)).await?;
+        Ok(hash.map(|hash| Checkpoint { revision, compacted, hash, digest }))
+    }
+
+    /// Returns the record that an epoch continues.
+    fn upkeep(&self, archive: &Archive, end: &Position, now_ms: u64) -> Upkeep {
+        let (mut upkeep, newest) = (end.upkeep.clone().unwrap_or_default(), archive.bases.last());
+        if upkeep.began_ms == 0 {
+            upkeep.began_ms = now_ms;
+            upkeep.promised_after = archive.bases.first().map_or(0, |base| base.after.sequence);
+            upkeep.auth_version = newest.map_or(0, |base| base.auth_version);
+        }
+        Upkeep {
+            interval_ms: millis(self.options.interval),
+            base_interval_ms: millis(self.options.base_interval),
+            verify_interval_ms: millis(self.options.verify_interval),
+            base: newest.map(Base::name).unwrap_or_default().max(upkeep.base.clone()),
+            ..upkeep
+        }
     }
 
     /// Waits until the writer has missed three segments.
     async fn stand_by(&self) -> Result<(), Error> {
-        let archive = Archive::open(self.bucket.clone()).await?;
+        let archive = self.open().await?;
         let (mut position, interval) = (archive.head().await?.position, self.options.interval);
         let (mut grown, mut level) = (self.runtime.now(), self.runtime.now());
         loop {
@@ -242,6 +368,7 @@ impl Archiver {
                 Ok((segment, _)) => {
                     (position, grown, level) =
                         (segment.end, self.runtime.now(), self.runtime.now());
+                    *self.seen() = Some((segment.identity, position.clone()));
                     set(&self.metrics.revision, position.revision);
                     continue;
                 }
@@ -252,7 +379,7 @@ impl Archiver {
             if now - level > 3 * interval || now - grown > 3 * IDLE_INTERVAL.max(interval) {
                 return Ok(());
             }
-            if self.probe().await?.revision == position.revision {
+            if cluster::present(&self.client).await?.revision == position.revision {
                 level = self.runtime.now();
             }
             self.runtime.sleep(interval).await;
@@ -291,8 +418,26 @@ impl Archiver {
         self.runtime.sleep(RETRY_PAUSE).await;
     }
 
+    fn seen(&self) -> MutexGuard<'_, Option<(Identity, Position)>> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn present_offset(&self) -> u64 {
+        millis(self.runtime.wall()).wrapping_sub(millis(self.runtime.now().0))
+    }
+
+    /// Returns the wall time as if the clock had not been set since the epoch began. So the times of an epoch never jump.
     fn wall_ms(&self) -> u64 {
-        millis(self.runtime.wall())
+        millis(self.runtime.now().0).wrapping_add(self.clock_offset.load(Ordering::Relaxed))
+    }
+
+    /// Fails if the clock has been set since the epoch began.
+    fn check_clock(&self) -> Result<(), Error> {
+        let step = self.present_offset().wrapping_sub(self.clock_offset.load(Ordering::Relaxed));
+        match step.cast_signed().unsigned_abs() > TOLERANCE_MS / 4 {
+            true => Err(Error::Clock),
+            false => Ok(()),
+        }
     }
 }
 
@@ -301,7 +446,7 @@ impl Head {
     fn begin_run(&mut self, probe: &Probe) {
         let position = &mut self.position;
         (position.run, position.revision) = (position.sequence + 1, probe.revision);
-        (position.fingerprint, self.hash) = (Bytes::new(), Bytes::new());
+        (position.checkpoint, self.hash) = (None, Bytes::new());
     }
 }
 
@@ -317,6 +462,9 @@ impl WriterEpoch<'_> {
             Err(end) = self.keep_bases() => end,
             never = self.note_progress() => match never {},
             never = self.note_leases() => match never {},
+            never = self.note_hashes() => match never {},
+            never = self.note_users() => match never {},
+            never = self.verify_often() => match never {},
         };
         // If the cluster is lost, these are its last writes.
         self.collected().is_closed = true;
@@ -341,12 +489,4 @@ impl WriterEpoch<'_> {
 
 fn set(gauge: &Gauge, revision: i64) {
     gauge.set(usize::try_from(revision).unwrap_or(0));
-}
-
-/// Runs long work on a worker, so that the archiver goes on reading events.
-async fn offload<T: Send + 'static>(
-    worker: &Worker,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> T {
-    worker.ask(work).await.expect("a worker lives as long as its archiver")
 }

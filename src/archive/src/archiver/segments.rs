@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use prost::Message;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::follow::Collected;
-use super::{Archiver, IDLE_INTERVAL, WriterEpoch, offload, set};
-use crate::format::{
-    Identity, Period, Position, Segment, encode_object, fingerprint, hash_in, segment_name,
-};
+use super::{Archiver, IDLE_INTERVAL, WriterEpoch, set};
+use crate::format::{Identity, Position, Segment, encode_object, hash_in, segment_name};
+use crate::health::{is_base_overdue, upkeep_problems};
 use crate::reader::Head;
-use crate::{TOLERANCE_MS, date};
+use crate::{Problem, millis, offload};
 
 /// No further revision begins after this many bytes of a segment. A full segment does not wait for its time.
 const SEGMENT_BYTES: usize = 16 << 20;
@@ -19,13 +18,10 @@ const SEGMENT_BYTES: usize = 16 << 20;
 /// How often the archiver checks whether a segment is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The most repeated periods in a position. Beyond that, the oldest two become one.
-const PERIODS_MAX: usize = 16;
-
 impl WriterEpoch<'_> {
     /// Ends when another archiver has written the next segment, or when a closed epoch has nothing left.
     pub(super) async fn write_segments(&self) {
-        let Archiver { runtime, options, metrics, .. } = self.archiver;
+        let Archiver { runtime, options, metrics, keys, .. } = self.archiver;
         let mut last_cut = runtime.now();
         loop {
             let segment = {
@@ -42,10 +38,14 @@ impl WriterEpoch<'_> {
                 continue;
             };
             last_cut = runtime.now();
-            let mut position = segment.end.clone();
-            let encoded =
-                offload(&self.archiver.segment_worker, move || encode_object(&segment)).await;
-            if !self.archiver.store(&segment_name(position.sequence), &encoded).await {
+            let (position, name, keys) =
+                (segment.end.clone(), segment_name(segment.end.sequence), keys.clone());
+            let (hash, stored) = offload(&self.archiver.segment_worker, move || {
+                let encoded = encode_object(&segment);
+                (hash_in(&encoded), keys.seal(&name, encoded))
+            })
+            .await;
+            if !self.archiver.store(&segment_name(position.sequence), &stored).await {
                 return;
             }
             let mut collected = self.collected();
@@ -58,15 +58,28 @@ impl WriterEpoch<'_> {
                 metrics.is_writer.set(1);
             }
             set(&metrics.revision, position.revision);
-            if collected.has_base {
-                metrics.restorable.set_seconds(Duration::from_millis(position.complete_ms));
-            }
-            // The first segment of a run can be faster than the first response of the watch.
-            if position.fingerprint.is_empty() {
-                position.fingerprint = collected.head.position.fingerprint.clone();
-            }
-            collected.head = Head { position, hash: hash_in(&encoded) };
+            *self.archiver.seen() = Some((self.identity, position.clone()));
+            collected.head = Head { position, hash };
+            self.publish(&collected);
         }
+    }
+
+    /// Sets the metrics that describe the stored archive.
+    pub(super) fn publish(&self, collected: &Collected) {
+        let (metrics, end) = (&self.archiver.metrics, &collected.head.position);
+        let Some(base) = &collected.base else {
+            metrics.restorable.set(0);
+            return metrics.status.set(2);
+        };
+        let seconds =
+            |gauge: &mainstay_metrics::Gauge, ms| gauge.set_seconds(Duration::from_millis(ms));
+        seconds(&metrics.restorable, end.complete_ms);
+        seconds(&metrics.last_base, base.time_ms);
+        seconds(&metrics.verified, collected.upkeep.verified_ms);
+        metrics.is_base_overdue.set(is_base_overdue(end, base).into());
+        let code =
+            if collected.has_losses { 2 } else { Problem::code(&upkeep_problems(end, base)) };
+        metrics.status.set(code.into());
     }
 }
 
@@ -75,7 +88,10 @@ impl Collected {
         let stored = &self.head.position;
         let has_news = !self.revisions.is_empty()
             || !self.leases.is_empty()
-            || self.compacted > stored.compacted;
+            || self.compacted > stored.compacted
+            || self.users_ms.abs_diff(stored.users_ms) > millis(6 * IDLE_INTERVAL)
+            || self.checkpoint != stored.checkpoint
+            || Some(&self.upkeep) != stored.upkeep.as_ref();
         // An archiver that cannot reach the cluster writes nothing, so that another one takes over.
         let is_idle = waited >= IDLE_INTERVAL && self.complete_ms != stored.complete_ms;
         let is_urgent = !self.has_written || self.is_closed || self.bytes >= SEGMENT_BYTES;
@@ -84,37 +100,42 @@ impl Collected {
 
     /// Takes the content of the next segment.
     fn cut(&mut self, identity: Identity) -> Segment {
-        let (mut revisions, mut bytes) = (Vec::new(), 0);
+        let (mut revisions, mut bytes, mut digest) =
+            (Vec::new(), 0, self.head.position.digest.clone());
         while bytes < SEGMENT_BYTES
-            && let Some(revision) = self.revisions.pop_front()
+            && let Some((revision, after)) = self.revisions.pop_front()
         {
             bytes += revision.encoded_len();
+            digest = after;
             revisions.push(revision);
         }
         self.bytes -= bytes;
         let stored = &self.head.position;
         let mut end = Position {
             sequence: stored.sequence + 1,
-            complete_ms: self.revisions.front().map_or(self.complete_ms, |next| next.not_before_ms),
+            complete_ms: self
+                .revisions
+                .front()
+                .map_or(self.complete_ms, |(next, _)| next.not_before_ms),
             event_bytes: stored.event_bytes + bytes as u64,
             raft_index: self.raft_index,
+            revision: revisions.last().map_or(stored.revision, |last| last.number),
+            digest,
+            upkeep: Some(self.upkeep.clone()),
+            users_ms: self.users_ms,
             ..stored.clone()
         };
-        if let Some(last) = revisions.last() {
-            (end.revision, end.fingerprint) = (last.number, fingerprint(&last.events));
-        }
         assert_eq!(
             usize::try_from(end.revision - stored.revision),
             Ok(revisions.len()),
             "revisions are missing after {}",
             stored.revision
         );
-        let earliest_ms = revisions.iter().map(|it| it.seen_ms).fold(end.complete_ms, u64::min);
-        if earliest_ms + TOLERANCE_MS < stored.complete_ms {
-            end.note_repeated(Period {
-                first_ms: earliest_ms,
-                last_ms: stored.complete_ms + TOLERANCE_MS,
-            });
+        let span = end.spans.last_mut().expect("each epoch sets the clock");
+        span.last_ms =
+            revisions.iter().map(|it| it.seen_ms).fold(span.last_ms.max(end.complete_ms), u64::max);
+        if self.checkpoint.as_ref().is_some_and(|it| it.revision <= end.revision) {
+            end.checkpoint = self.checkpoint.clone();
         }
         if self.compacted <= end.revision {
             end.compacted = self.compacted;
@@ -125,18 +146,6 @@ impl Collected {
             previous: self.head.hash.clone(),
             revisions,
             leases: std::mem::take(&mut self.leases),
-        }
-    }
-}
-
-impl Position {
-    fn note_repeated(&mut self, period: Period) {
-        let (from, to) = (date(period.last_ms), date(period.first_ms));
-        warn!(from, to, "the clock went back, so this period can only be restored by revision");
-        self.repeated.push(period);
-        if self.repeated.len() > PERIODS_MAX {
-            let (a, b) = (self.repeated.remove(0), &mut self.repeated[0]);
-            *b = Period { first_ms: a.first_ms.min(b.first_ms), last_ms: a.last_ms.max(b.last_ms) };
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads an archive. No reader writes to the bucket.
+//! Reads an archive.
 //!
 //! This file reads single objects and checks them. `state` rebuilds a restore point, `backup` writes it in etcd's format, `history`
 //! lists changes, and `inventory` finds the available restore points.
@@ -20,24 +20,31 @@ pub use self::history::Change;
 pub use self::inventory::{Inventory, Window};
 pub use self::state::{RestorePoint, State};
 use crate::format::{
-    self, BASES, Base, DAMAGED, FOREIGN, IDENTITY, Identity, LOG, MISSING, Position, Segment,
-    decode_object, segment_name, sequence_of,
+    self, BASES, Base, DAMAGED, FOREIGN, Header, IDENTITY, Identity, LOG, MISSING, NO_KEY,
+    Position, Segment, Waiver, decode_object, segment_name, sequence_of,
 };
-use crate::{Bucket, Error, Object, Scratch};
+use crate::{Bucket, Error, Keys, Object, Scratch};
+
+/// The attempts to fetch an object. A restore needs thousands, and one broken connection must not end it.
+const ATTEMPTS: usize = 3;
 
 /// The number of objects that are fetched at the same time.
 const FETCHES: usize = 16;
 
+const NOT_ENCRYPTED: &str = "the archive is not encrypted, but a key was given. If it should be encrypted, somebody has replaced it. \
+     Otherwise, read it without the key; an encrypted archive needs a new URL";
+
 /// An archive, with the bases that it had when it was opened.
 pub struct Archive {
-    bucket: Arc<dyn Bucket>,
+    pub(crate) bucket: Arc<dyn Bucket>,
+    pub(crate) keys: Keys,
     /// `None` if nothing was ever written here.
     pub(crate) identity: Option<Identity>,
     /// The readable bases, oldest first.
     pub(crate) bases: Vec<Base>,
     /// The problems of all objects that this reader has found unusable, by their names.
     unusable: Mutex<BTreeMap<String, &'static str>>,
-    progress: Box<dyn Fn(&str) + Send + Sync>,
+    pub(crate) progress: Box<dyn Fn(&str) + Send + Sync>,
 }
 
 /// The end of the log.
@@ -52,33 +59,78 @@ impl Archive {
     /// Reads the identity and the descriptions of the bases.
     ///
     /// # Errors
-    /// If the bucket fails, or a newer release has written the archive.
-    pub async fn open(bucket: Arc<dyn Bucket>) -> Result<Self, Error> {
+    /// If the bucket fails, if the keys do not fit the archive, or if a newer release has written it.
+    pub async fn open(bucket: Arc<dyn Bucket>, keys: Keys) -> Result<Self, Error> {
         let mut archive = Self {
             bucket,
+            keys,
             identity: None,
             bases: Vec::new(),
             unusable: Mutex::default(),
             progress: Box::new(|_| ()),
         };
         let this = &archive;
-        let stated =
-            this.tolerate(this.fetch(IDENTITY).await.and_then(|it| decode_object(IDENTITY, &it)))?;
-        let listed = this.list(BASES, "").await?.into_iter().map(|object| object.name);
-        let names: Vec<String> = listed.filter(|name| format::label_of(name).is_some()).collect();
+        let header: Option<Header> = this.tolerate(
+            this.fetch(IDENTITY)
+                .await
+                .and_then(|it| decode_object(IDENTITY, &it)),
+        )?;
+        let listed = this
+            .list(BASES, "")
+            .await?
+            .into_iter()
+            .map(|object| object.name);
+        let names: Vec<String> = listed
+            .filter(|name| format::label_of(name).is_some())
+            .collect();
         let fetched =
-            stream::iter(names).map(|name| async move { (this.bucket.get(&name).await, name) });
-        let mut found = Vec::new();
-        for (encoded, name) in fetched.buffered(FETCHES).collect::<Vec<_>>().await {
-            // The archiver may have deleted an old base since the listing.
-            let Some(encoded) = encoded.map_err(Error::Bucket)? else { continue };
-            found.extend(
-                this.tolerate(decode_object::<Base>(&name, &encoded))?.map(|base| (name, base)),
+            stream::iter(names).map(|name| async move { (this.record(&name).await, name) });
+        let (mut found, mut is_locked) = (Vec::<(String, Base)>::new(), false);
+        for (read, name) in fetched.buffered(FETCHES).collect::<Vec<_>>().await {
+            is_locked |= matches!(
+                read,
+                Err(Error::Object {
+                    problem: NO_KEY,
+                    ..
+                })
             );
+            // An expiry may have deleted an old base since the listing.
+            if !matches!(
+                read,
+                Err(Error::Object {
+                    problem: MISSING,
+                    ..
+                })
+            ) {
+                found.extend(this.tolerate(read)?.map(|(base, _)| (name, base)));
+            }
         }
+        // Anybody can forge the header, so it counts only if no base opens.
+        let ids = this.keys.ids();
+        if found.is_empty() {
+            let first_keys = header.as_ref().map(|header| &header.keys[..]);
+            let has_first_key =
+                first_keys.is_some_and(|keys| keys.iter().any(|id| ids.contains(id)));
+            match first_keys {
+                Some([]) if !ids.is_empty() => {
+                    return Err(Error::Rejected(NOT_ENCRYPTED.to_owned()));
+                }
+                Some([_, ..]) if !has_first_key => return Err(this.wrong_key()),
+                None if is_locked => return Err(this.wrong_key()),
+                _ => {}
+            }
+        }
+        let stated = header.map(|it| Identity {
+            archive_id: it.archive_id,
+            cluster_id: it.cluster_id,
+        });
         // The loss of one small object must not cost the whole archive.
-        let votes =
-            |identity: &Identity| found.iter().filter(|(_, it)| it.identity == *identity).count();
+        let votes = |identity: &Identity| {
+            found
+                .iter()
+                .filter(|(_, it)| it.identity == *identity)
+                .count()
+        };
         archive.identity =
             stated.or_else(|| found.iter().map(|(_, it)| it.identity).max_by_key(votes));
         for (name, base) in found {
@@ -91,10 +143,35 @@ impl Archive {
         Ok(archive)
     }
 
+    fn wrong_key(&self) -> Error {
+        Error::Rejected(match self.keys.is_empty() {
+            true => "the archive is encrypted: give its key with --archive-key-file".to_owned(),
+            false => "none of the keys in --archive-key-file opens the archive".to_owned(),
+        })
+    }
+
+    /// Checks that the keys were not replaced by others. Call it after [`Archive::head`].
+    pub(crate) fn check_keys(&self, head: &Head) -> Result<(), Error> {
+        let newest = self.bases.last().map(Base::name).unwrap_or_default();
+        let unusable = self.unusable();
+        let is_base_locked = unusable
+            .range(newest..)
+            .any(|(name, problem)| name.starts_with(BASES) && *problem == NO_KEY);
+        let is_log_locked = unusable.get(&segment_name(head.position.sequence)) == Some(&NO_KEY);
+        if is_base_locked && is_log_locked {
+            Err(self.wrong_key())
+        } else {
+            Ok(())
+        }
+    }
+
     /// Lets long work call `report` often, with a message about its progress.
     #[must_use]
     pub fn with_progress(self, report: impl Fn(&str) + Send + Sync + 'static) -> Self {
-        Self { progress: Box::new(report), ..self }
+        Self {
+            progress: Box::new(report),
+            ..self
+        }
     }
 
     /// Returns the id of the archived cluster, or `None` if there is no archive at this place.
@@ -107,7 +184,9 @@ impl Archive {
     /// # Errors
     /// If the bucket fails.
     pub async fn end(&self) -> Result<(i64, u64), Error> {
-        self.head().await.map(|head| (head.position.revision, head.position.complete_ms))
+        self.head()
+            .await
+            .map(|head| (head.position.revision, head.position.complete_ms))
     }
 
     /// Returns a sentence for each unusable object that this reader has met.
@@ -116,6 +195,19 @@ impl Archive {
             .iter()
             .map(|(name, problem)| Error::object(name, problem).to_string())
             .collect()
+    }
+
+    /// Returns the problems that concern history, each with the first label of a base that it does not affect.
+    pub(crate) fn losses(&self) -> impl Iterator<Item = (format::Label, String)> + use<> {
+        self.unusable()
+            .clone()
+            .into_iter()
+            .filter_map(|(name, problem)| {
+                Some((
+                    format::label_after(&name)?,
+                    Error::object(&name, problem).to_string(),
+                ))
+            })
     }
 
     fn unusable(&self) -> MutexGuard<'_, BTreeMap<String, &'static str>> {
@@ -138,42 +230,76 @@ impl Archive {
     }
 
     async fn fetch(&self, name: &str) -> Result<Bytes, Error> {
-        self.bucket
-            .get(name)
-            .await
-            .map_err(Error::Bucket)?
+        let mut read = self.bucket.get(name).await;
+        for _ in 1..ATTEMPTS {
+            if read.is_err() {
+                read = self.bucket.get(name).await;
+            }
+        }
+        read.map_err(Error::Bucket)?
             .ok_or_else(|| Error::object(name, MISSING))
+    }
+
+    /// Returns an authentic record and its hash.
+    async fn record<M: prost::Message + Default>(&self, name: &str) -> Result<(M, Bytes), Error> {
+        let encoded = self.keys.open(name, self.fetch(name).await?)?;
+        Ok((decode_object(name, &encoded)?, format::hash_in(&encoded)))
+    }
+
+    pub(crate) async fn check_waiver(&self, name: &str) -> Result<(), Error> {
+        let (Waiver { identity }, _) = self.record(name).await?;
+        (Some(identity) == self.identity)
+            .then_some(())
+            .ok_or_else(|| Error::object(name, FOREIGN))
     }
 
     /// Returns the numbers of the segments after this one.
     pub(crate) async fn sequences(&self, after: u64) -> Result<Vec<u64>, Error> {
         let listed = self.list(LOG, &segment_name(after)).await?;
-        Ok(listed.iter().filter_map(|object| sequence_of(&object.name)).collect())
+        Ok(listed
+            .iter()
+            .filter_map(|object| sequence_of(&object.name))
+            .collect())
     }
 
     /// Returns a segment and its hash.
     pub(crate) async fn segment(&self, sequence: u64) -> Result<(Segment, Bytes), Error> {
         let name = segment_name(sequence);
-        let encoded = self.fetch(&name).await?;
-        let segment: Segment = decode_object(&name, &encoded)?;
+        let (segment, hash): (Segment, _) = self.record(&name).await?;
         if Some(segment.identity) != self.identity || segment.end.sequence != sequence {
             return Err(Error::object(&name, FOREIGN));
         }
-        Ok((segment, format::hash_in(&encoded)))
+        Ok((segment, hash))
     }
 
     /// Finds the end of the log. Its position is that of the last usable segment, with the number of the very last one.
     pub(crate) async fn head(&self) -> Result<Head, Error> {
-        let known = self.bases.last().map(|base| base.after.clone()).unwrap_or_default();
+        let known = self
+            .bases
+            .last()
+            .map(|base| base.after.clone())
+            .unwrap_or_default();
         let sequences = self.sequences(known.sequence.saturating_sub(1)).await?;
         let last = sequences.last().copied().unwrap_or(known.sequence);
         for sequence in sequences.into_iter().rev() {
             if let Some((segment, hash)) = self.tolerate(self.segment(sequence).await)? {
                 let hash = if sequence == last { hash } else { Bytes::new() };
-                return Ok(Head { position: Position { sequence: last, ..segment.end }, hash });
+                return Ok(Head {
+                    position: Position {
+                        sequence: last,
+                        ..segment.end
+                    },
+                    hash,
+                });
             }
         }
-        Ok(Head { position: Position { sequence: last, ..known }, hash: Bytes::new() })
+        Ok(Head {
+            position: Position {
+                sequence: last,
+                ..known
+            },
+            hash: Bytes::new(),
+        })
     }
 
     /// Returns the segments after a base, up to the number `last`. Each one continues the one before. A gap is an error.
@@ -199,27 +325,33 @@ impl Archive {
                 ));
             }
             (before, previous) = (segment.end.clone(), hash);
-            (self.progress)(&format!("read the changes up to {}", crate::date(before.complete_ms)));
+            (self.progress)(&format!(
+                "read the changes up to {}",
+                crate::date(before.complete_ms)
+            ));
             Ok(segment)
         });
         checked.boxed()
     }
 
-    /// Passes the checked parts of a base to `each`, as they are stored.
+    /// Passes the checked parts of a base to `each`, with their names and as they are stored.
     pub(crate) async fn parts(
         &self,
         base: &Base,
-        mut each: impl FnMut(&[u8]) -> Result<(), Error>,
+        mut each: impl FnMut(&str, Bytes) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let fetch = |number| async move { self.fetch(&base.part_name(number)).await };
-        let mut fetched =
-            stream::iter(0..base.parts.len()).map(fetch).buffered(4).enumerate().boxed();
+        let mut fetched = stream::iter(0..base.parts.len())
+            .map(fetch)
+            .buffered(4)
+            .enumerate()
+            .boxed();
         while let Some((number, part)) = fetched.next().await {
             let part = part?;
             if format::hash(&part) != base.parts[number] {
                 return Err(Error::object(&base.part_name(number), DAMAGED));
             }
-            each(&part)?;
+            each(&base.part_name(number), part)?;
             (self.progress)(&format!(
                 "read part {} of {} of {}",
                 number + 1,
@@ -232,7 +364,10 @@ impl Archive {
 
     async fn download(&self, base: &Base, scratch: &Scratch) -> Result<Image, Error> {
         let file = scratch()?;
-        self.parts(base, |part| Ok(file.append(&zstd::decode_all(part)?)?)).await?;
+        let append = |name: &str, part| {
+            Ok(file.append(&zstd::decode_all(&self.keys.decrypt(name, part)?[..])?)?)
+        };
+        self.parts(base, append).await?;
         Ok(Image::open(Box::new(file), base.name())?)
     }
 }

@@ -2,18 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 
 use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::mvccpb::event::EventType;
-use mainstay_store::etcdfile::Image;
-use mainstay_store::etcdfile::rows::{self, RowKey};
+use mainstay_store::etcdfile::rows::{self, Facts, RowKey};
+use mainstay_store::etcdfile::{Image, hash_rows};
 use mainstay_types as types;
 use prost::Message;
 
 use super::Archive;
-use crate::format::{Base, LeaseNote, Position, Revision, Segment};
+use crate::format::{Base, Checkpoint, LeaseNote, Position, Revision, Segment};
 use crate::{Error, Scratch, Spool, TOLERANCE_MS, date};
 
 /// The most segments after a restore point that are searched for the TTLs of its leases.
@@ -60,6 +61,12 @@ pub struct State {
     /// The time of the base, and so of the users and roles.
     pub base_ms: u64,
     pub(super) base: Image,
+    /// The version of the base's users and roles.
+    pub(crate) auth_version: u64,
+    /// The newest hash of the cluster that this state can be compared with.
+    checkpoint: Option<Checkpoint>,
+    /// The compact revision of the base.
+    base_compacted: i64,
     /// The last known compact revision.
     pub(super) compacted: i64,
     /// The notes about leases since the base. The last ones are later than the restore point.
@@ -75,49 +82,101 @@ impl Archive {
     ///
     /// # Errors
     /// If the archive does not have exactly this restore point. [`Archive::inventory`] then tells which ones it has.
+    /// [`Error::Mismatch`] if the keys differ from the last hash that the cluster has reported before that point.
     pub async fn state(&self, point: RestorePoint, scratch: &Scratch) -> Result<State, Error> {
-        let Position { sequence: last, repeated, .. } = self.head().await?.position;
-        if let RestorePoint::Time(time) = point
-            && let Some(period) =
-                repeated.iter().find(|it| (it.first_ms..=it.last_ms).contains(&time))
-        {
-            let (from, to) = (date(period.last_ms), date(period.first_ms));
-            return Err(Error::RestorePoint(format!(
-                "an archiver's clock went back from {from} to {to}. Choose a revision instead"
-            )));
-        }
-        for base in
-            self.bases.iter().rev().filter(|base| point.includes(base.revision, base.time_ms))
-        {
-            let Some(image) = self.tolerate(self.download(base, scratch).await)? else { continue };
+        let state = self.unchecked_state(point, scratch).await?;
+        (self.progress)("comparing the keys with the cluster's hash");
+        state.check().map(|()| state)
+    }
+
+    /// Is like [`Archive::state`], without the comparison with the cluster's hash.
+    ///
+    /// # Errors
+    /// If the archive does not have exactly this restore point.
+    pub async fn unchecked_state(
+        &self,
+        point: RestorePoint,
+        scratch: &Scratch,
+    ) -> Result<State, Error> {
+        self.rebuild(&self.head().await?.position, point, scratch)
+            .await
+    }
+
+    /// Returns the bases that are not later than a restore point, and the segments whose times count for it.
+    pub(super) fn bases_before(
+        &self,
+        end: &Position,
+        point: RestorePoint,
+    ) -> Result<(Vec<&Base>, Range<u64>), Error> {
+        let span = match point {
+            RestorePoint::Time(time) => end.span_of(time)?,
+            _ => 0..u64::MAX,
+        };
+        let is_before = |base: &&Base| {
+            base.after.sequence < span.start
+                || (span.contains(&base.after.sequence)
+                    && point.includes(base.revision, base.time_ms))
+        };
+        Ok((self.bases.iter().filter(is_before).collect(), span))
+    }
+
+    /// Fetches a restore point from the log up to `end`.
+    pub(crate) async fn rebuild(
+        &self,
+        end: &Position,
+        point: RestorePoint,
+        scratch: &Scratch,
+    ) -> Result<State, Error> {
+        let (bases, span) = self.bases_before(end, point)?;
+        for base in bases.into_iter().rev() {
+            let Some(image) = self.tolerate(self.download(base, scratch).await)? else {
+                continue;
+            };
             let state = State {
                 revision: base.revision,
                 time_ms: base.time_ms,
                 base_ms: base.time_ms,
+                auth_version: base.auth_version,
+                checkpoint: base.checkpoint.clone(),
+                base_compacted: Facts::read(&image)?.compact().unwrap_or_default().0,
                 base: image,
                 compacted: 0,
                 leases: Vec::new(),
                 named_leases: BTreeSet::new(),
                 changes: (scratch()?, Vec::new()),
             };
-            let replayed = self.tolerate(self.replay(base, last, point, state).await)?;
+            let replayed =
+                self.tolerate(self.replay(base, end.sequence, &span, point, state).await)?;
             return replayed.ok_or_else(|| {
                 Error::RestorePoint("a segment that it needs is not usable".to_owned())
             });
         }
-        Err(Error::RestorePoint("the archive has no usable base from before that".to_owned()))
+        Err(Error::RestorePoint(
+            "the archive has no usable base from before that".to_owned(),
+        ))
     }
 
     async fn replay(
         &self,
         base: &Base,
         last: u64,
+        span: &Range<u64>,
         point: RestorePoint,
         mut state: State,
     ) -> Result<State, Error> {
         let mut segments = self.segments(base, last);
         // The cluster had no later revision than the state's before this time.
-        let mut complete_ms = base.after.complete_ms;
+        let mut complete_ms = if base.after.sequence < span.start {
+            0
+        } else {
+            base.after.complete_ms
+        };
+        // The base was current at its own time.
+        let mut least_ms = if base.after.sequence < span.start {
+            0
+        } else {
+            base.time_ms
+        };
         let has_passed = |revision, complete_ms| match point {
             RestorePoint::Latest => false,
             RestorePoint::Revision(wanted) => revision == wanted,
@@ -126,7 +185,18 @@ impl Archive {
         let mut obstacle = None;
         while obstacle.is_none() && !has_passed(state.revision, complete_ms) {
             match segments.next().await {
-                Some(Ok(segment)) => (complete_ms, obstacle) = state.add(segment, point)?,
+                Some(Ok(segment)) if segment.end.sequence >= span.end => break,
+                Some(Ok(segment)) if segment.end.sequence < span.start => {
+                    state.add(segment, RestorePoint::Latest)?;
+                }
+                Some(Ok(segment)) => {
+                    if segment.end.span_start() == segment.end.sequence {
+                        // Everything so far has happened earlier, whatever its clock has shown.
+                        (state.time_ms, least_ms) = (0, 0);
+                        state.leases.iter_mut().for_each(|note| note.seen_ms = 0);
+                    }
+                    (complete_ms, obstacle) = state.add(segment, point)?;
+                }
                 Some(Err(error @ Error::RestorePoint(_))) => obstacle = Some(error),
                 Some(Err(error)) => return Err(error),
                 None => break,
@@ -141,7 +211,7 @@ impl Archive {
                 .fold(state.time_ms.max(complete_ms), u64::max),
             RestorePoint::Revision(wanted) if state.revision == wanted => state.time_ms,
             RestorePoint::Time(wanted)
-                if wanted <= complete_ms.max(base.time_ms).saturating_add(TOLERANCE_MS) =>
+                if wanted <= complete_ms.max(least_ms).saturating_add(TOLERANCE_MS) =>
             {
                 wanted
             }
@@ -167,17 +237,33 @@ impl State {
         point: RestorePoint,
     ) -> Result<(u64, Option<Error>), Error> {
         self.leases.append(&mut segment.leases);
-        segment.revisions.retain(|revision| revision.number > self.revision);
-        let wanted =
-            segment.revisions.iter().take_while(|it| point.includes(it.number, it.seen_ms)).count();
+        segment
+            .revisions
+            .retain(|revision| revision.number > self.revision);
+        let wanted = segment
+            .revisions
+            .iter()
+            .take_while(|it| point.includes(it.number, it.seen_ms))
+            .count();
         let later = segment.revisions.split_off(wanted);
         if let Some(last) = segment.revisions.last() {
             (self.revision, self.time_ms) = (last.number, last.seen_ms);
-            let events = segment.revisions.iter().flat_map(|revision| &revision.events);
-            self.named_leases.extend(events.filter_map(|event| Some(event.kv.as_ref()?.lease)));
+            let events = segment
+                .revisions
+                .iter()
+                .flat_map(|revision| &revision.events);
+            self.named_leases
+                .extend(events.filter_map(|event| Some(event.kv.as_ref()?.lease)));
             let encoded = segment.encode_to_vec();
             self.changes.0.append(&encoded)?;
             self.changes.1.push(encoded.len());
+        }
+        if let Some(found) = segment.end.checkpoint.take()
+            && found.revision <= self.revision
+            && found.compacted.max(1) >= self.base_compacted
+            && self.checked_revision() < Some(found.revision)
+        {
+            self.checkpoint = Some(found);
         }
         let Some(next) = later.first() else {
             self.compacted = segment.end.compacted.min(self.revision);
@@ -191,6 +277,53 @@ impl State {
             self.revision
         );
         Ok((next.not_before_ms, Some(Error::RestorePoint(unknown))))
+    }
+
+    /// Returns the revision of the cluster's hash with which the keys are compared. Archives of the first release have none.
+    pub fn checked_revision(&self) -> Option<i64> {
+        self.checkpoint
+            .as_ref()
+            .map(|checkpoint| checkpoint.revision)
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        self.checkpoint
+            .iter()
+            .try_for_each(|it| self.compare(it, "that the cluster has reported"))
+    }
+
+    /// Compares the keys with a hash. `source` describes it in the error.
+    pub(crate) fn compare(&self, expected: &Checkpoint, source: &str) -> Result<(), Error> {
+        let Checkpoint {
+            revision,
+            compacted,
+            hash,
+            ..
+        } = *expected;
+        if self.hash(revision, compacted)? != Some(hash) {
+            return Err(Error::Mismatch(format!(
+                "at revision {revision}, the archive's keys differ from the hash {source}"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns the result of HashKV in a cluster with this compact revision, or `None` if the base has a later one.
+    pub(crate) fn hash(&self, revision: i64, compacted: i64) -> Result<Option<u32>, Error> {
+        if compacted.max(1) < self.base_compacted {
+            return Ok(None);
+        }
+        let rows = |each: &mut dyn FnMut(RowKey, &KeyValue, &[u8])| {
+            self.rows(|row, kv| {
+                each(row, &kv, &kv.encode_to_vec());
+                Ok(())
+            })
+        };
+        let finished = Facts::read(&self.base)?.finished.unwrap_or_default();
+        let compact = (compacted > 0).then_some(types::Revision(compacted));
+        Ok(Some(
+            hash_rows(rows, finished, compact, types::Revision(revision))?.0,
+        ))
     }
 
     /// The archiver asks for a lease after its first key. So this reads on until the TTLs of all named leases are known.
@@ -209,9 +342,9 @@ impl State {
         let mut later = later.take(LOOK_AHEAD);
         while !unknown.is_empty() {
             match later.next().await {
-                Some(Ok(next)) => {
-                    self.leases.extend(next.leases.iter().filter(|it| unknown.remove(&it.id)))
-                }
+                Some(Ok(next)) => self
+                    .leases
+                    .extend(next.leases.iter().filter(|it| unknown.remove(&it.id))),
                 Some(Err(error @ Error::Bucket(_))) => return Err(error),
                 _ => break,
             }
@@ -275,9 +408,26 @@ pub(super) fn base_rows(
 pub(super) fn rows_of(revision: Revision) -> impl Iterator<Item = (RowKey, KeyValue)> {
     let main = types::Revision(revision.number);
     (0..).zip(revision.events).map(move |(sub, event)| {
-        let (tombstone, kv) = (event.r#type() == EventType::Delete, event.kv.unwrap_or_default());
-        let kv = if tombstone { KeyValue { key: kv.key, ..KeyValue::default() } } else { kv };
-        (RowKey { main, sub, tombstone }, kv)
+        let (tombstone, kv) = (
+            event.r#type() == EventType::Delete,
+            event.kv.unwrap_or_default(),
+        );
+        let kv = if tombstone {
+            KeyValue {
+                key: kv.key,
+                ..KeyValue::default()
+            }
+        } else {
+            kv
+        };
+        (
+            RowKey {
+                main,
+                sub,
+                tombstone,
+            },
+            kv,
+        )
     })
 }
 
@@ -296,11 +446,15 @@ mod tests {
             writer.finish().expect("both passes are equal")
         };
         let (base, (layout, _)) = (spool(), write(Writer::measure()));
-        base.append(&write(Writer::write(layout)).1).expect("written");
+        base.append(&write(Writer::write(layout)).1)
+            .expect("written");
         State {
             revision: 1,
             time_ms: 0,
             base_ms: 0,
+            auth_version: 0,
+            checkpoint: None,
+            base_compacted: 0,
             base: Image::open(Box::new(base), "the base").expect("a database"),
             compacted: 0,
             leases: Vec::new(),
@@ -311,17 +465,46 @@ mod tests {
 
     #[test]
     fn the_ttl_of_a_lease_is_found_several_segments_after_its_first_key() {
-        let kv = Some(KeyValue { key: "k".into(), lease: 7, ..KeyValue::default() });
-        let events = vec![Event { kv, ..Event::default() }];
-        let revisions = vec![Revision { number: 2, events, ..Revision::default() }];
+        let kv = Some(KeyValue {
+            key: "k".into(),
+            lease: 7,
+            ..KeyValue::default()
+        });
+        let events = vec![Event {
+            kv,
+            ..Event::default()
+        }];
+        let revisions = vec![Revision {
+            number: 2,
+            events,
+            ..Revision::default()
+        }];
         let mut state = empty_state();
-        let segment = Segment { revisions, ..Segment::default() };
-        state.add(segment, RestorePoint::Revision(2)).expect("added");
+        let segment = Segment {
+            revisions,
+            ..Segment::default()
+        };
+        state
+            .add(segment, RestorePoint::Revision(2))
+            .expect("added");
 
-        let note = LeaseNote { id: 7, ttl: 3600, seen_ms: 3000 };
+        let note = LeaseNote {
+            id: 7,
+            ttl: 3600,
+            seen_ms: 3000,
+        };
         let later = [vec![], vec![], vec![note]];
-        let later = later.map(|leases| Ok(Segment { leases, ..Segment::default() }));
-        state.find_ttls(stream::iter(later).boxed()).now_or_never().expect("done").expect("read");
+        let later = later.map(|leases| {
+            Ok(Segment {
+                leases,
+                ..Segment::default()
+            })
+        });
+        state
+            .find_ttls(stream::iter(later).boxed())
+            .now_or_never()
+            .expect("done")
+            .expect("read");
         assert_eq!(state.leases, [note]);
     }
 }

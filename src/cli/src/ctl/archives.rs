@@ -1,14 +1,18 @@
 //! The common parts of commands that read an archive: restore points, temporary files, progress, and errors that suggest a remedy.
 
+use std::io::IsTerminal;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_archive::{Archive, Error, RestorePoint, Scratch, Spool, State, Window, date, millis};
+use mainstay_archive::{
+    Archive, Depth, Error, Keys, Report, RestorePoint, Scratch, Spool, State, Window, date, millis,
+};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::{RangeRequest, ResponseHeader};
 
 use super::failure::{Failure, Outcome, failed};
+use super::probe::Silence;
 use super::{Shell, buckets};
 
 /// The time between two lines about the progress of long work.
@@ -54,10 +58,52 @@ pub(super) fn scratch() -> Scratch {
     Arc::new(|| Ok(Spool::new(tempfile::tempfile()?)))
 }
 
+/// Reads the keys for an archive. Only a local one may have none, unless the user allows that.
+pub(super) fn keys(shell: &Shell, url: &str) -> Outcome<Keys> {
+    let Some(path) = &shell.globals.archive_key_file else {
+        let is_bucket = ["s3://", "gs://", "az://"].iter().any(|scheme| url.starts_with(scheme));
+        return match is_bucket && !shell.globals.allows_unencrypted {
+            true => Err(Failure::bad_args(
+                "an archive in a bucket needs --archive-key-file, and `archive keygen` makes one. With --allow-unencrypted instead, \
+                 whoever can read the bucket has all secrets, and whoever can write it controls a restore",
+            )),
+            false => Ok(Keys::default()),
+        };
+    };
+    let text = std::fs::read(path).map_err(|error| error.to_string());
+    text.and_then(|text| Keys::parse(&String::from_utf8_lossy(&text)))
+        .map_err(|error| failed(format!("the key file {}: {error}", path.display())))
+}
+
+/// Examines an archive, and compares it with the cluster if that responds. This is the verdict of `archive status`.
+pub(super) async fn examine(
+    shell: &Shell,
+    url: &str,
+    depth: Depth,
+    lag_max: Duration,
+) -> Outcome<Report> {
+    let archive = open(shell, url, std::io::stderr().is_terminal()).await?;
+    // The report can take long, and it ends where the log ended at its beginning.
+    let mut report =
+        archive.report(depth, shell.runtime.wall(), lag_max, &scratch()).await.map_err(failed)?;
+    if let Some(client) = living_cluster(shell).await? {
+        archive.compare(&mut report, &client).await;
+    }
+    Ok(report)
+}
+
+/// Returns a client if a member responds soon, even with an error.
+pub(super) async fn living_cluster(shell: &Shell) -> Outcome<Option<Client>> {
+    let client = shell.client()?;
+    let status = client.status(Default::default(), Some(shell.globals.dial_timeout)).await;
+    Ok(status.err().is_none_or(|error| Silence::from(error).is_denied).then_some(client))
+}
+
 /// Opens an archive that must exist. With `shows_progress`, long work reports on standard error.
 pub(super) async fn open(shell: &Shell, url: &str, shows_progress: bool) -> Outcome<Archive> {
+    let keys = keys(shell, url)?;
     let archive =
-        Archive::open(buckets::open(&shell.runtime, url, false)?).await.map_err(failed)?;
+        Archive::open(buckets::open(&shell.runtime, url, false)?, keys).await.map_err(failed)?;
     if archive.cluster_id().is_none() {
         return Err(failed(format!(
             "there is no archive at {url}: {}",
@@ -106,12 +152,26 @@ pub(super) async fn wait_for(
 /// Fetches a restore point. If that fails, the error names the unusable objects and the restore points that are left.
 pub(super) async fn state(shell: &Shell, archive: &Archive, point: RestorePoint) -> Outcome<State> {
     wait_for(shell, archive, point).await?;
-    let reason = match archive.state(point, &scratch()).await {
+    explain(archive, point, archive.state(point, &scratch()).await).await
+}
+
+/// Adds advice to the failure to fetch a restore point.
+pub(super) async fn explain<T>(
+    archive: &Archive,
+    point: RestorePoint,
+    fetched: Result<T, Error>,
+) -> Outcome<T> {
+    let reason = match fetched {
         Ok(state) => {
             warn_of_problems(archive);
             return Ok(state);
         }
         Err(Error::RestorePoint(reason)) => reason,
+        Err(Error::Mismatch(reason)) => {
+            return Err(failed(format!(
+                "{reason}. Choose an earlier restore point. As a last resort, `archive restore --skip-hash-check` restores it anyway"
+            )));
+        }
         Err(error) => return Err(failed(error)),
     };
     let left = match archive.inventory(false).await.map(|inventory| inventory.windows) {

@@ -44,7 +44,16 @@ pub(crate) struct Globals {
     pub discovery_srv: String,
     pub discovery_srv_name: String,
     pub insecure_discovery: bool,
+    /// The file with the keys of archives.
+    pub archive_key_file: Option<PathBuf>,
+    pub allows_unencrypted: bool,
 }
+
+/// The flags that etcdctl lacks. Their variables have a prefix of their own, because etcdctl warns of unknown ones.
+const OWN_VARIABLES: [(&str, &str); 2] = [
+    ("archive-key-file", "MAINSTAY_ARCHIVE_KEY_FILE"),
+    ("allow-unencrypted", "MAINSTAY_ARCHIVE_ALLOW_UNENCRYPTED"),
+];
 
 /// The definitions of the global flags. They are hidden in the help of each command, and `options` lists them.
 pub(crate) fn flags() -> Vec<Arg> {
@@ -79,6 +88,14 @@ pub(crate) fn flags() -> Vec<Arg> {
             "password for authentication (if this option is used, --user option shouldn't include password)",
         ),
         text("auth-jwt-token", "a signed token for authentication, in place of user and password"),
+        text(
+            "archive-key-file",
+            "the secret keys of an encrypted archive (or MAINSTAY_ARCHIVE_KEY_FILE)",
+        ),
+        switch(
+            "allow-unencrypted",
+            "use an archive in a bucket without keys (or MAINSTAY_ARCHIVE_ALLOW_UNENCRYPTED)",
+        ),
     ];
     flags.into_iter().map(|flag| flag.global(true).hide(true)).collect()
 }
@@ -128,7 +145,11 @@ impl<'a> Merged<'a> {
     }
 
     fn variable(&self, name: &str) -> Option<&str> {
-        let variable = format!("ETCDCTL_{}", name.to_ascii_uppercase().replace('-', "_"));
+        let variable = match OWN_VARIABLES.iter().find(|(flag, _)| *flag == name) {
+            Some(_) if Self::is_given(self.matches, name) => return None,
+            Some((_, own)) => (*own).to_owned(),
+            None => format!("ETCDCTL_{}", name.to_ascii_uppercase().replace('-', "_")),
+        };
         self.environment.get(&variable).map(String::as_str).filter(|value| !value.is_empty())
     }
 
@@ -211,6 +232,8 @@ impl Globals {
             discovery_srv: merged.text("discovery-srv"),
             discovery_srv_name: merged.text("discovery-srv-name"),
             insecure_discovery: merged.flag("insecure-discovery"),
+            archive_key_file: merged.file("archive-key-file")?,
+            allows_unencrypted: merged.flag("allow-unencrypted"),
         })
     }
 
@@ -272,13 +295,14 @@ fn setting(variable: &str, value: &str) -> String {
     }
 }
 
-/// Returns the names of the global flags.
+/// Returns the names of the global flags that etcdctl has too.
 pub(crate) fn names() -> Vec<String> {
     let named = |flag: Arg| flag.get_id().to_string();
     flags()
         .into_iter()
         .filter(|it| !matches!(it.get_action(), ArgAction::Help))
         .map(named)
+        .filter(|name| OWN_VARIABLES.iter().all(|(own, _)| own != name))
         .collect()
 }
 

@@ -1,19 +1,50 @@
-//! `archive run`, `archive restore` and `archive status`. The crate `mainstay-archive` does the work.
+//! The commands of `archive`. The crate `mainstay-archive` does the work.
 
+mod care;
 mod restore;
 mod run;
 mod status;
 
-use clap::{Arg, Command};
+use clap::{Arg, ArgMatches, Command};
 
-pub(super) use self::restore::restore;
-pub(super) use self::run::run;
-pub(super) use self::status::status;
+use crate::ctl::Shell;
 use crate::ctl::cli::{group, text};
+use crate::ctl::failure::Outcome;
 
 pub(super) fn definition() -> Command {
+    let commands = care::definitions().into_iter().chain(run::definitions());
+    let mut commands: Vec<_> =
+        commands.chain([restore::definition(), status::definition()]).collect();
+    commands.sort_by(|a, b| a.get_name().cmp(b.get_name()));
     group("archive", "Continuous backup in an object store, for point-in-time recovery")
-        .subcommands([restore::definition(), run::definition(), status::definition()])
+        .subcommands(commands)
+}
+
+pub(super) async fn dispatch(shell: &Shell, name: &str, matches: &ArgMatches) -> Outcome<u8> {
+    match name {
+        "acknowledge" => care::acknowledge(shell, matches).await?,
+        "expire" => care::expire(shell, matches).await?,
+        "init" => run::init(shell, matches).await?,
+        "keygen" => care::keygen(matches)?,
+        "restore" => restore::restore(shell, matches).await?,
+        "run" => run::run(shell, matches).await?,
+        "status" => return status::status(shell, matches).await,
+        "verify" => return care::verify(shell, matches).await,
+        _ => unreachable!("the parser knows only these commands"),
+    }
+    Ok(0)
+}
+
+/// Tells up to which revision a state was compared with a hash from the cluster.
+fn hash_sentence(checked_revision: Option<i64>) -> String {
+    checked_revision.map_or(
+        "The keys were not compared with a hash that the cluster has reported.".to_owned(),
+        |revision| {
+            format!(
+                "The keys match the hash that the cluster has reported for revision {revision}."
+            )
+        },
+    )
 }
 
 fn url(name: &'static str) -> Arg {
@@ -35,13 +66,15 @@ fn period(name: &'static str, help: &'static str) -> Arg {
 }
 
 /// Writes metrics in the text format of Prometheus. Each has the end of its name, its help text and its value.
-fn prometheus(metrics: &[(&str, &str, u64)]) -> String {
+fn prometheus(url: &str, metrics: &[(&str, &str, u64)]) -> String {
+    let url =
+        url.trim_end_matches('/').replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
     let lines = metrics.iter().map(|(name, help, value)| {
         let (kind, name) = (
             if name.ends_with("_total") { "counter" } else { "gauge" },
             format!("mainstay_archive_{name}"),
         );
-        format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
+        format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name}{{archive=\"{url}\"}} {value}\n")
     });
     lines.collect()
 }

@@ -17,6 +17,7 @@ use crate::ctl::cli::{Args, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::restore::{Overrides, Restore, with_flags};
 use crate::ctl::text::hex;
+use crate::ctl::unfinished::Unfinished;
 use crate::ctl::{Shell, print};
 
 pub(super) fn definition() -> Command {
@@ -33,6 +34,10 @@ pub(super) fn definition() -> Command {
                 .value_parser(["mainstay", "etcd"])
                 .default_value("mainstay"),
         )
+        .arg(switch(
+            "skip-hash-check",
+            "restore keys that differ from the hash that the cluster has reported",
+        ))
         .arg(text("output", "the backup file of --format=etcd"))
         .arg(switch(
             "all-members",
@@ -41,7 +46,7 @@ pub(super) fn definition() -> Command {
     )
 }
 
-pub(in crate::ctl) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
+pub(super) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let (runtime, wants_json) = (&shell.runtime, shell.wants_json()?);
     let point = match (
         archives::restore_point_of(shell, matches, "at")?,
@@ -51,21 +56,28 @@ pub(in crate::ctl) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outc
         (_, Some(revision)) => RestorePoint::Revision(*revision),
         (point, None) => point.unwrap_or(RestorePoint::Latest),
     };
+    let unfinished = Unfinished::new(runtime)?;
     // The download can take minutes, so the checks come first.
     let output = output(matches)?;
     let members = if output.is_some() { Vec::new() } else { members(matches)? };
     for member in &members {
         Restore::plan(runtime, matches, member)?;
     }
-    let state =
-        archives::state(shell, &archives::open(shell, matches.string("from"), true).await?, point)
-            .await?;
-    let Written { hash, guessed_ttls } = match output {
-        Some(path) => {
-            save(&state, path).map_err(|error| failed(format!("{}: {error}", path.display())))?
-        }
-        None => make_directories(shell, matches, &state, members)?,
+    let archive = archives::open(shell, matches.string("from"), true).await?;
+    let (state, checked) = if matches.flag("skip-hash-check") {
+        let fetched = archive.unchecked_state(point, &archives::scratch()).await;
+        (archives::explain(&archive, point, fetched).await?, None)
+    } else {
+        let state = archives::state(shell, &archive, point).await?;
+        let checked = state.checked_revision();
+        (state, checked)
     };
+    let Written { hash, guessed_ttls } = match output {
+        Some(path) => save(&state, path, &unfinished)
+            .map_err(|error| failed(format!("{}: {error}", path.display())))?,
+        None => make_directories(shell, matches, &state, members, &unfinished)?,
+    };
+    unfinished.keep();
     if guessed_ttls > 0 {
         eprintln!(
             "Warning: the archive lacks the TTL of {guessed_ttls} leases with keys. They get one minute."
@@ -73,14 +85,19 @@ pub(in crate::ctl) async fn restore(shell: &Shell, matches: &ArgMatches) -> Outc
     }
     let (revision, time, users, hash) =
         (state.revision, date(state.time_ms), date(state.base_ms), digits(&hash));
+    let cluster = format!("{:x}", archive.cluster_id().unwrap_or(0));
     let text = if wants_json {
-        serde_json::json!({"revision": revision, "time": time, "users_time": users, "hash": hash})
+        serde_json::json!({
+            "cluster_id": cluster, "revision": revision, "time": time, "users_time": users, "hash": hash, "checked_revision": checked,
+        })
             .to_string()
     } else {
         format!(
-            "Restored revision {revision}, the state at {time}. Users and roles are those of {users}.\n\
+            "Restored revision {revision} of cluster {cluster}, the state at {time}. Users and roles are those of {users}.\n\
+             {}\n\
              The data has the hash {hash}. All members of the new cluster need the same one.\n\
-             The new cluster needs an archive at a new URL."
+             The new cluster needs an archive at a new URL.",
+            super::hash_sentence(checked)
         )
     };
     print(format!("{text}\n").as_bytes())
@@ -143,6 +160,7 @@ fn make_directories(
     matches: &ArgMatches,
     state: &State,
     members: Vec<Overrides>,
+    unfinished: &Unfinished,
 ) -> Outcome<Written> {
     let file = archives::scratch()().map_err(failed)?;
     let written = state.write_backup(&file).map_err(failed)?;
@@ -155,18 +173,29 @@ fn make_directories(
     );
     for mut member in members {
         member.insert("initial-cluster-token", token.clone());
-        Restore::plan(&shell.runtime, matches, &member)?.run(&shell.runtime, &image, false)?;
+        Restore::plan(&shell.runtime, matches, &member)?.run(
+            &shell.runtime,
+            &image,
+            false,
+            unfinished,
+        )?;
     }
     Ok(written)
 }
 
 /// Writes a backup file. It gets its name only when it is complete and durable.
-fn save(state: &State, path: &Path) -> std::io::Result<Written> {
+fn save(state: &State, path: &Path, unfinished: &Unfinished) -> std::io::Result<Written> {
     let dir = path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
+    let mut removals = unfinished.hold();
     let part = tempfile::Builder::new().prefix("restore-").suffix(".part").tempfile_in(dir)?;
+    let name = part.path().to_owned();
+    removals.add(move || std::fs::remove_file(&name));
+    drop(removals);
     let written = state.write_backup(&Spool::new(part.reopen()?)).map_err(std::io::Error::other)?;
     part.as_file().sync_all()?;
+    let (mut removals, name) = (unfinished.hold(), path.to_owned());
     part.persist_noclobber(path)?;
+    removals.add(move || std::fs::remove_file(&name));
     File::open(dir)?.sync_all()?;
     Ok(written)
 }

@@ -1,4 +1,4 @@
-//! `archive run`: follows a cluster until a signal comes.
+//! `archive init` begins an archive, and `archive run` follows a cluster until a signal comes.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,20 +17,60 @@ use super::{period, prometheus, url};
 use crate::ctl::cli::{Args, command, integer, switch, text};
 use crate::ctl::failure::{Failure, Outcome, failed};
 use crate::ctl::probe::Silence;
-use crate::ctl::{Shell, archives, buckets};
+use crate::ctl::{Shell, archives, buckets, print};
 
-pub(super) fn definition() -> Command {
-    command("run", "Follows the cluster and writes its archive; if several run, one writes and the others stand by")
+pub(super) fn definitions() -> [Command; 2] {
+    let run = command("run", "Follows the cluster and writes its archive; if several run, one writes and the others stand by")
         .arg(url("to"))
-        .arg(period("keep", "how long each restore point is kept, such as 30d (default: for ever)"))
+        .arg(period("keep", "also do the work of `archive expire`, which needs the right to delete"))
         .arg(period("interval", "the time between two segments; a disaster loses this much, and one upload").default_value("800ms"))
         .arg(period("base-interval", "the longest time between two whole backups").default_value("6h"))
         .arg(integer("base-bytes", "changes of this size cause a base, if they also exceed the last one").default_value("268435456"))
+        .arg(period("verify-interval", "the time between two test restores").default_value("1h"))
+        .arg(switch("no-init", "fail if there is no archive, so that an emptied bucket cannot go unnoticed"))
         .arg(switch("new-base", "make a base at the start, for example after damage to the archive"))
-        .arg(text("listen-metrics", "the address for /metrics, such as 127.0.0.1:2382"))
+        .arg(text("listen-metrics", "the address for /metrics, such as 127.0.0.1:2382"));
+    [
+        command(
+            "init",
+            "Begins an archive of the cluster, and tests the bucket; an existing one stays",
+        )
+        .arg(url("to")),
+        run,
+    ]
 }
 
-pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
+/// Makes an archiver. Wrong settings end the command here, while later failures are tried again for ever.
+async fn prepare(shell: &Shell, url: &str, options: Options) -> Outcome<Archiver> {
+    let (keys, scratch) = (archives::keys(shell, url)?, archives::scratch());
+    let bucket = buckets::open(&shell.runtime, url, options.may_init)?;
+    Archive::open(bucket.clone(), keys.clone()).await.map_err(failed)?;
+    scratch().map_err(|error| failed(mainstay_archive::Error::Local(error)))?;
+    let client = shell.client()?;
+    let users = client.user_list(Default::default(), Some(shell.globals.dial_timeout)).await;
+    if let Some(denied) = users.err().map(Silence::from).filter(|it| it.is_denied) {
+        return Err(failed(format!(
+            "the archiver needs a user with the role root: {}",
+            denied.reason
+        )));
+    }
+    Ok(Archiver::new(client, bucket, keys, scratch, options))
+}
+
+pub(super) async fn init(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let url = matches.string("to");
+    let archiver = prepare(shell, url, Options { may_init: true, ..Options::default() }).await?;
+    let own = archiver.init().await.map_err(failed)?.cluster_id().unwrap_or(0);
+    let found = archives::present(shell, &shell.client()?, "health".into()).await?.cluster_id;
+    if found != own {
+        return Err(failed(format!(
+            "{url} is the archive of cluster {own:x}, and this is cluster {found:x}: choose another URL"
+        )));
+    }
+    print(format!("{url} is the archive of cluster {own:x}. `archive run` fills it.\n").as_bytes())
+}
+
+pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let period = |name| matches.get_one::<Duration>(name).copied();
     let options = Options {
         interval: period("interval").expect("it has a default"),
@@ -41,24 +81,14 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
             .map_err(|_| Failure::bad_args("--base-bytes must not be negative"))?,
         new_base: matches.flag("new-base"),
         keep: period("keep"),
+        verify_interval: period("verify-interval").expect("it has a default"),
+        may_init: !matches.flag("no-init"),
     };
-    // Wrong settings end the command at once. Later failures are tried again for ever.
-    let (bucket, scratch) =
-        (buckets::open(&shell.runtime, matches.string("to"), true)?, archives::scratch());
-    Archive::open(bucket.clone()).await.map_err(failed)?;
-    scratch().map_err(|error| failed(mainstay_archive::Error::Local(error)))?;
-    let client = shell.client()?;
-    let users = client.user_list(Default::default(), Some(shell.globals.dial_timeout)).await;
-    if let Some(denied) = users.err().map(Silence::from).filter(|it| it.is_denied) {
-        return Err(failed(format!(
-            "the archiver needs a user with the role root: {}",
-            denied.reason
-        )));
-    }
-    let archiver = Archiver::new(client, bucket, scratch, options);
+    let url = matches.string("to");
+    let archiver = prepare(shell, url, options).await?;
     let _serving = match matches.string("listen-metrics") {
         "" => None,
-        address => Some(serve_metrics(shell, address, archiver.metrics()).await?),
+        address => Some(serve_metrics(shell, address, url.to_owned(), archiver.metrics()).await?),
     };
     let (lines, _last_lines) = tracing_appender::non_blocking(std::io::stderr());
     let log =
@@ -83,6 +113,7 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
 async fn serve_metrics(
     shell: &Shell,
     address: &str,
+    url: String,
     metrics: Arc<Metrics>,
 ) -> Outcome<net::Serving> {
     let address = match address.parse() {
@@ -95,27 +126,41 @@ async fn serve_metrics(
         .await
         .map_err(|error| failed(format!("{address}: {error}")))?;
     let page = move || {
-        std::future::ready(prometheus(&[
-            ("is_writer", "1 while this archiver writes.", metrics.is_writer.get()),
-            (
-                "restorable_timestamp_seconds",
-                "The latest restore point that this archiver has written.",
-                metrics.restorable.get(),
-            ),
-            ("base_timestamp_seconds", "The time of the newest base.", metrics.last_base.get()),
-            ("revision", "The last revision in the archive.", metrics.revision.get()),
-            (
-                "cluster_revision",
-                "The last known revision of the cluster.",
-                metrics.cluster_revision.get(),
-            ),
-            (
-                "stored_bytes_total",
-                "Bytes that this archiver has stored.",
-                metrics.stored_bytes.get(),
-            ),
-            ("failures_total", "Failed attempts.", metrics.failures.get()),
-        ]))
+        std::future::ready(prometheus(
+            &url,
+            &[
+                ("is_writer", "1 while this archiver writes.", metrics.is_writer.get()),
+                (
+                    "restorable_timestamp_seconds",
+                    "The latest restore point that this archiver has written.",
+                    metrics.restorable.get(),
+                ),
+                ("base_timestamp_seconds", "The time of the newest base.", metrics.last_base.get()),
+                ("base_overdue", "1 while the next base is late.", metrics.is_base_overdue.get()),
+                (
+                    "verified_timestamp_seconds",
+                    "The time of the last successful test restore.",
+                    metrics.verified.get(),
+                ),
+                (
+                    "status",
+                    "0 if all is well, 1 with warnings, 2 with errors.",
+                    metrics.status.get(),
+                ),
+                ("revision", "The last revision in the archive.", metrics.revision.get()),
+                (
+                    "cluster_revision",
+                    "The last known revision of the cluster.",
+                    metrics.cluster_revision.get(),
+                ),
+                (
+                    "stored_bytes_total",
+                    "Bytes that this archiver has stored.",
+                    metrics.stored_bytes.get(),
+                ),
+                ("failures_total", "Failed attempts.", metrics.failures.get()),
+            ],
+        ))
     };
     let options = net::Options::new(net::Endpoint::Metrics, net::Security::Plain);
     Ok(net::serve(

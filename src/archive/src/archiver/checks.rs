@@ -1,0 +1,139 @@
+//! Collects the evidence that the archive is right: the cluster's hashes, the version of its users, and real restores.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tracing::{error, info};
+
+use super::bases::CHECK_INTERVAL;
+use super::{Archiver, RETRY_PAUSE, WriterEpoch};
+use crate::format::{Base, Checkpoint};
+use crate::{Error, cluster};
+
+/// The time between two checkpoints while the cluster changes. The next archiver fetches the events since the last one again.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// HashKV reads the whole store, so a pause of this many times its duration follows.
+const CHECKPOINT_REST: u32 = 20;
+
+/// The first pause after a verification that could not be completed. It doubles each time.
+const VERIFY_PAUSE: Duration = Duration::from_secs(10);
+
+impl WriterEpoch<'_> {
+    /// Takes a checkpoint regularly, and after each compaction.
+    pub(super) async fn note_hashes(&self) -> Infallible {
+        let Archiver { runtime, client, .. } = self.archiver;
+        let mut last = runtime.now();
+        loop {
+            runtime.sleep(RETRY_PAUSE).await;
+            let (revision, digest) = {
+                let collected = self.collected();
+                let is_due = collected.checkpoint.as_ref().is_some_and(|it| {
+                    it.compacted < collected.compacted
+                        || (it.revision < collected.revision
+                            && runtime.now() - last >= CHECKPOINT_INTERVAL)
+                });
+                if !is_due || !collected.is_verified {
+                    continue;
+                }
+                (collected.revision, collected.digest.clone())
+            };
+            last = runtime.now();
+            match cluster::checkpoint(client, revision).await {
+                Ok(Some(found)) => {
+                    self.collected().checkpoint = Some(Checkpoint { digest, ..found });
+                    runtime.sleep((runtime.now() - last) * CHECKPOINT_REST).await;
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    self.archiver.failed("ask for the cluster's hash", &error).await;
+                    runtime.sleep(CHECK_INTERVAL).await;
+                }
+            }
+        }
+    }
+
+    /// Finds out whether the cluster still has the users and roles of the newest base.
+    pub(super) async fn note_users(&self) -> Infallible {
+        let Archiver { runtime, client, .. } = self.archiver;
+        loop {
+            let asked_ms = self.archiver.wall_ms();
+            match cluster::auth_version(client).await {
+                Ok(version) => {
+                    let mut collected = self.collected();
+                    collected.upkeep.auth_version = version;
+                    if collected.base.as_ref().is_some_and(|base| base.auth_version == version) {
+                        collected.users_ms = asked_ms;
+                    }
+                }
+                Err(error) => {
+                    self.archiver.failed("ask for the version of the users", &error).await
+                }
+            }
+            let has_base = self.collected().base.is_some();
+            runtime.sleep(if has_base { CHECK_INTERVAL } else { CHECK_INTERVAL / 5 }).await;
+        }
+    }
+
+    /// Verifies the archive on schedule, and at once after a base that follows a loss.
+    pub(super) async fn verify_often(&self) -> Infallible {
+        let Archiver { runtime, options, .. } = self.archiver;
+        let mut pause = VERIFY_PAUSE;
+        loop {
+            runtime.sleep(RETRY_PAUSE).await;
+            let is_due = {
+                let collected = self.collected();
+                let (upkeep, base) = (&collected.upkeep, collected.base.as_ref());
+                let age =
+                    Duration::from_millis(self.archiver.wall_ms().abs_diff(upkeep.verified_ms));
+                base.is_some_and(|base| base.label() >= upkeep.loss_label())
+                    && (age >= options.verify_interval || !upkeep.verify_failure.is_empty())
+            };
+            if !is_due {
+                continue;
+            }
+            let began_ms = self.archiver.wall_ms();
+            let Err(error) = self.verify().await else {
+                let upkeep = &mut self.collected().upkeep;
+                (upkeep.verified_ms, upkeep.verify_failure, pause) =
+                    (began_ms, String::new(), VERIFY_PAUSE);
+                continue;
+            };
+            self.collected().upkeep.verify_failure = error.to_string();
+            self.archiver.failed("verify the archive", &error).await;
+            runtime.sleep(pause.min(options.verify_interval)).await;
+            pause = pause.saturating_mul(2);
+        }
+    }
+
+    async fn verify(&self) -> Result<(), Error> {
+        let Archiver { client, scratch, verify_worker, .. } = self.archiver;
+        let archive = self.archiver.open().await?;
+        let result = archive.verify(Some(client), scratch, verify_worker).await;
+        let mut losses: Vec<_> = archive.losses().collect();
+        if let Err(Error::Mismatch(text)) = &result {
+            let (sequence, time_ms) = archive.bases.last().map(Base::label).unwrap_or_default();
+            losses.push(((sequence, time_ms + 1), text.clone()));
+        }
+        // `bases` looks after the older bases, and knows which ones are waived.
+        let mut collected = self.collected();
+        let newest = collected.base.as_ref().map(Base::label);
+        losses.retain(|(label, _)| {
+            Some(*label) > newest && label.0 <= collected.head.position.sequence
+        });
+        for (label, text) in losses {
+            error!(loss = text, "the archive has failed its verification");
+            collected.upkeep.note_loss(label, text);
+            collected.has_losses = true;
+        }
+        let verified = result?;
+        if !verified.skipped.is_empty() {
+            return Err(Error::RestorePoint(verified.skipped.join("; ")));
+        }
+        info!(
+            verified.revision,
+            verified.keys, verified.leases, verified.users, "verified the archive"
+        );
+        Ok(())
+    }
+}

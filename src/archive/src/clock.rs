@@ -1,0 +1,165 @@
+//! Relates times to the log, although the archivers' clocks can be wrong.
+//!
+//! The log is divided into *spans*, in each of which the clock ran steadily. A time can be restored if exactly one span has it.
+//! So a wrong clock costs only the times that it has shown, and the times during which it was wrong.
+
+use std::ops::Range;
+
+use crate::format::{Base, Position, Span};
+use crate::{Error, TOLERANCE_MS, date};
+
+/// A longer pause between two archivers begins a span, because nothing tells it from a clock that has jumped ahead.
+const PAUSE_MAX_MS: u64 = 60_000;
+
+/// The most spans in a position.
+const SPANS_MAX: usize = 32;
+
+impl Position {
+    /// Prepares the next segment for an archiver whose clock shows this time.
+    pub(crate) fn set_clock(&mut self, now_ms: u64) {
+        let last = self.spans.last().map(|span| span.last_ms);
+        if last.is_some_and(|last| (last..last + PAUSE_MAX_MS).contains(&(now_ms + TOLERANCE_MS))) {
+            return;
+        }
+        self.spans = self.all_spans();
+        if now_ms < self.complete_ms {
+            tracing::warn!(
+                from = date(self.complete_ms),
+                to = date(now_ms),
+                "the clock went back; a time that it shows twice can only be restored by revision"
+            );
+            self.complete_ms = 0;
+        }
+        self.spans.push(Span {
+            first_sequence: self.sequence + 1,
+            first_ms: now_ms,
+            last_ms: now_ms,
+        });
+        if self.spans.len() > SPANS_MAX {
+            let pause = |at: usize| {
+                self.spans[at]
+                    .first_ms
+                    .checked_sub(self.spans[at - 1].last_ms)
+            };
+            match (1..self.spans.len())
+                .filter_map(|at| Some((pause(at)?, at)))
+                .min()
+            {
+                Some((_, at)) => self.spans[at - 1].last_ms = self.spans.remove(at).last_ms,
+                None => drop(self.spans.remove(0)),
+            }
+        }
+    }
+
+    /// Returns the spans, with one for a log from a release that did not record them.
+    fn all_spans(&self) -> Vec<Span> {
+        match self.spans.is_empty() && self.sequence > 0 {
+            true => vec![Span {
+                first_sequence: 0,
+                first_ms: 0,
+                last_ms: self.complete_ms,
+            }],
+            false => self.spans.clone(),
+        }
+    }
+
+    /// Returns the first segment of the last span.
+    pub(crate) fn span_start(&self) -> u64 {
+        self.spans.last().map_or(0, |span| span.first_sequence)
+    }
+
+    /// Returns the latest time for which a base and the log up to here have all revisions.
+    pub(crate) fn reached_ms(&self, base: &Base) -> u64 {
+        let is_comparable = base.after.sequence >= self.span_start();
+        self.complete_ms
+            .max(if is_comparable { base.time_ms } else { 0 })
+    }
+
+    /// Returns the numbers of the segments whose clock has shown this time.
+    pub(crate) fn span_of(&self, time_ms: u64) -> Result<Range<u64>, Error> {
+        let spans = self.all_spans();
+        let refuse = |reason: &str| {
+            Err(Error::RestorePoint(format!(
+                "{reason}. Choose a revision instead"
+            )))
+        };
+        let has_time = |at: &usize| {
+            (spans[*at].first_ms..=spans[*at].last_ms + TOLERANCE_MS).contains(&time_ms)
+        };
+        let at = match Vec::from_iter((0..spans.len()).filter(has_time))[..] {
+            [at] => at,
+            [] if spans.last().is_none_or(|last| last.last_ms < time_ms) => {
+                return Ok(self.span_start()..u64::MAX);
+            }
+            [] => return refuse("no archiver saw the cluster at that time"),
+            _ => return refuse("an archiver's clock went back, and has shown that time twice"),
+        };
+        let (span, next) = (spans[at], spans.get(at + 1));
+        let is_repeated = self
+            .repeated
+            .iter()
+            .any(|it| (it.first_ms..=it.last_ms).contains(&time_ms));
+        if span.first_sequence == 0 && is_repeated {
+            return refuse("an archiver's clock went back, and may have shown that time twice");
+        }
+        if let Some((before, after)) = spans[..at].last().zip(next)
+            && before.last_ms <= after.first_ms
+            && !(before.last_ms..=after.first_ms).contains(&time_ms)
+        {
+            return refuse("only a wrong clock has shown that time");
+        }
+        Ok(span.first_sequence..next.map_or(u64::MAX, |next| next.first_sequence))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: u64 = 86_400_000;
+
+    /// Returns the end of a log with ten segments for each period.
+    fn log(periods: impl IntoIterator<Item = (u64, u64)>) -> Position {
+        let mut end = Position::default();
+        for (first_ms, last_ms) in periods {
+            end.set_clock(first_ms);
+            end.spans.last_mut().expect("a span").last_ms = last_ms;
+            (end.sequence, end.complete_ms) = (end.sequence + 10, last_ms);
+        }
+        end
+    }
+
+    #[test]
+    fn a_short_jump_costs_only_the_times_that_the_wrong_clock_has_shown() {
+        for wrong in [400 * DAY, DAY] {
+            let end = log([
+                (10 * DAY, 20 * DAY),
+                (wrong, wrong + 2000),
+                (20 * DAY + 3000, 30 * DAY),
+            ]);
+            assert_eq!(end.span_of(15 * DAY).ok(), Some(1..11));
+            assert_eq!(end.span_of(25 * DAY).ok(), Some(21..u64::MAX));
+            assert_eq!(end.span_of(20 * DAY + 2000).ok(), None);
+            assert_eq!(end.span_of(wrong + 1000).ok(), None);
+        }
+    }
+
+    #[test]
+    fn a_time_that_was_shown_twice_is_rejected() {
+        let end = log([(10 * DAY, 20 * DAY), (19 * DAY, 30 * DAY)]);
+        assert_eq!(
+            [18, 19, 21].map(|day| end.span_of(day * DAY).is_ok()),
+            [true, false, true]
+        );
+    }
+
+    #[test]
+    fn many_pauses_do_not_bring_a_wrong_clock_back() {
+        let pauses = (1..100).map(|day| (day * DAY, day * DAY + DAY / 2));
+        let end = log([(0, 1000), (400 * DAY, 400 * DAY)]
+            .into_iter()
+            .chain(pauses));
+        assert_eq!(end.spans.len(), SPANS_MAX);
+        assert!((1..100).all(|day| end.span_of(day * DAY + 5000).is_ok()));
+    }
+}

@@ -1,0 +1,250 @@
+//! Decides whether an archive is well. `archive status`, `doctor` and the archiver's metrics all use these rules.
+//!
+//! **The promise:** without a problem at [`Depth::Latest`], a restore of the latest state works. Its keys are those of the
+//! cluster at [`Report::restorable_ms`] or later, and its users are those at [`Report::users_ms`] or later.
+
+use std::time::Duration;
+
+use mainstay_client::Client;
+use mainstay_metrics::stats::units;
+
+use crate::format::{Base, Position};
+use crate::{Archive, Error, Inventory, RestorePoint, Scratch, TOLERANCE_MS, cluster, millis};
+
+/// The least time that the archiver has for a base or a verification that has become due.
+const GRACE_MS: u64 = 15_000;
+
+/// It is an error if a restore may have older users and roles than this.
+const USERS_AGE_MAX_MS: u64 = 300_000;
+
+/// How much of an archive is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Depth {
+    /// The listings. They show missing objects, and parts of the wrong size.
+    Listings,
+    /// Also all that the latest state needs. The state is rebuilt, and compared with the hash that the cluster has reported.
+    Latest,
+    /// Also all older objects.
+    All,
+}
+
+/// Something that is wrong with an archive.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem {
+    /// Otherwise, it is a warning.
+    pub is_error: bool,
+    /// What is wrong, and what to do.
+    pub text: String,
+}
+
+impl Problem {
+    fn error(text: impl Into<String>) -> Self {
+        Self { is_error: true, text: text.into() }
+    }
+
+    fn warning(text: impl Into<String>) -> Self {
+        Self { is_error: false, text: text.into() }
+    }
+
+    /// Returns 0 without problems, 1 with only warnings, and otherwise 2.
+    pub fn code(problems: &[Self]) -> u8 {
+        problems.iter().map(|it| 1 + u8::from(it.is_error)).max().unwrap_or(0)
+    }
+}
+
+/// The state of an archive. Times are milliseconds since the Unix epoch, or 0 for never.
+#[derive(Debug, Default)]
+pub struct Report {
+    /// What the archive contains.
+    pub inventory: Inventory,
+    /// What is wrong.
+    pub problems: Vec<Problem>,
+    /// The id of the archived cluster.
+    pub cluster_id: u64,
+    /// The latest restore point.
+    pub restorable_ms: u64,
+    /// The time of the newest usable base.
+    pub base_ms: u64,
+    /// Whether the next base is late.
+    pub is_base_overdue: bool,
+    /// When the cluster was last seen to have the users and roles of that base.
+    pub users_ms: u64,
+    /// When the archiver last restored the archive and found it equal to the cluster.
+    pub verified_ms: u64,
+    /// The number of revisions that only the cluster has, if it was asked.
+    pub lag_revisions: Option<i64>,
+}
+
+impl Archive {
+    /// Examines the archive. It is an error if its latest restore point is more than `lag_max` before `now`.
+    ///
+    /// # Errors
+    /// If the bucket fails.
+    pub async fn report(
+        &self,
+        depth: Depth,
+        now: Duration,
+        lag_max: Duration,
+        scratch: &Scratch,
+    ) -> Result<Report, Error> {
+        let (inventory, restore) = self.examine(depth, scratch).await?;
+        let (end, mut problems) = (&inventory.end, Vec::new());
+        let mut restorable_ms = inventory.windows.last().map_or(0, |window| window.times_ms.1);
+        let remedy = "If no archiver is making a base now, start `archive run` with --new-base";
+        match restore {
+            Err(error @ Error::Bucket(_)) => return Err(error),
+            Err(error @ Error::Local(_)) => {
+                problems.push(Problem::error(format!("the latest state was not checked: {error}")))
+            }
+            Err(Error::Mismatch(text)) => {
+                problems.push(Problem::error(format!("{text}. {remedy}")))
+            }
+            Ok(()) if inventory.has_latest => {}
+            _ => problems
+                .push(Problem::error(format!("the latest state cannot be restored. {remedy}"))),
+        }
+        if restorable_ms > millis(now + lag_max) {
+            let text = "the archive ends in the future: the archiver's clock or this one is wrong";
+            problems.push(Problem::error(text));
+        }
+        // A clock that is ahead must not make the archive seem newer than its last segment is.
+        let stored_ms = inventory.stored_ms.map_or(u64::MAX, |it| it + TOLERANCE_MS);
+        let is_ahead = restorable_ms > stored_ms.saturating_add(millis(lag_max) / 2);
+        restorable_ms = restorable_ms.min(stored_ms);
+        if inventory.has_latest && restorable_ms + millis(lag_max) < millis(now) {
+            let clocks = if is_ahead { ", and the clocks of archiver and bucket" } else { "" };
+            problems.push(Problem::error(format!(
+                "the archive has not grown for {}. Check `archive run` and its log{clocks}",
+                period(millis(now) - restorable_ms)
+            )));
+        }
+        let base = inventory.newest.as_ref();
+        problems.extend(base.into_iter().flat_map(|base| upkeep_problems(end, base)));
+        problems.extend(inventory.losses.values().flatten().map(|text| {
+            Problem::error(format!(
+                "{text}. Repair that, or accept the loss with `archive acknowledge`"
+            ))
+        }));
+        problems.extend(inventory.strays.iter().map(Problem::warning));
+        Ok(Report {
+            problems,
+            cluster_id: self.cluster_id().unwrap_or(0),
+            restorable_ms,
+            base_ms: base.map_or(0, |base| base.time_ms),
+            is_base_overdue: base.is_some_and(|base| is_base_overdue(end, base)),
+            users_ms: base.map_or(0, |base| users_ms(end, base).min(stored_ms)),
+            verified_ms: end.upkeep.as_ref().map_or(0, |upkeep| upkeep.verified_ms),
+            lag_revisions: None,
+            inventory,
+        })
+    }
+
+    /// Returns the inventory, and the result of the attempt to rebuild the latest state.
+    pub(crate) async fn examine(
+        &self,
+        depth: Depth,
+        scratch: &Scratch,
+    ) -> Result<(Inventory, Result<(), Error>), Error> {
+        // NB: Both must have the same end, or the report could promise a segment that nobody has read.
+        let end = self.head().await?.position;
+        let restore = match depth {
+            Depth::Listings => Ok(()),
+            _ => {
+                let state = self.rebuild(&end, RestorePoint::Latest, scratch).await;
+                state.and_then(|state| state.check())
+            }
+        };
+        Ok((self.survey(end, 0, depth == Depth::All).await?, restore))
+    }
+
+    /// Adds what the cluster can tell in a few short calls. Returns whether it has responded to all of them.
+    pub async fn compare(&self, report: &mut Report, client: &Client) -> bool {
+        let (Inventory { end, newest, .. }, problems) = (&report.inventory, &mut report.problems);
+        let ask = async {
+            let found = cluster::present(client).await?;
+            cluster::check(&found, self.identity.unwrap_or_default(), end.revision)?;
+            report.lag_revisions = Some(found.revision - end.revision);
+            cluster::check_raft_index(client, end.raft_index).await?;
+            cluster::auth_version(client).await
+        };
+        match ask.await {
+            Ok(version) if newest.as_ref().is_none_or(|base| base.auth_version == version) => {}
+            Ok(_) if problems.iter().any(|it| it.text.starts_with(USERS_CHANGED)) => {}
+            Ok(_) => problems.push(Problem::warning(format!("{USERS_CHANGED}. {NEXT_BASE}"))),
+            Err(Error::Rejected(text)) => problems.push(Problem::error(text)),
+            Err(_) => return false,
+        }
+        true
+    }
+}
+
+const USERS_CHANGED: &str = "users or roles have changed since the newest base";
+const NEXT_BASE: &str = "A restore has the old ones until the archiver has stored the next base";
+
+fn period(ms: u64) -> String {
+    units::time(ms as f64 / 1000.0)
+}
+
+/// Tells whether work with this interval is late. A clock that went back makes it late too, until it is done again.
+fn is_late(end: &Position, done_ms: u64, interval_ms: u64) -> bool {
+    end.complete_ms.abs_diff(done_ms) > interval_ms + GRACE_MS.max(interval_ms / 4)
+}
+
+/// Tells whether the archiver knew this base when it wrote the position.
+fn knows(end: &Position, base: &Base) -> bool {
+    end.upkeep.as_ref().is_some_and(|upkeep| upkeep.base >= base.name())
+}
+
+/// Returns the last time at which the cluster is known to have had the users of a base.
+fn users_ms(end: &Position, base: &Base) -> u64 {
+    if knows(end, base) { end.users_ms } else { base.after.complete_ms }
+}
+
+pub(crate) fn is_base_overdue(end: &Position, base: &Base) -> bool {
+    let is_newer = base.after.sequence >= end.span_start() && base.time_ms > end.complete_ms;
+    !is_newer
+        && end.upkeep.as_ref().is_some_and(|it| is_late(end, base.time_ms, it.base_interval_ms))
+}
+
+/// Returns the work that the archiver has left undone up to this position. `base` is the newest usable one.
+pub(crate) fn upkeep_problems(end: &Position, base: &Base) -> Vec<Problem> {
+    let Some(upkeep) = &end.upkeep else {
+        return vec![Problem::warning(
+            "an earlier release writes this archive, so its hashes and its users cannot be checked. Upgrade the archiver",
+        )];
+    };
+    let age = |ms: u64| period(end.complete_ms.abs_diff(ms));
+    let cause = |failure: &str| match failure {
+        "" => "Check `archive run` and its log".to_owned(),
+        failure => format!("The last attempt has failed: {failure}"),
+    };
+    let mut problems = Vec::new();
+    if is_base_overdue(end, base) {
+        problems.push(Problem::error(format!(
+            "a base is overdue: the newest one is {} old. {}",
+            age(base.time_ms),
+            cause(&upkeep.base_failure)
+        )));
+    }
+    let has_changed = knows(end, base) && upkeep.auth_version != base.auth_version;
+    let is_stale = end.complete_ms > users_ms(end, base) + USERS_AGE_MAX_MS;
+    if is_stale || (has_changed && !upkeep.base_failure.is_empty()) {
+        let reason = if has_changed { USERS_CHANGED } else { "users and roles were not compared" };
+        problems.push(Problem::error(format!(
+            "{reason}, so a restore has those of {} earlier. {}",
+            age(users_ms(end, base)),
+            cause(&upkeep.base_failure)
+        )));
+    } else if has_changed {
+        problems.push(Problem::warning(format!("{USERS_CHANGED}. {NEXT_BASE}")));
+    }
+    let verified_ms = Some(upkeep.verified_ms).filter(|ms| *ms > 0).unwrap_or(upkeep.began_ms);
+    if end.complete_ms > verified_ms && is_late(end, verified_ms, upkeep.verify_interval_ms * 2) {
+        problems.push(Problem::warning(format!(
+            "the archiver has not verified the archive for {}. {}",
+            age(verified_ms),
+            cause(&upkeep.verify_failure)
+        )));
+    }
+    problems
+}

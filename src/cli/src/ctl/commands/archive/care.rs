@@ -1,0 +1,132 @@
+//! `archive keygen`, `verify`, `expire` and `acknowledge`: the care of an archive.
+
+use std::io::Write;
+use std::path::Path;
+use std::time::Duration;
+
+use clap::{ArgMatches, Command};
+use mainstay_archive::{Depth, Expired, Keys, RestorePoint, Verified, date};
+use mainstay_metrics::stats::units;
+use serde_json::json;
+
+use super::{hash_sentence, period, url};
+use crate::ctl::cli::{Args, OPTIONS_HINT, arguments, command, switch};
+use crate::ctl::failure::{Failure, Outcome, failed};
+use crate::ctl::{Shell, archives, print};
+
+pub(super) fn definitions() -> [Command; 4] {
+    [
+        command("keygen", "Writes a new secret key for --archive-key-file").arg(arguments("<file>")),
+        command("verify", "Restores the latest state into a temporary file, and compares it with the cluster")
+            .arg(url("from"))
+            .after_help(format!(
+                "If the cluster is gone, it compares the keys with the hashes in the archive. The exit code is 0 if all\n\
+                 is well, 1 if something could not be compared, and 2 if the restore fails or differs.\n\n{OPTIONS_HINT}"
+            )),
+        command("expire", "Deletes the objects that only old restore points need")
+            .arg(url("from"))
+            .arg(period("keep", "how long each restore point is kept, such as 30d"))
+            .arg(switch("dry-run", "only tell what would be deleted")),
+        command("acknowledge", "Accepts the loss of history, so that it is no longer an error")
+            .arg(url("from"))
+            .arg(switch("verify", "read every object first, as `status --verify` does")),
+    ]
+}
+
+pub(super) fn keygen(matches: &ArgMatches) -> Outcome {
+    let [path] = &matches.arguments()[..] else {
+        return Err(Failure::bad_args("archive keygen needs the name of a new file"));
+    };
+    let name = String::from_utf8_lossy(path);
+    let path = Path::new(&*name);
+    let dir = path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
+    let write = || {
+        // Only its owner can read such a file.
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        file.write_all(Keys::generate().as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist_noclobber(path)?;
+        std::fs::File::open(dir)?.sync_all()
+    };
+    write().map_err(|error| failed(format!("{name}: {error}")))?;
+    let advice = "Keep a copy outside the cluster and the bucket: without it, nobody can restore the archive.";
+    print(format!("Wrote a secret key to {name}.\n{advice}\n").as_bytes())
+}
+
+pub(super) async fn verify(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
+    let wants_json = shell.wants_json()?;
+    let work = async {
+        let archive = archives::open(shell, matches.string("from"), true).await?;
+        let client = archives::living_cluster(shell).await?;
+        let (scratch, worker) = (archives::scratch(), shell.runtime.worker("verification"));
+        let result = archive.verify(client.as_ref(), &scratch, &worker).await;
+        if let Err(mainstay_archive::Error::Mismatch(text)) = result {
+            return Err(failed(text));
+        }
+        Ok((archives::explain(&archive, RestorePoint::Latest, result).await?, client.is_some()))
+    };
+    let (verified, has_cluster) = work.await.map_err(|failure| Failure { code: 2, ..failure })?;
+    let Verified { revision, time_ms, checked_revision, keys, leases, users, skipped } = verified;
+    let time = date(time_ms);
+    let text = if wants_json {
+        let report = json!({
+            "revision": revision, "time": time, "checked_revision": checked_revision, "keys": keys, "leases": leases, "users": users,
+            "cluster_responded": has_cluster, "skipped": skipped,
+        });
+        report.to_string()
+    } else {
+        let comparison = match (has_cluster, skipped.is_empty()) {
+            (false, _) => {
+                "The cluster does not respond, so nothing was compared with it.".to_owned()
+            }
+            (true, true) => "Keys, leases, users and roles match the cluster.".to_owned(),
+            (true, false) => format!("Warning: {}", skipped.join("\nWarning: ")),
+        };
+        format!(
+            "Restored revision {revision}, the state at {time}: {keys} keys, {leases} leases, {users} users.\n{}\n{comparison}",
+            hash_sentence(checked_revision)
+        )
+    };
+    print(format!("{text}\n").as_bytes())?;
+    Ok((!skipped.is_empty() || (!has_cluster && checked_revision.is_none())).into())
+}
+
+pub(super) async fn expire(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let Some(keep) = matches.get_one::<Duration>("keep") else {
+        return Err(Failure::bad_args("archive expire needs --keep, such as --keep 30d"));
+    };
+    let (wants_json, is_dry_run) = (shell.wants_json()?, matches.flag("dry-run"));
+    let archive = archives::open(shell, matches.string("from"), true).await?;
+    let Expired { bases, segments, oldest_ms } =
+        archive.expire(shell.runtime.wall(), *keep, is_dry_run).await.map_err(failed)?;
+    archives::warn_of_problems(&archive);
+    let oldest = (oldest_ms > 0).then(|| date(oldest_ms));
+    let text = if wants_json {
+        json!({"bases": bases, "segments": segments, "oldest_time": oldest, "dry_run": is_dry_run})
+            .to_string()
+    } else {
+        format!(
+            "{} {bases} bases and {segments} segments. {}",
+            if is_dry_run { "Would delete" } else { "Deleted" },
+            oldest.map_or("There is no usable base.".to_owned(), |it| format!(
+                "The oldest base that stays is of {it}."
+            ))
+        )
+    };
+    print(format!("{text}\n").as_bytes())
+}
+
+pub(super) async fn acknowledge(shell: &Shell, matches: &ArgMatches) -> Outcome {
+    let archive = archives::open(shell, matches.string("from"), true).await?;
+    let depth = if matches.flag("verify") { Depth::All } else { Depth::Latest };
+    let losses = archive.acknowledge(depth, &archives::scratch()).await.map_err(failed)?;
+    let lines = losses.iter().map(|loss| format!("Acknowledged: {}\n", units::printable(loss)));
+    let text = match (losses.is_empty(), depth) {
+        (true, Depth::Latest) => {
+            "No loss was found. --verify also reads the older objects.\n".to_owned()
+        }
+        (true, _) => "No loss was found.\n".to_owned(),
+        (false, _) => lines.collect(),
+    };
+    print(text.as_bytes())
+}
