@@ -11,6 +11,10 @@ use super::secrets::shown;
 /// The first part of the name of each variable.
 const PREFIX: &str = "ETCD_";
 
+/// The variable in which a package or an image gives its own default for `--auto-compaction-retention`. The flag's usual variable
+/// cannot do that: it would conflict with the operator's flag, and its duration would be invalid with the mode `revision`.
+const DEFAULT_RETENTION: &str = "MAINSTAY_DEFAULT_COMPACTION_RETENTION";
+
 /// The reason why the environment cannot be used.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Rejection {
@@ -82,4 +86,14 @@ pub(super) fn apply(
         }
     }
     bad.map_or(Ok(()), |text| Err(Rejection::BadValue(text)))
+}
+
+/// Uses [`DEFAULT_RETENTION`], unless a flag, a variable or the configuration file has chosen a retention or another mode.
+pub(super) fn apply_default_retention(raw: &mut Raw, env: &BTreeMap<String, String>) {
+    if let Some(retention) = env.get(DEFAULT_RETENTION)
+        && !raw.given.contains("auto-compaction-retention")
+        && raw.auto_compaction_mode == "periodic"
+    {
+        raw.auto_compaction_retention.clone_from(retention);
+    }
 }

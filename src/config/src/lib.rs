@@ -10,6 +10,7 @@
 //! - A configuration file replaces the environment and all other flags (`file`).
 //! - The variable `ETCD_SOME_FLAG` has the same effect as `--some-flag`. It is an error to use both for one flag, even with
 //!   equal values. The server ignores an empty variable. It warns about a variable that belongs to no flag.
+//! - A package or an image may set a default for the retention of history. Each of the sources above overrides it.
 //! - `validate` then compares the settings with one another, `resolve` fills in the defaults, and `flags` rejects settings
 //!   for missing features.
 //!
@@ -161,6 +162,7 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
                     environment variables will be ignored if provided";
         log.push(LogLine::new(LogLevel::Info, text, vec![("path", path.into())]));
     }
+    environment::apply_default_retention(&mut raw, env);
     resolve::raise_peer_timeouts(&mut raw, &mut log);
     let logging = match validate::fallback(&raw).and_then(|()| validate::logging(&raw)) {
         Ok(logging) => logging,

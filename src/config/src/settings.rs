@@ -250,7 +250,7 @@ pub enum AuthToken {
 }
 
 /// What automatic compaction keeps.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
     /// Everything, because it is off.
     Off,

@@ -1113,3 +1113,21 @@ fn certificates_that_no_listener_presents_are_warned_about() {
     assert!(config("--auto-tls").client_tls.makes_certificate());
     assert_eq!(warnings("--max-snapshots 3 --v2-deprecation gone").len(), 1);
 }
+
+#[test]
+fn every_choice_of_the_operator_overrides_the_default_retention_of_a_package() {
+    let package = ("MAINSTAY_DEFAULT_COMPACTION_RETENTION", "12h");
+    let chosen = |env: &[_], line: &str| {
+        run_in(&[env, &[package]].concat(), line).expect("it is valid").config.auto_compaction
+    };
+    let hours = |hours: u64| AutoCompaction::Periodic(Duration::from_secs(hours * 3600));
+    assert_eq!(chosen(&[], ""), hours(12));
+    assert_eq!(chosen(&[], "--auto-compaction-retention=0"), AutoCompaction::Off);
+    assert_eq!(chosen(&[], "--auto-compaction-mode=revision"), AutoCompaction::Off);
+    assert_eq!(chosen(&[("ETCD_AUTO_COMPACTION_RETENTION", "1")], ""), hours(1));
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    for (text, expected) in [("name: a", hours(12)), ("auto-compaction-retention: '2'", hours(2))] {
+        std::fs::write(&file, text).expect("written");
+        assert_eq!(chosen(&[], &format!("--config-file={}", file.path().display())), expected);
+    }
+}
