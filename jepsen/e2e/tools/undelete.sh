@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `undelete` with plain keys, and the commands that read history from a stale archive or over a slow link. SERVER may be an etcd.
+# `undelete` with plain keys, and reading history from a stale archive or over a slow link. SERVER may be an etcd.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -103,4 +103,18 @@ slow_link() {
         "$("$mainstayctl" --endpoints "$net.9:$spare_port" --command-timeout 5s diff --from 1 2>&1)"
 }
 
-cases leases bulk limits stale_archive slow_link
+# One message of the watch takes 35 s, which is longer than the archiver tolerates silence.
+slow_archiver() {
+    local url=file://$dir/archive
+    archiver() { "$mainstayctl" --endpoints "$1" archive run --to "$url" >>archiver.log 2>&1 & pids[20]=$!; }
+    archived() { until_true 120 c get x --archive "$url" --at "$(revision)"; }
+    cluster 1
+    c put key first >/dev/null
+    archiver "$client"; archived; stop 20
+    fill /a/ 1 700000
+    python3 "$here/slow_link.py" "$net.9:$spare_port" "${client#*://}" 20000 &
+    archiver "$net.9:$spare_port"; archived
+    same "the archiver catches up" 0 $?
+}
+
+cases leases bulk limits stale_archive slow_link slow_archiver

@@ -7,7 +7,6 @@ use mainstay_client::{Client, WatchSpec};
 use mainstay_proto::etcdserverpb::{
     AuthStatusRequest, HashKvRequest, RangeRequest, ResponseHeader, StatusRequest,
 };
-use mainstay_runtime::timeout;
 use tonic::Code;
 
 use crate::Error;
@@ -24,16 +23,8 @@ pub(crate) const ZERO: Bytes = Bytes::from_static(b"\0");
 
 /// Makes a linearizable read. Afterwards, the member has applied everything that the cluster has acknowledged.
 pub(crate) async fn present(client: &Client) -> Result<ResponseHeader, Error> {
-    let request = RangeRequest {
-        key: ZERO,
-        count_only: true,
-        ..Default::default()
-    };
-    Ok(client
-        .range(request, Some(CALL_LIMIT))
-        .await?
-        .header
-        .unwrap_or_default())
+    let request = RangeRequest { key: ZERO, count_only: true, ..Default::default() };
+    Ok(client.range(request, Some(CALL_LIMIT)).await?.header.unwrap_or_default())
 }
 
 /// Checks that a cluster can have made a revision that was known before it responded.
@@ -54,11 +45,7 @@ pub(crate) fn check(found: &ResponseHeader, identity: Identity, known: i64) -> R
 
 /// Checks that a cluster has not been restored since its Raft log had this index. Call it after [`present`].
 pub(crate) async fn check_raft_index(client: &Client, known: u64) -> Result<(), Error> {
-    match client
-        .status(StatusRequest {}, Some(CALL_LIMIT))
-        .await?
-        .raft_index
-    {
+    match client.status(StatusRequest {}, Some(CALL_LIMIT)).await?.raft_index {
         index if index < known => Err(other_history(&format!(
             "the cluster's Raft log went back from index {known} to {index}"
         ))),
@@ -74,10 +61,7 @@ pub(crate) fn other_history(evidence: &str) -> Error {
 
 /// Returns twice the revision of users and roles, plus 1 if authentication is on.
 pub(crate) async fn auth_version(client: &Client) -> Result<u64, Error> {
-    match client
-        .auth_status(AuthStatusRequest {}, Some(CALL_LIMIT))
-        .await
-    {
+    match client.auth_status(AuthStatusRequest {}, Some(CALL_LIMIT)).await {
         Ok(status) => Ok(status.auth_revision << 1 | u64::from(status.enabled)),
         // etcd 3.4 does not report it.
         Err(error) if error.code() == Code::Unimplemented => Ok(0),
@@ -96,9 +80,7 @@ pub(crate) async fn checkpoint(
     if is_compacted && present(client).await?.revision != revision {
         return Ok(None);
     }
-    let request = HashKvRequest {
-        revision: if is_compacted { 0 } else { revision },
-    };
+    let request = HashKvRequest { revision: if is_compacted { 0 } else { revision } };
     let found = match client.hash_kv(request, Some(HASH_LIMIT)).await {
         Err(error) if error.code() == Code::OutOfRange => return Ok(None),
         found => found?,
@@ -107,15 +89,8 @@ pub(crate) async fn checkpoint(
         return Ok(None);
     }
     // The first row has revision 2, so a compaction at 1 changes nothing.
-    let compacted = Some(found.compact_revision)
-        .filter(|it| *it > 1)
-        .unwrap_or(0);
-    Ok(Some(Checkpoint {
-        revision,
-        compacted,
-        hash: found.hash,
-        digest: Bytes::new(),
-    }))
+    let compacted = Some(found.compact_revision).filter(|it| *it > 1).unwrap_or(0);
+    Ok(Some(Checkpoint { revision, compacted, hash: found.hash, digest: Bytes::new() }))
 }
 
 /// Returns a cluster's compact revision if it is above 1 and above `known`, and else `known`. The user must be allowed to read
@@ -126,23 +101,15 @@ pub(crate) async fn checkpoint(
 pub async fn compact_revision(client: &Client, key: Bytes, known: i64) -> Result<i64, Error> {
     let revision = known.max(1);
     // Only a rejected watch tells the number. A watch that is not rejected would make the server read its whole history.
-    let request = RangeRequest {
-        key: key.clone(),
-        revision,
-        count_only: true,
-        ..Default::default()
-    };
+    let request =
+        RangeRequest { key: key.clone(), revision, count_only: true, ..Default::default() };
     match client.range(request, Some(CALL_LIMIT)).await {
         Err(error) if error.code() == Code::OutOfRange => {}
         read => return Ok(read.map(|_| known)?),
     }
-    let mut watch = client.watch(WatchSpec {
-        key,
-        revision,
-        ..WatchSpec::default()
-    });
+    let mut watch = client.watch(WatchSpec { key, revision, ..WatchSpec::default() });
     loop {
-        let next = timeout(client.runtime(), CALL_LIMIT, watch.next()).await;
+        let next = client.unless_silent(CALL_LIMIT, watch.next()).await;
         let response = next.map_err(|_| Error::Cluster("a watch is silent".into()))??;
         if response.canceled {
             return Ok(response.compact_revision.max(known));

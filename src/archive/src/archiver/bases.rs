@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mainstay_runtime::{DiskFile, Instant, timeout};
+use mainstay_runtime::{DiskFile, Instant};
 use mainstay_store::etcdfile::rows::Facts;
 use mainstay_store::etcdfile::{self, Image};
 use tracing::{error, info};
@@ -29,7 +29,7 @@ const LIST_INTERVAL: Duration = Duration::from_secs(300);
 /// The least time between two bases that changed users cause.
 const AUTH_PAUSE: Duration = Duration::from_secs(60);
 
-/// The longest wait for the next piece of a backup.
+/// The longest wait for the next byte of a backup.
 const PIECE_LIMIT: Duration = Duration::from_secs(120);
 
 impl WriterEpoch<'_> {
@@ -53,9 +53,7 @@ impl WriterEpoch<'_> {
                     }
                     // Each attempt can cost the cluster a whole backup.
                     runtime.sleep(pause).await;
-                    pause = (pause * 2)
-                        .min(LIST_INTERVAL)
-                        .min(self.archiver.options.base_interval);
+                    pause = (pause * 2).min(LIST_INTERVAL).min(self.archiver.options.base_interval);
                 }
                 Err(end) => return Err(end),
             }
@@ -64,24 +62,17 @@ impl WriterEpoch<'_> {
 
     /// Looks at the archive, and makes a base if one becomes due before the next look. Changed users count from `users_at` on.
     async fn next_base(&self, users_at: &mut Instant) -> Result<(), End> {
-        let Archiver {
-            runtime,
-            options,
-            bucket,
-            ..
-        } = self.archiver;
+        let Archiver { runtime, options, bucket, .. } = self.archiver;
         let archive = self.open_as_writer().await?;
         let waivers = archive.list(WAIVERS, "").await?;
         let Some(newest) = self.survey(&archive).await? else {
             return self.try_base("the latest revisions have none").await;
         };
         if let Some(keep) = options.keep {
-            match archive
-                .expire(Duration::from_millis(self.archiver.wall_ms()), keep, false)
-                .await
+            match archive.expire(Duration::from_millis(self.archiver.wall_ms()), keep, false).await
             {
                 Ok(it) if it.bases == 0 => {}
-                Ok(it) => info!(it.bases, it.segments, "deleted old objects"),
+                Ok(it) => info!(bases = it.bases, segments = it.segments, "deleted old objects"),
                 Err(error) => self.archiver.failed("delete old objects", &error).await,
             }
         }
@@ -97,16 +88,10 @@ impl WriterEpoch<'_> {
                 break;
             }
             self.collected().upkeep.base_failure.clear();
-            runtime
-                .sleep(CHECK_INTERVAL.min(options.base_interval / 4))
-                .await;
+            runtime.sleep(CHECK_INTERVAL.min(options.base_interval / 4)).await;
             // The metrics must follow soon if somebody empties the bucket, or acknowledges a loss.
             let has_losses = self.collected().has_losses;
-            if bucket
-                .get(&newest.name())
-                .await
-                .map_err(Error::Bucket)?
-                .is_none()
+            if bucket.get(&newest.name()).await.map_err(Error::Bucket)?.is_none()
                 || (has_losses && archive.list(WAIVERS, "").await? != waivers)
             {
                 break;
@@ -120,10 +105,7 @@ impl WriterEpoch<'_> {
     async fn open_as_writer(&self) -> Result<Archive, End> {
         let archive = self.archiver.init().await?;
         let own = self.collected().head.position.sequence;
-        let is_passed = archive
-            .bases
-            .last()
-            .is_some_and(|base| base.after.sequence > own);
+        let is_passed = archive.bases.last().is_some_and(|base| base.after.sequence > own);
         if is_passed || archive.identity != Some(self.identity) {
             Err(End::Deposed)
         } else {
@@ -139,12 +121,9 @@ impl WriterEpoch<'_> {
         let first = archive.bases.last().map_or(0, |base| base.after.sequence);
         let found = archive.survey(end, first, false).await?;
         let mut collected = self.collected();
-        collected.has_losses = !found.losses.is_empty();
+        (collected.is_surveyed, collected.has_losses) = (true, !found.losses.is_empty());
         if let Some((label, texts)) = found.losses.last_key_value() {
-            error!(
-                loss = texts.join("; "),
-                "history is lost; see `archive status`"
-            );
+            error!(loss = texts.join("; "), "history is lost; see `archive status`");
             collected.upkeep.note_loss(*label, texts.join("; "));
         }
         let is_sound =
@@ -156,25 +135,14 @@ impl WriterEpoch<'_> {
 
     /// Returns why the next base is due, if it is.
     fn reason_after(&self, newest: &Base) -> Option<&'static str> {
-        let (
-            Archiver {
-                options,
-                keys,
-                owes_base,
-                ..
-            },
-            collected,
-        ) = (self.archiver, self.collected());
+        let (Archiver { options, keys, owes_base, .. }, collected) =
+            (self.archiver, self.collected());
         let age = Duration::from_millis(self.archiver.wall_ms().abs_diff(newest.time_ms));
-        let grown = collected
-            .head
-            .position
-            .event_bytes
-            .saturating_sub(newest.after.event_bytes);
+        let grown = collected.head.position.event_bytes.saturating_sub(newest.after.event_bytes);
         let reasons = [
             (
                 owes_base.load(Ordering::Relaxed),
-                "the operator has asked for it",
+                "the operator has asked for it, or the cluster was restored",
             ),
             (
                 newest.label() < collected.upkeep.loss_label(),
@@ -182,14 +150,9 @@ impl WriterEpoch<'_> {
             ),
             (newest.keys != keys.ids(), "the keys have changed"),
             (age >= options.base_interval, "it is time"),
-            (
-                grown >= options.base_bytes.max(newest.file_bytes),
-                "much has changed",
-            ),
+            (grown >= options.base_bytes.max(newest.file_bytes), "much has changed"),
         ];
-        reasons
-            .into_iter()
-            .find_map(|(is_due, reason)| is_due.then_some(reason))
+        reasons.into_iter().find_map(|(is_due, reason)| is_due.then_some(reason))
     }
 
     /// Makes a base, and records the outcome for readers.
@@ -204,14 +167,10 @@ impl WriterEpoch<'_> {
 
     async fn make_base(&self) -> Result<(), End> {
         let (archiver, head) = (self.archiver, self.collected().head.clone());
-        let (users_ms, auth_version) = (
-            archiver.wall_ms(),
-            cluster::auth_version(&archiver.client).await?,
-        );
+        let (users_ms, auth_version) =
+            (archiver.wall_ms(), cluster::auth_version(&archiver.client).await?);
         // After this read, the member has applied everything in the log.
-        archiver
-            .probe(self.identity, head.position.revision)
-            .await?;
+        archiver.probe(self.identity, head.position.revision).await?;
         let (file, time_ms) = self.download().await?;
         let checked = file.clone();
         let revision = offload(&archiver.base_worker, move || revision_of(checked)).await?;
@@ -233,11 +192,8 @@ impl WriterEpoch<'_> {
             ..Base::default()
         };
         for offset in (0..base.file_bytes).step_by(PART_BYTES) {
-            let (file, name, keys) = (
-                file.clone(),
-                base.part_name(base.parts.len()),
-                archiver.keys.clone(),
-            );
+            let (file, name, keys) =
+                (file.clone(), base.part_name(base.parts.len()), archiver.keys.clone());
             let pack = move || {
                 let part = keys.encrypt(format::compress(&file.read(offset, PART_BYTES)?));
                 std::io::Result::Ok((format::hash(&part), part))
@@ -254,23 +210,17 @@ impl WriterEpoch<'_> {
             let collected = self.collected();
             let end = &collected.head.position;
             end.revision >= revision
-                && end
-                    .upkeep
-                    .as_ref()
-                    .is_some_and(|it| it.loss == collected.upkeep.loss)
+                && end.upkeep.as_ref().is_some_and(|it| it.loss == collected.upkeep.loss)
         };
         while !is_logged() {
             archiver.runtime.sleep(RETRY_PAUSE / 5).await;
         }
         self.open_as_writer().await?;
         let name = base.name();
-        if !archiver
-            .store(&name, &archiver.keys.seal(&name, encode_object(&base)))
-            .await
-        {
+        if !archiver.store(&name, &archiver.keys.seal(&name, encode_object(&base))).await {
             return Err(Error::object(&name, FOREIGN).into());
         }
-        info!(name, revision, base.file_bytes, "stored a base");
+        info!(name, revision, file_bytes = base.file_bytes, "stored a base");
         archiver.owes_base.store(false, Ordering::Relaxed);
         let collected = &mut *self.collected();
         (collected.upkeep.base, collected.upkeep.base_failure) = (name, String::new());
@@ -284,21 +234,15 @@ impl WriterEpoch<'_> {
 
     /// Returns a backup, and the time of its first bytes.
     async fn download(&self) -> Result<(Spool, u64), Error> {
-        let Archiver {
-            client,
-            runtime,
-            scratch,
-            base_worker,
-            ..
-        } = self.archiver;
+        let Archiver { client, scratch, base_worker, .. } = self.archiver;
         let stalled = |_| Error::Cluster("the backup has stalled".into());
         let (file, mut time_ms) = (scratch()?, None);
-        let mut snapshot = timeout(runtime, PIECE_LIMIT, client.snapshot(CALL_LIMIT))
+        let mut snapshot = client
+            .unless_silent(PIECE_LIMIT, client.snapshot(CALL_LIMIT))
             .await
             .map_err(stalled)??;
-        while let Some(piece) = timeout(runtime, PIECE_LIMIT, snapshot.next())
-            .await
-            .map_err(stalled)??
+        while let Some(piece) =
+            client.unless_silent(PIECE_LIMIT, snapshot.next()).await.map_err(stalled)??
         {
             time_ms.get_or_insert(self.archiver.wall_ms());
             let file = file.clone();
@@ -312,9 +256,7 @@ impl WriterEpoch<'_> {
 fn revision_of(file: Spool) -> Result<i64, Error> {
     let image = Image::open(Box::new(file), "the cluster's backup")?;
     if !image.has_hash() {
-        return Err(Error::Cluster(
-            "the backup has ended without its hash".into(),
-        ));
+        return Err(Error::Cluster("the backup has ended without its hash".into()));
     }
     image.check_hash()?;
     let compacted = Facts::read(&image)?.compact().unwrap_or_default();

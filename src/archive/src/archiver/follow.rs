@@ -15,7 +15,6 @@ use bytes::Bytes;
 use mainstay_client::WatchSpec;
 use mainstay_proto::etcdserverpb::{ResponseHeader, StatusRequest};
 use mainstay_proto::mvccpb::Event;
-use mainstay_runtime::timeout;
 use prost::Message;
 
 use super::{Archiver, End, WriterEpoch, set};
@@ -32,7 +31,7 @@ const COLLECTED_BYTES_MAX: usize = 128 << 20;
 /// The maximum number of probes that wait for their revisions. It is enough for a day.
 const PROBES_MAX: usize = 345_600;
 
-/// A watch that is behind and delivers nothing for this long is made again.
+/// A watch that is behind and delivers no byte for this long is made again.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// The result of a linearizable read.
@@ -52,6 +51,8 @@ pub(super) struct Collected {
     pub head: Head,
     /// Whether this epoch has written that segment.
     pub has_written: bool,
+    /// Whether this epoch has looked at the archive, so that it knows the next two fields.
+    pub is_surveyed: bool,
     /// The newest base, if it is usable and belongs to the run.
     pub base: Option<Base>,
     /// Whether the archive has a loss that nobody has acknowledged.
@@ -101,10 +102,7 @@ impl Collected {
     }
 
     fn settle_probes(&mut self) {
-        while let Some(probe) = self
-            .probes
-            .front()
-            .filter(|probe| probe.revision <= self.revision)
+        while let Some(probe) = self.probes.front().filter(|probe| probe.revision <= self.revision)
         {
             self.complete_ms = probe.asked_ms;
             self.probes.pop_front();
@@ -125,19 +123,10 @@ impl Collected {
     }
 
     fn add(&mut self, number: i64, events: &[Event], now_ms: u64) {
-        let seen_ms = self
-            .probes
-            .front()
-            .map_or(now_ms, |probe| probe.responded_ms);
-        let revision = Revision {
-            number,
-            not_before_ms: self.complete_ms,
-            seen_ms,
-            events: events.to_vec(),
-        };
-        let leases = events
-            .iter()
-            .filter_map(|event| Some(event.kv.as_ref()?.lease));
+        let seen_ms = self.probes.front().map_or(now_ms, |probe| probe.responded_ms);
+        let revision =
+            Revision { number, not_before_ms: self.complete_ms, seen_ms, events: events.to_vec() };
+        let leases = events.iter().filter_map(|event| Some(event.kv.as_ref()?.lease));
         self.named_leases.extend(leases.filter(|lease| *lease != 0));
         self.bytes += revision.encoded_len();
         self.digest = extend(&self.digest, events);
@@ -155,31 +144,18 @@ impl Archiver {
         set(&self.metrics.cluster_revision, found.revision);
         cluster::check(&found, identity, known)?;
         self.check_clock()?;
-        Ok(Probe {
-            revision: found.revision,
-            asked_ms,
-            responded_ms: self.wall_ms(),
-        })
+        Ok(Probe { revision: found.revision, asked_ms, responded_ms: self.wall_ms() })
     }
 }
 
 impl WriterEpoch<'_> {
     pub(super) async fn read_events(&self) -> Result<Infallible, End> {
-        let Archiver {
-            client, runtime, ..
-        } = self.archiver;
+        let Archiver { client, runtime, .. } = self.archiver;
         let mut repeated = {
-            let Collected {
-                checkpoint,
-                revision,
-                digest,
-                ..
-            } = &*self.collected();
+            let Collected { checkpoint, revision, digest, .. } = &*self.collected();
             checkpoint
                 .as_ref()
-                .map_or((*revision, digest.clone()), |it| {
-                    (it.revision, it.digest.clone())
-                })
+                .map_or((*revision, digest.clone()), |it| (it.revision, it.digest.clone()))
         };
         let spec = WatchSpec {
             key: ZERO,
@@ -196,7 +172,7 @@ impl WriterEpoch<'_> {
                 let collected = self.collected();
                 !collected.is_verified || !collected.probes.is_empty()
             };
-            let response = match timeout(runtime, SILENCE_MAX, watch.next()).await {
+            let response = match client.unless_silent(SILENCE_MAX, watch.next()).await {
                 Ok(response) => response?,
                 Err(_) if is_behind => return Err(self.interrupted("the watch is silent").await),
                 Err(_) => continue,
@@ -207,10 +183,7 @@ impl WriterEpoch<'_> {
                 return Err(Error::Cluster(response.cancel_reason).into());
             }
             // A member that lags reports an old revision, so only the id counts.
-            let header = ResponseHeader {
-                revision: 0,
-                ..response.header.unwrap_or_default()
-            };
+            let header = ResponseHeader { revision: 0, ..response.header.unwrap_or_default() };
             cluster::check(&header, self.identity, 0)?;
             if response.created {
                 // NB: The watch comes first. It breaks if the cluster is replaced after the hash.
@@ -236,11 +209,8 @@ impl WriterEpoch<'_> {
     async fn compare_hash(&self, (revision, digest): &(i64, Bytes)) -> Result<(), End> {
         let found = cluster::checkpoint(&self.archiver.client, *revision).await?;
         let expected = self.collected().checkpoint.clone();
-        let is_comparable = |it: &Checkpoint| {
-            expected
-                .as_ref()
-                .is_none_or(|own| own.compacted == it.compacted)
-        };
+        let is_comparable =
+            |it: &Checkpoint| expected.as_ref().is_none_or(|own| own.compacted == it.compacted);
         let Some(found) = found.filter(is_comparable) else {
             return Err(self
                 .interrupted("a compaction has interrupted the comparison of hashes")
@@ -252,10 +222,7 @@ impl WriterEpoch<'_> {
             );
             return Err(other_history(&evidence).into());
         }
-        self.collected().checkpoint = Some(Checkpoint {
-            digest: digest.clone(),
-            ..found
-        });
+        self.collected().checkpoint = Some(Checkpoint { digest: digest.clone(), ..found });
         Ok(())
     }
 
@@ -305,18 +272,12 @@ impl WriterEpoch<'_> {
             if let Ok(compacted) = compact_revision(&self.archiver.client, ZERO, known).await {
                 self.collected().compacted = compacted;
             }
-            if let Ok(status) = self
-                .archiver
-                .client
-                .status(StatusRequest {}, Some(CALL_LIMIT))
-                .await
+            if let Ok(status) =
+                self.archiver.client.status(StatusRequest {}, Some(CALL_LIMIT)).await
             {
                 self.collected().raft_index = status.raft_index;
             }
-            self.archiver
-                .runtime
-                .sleep(self.archiver.options.interval)
-                .await;
+            self.archiver.runtime.sleep(self.archiver.options.interval).await;
         }
     }
 }

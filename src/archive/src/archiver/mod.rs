@@ -96,7 +96,7 @@ pub struct Archiver {
     keys: Keys,
     scratch: Scratch,
     options: Options,
-    /// Whether the base that the operator has asked for is still to be made.
+    /// Whether a base is due, whatever the archive has.
     owes_base: AtomicBool,
     /// The wall time minus the monotonic time at the beginning of the epoch, in milliseconds.
     clock_offset: AtomicU64,
@@ -152,7 +152,7 @@ impl Archiver {
             base_worker: runtime.worker("bases"),
             verify_worker: runtime.worker("verification"),
             runtime,
-            client,
+            client: client.patient(),
             bucket,
             keys,
             scratch,
@@ -240,6 +240,11 @@ impl Archiver {
                 warn!(after, until, reason, "the archive gets a gap and a new base");
             }
             head.begin_run(&probe);
+        } else if let Err(Error::Rejected(_)) =
+            cluster::check_raft_index(&self.client, head.position.raft_index).await
+        {
+            // A restored cluster can have the same keys, but other users and leases.
+            self.owes_base.store(true, Ordering::Relaxed);
         }
         head.position.set_clock(probe.asked_ms);
         let upkeep = self.upkeep(&archive, &head.position, probe.asked_ms);

@@ -96,7 +96,7 @@ pub(super) async fn examine(
 pub(super) async fn living_cluster(shell: &Shell) -> Outcome<Option<Client>> {
     let client = shell.client()?;
     let status = client.status(Default::default(), Some(shell.globals.dial_timeout)).await;
-    Ok(status.err().is_none_or(|error| Silence::from(error).is_denied).then_some(client))
+    Ok(status.err().is_none_or(|error| Silence::from(error).is_denied).then(|| client.patient()))
 }
 
 /// Opens an archive that must exist. With `shows_progress`, long work reports on standard error.
