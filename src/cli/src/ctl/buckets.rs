@@ -43,6 +43,8 @@ pub(super) fn open(runtime: &Runtime, url: &str, creates: bool) -> Outcome<Arc<d
         ("gs", false) => below(gs.with_bucket_name(name).with_retry(retry).build(), prefix),
         ("az", false) => below(az.with_container_name(name).with_retry(retry).build(), prefix),
         ("file", true) if !prefix.is_empty() => {
+            // The library has no setting for the modes of its files and folders.
+            rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
             let found = match creates {
                 true => std::fs::DirBuilder::new().recursive(true).mode(0o700).create(rest),
                 false => std::fs::read_dir(rest).map(drop),
