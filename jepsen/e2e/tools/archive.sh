@@ -1,33 +1,12 @@
 #!/usr/bin/env bash
-# Archives of real clusters: the loss of all machines, random restore points, damage, retention, and the history of keys.
-# The lost cluster has its archive in an S3 server, which needs `minio` on the PATH. SERVER may be an etcd.
+# Archives of real clusters: random restore points, damage, retention, and the history of keys.
+# SERVER may be an etcd. archive_encryption.sh has the tests with an S3 server, and the loss of all machines.
 # ONLY=kills kills real archivers a thousand times.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
+. "$repository/jepsen/harness/archive.sh"
 setup "$@"
 
-use_files() { archive=file://$dir/archive; }
-use_s3() {
-    needs "S3" minio || { use_files; return; }
-    export AWS_ACCESS_KEY_ID=operator AWS_SECRET_ACCESS_KEY=not-a-secret AWS_ALLOW_HTTP=true AWS_ENDPOINT=http://$net.9:$spare_port
-    mkdir -p "$dir/s3/backups"
-    MINIO_ROOT_USER=operator MINIO_ROOT_PASSWORD=not-a-secret MINIO_BROWSER=off MINIO_UPDATE=off \
-        minio server --certs-dir "$dir/s3-certs" --address "$net.9:$spare_port" "$dir/s3" >"$dir/s3.log" 2>&1 &
-    archive=s3://backups/one
-    reserve 1
-    soon "the S3 server starts" 'there is no archive' status
-}
-# archiver NUMBER FLAG…: starts one. For `crash`, it has the number 10 + NUMBER.
-archiver() {
-    ${through:-} "$mainstayctl" --endpoints="${clients[$at]}" archive run --to "$archive" "${@:2}" >>"$dir/archiver$1.log" 2>&1 &
-    pids[1$1]=$!
-}
-status() { c archive status --from "$archive" "$@"; echo "exit $?"; }
-level() { soon "the archive is level" ' 0 revisions.*exit 0' status; }
-restore() { "$mainstayctl" archive restore --from "$archive" "$@"; }
-steady() { exec python3 "$here/steady.py" "${clients[1]}" "$@"; }
-hash_at() { c endpoint hashkv --rev "$1" -w json | jq '.[0].HashKV.hash'; }
-revision() { c get x -w json | jq .header.revision; }
 # equals FLAG: the restore point, as a backup, must have the hash that the cluster has for its revision, $restored.
 equals() {
     rm -f "$dir/restored.db"
@@ -37,47 +16,16 @@ equals() {
     same "the hash of $1$(cat "$dir/error")" "$(hash_at "${restored:-0}")" "$("$mainstayutl" hashkv "$dir/restored.db" -w json | jq .hash)"
 }
 
-lost_cluster() {
-    local i lease expected
-    use_s3
-    cluster 3
-    for i in 1 2 3; do at=$i archiver $i; done
-    level
-    lease=$(c lease grant 7777 | cut -d' ' -f2)
-    c put leased yes --lease "$lease" >/dev/null
-    steady 120 200 1000 >"$dir/acknowledged" &
-    sleep 2; { c del --prefix /registry/pods/default/pod-1; c compaction $(($(revision) / 2)); } >/dev/null
-    sleep "5.$RANDOM"
-    crash "${!pids[@]}"
-    mkdir "$dir/burnt"; mv "$dir"/m?.etcd "$dir/burnt"
-    if is_mainstay; then
-        restored=$(restore --all-members --data-dir "$dir" --initial-cluster "$initial" -w json 2>"$dir/error" | jq .revision)
-    else
-        restored=$(restore --format etcd --output "$dir/latest.db" -w json | jq .revision)
-        for i in 1 2 3; do
-            "$etcdutl" snapshot restore "$dir/latest.db" --name m$i --data-dir "$dir/m$i.etcd" --initial-cluster "$initial" \
-                --initial-advertise-peer-urls "${peers[$i]}" --initial-cluster-token restored >"$dir/error" 2>&1
-        done
-    fi
-    got=$(awk -v restored="$restored" '$1 > restored && !missing++ { first = $2 } { last = $2 }
-        END { printf "%d of %d acknowledged writes are missing, those of the last %.2f s", missing, NR, missing ? last - first : 0 }' "$dir/acknowledged")
-    echo "$archive: $got"
-    like "even on a busy machine, little is lost" 'last [0-3]\.' "$got"
-    # Only the test can still ask the old members.
-    for i in 1 2 3; do launch $i --data-dir "$dir/burnt/m$i.etcd"; done
-    await 1; expected=$(hash_at "$restored"); crash 1 2 3; rm -r "$dir/burnt"
-    cluster 3
-    for i in 1 2 3; do same "the hash of m$i" "$restored $expected" "$(at=$i revision) $(at=$i hash_at 0)"; done
-    soon "the lease" 'TTL\(7777s\).*leased' c lease timetolive "$lease" --keys
-    same "a write" OK "$(c put after all)"
-    soon "the old archive takes no new history" 'needs an archive of its own' timeout 20 "$mainstayctl" --endpoints="${clients[1]}" archive run --to "$archive"
-}
+# metrics NAME…: prints the values of the archiver's metrics.
+metrics() { local name; for name; do curl -s "$net.1:$spare_port/metrics" | grep -F "mainstay_archive_$name{archive=\"$archive\"}" | cut -d' ' -f2; done | xargs; }
+restorer() { if is_mainstay; then echo "$mainstayutl"; else echo "$etcdutl"; fi; }
+verify() { c archive verify --from "$archive" 2>&1; echo "exit $?"; }
 
 restore_points() {
     local number time known=0
     use_files
     cluster 1
-    archiver 1 --base-interval 2s --listen-metrics "$net.1:$spare_port"
+    archiver 1 --base-interval 2s --verify-interval 2s --listen-metrics "$net.1:$spare_port"
     level
     (steady 6 50 100 >"$dir/acknowledged")
     level
@@ -90,16 +38,16 @@ restore_points() {
     done < <(shuf -n 10 "$dir/acknowledged")
     like "times that the archive knows" '^([3-9]|10)$' $known
     soon "the future" 'the archive ends with revision.*restorable: revisions 1 to' restore --at 2200-01-01T00:00:00Z --data-dir "$dir/never"
-    soon "the archiver's metrics" $'\nmainstay_archive_is_writer 1\n.*restorable_timestamp_seconds [1-9]' curl -s "$net.1:$spare_port/metrics"
+    soon "the archiver's metrics" '^1 1 1 0$' eval 'metrics is_writer restorable_timestamp_seconds verified_timestamp_seconds status | sed -E "s/[0-9]{10}/1/g"'
     crash 11
     soon "old restore points go" 'Bases +1,.*revisions [0-9]{2,} to.*exit 0' eval 'archiver 1 --keep 3s --base-bytes 1; sleep 2; crash 11; status --verify'
     equals --revision="$(revision)"
     soon "an archive that has stopped" 'ERROR +the archive has not grown.*exit 2' status --max-lag 1s
-    soon "the same for Prometheus" $'\nmainstay_archive_status 2' status --max-lag 1s --prometheus
+    soon "the same for Prometheus" $'\nmainstay_archive_status[^ ]* 2' status --max-lag 1s --prometheus
 }
 
 damage() {
-    local i segment
+    local i segment part
     use_files
     cluster 1
     archiver 1 --interval 100ms
@@ -116,12 +64,18 @@ damage() {
     same "a rejected restore leaves nothing" "" "$(ls -d "$dir/never" 2>/dev/null)"
     soon "the check finds it" "ERROR +the latest state cannot.*$segment is damaged.*exit 2" status --verify
     archiver 1 --new-base
-    soon "a new base helps" 'Restorable.*Restorable.*exit 1' status --verify
-    crash 11; cp "$dir/sound" "$dir/archive/$segment"
-    echo more >>"$(ls "$dir"/archive/parts/*/* | tail -1)"; rm "$dir/archive/identity"
+    soon "a new base does not hide the loss" 'Restorable.*Restorable.*archive acknowledge.*exit 2' status --verify
+    like "it is acknowledged" "Acknowledged: .*$segment" "$(c archive acknowledge --from "$archive" --verify)"
+    soon "then all is well" 'Restorable.*Restorable.*exit 0' status --verify
+    crash 11; cp "$dir/sound" "$dir/archive/$segment"; rm -r "$dir/archive/waivers"
+    part=$(ls "$dir"/archive/parts/*/* | tail -1); cp "$part" "$dir/sound"
+    : >"$part"; soon "the listing shows an empty part" 'its size is wrong.*exit 2' status --quick
+    { printf x; tail -c +2 "$dir/sound"; } >"$part"; soon "a changed byte needs no flag" 'parts/.* is damaged.*exit 2' status
+    rm "$dir/archive/identity"
     equals --revision="$(revision)"
     like "an older base stands in" 'identity is missing.*parts/.* is damaged' "$(cat "$dir/error")"
     { c put key 5; c put key 6; c compaction "$(revision)"; c put key 7; } >/dev/null
+    cp "$dir/sound" "$part"
     archiver 1
     level
     soon "a compaction that overtakes the archive" 'has a gap after' restore --revision $(($(revision) - 2)) --data-dir "$dir/never"
@@ -143,14 +97,14 @@ key_history() {
         soon "history $from" ' 2 .*created +3 B.* 3 .*changed +6 B.* 6 .*deleted' c history /a/1 $from
         soon "a lease in the history $from" "KEY. +4 .*$lease +/a/2" c history --prefix /a/ --from 4 $from
         same "diff $from" "$(lines "deleted /a/1" "deleted /a/2" "changed /b")" "$(c diff --from 5 --to 7 / $from | awk '{ print $1, $NF }')"
-        same "a dry run $from" "would put back /a/1 from revision 3" "$(c undelete /a/1 --dry-run $from)"
+        like "a dry run $from" 'from revision 5.*put back +key +/a/1' "$(c undelete /a/1 --dry-run $from)"
     done
     for flags_of_get in "" "--limit=2 --sort-by=VALUE --order=DESCEND" --min-mod-rev=4; do
         same "get --at $flags_of_get" "$(c get --prefix / --rev 5 $flags_of_get)" "$(c get --prefix / --at "$before" --archive "$archive" $flags_of_get)"
     done
     { c compaction 8; c lease revoke "$lease"; } >/dev/null
     soon "compacted history" 'add --archive' c undelete /a/1 --at 5
-    soon "one command puts keys back" 'put back /a/1.*left out /a/2.*lease has ended' c undelete --prefix /a/ --archive "$archive"
+    soon "one command puts keys back" 'put back +key +/a/1.*skip +key +/a/2' c undelete --prefix /a/ --archive "$archive"
     c undelete --prefix / --at "$before" --archive "$archive" --without-lease >/dev/null 2>&1
     same "nothing is overwritten" "$(lines second two yy z)" "$(c get --prefix / --print-value-only)"
     c undelete /b --at 5 --archive "$archive" --overwrite >/dev/null
@@ -184,7 +138,14 @@ wrong_clocks() {
         soon "a base by a clock at $shift" "Bases +$((++bases))," status; sleep 1
     done
     soon "a wrong clock deletes nothing" 'revisions 1 to 3,' status
-    soon "and it restores no wrong state" 'clock went back.*Choose a revision' c get key --at "$before" --archive "$archive"
+    same "an earlier time stays restorable" good "$(c get key --at "$before" --archive "$archive" --print-value-only)"
+    level; before=$(date -u +%FT%T.%3NZ); c put key later >/dev/null; level
+    same "and so is a later one" bad "$(c get key --at "$before" --archive "$archive" --print-value-only)"
+    crash 11; through=$(shifted -1h) archiver 1
+    soon "a clock that stays wrong" 'has not grown for.*exit 2' status; crash 11
+    like "a dry run" 'Would delete [1-9]' "$(c archive expire --from "$archive" --keep 1s --dry-run)"
+    archiver 1 --base-interval 1s
+    soon "old bases still expire" 'Bases +[123],.*exit 0' eval 'c archive expire --from "$archive" --keep 1s; status'
     crash 11
 }
 
@@ -192,19 +153,26 @@ mistakes() {
     local i
     use_files
     cluster 1
-    archiver 1; level
+    like "a service begins no archive" 'there is no archive at this URL' "$(mkdir "$dir/archive"; c archive run --to "$archive" --no-init 2>&1)"
+    c archive init --to "$archive" >/dev/null
+    archiver 1 --no-init --listen-metrics "$net.1:$spare_port"; level
     rm -rf "$dir/archive"/*
-    soon "an emptied bucket is reported" 'bases/.* is missing' cat "$dir/archiver1.log"
+    soon "an emptied bucket gets a new base, and stays an error" 'Restorable.*is missing.*exit 2' status
+    soon "also in the metrics" '^2$' metrics status
+    crash 11; archiver 1 --no-init --listen-metrics "$net.1:$spare_port"
+    soon "also after a restart" '^1 2$' metrics is_writer status
+    c archive acknowledge --from "$archive" >/dev/null
+    soon "until a person acknowledges it" '^0$' metrics status
     for i in {1..20}; do c put key "$i"; done >/dev/null
     { c snapshot save "$dir/backup.db"; level; sleep 1; c del key; } >/dev/null 2>&1
     level; crash 11
-    soon "the doctor knows archives" 'newest backup at file:.*archive run' c doctor --backups "$archive" --max-backup-age 1ms
+    soon "the doctor knows archives" 'archive at file:.*has not grown.*archive run' c doctor --backups "$archive" --max-backup-age 1ms
     { c put key newer; c del key; } >/dev/null
-    soon "a stale archive puts back no old value" "lacks this cluster's latest" c undelete key --archive "$archive"
+    soon "a stale archive puts back no old value" "may lack the latest changes" c undelete key --archive "$archive"
     archiver 1; level; crash 11
     soon "a late archiver knows no exact times" 'before 20.* deleted' c history key --archive "$archive" --from "$(revision)"
     crash 1; rm -r "$dir/m1.etcd"; start 1
-    soon "a replaced cluster with the same id" 'was replaced or restored.*exit 2' status
+    soon "a replaced cluster with the same id" 'needs an archive of its own.*exit 2' status
     crash 1; rm -r "$dir/m1.etcd"
     "$mainstayutl" snapshot restore "$dir/backup.db" --name m1 --data-dir "$dir/m1.etcd" --initial-cluster "$initial" \
         --initial-advertise-peer-urls "${peers[1]}" --bump-revision 1000 --mark-compacted 2>/dev/null
@@ -212,9 +180,70 @@ mistakes() {
     soon "a restored one whose revision was moved on" 'Raft log went back' cat "$dir/archiver2.log"
 }
 
+# A source goes back to a snapshot and passes the archive's revision, whose last events are the same in both histories.
+restored_source() {
+    local compacts
+    use_files
+    cluster 1
+    rounds() { local i; c put "$1" x; for i in 1 2 3; do c put canary x; c del canary; done; } >/dev/null
+    for compacts in no yes; do
+        archive=file://$dir/archive-$compacts
+        c snapshot save "$dir/backup.db" >/dev/null 2>&1
+        rounds undone; archiver 1; level; crash 11
+        crash 1; rm -r "$dir/m1.etcd"
+        "$(restorer)" snapshot restore "$dir/backup.db" --name m1 --data-dir "$dir/m1.etcd" --initial-cluster "$initial" \
+            --initial-advertise-peer-urls "${peers[1]}" >/dev/null 2>&1
+        start 1; rounds other; rounds more
+        [ $compacts = no ] || c compaction $(($(revision) - 9)) >/dev/null
+        like "another history, compacted: $compacts" 'hash of revision .* differs' "$(timeout 60 "$mainstayctl" --endpoints="${clients[1]}" archive run --to "$archive" 2>&1)"
+        like "a verification sees it too" 'keys differ from the hash.*exit 2' "$(verify)"
+    done
+    archive=file://$dir/archive
+    archiver 1; level; rounds one; level; crash 11
+    rounds two; c compaction $(($(revision) - 10)) >/dev/null
+    archiver 1; level
+    same "the same history continues after a compaction, without a gap" 1 "$(status | grep -c Restorable)"
+    like "a verification" 'match the cluster.*exit 0' "$(verify)"
+    crash 11 1
+    like "a restore without the hash" 'were not compared' "$(restore --skip-hash-check --format etcd --output "$dir/unchecked.db" 2>&1)"
+    like "one without the cluster" 'match the hash.*does not respond.*exit 0' "$(verify)"
+}
+
+failing_bases() {
+    use_files
+    cluster 1
+    c user add leaver:secret >/dev/null
+    mkdir "$dir/tmp"; TMPDIR=$dir/tmp archiver 1 --listen-metrics "$net.1:$spare_port"
+    soon "the archiver verifies the archive" 'Verified +20.*exit 0' status
+    rmdir "$dir/tmp"; c user delete leaver >/dev/null
+    like "a deleted user is noticed at once" 'users or roles have changed.*exit [12]' "$(status)"
+    soon "the failed base is an error" 'ERROR +users or roles.*TMPDIR.*exit 2' status
+    soon "also in the metrics" '^2$' metrics status
+    mkdir "$dir/tmp"; level
+    like "the next base lacks the user" ' 0 users' "$(verify)"
+    crash 11
+}
+
+# The first release has written this archive. It has no hashes, and its oldest base was deleted without a waiver.
+upgrade() {
+    use_files
+    cp -r "$here/first-archive" "$dir/archive"
+    like "it is checked as far as possible" 'revisions 3 to 7,.*WARNING +an earlier release' "$("$mainstayctl" --endpoints 127.0.0.1:1 archive status --from "$archive")"
+    same "an old time" 2 "$("$mainstayctl" get a --at 2026-12-26T21:02:18.500Z --archive "$archive" --print-value-only 2>&1)"
+    restore --format etcd --output "$dir/latest.db" >/dev/null
+    "$(restorer)" snapshot restore "$dir/latest.db" --name m1 --data-dir "$dir/m1.etcd" --initial-cluster m1=http://first:2380 \
+        --initial-advertise-peer-urls http://first:2380 >/dev/null 2>&1
+    cluster 1
+    same "the hash of its cluster" 3931360371 "$(hash_at 7)"
+    c put more yes >/dev/null
+    archiver 1
+    soon "an archiver continues it" 'Restorable +revisions 3 to 8,.*Verified +20.*exit 0' status --verify
+    crash 11
+}
+
 kills() {
     local i
-    use_s3
+    use_s3 || return
     cluster 1
     archiver 1; archiver 2
     level
@@ -228,4 +257,4 @@ kills() {
     for i in $(shuf -n 20 -i "2-$(revision)"); do equals --revision="$i"; done
 }
 
-cases lost_cluster restore_points damage key_history wrong_clocks mistakes
+cases restore_points damage key_history wrong_clocks mistakes restored_source failing_bases upgrade

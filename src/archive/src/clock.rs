@@ -36,15 +36,8 @@ impl Position {
             last_ms: now_ms,
         });
         if self.spans.len() > SPANS_MAX {
-            let pause = |at: usize| {
-                self.spans[at]
-                    .first_ms
-                    .checked_sub(self.spans[at - 1].last_ms)
-            };
-            match (1..self.spans.len())
-                .filter_map(|at| Some((pause(at)?, at)))
-                .min()
-            {
+            let pause = |at: usize| self.spans[at].first_ms.checked_sub(self.spans[at - 1].last_ms);
+            match (1..self.spans.len()).filter_map(|at| Some((pause(at)?, at))).min() {
                 Some((_, at)) => self.spans[at - 1].last_ms = self.spans.remove(at).last_ms,
                 None => drop(self.spans.remove(0)),
             }
@@ -54,11 +47,7 @@ impl Position {
     /// Returns the spans, with one for a log from a release that did not record them.
     fn all_spans(&self) -> Vec<Span> {
         match self.spans.is_empty() && self.sequence > 0 {
-            true => vec![Span {
-                first_sequence: 0,
-                first_ms: 0,
-                last_ms: self.complete_ms,
-            }],
+            true => vec![Span { first_sequence: 0, first_ms: 0, last_ms: self.complete_ms }],
             false => self.spans.clone(),
         }
     }
@@ -71,18 +60,14 @@ impl Position {
     /// Returns the latest time for which a base and the log up to here have all revisions.
     pub(crate) fn reached_ms(&self, base: &Base) -> u64 {
         let is_comparable = base.after.sequence >= self.span_start();
-        self.complete_ms
-            .max(if is_comparable { base.time_ms } else { 0 })
+        self.complete_ms.max(if is_comparable { base.time_ms } else { 0 })
     }
 
     /// Returns the numbers of the segments whose clock has shown this time.
     pub(crate) fn span_of(&self, time_ms: u64) -> Result<Range<u64>, Error> {
         let spans = self.all_spans();
-        let refuse = |reason: &str| {
-            Err(Error::RestorePoint(format!(
-                "{reason}. Choose a revision instead"
-            )))
-        };
+        let refuse =
+            |reason: &str| Err(Error::RestorePoint(format!("{reason}. Choose a revision instead")));
         let has_time = |at: &usize| {
             (spans[*at].first_ms..=spans[*at].last_ms + TOLERANCE_MS).contains(&time_ms)
         };
@@ -95,10 +80,8 @@ impl Position {
             _ => return refuse("an archiver's clock went back, and has shown that time twice"),
         };
         let (span, next) = (spans[at], spans.get(at + 1));
-        let is_repeated = self
-            .repeated
-            .iter()
-            .any(|it| (it.first_ms..=it.last_ms).contains(&time_ms));
+        let is_repeated =
+            self.repeated.iter().any(|it| (it.first_ms..=it.last_ms).contains(&time_ms));
         if span.first_sequence == 0 && is_repeated {
             return refuse("an archiver's clock went back, and may have shown that time twice");
         }
@@ -132,11 +115,8 @@ mod tests {
     #[test]
     fn a_short_jump_costs_only_the_times_that_the_wrong_clock_has_shown() {
         for wrong in [400 * DAY, DAY] {
-            let end = log([
-                (10 * DAY, 20 * DAY),
-                (wrong, wrong + 2000),
-                (20 * DAY + 3000, 30 * DAY),
-            ]);
+            let end =
+                log([(10 * DAY, 20 * DAY), (wrong, wrong + 2000), (20 * DAY + 3000, 30 * DAY)]);
             assert_eq!(end.span_of(15 * DAY).ok(), Some(1..11));
             assert_eq!(end.span_of(25 * DAY).ok(), Some(21..u64::MAX));
             assert_eq!(end.span_of(20 * DAY + 2000).ok(), None);
@@ -147,18 +127,13 @@ mod tests {
     #[test]
     fn a_time_that_was_shown_twice_is_rejected() {
         let end = log([(10 * DAY, 20 * DAY), (19 * DAY, 30 * DAY)]);
-        assert_eq!(
-            [18, 19, 21].map(|day| end.span_of(day * DAY).is_ok()),
-            [true, false, true]
-        );
+        assert_eq!([18, 19, 21].map(|day| end.span_of(day * DAY).is_ok()), [true, false, true]);
     }
 
     #[test]
     fn many_pauses_do_not_bring_a_wrong_clock_back() {
         let pauses = (1..100).map(|day| (day * DAY, day * DAY + DAY / 2));
-        let end = log([(0, 1000), (400 * DAY, 400 * DAY)]
-            .into_iter()
-            .chain(pauses));
+        let end = log([(0, 1000), (400 * DAY, 400 * DAY)].into_iter().chain(pauses));
         assert_eq!(end.spans.len(), SPANS_MAX);
         assert!((1..100).all(|day| end.span_of(day * DAY + 5000).is_ok()));
     }

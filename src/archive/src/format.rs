@@ -60,22 +60,9 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    pub fn encoded(
-        Identity {
-            archive_id,
-            cluster_id,
-        }: Identity,
-        keys: Vec<u64>,
-    ) -> Bytes {
+    pub fn encoded(Identity { archive_id, cluster_id }: Identity, keys: Vec<u64>) -> Bytes {
         let version = if keys.is_empty() { VERSION } else { ENCRYPTED };
-        encode_version(
-            version,
-            &Self {
-                archive_id,
-                cluster_id,
-                keys,
-            },
-        )
+        encode_version(version, &Self { archive_id, cluster_id, keys })
     }
 }
 
@@ -234,18 +221,12 @@ impl Upkeep {
     /// Keeps the later one of this loss and the known one.
     pub fn note_loss(&mut self, (sequence, time_ms): Label, text: String) {
         if self.loss_label() < (sequence, time_ms) {
-            self.loss = Some(Loss {
-                sequence,
-                time_ms,
-                text,
-            });
+            self.loss = Some(Loss { sequence, time_ms, text });
         }
     }
 
     pub fn loss_label(&self) -> Label {
-        self.loss
-            .as_ref()
-            .map_or((0, 0), |loss| (loss.sequence, loss.time_ms))
+        self.loss.as_ref().map_or((0, 0), |loss| (loss.sequence, loss.time_ms))
     }
 }
 
@@ -335,11 +316,7 @@ impl Base {
     }
 
     pub fn part_name(&self, number: usize) -> String {
-        let end = if self.keys.is_empty() {
-            "zst"
-        } else {
-            "zst.age"
-        };
+        let end = if self.keys.is_empty() { "zst" } else { "zst.age" };
         format!("{}/{number:06}.{end}", self.name_in(PARTS))
     }
 }
@@ -347,18 +324,13 @@ impl Base {
 /// Reads the label from the name of a base, a part or a waiver.
 pub(crate) fn label_of(name: &str) -> Option<Label> {
     let (sequence, time) = name.split('/').nth(1)?.split_once('-')?;
-    Some((
-        sequence.parse().ok().filter(|_| sequence.len() == 12)?,
-        time.parse().ok()?,
-    ))
+    Some((sequence.parse().ok().filter(|_| sequence.len() == 12)?, time.parse().ok()?))
 }
 
 /// Returns the first label of a base that needs neither this object nor an older one.
 pub(crate) fn label_after(name: &str) -> Option<Label> {
     let after_base = || label_of(name).map(|(sequence, time)| (sequence, time.saturating_add(1)));
-    sequence_of(name)
-        .map(|sequence| (sequence, 0))
-        .or_else(after_base)
+    sequence_of(name).map(|sequence| (sequence, 0)).or_else(after_base)
 }
 
 pub(crate) fn segment_name(sequence: u64) -> String {
@@ -367,14 +339,8 @@ pub(crate) fn segment_name(sequence: u64) -> String {
 
 /// Returns the number of a segment, or `None` for any other name.
 pub(crate) fn sequence_of(name: &str) -> Option<u64> {
-    let digits = name
-        .rsplit('/')
-        .next()
-        .filter(|digits| digits.len() == 12)?;
-    digits
-        .parse()
-        .ok()
-        .filter(|sequence| segment_name(*sequence) == name)
+    let digits = name.rsplit('/').next().filter(|digits| digits.len() == 12)?;
+    digits.parse().ok().filter(|sequence| segment_name(*sequence) == name)
 }
 
 pub(crate) fn hash(bytes: &[u8]) -> Bytes {
@@ -384,16 +350,12 @@ pub(crate) fn hash(bytes: &[u8]) -> Bytes {
 /// Returns the digest after the events of one more revision.
 pub(crate) fn extend(digest: &[u8], events: &[Event]) -> Bytes {
     let mut hasher = Sha256::new_with_prefix(digest);
-    events
-        .iter()
-        .for_each(|event| hasher.update(event.encode_length_delimited_to_vec()));
+    events.iter().for_each(|event| hasher.update(event.encode_length_delimited_to_vec()));
     Bytes::copy_from_slice(&hasher.finalize())
 }
 
 pub(crate) fn compress(bytes: &[u8]) -> Bytes {
-    zstd::bulk::compress(bytes, ZSTD_LEVEL)
-        .expect("the level is valid")
-        .into()
+    zstd::bulk::compress(bytes, ZSTD_LEVEL).expect("the level is valid").into()
 }
 
 pub(crate) fn encode_object(message: &impl Message) -> Bytes {
@@ -419,9 +381,7 @@ pub(crate) fn decode_object<M: Message + Default>(name: &str, encoded: &[u8]) ->
     let message = match content.strip_prefix(MAGIC) {
         Some([VERSION | ENCRYPTED, compressed @ ..]) => zstd::decode_all(compressed).ok(),
         Some(_) => {
-            return Err(Error::Rejected(format!(
-                "a newer release has written the object {name}"
-            )));
+            return Err(Error::Rejected(format!("a newer release has written the object {name}")));
         }
         None => None,
     };
@@ -441,18 +401,9 @@ mod tests {
         let segment: Segment = decode_object("", SEGMENT).expect("a segment");
         let base: Base = decode_object("", include_bytes!("fixtures/base-1")).expect("a base");
         let kv = segment.revisions[0].events[0].kv.as_ref().expect("a put");
-        assert_eq!(
-            (&kv.key[..], &kv.value[..]),
-            (&b"greeting"[..], &b"hello"[..])
-        );
-        assert_eq!(
-            (base.revision, base.parts.len(), segment.end.revision),
-            (1, 1, 2)
-        );
-        assert_eq!(
-            (base.identity, base.after_hash),
-            (segment.identity, segment.previous)
-        );
+        assert_eq!((&kv.key[..], &kv.value[..]), (&b"greeting"[..], &b"hello"[..]));
+        assert_eq!((base.revision, base.parts.len(), segment.end.revision), (1, 1, 2));
+        assert_eq!((base.identity, base.after_hash), (segment.identity, segment.previous));
     }
 
     #[test]
@@ -462,10 +413,7 @@ mod tests {
             changed[at] ^= 1;
             for bytes in [&changed, &SEGMENT[..at]] {
                 assert!(
-                    matches!(
-                        decode_object::<Segment>("", bytes),
-                        Err(Error::Object { .. })
-                    ),
+                    matches!(decode_object::<Segment>("", bytes), Err(Error::Object { .. })),
                     "at {at}"
                 );
             }

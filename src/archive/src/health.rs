@@ -17,6 +17,9 @@ const GRACE_MS: u64 = 15_000;
 /// It is an error if a restore may have older users and roles than this.
 const USERS_AGE_MAX_MS: u64 = 300_000;
 
+/// An archive grows while it is examined, and clocks differ a little.
+const FUTURE_MAX_MS: u64 = 60_000;
+
 /// How much of an archive is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
@@ -71,6 +74,8 @@ pub struct Report {
     pub users_ms: u64,
     /// When the archiver last restored the archive and found it equal to the cluster.
     pub verified_ms: u64,
+    /// Whether the cluster has responded to [`Archive::compare`].
+    pub is_compared: bool,
     /// The number of revisions that only the cluster has, if it was asked.
     pub lag_revisions: Option<i64>,
 }
@@ -103,7 +108,7 @@ impl Archive {
             _ => problems
                 .push(Problem::error(format!("the latest state cannot be restored. {remedy}"))),
         }
-        if restorable_ms > millis(now + lag_max) {
+        if restorable_ms > millis(now) + FUTURE_MAX_MS {
             let text = "the archive ends in the future: the archiver's clock or this one is wrong";
             problems.push(Problem::error(text));
         }
@@ -135,6 +140,7 @@ impl Archive {
             users_ms: base.map_or(0, |base| users_ms(end, base).min(stored_ms)),
             verified_ms: end.upkeep.as_ref().map_or(0, |upkeep| upkeep.verified_ms),
             lag_revisions: None,
+            is_compared: false,
             inventory,
         })
     }
@@ -157,12 +163,16 @@ impl Archive {
         Ok((self.survey(end, 0, depth == Depth::All).await?, restore))
     }
 
-    /// Adds what the cluster can tell in a few short calls. Returns whether it has responded to all of them.
-    pub async fn compare(&self, report: &mut Report, client: &Client) -> bool {
+    /// Adds what the cluster can tell in a few short calls.
+    pub async fn compare(&self, report: &mut Report, client: &Client) {
         let (Inventory { end, newest, .. }, problems) = (&report.inventory, &mut report.problems);
         let ask = async {
+            // This call needs neither a quorum nor the right to read keys.
+            let status = client.status(Default::default(), Some(cluster::CALL_LIMIT)).await?;
+            let identity = self.identity.unwrap_or_default();
+            cluster::check(&status.header.unwrap_or_default(), identity, 0)?;
             let found = cluster::present(client).await?;
-            cluster::check(&found, self.identity.unwrap_or_default(), end.revision)?;
+            cluster::check(&found, identity, end.revision)?;
             report.lag_revisions = Some(found.revision - end.revision);
             cluster::check_raft_index(client, end.raft_index).await?;
             cluster::auth_version(client).await
@@ -172,9 +182,9 @@ impl Archive {
             Ok(_) if problems.iter().any(|it| it.text.starts_with(USERS_CHANGED)) => {}
             Ok(_) => problems.push(Problem::warning(format!("{USERS_CHANGED}. {NEXT_BASE}"))),
             Err(Error::Rejected(text)) => problems.push(Problem::error(text)),
-            Err(_) => return false,
+            Err(_) => return,
         }
-        true
+        report.is_compared = true;
     }
 }
 

@@ -98,10 +98,7 @@ pub enum Error {
 
 impl Error {
     fn object(name: &str, problem: &'static str) -> Self {
-        Self::Object {
-            name: name.to_owned(),
-            problem,
-        }
+        Self::Object { name: name.to_owned(), problem }
     }
 }
 
@@ -116,18 +113,12 @@ async fn offload<T: Send + 'static>(
     worker: &Worker,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    worker
-        .ask(work)
-        .await
-        .expect("a worker lives as long as its owner")
+    worker.ask(work).await.expect("a worker lives as long as its owner")
 }
 
 /// Formats milliseconds since the Unix epoch, in a form that `--at` accepts.
 pub fn date(ms: u64) -> String {
-    format!(
-        "{}Z",
-        &mainstay_runtime::timestamp(Duration::from_millis(ms))[..23]
-    )
+    format!("{}Z", &mainstay_runtime::timestamp(Duration::from_millis(ms))[..23])
 }
 
 /// Converts a time to milliseconds, the unit of all times in an archive.

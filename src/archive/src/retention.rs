@@ -50,19 +50,9 @@ impl Archive {
     }
 
     async fn waive(&self, base: &Base) -> Result<(), Error> {
-        let (name, waiver) = (
-            base.name_in(WAIVERS),
-            Waiver {
-                identity: base.identity,
-            },
-        );
+        let (name, waiver) = (base.name_in(WAIVERS), Waiver { identity: base.identity });
         let stored = self.keys.seal(&name, encode_object(&waiver));
-        if !self
-            .bucket
-            .create(&name, stored)
-            .await
-            .map_err(Error::Bucket)?
-        {
+        if !self.bucket.create(&name, stored).await.map_err(Error::Bucket)? {
             self.check_waiver(&name).await?;
         }
         Ok(())
@@ -72,11 +62,7 @@ impl Archive {
     /// wrong clock deletes nothing.
     async fn last_expired(&self, now_ms: u64, keep: Duration) -> Result<Option<&Base>, Error> {
         let before_last = segment_name(self.head().await?.position.sequence.saturating_sub(1));
-        let bucket_ms = self
-            .list(LOG, &before_last)
-            .await?
-            .first()
-            .map_or(0, |it| it.stored_ms);
+        let bucket_ms = self.list(LOG, &before_last).await?.first().map_or(0, |it| it.stored_ms);
         let (listed, mut last) = (self.list(BASES, "").await?, None);
         for base in &self.bases {
             let stored = listed.iter().find(|object| object.name == base.name());
@@ -112,9 +98,7 @@ impl Archive {
         let names = async |folder| {
             let listed = self.list(folder, "").await?.into_iter();
             Ok::<Vec<_>, Error>(
-                listed
-                    .filter_map(|it| Some((label_of(&it.name)?, it.name)))
-                    .collect(),
+                listed.filter_map(|it| Some((label_of(&it.name)?, it.name))).collect(),
             )
         };
         let (mut parts, mut bases) = (names(PARTS).await?, names(BASES).await?);
@@ -144,32 +128,17 @@ impl Archive {
             is_old(*label) || is_orphan
         });
         let oldest_ms = oldest.unwrap_or(first).time_ms;
-        let expired = Expired {
-            bases: bases.len(),
-            segments: sequences.len(),
-            oldest_ms,
-        };
+        let expired = Expired { bases: bases.len(), segments: sequences.len(), oldest_ms };
         if is_dry_run {
             return Ok(expired);
         }
         let delete = async |names| self.bucket.delete(names).await.map_err(Error::Bucket);
         delete(bases.into_iter().map(|(_, name)| name).collect()).await?;
         for (at, some) in sequences.chunks(10_000).enumerate() {
-            (self.progress)(&format!(
-                "deleted {} of {} segments",
-                at * 10_000,
-                sequences.len()
-            ));
+            (self.progress)(&format!("deleted {} of {} segments", at * 10_000, sequences.len()));
             delete(some.iter().copied().map(segment_name).collect()).await?;
         }
-        delete(
-            waivers
-                .into_iter()
-                .chain(parts)
-                .map(|(_, name)| name)
-                .collect(),
-        )
-        .await?;
+        delete(waivers.into_iter().chain(parts).map(|(_, name)| name).collect()).await?;
         Ok(expired)
     }
 }

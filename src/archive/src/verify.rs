@@ -14,7 +14,7 @@ use prost::Message;
 
 use crate::cluster::{self, CALL_LIMIT};
 use crate::format::{Checkpoint, Position};
-use crate::{Archive, Error, RestorePoint, Scratch, State, offload};
+use crate::{Archive, Error, RestorePoint, Scratch, State, millis, offload};
 
 /// The most leases whose TTL is compared. Each one costs a call.
 const TTLS_MAX: usize = 1000;
@@ -68,30 +68,29 @@ impl Archive {
         worker: &Worker,
     ) -> Result<Verified, Error> {
         let end = self.head().await?.position;
-        let (mut live, mut leases) = (None, Vec::new());
+        let (mut live, mut leases, mut is_behind) = (None, Vec::new(), false);
         // The download can take longer than the cluster keeps this revision, so the questions come first.
         if let Some(client) = client {
             let found = cluster::present(client).await?;
             cluster::check(&found, self.identity.unwrap_or_default(), end.revision)?;
+            let delay_ms = end.upkeep.as_ref().map_or(0, |it| 3 * it.interval_ms).max(60_000);
+            is_behind = found.revision > end.revision
+                && end.complete_ms + delay_ms < millis(client.runtime().wall());
             live = cluster::checkpoint(client, end.revision).await?;
-            leases = client
-                .lease_leases(pb::LeaseLeasesRequest {}, Some(CALL_LIMIT))
-                .await?
-                .leases;
+            leases = client.lease_leases(pb::LeaseLeasesRequest {}, Some(CALL_LIMIT)).await?.leases;
         }
         let state = self.rebuild(&end, RestorePoint::Latest, scratch).await?;
         (self.progress)("restoring the latest state");
         let (scratch, has_hash) = (scratch.clone(), live.is_some());
-        let Restored {
-            mut verified,
-            ttls,
-            accounts,
-            auth_version,
-        } = offload(worker, move || restore(&state, live.as_ref(), &scratch)).await?;
+        let Restored { mut verified, ttls, accounts, auth_version } =
+            offload(worker, move || restore(&state, live.as_ref(), &scratch)).await?;
         let Some(client) = client else {
             return Ok(verified);
         };
         let mut skip = |text: &str| verified.skipped.push(text.to_owned());
+        if is_behind {
+            skip("the cluster's latest changes were not compared, because the archive is behind");
+        }
         if !has_hash {
             skip(
                 "the keys were not compared, because the cluster has compacted the archive's last revision",
@@ -108,10 +107,7 @@ impl Archive {
             ));
         }
         let alive = leases.iter().map(|lease| lease.id);
-        if !self
-            .compare_leases(client, &end, alive.collect(), &ttls)
-            .await?
-        {
+        if !self.compare_leases(client, &end, alive.collect(), &ttls).await? {
             skip("the newest leases were not compared, because the archive does not grow");
         }
         Ok(verified)
@@ -127,20 +123,12 @@ impl Archive {
     ) -> Result<bool, Error> {
         let (known, missing): (Vec<i64>, Vec<i64>) =
             alive.iter().partition(|id| ttls.contains_key(id));
-        let sample = known
-            .iter()
-            .copied()
-            .step_by(known.len() / TTLS_MAX + 1)
-            .collect();
+        let sample = known.iter().copied().step_by(known.len() / TTLS_MAX + 1).collect();
         let mut wrong = granted_ttls(client, sample).await?;
         wrong.retain(|id, ttl| ttls[id] != *ttl);
         let mut suspects: BTreeSet<i64> = wrong.into_keys().chain(missing).collect();
         let (runtime, mut reached) = (client.runtime(), end.clone());
-        let patience = end
-            .upkeep
-            .as_ref()
-            .map_or(0, |it| 2 * it.interval_ms)
-            .max(15_000);
+        let patience = end.upkeep.as_ref().map_or(0, |it| 2 * it.interval_ms).max(15_000);
         let mut grown = runtime.now();
         while !suspects.is_empty() && reached.complete_ms < end.complete_ms + LEASE_DELAY_MS {
             (self.progress)("waiting for the newest leases to reach the archive");
@@ -176,21 +164,10 @@ impl Archive {
 /// Returns the TTLs of those leases that still exist.
 async fn granted_ttls(client: &Client, ids: Vec<i64>) -> Result<BTreeMap<i64, i64>, Error> {
     let ask = |id| {
-        client.lease_time_to_live(
-            pb::LeaseTimeToLiveRequest { id, keys: false },
-            Some(CALL_LIMIT),
-        )
+        client.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: false }, Some(CALL_LIMIT))
     };
-    let found: Vec<_> = stream::iter(ids)
-        .map(ask)
-        .buffered(16)
-        .try_collect()
-        .await?;
-    Ok(found
-        .iter()
-        .filter(|it| it.granted_ttl > 0)
-        .map(|it| (it.id, it.granted_ttl))
-        .collect())
+    let found: Vec<_> = stream::iter(ids).map(ask).buffered(16).try_collect().await?;
+    Ok(found.iter().filter(|it| it.granted_ttl > 0).map(|it| (it.id, it.granted_ttl)).collect())
 }
 
 /// The role that may do everything. Servers invent its permissions.
@@ -198,24 +175,12 @@ const ROOT: &str = "root";
 
 async fn accounts_of(client: &Client) -> Result<Accounts, Error> {
     let (mut accounts, limit) = (Accounts::default(), Some(CALL_LIMIT));
-    for name in client
-        .user_list(pb::AuthUserListRequest {}, limit)
-        .await?
-        .users
-    {
-        let user = client
-            .user_get(pb::AuthUserGetRequest { name: name.clone() }, limit)
-            .await?;
+    for name in client.user_list(pb::AuthUserListRequest {}, limit).await?.users {
+        let user = client.user_get(pb::AuthUserGetRequest { name: name.clone() }, limit).await?;
         accounts.users.insert(name, user.roles);
     }
-    for role in client
-        .role_list(pb::AuthRoleListRequest {}, limit)
-        .await?
-        .roles
-    {
-        let found = client
-            .role_get(pb::AuthRoleGetRequest { role: role.clone() }, limit)
-            .await?;
+    for role in client.role_list(pb::AuthRoleListRequest {}, limit).await?.roles {
+        let found = client.role_get(pb::AuthRoleGetRequest { role: role.clone() }, limit).await?;
         accounts.roles.insert(role, found.perm);
     }
     accounts.roles.remove(ROOT);
@@ -248,9 +213,7 @@ fn restore(state: &State, live: Option<&Checkpoint>, scratch: &Scratch) -> Resul
     let roles = table::<Role>(&image, rows::AUTH_ROLES)?.into_iter();
     let mut accounts = Accounts {
         users: users.map(|user| (text(&user.name), user.roles)).collect(),
-        roles: roles
-            .map(|role| (text(&role.name), role.key_permission))
-            .collect(),
+        roles: roles.map(|role| (text(&role.name), role.key_permission)).collect(),
     };
     accounts.roles.remove(ROOT);
     let verified = Verified {
@@ -262,12 +225,7 @@ fn restore(state: &State, live: Option<&Checkpoint>, scratch: &Scratch) -> Resul
         users: accounts.users.len(),
         skipped: Vec::new(),
     };
-    Ok(Restored {
-        verified,
-        ttls,
-        accounts,
-        auth_version: state.auth_version,
-    })
+    Ok(Restored { verified, ttls, accounts, auth_version: state.auth_version })
 }
 
 fn table<M: Message + Default>(image: &Image, name: &[u8]) -> Result<Vec<M>, Error> {

@@ -1,6 +1,7 @@
 //! Collects the evidence that the archive is right: the cluster's hashes, the version of its users, and real restores.
 
 use std::convert::Infallible;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tracing::{error, info};
@@ -8,7 +9,7 @@ use tracing::{error, info};
 use super::bases::CHECK_INTERVAL;
 use super::{Archiver, RETRY_PAUSE, WriterEpoch};
 use crate::format::{Base, Checkpoint};
-use crate::{Error, cluster};
+use crate::{Error, Verified, cluster};
 
 /// The time between two checkpoints while the cluster changes. The next archiver fetches the events since the last one again.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
@@ -62,7 +63,9 @@ impl WriterEpoch<'_> {
                 Ok(version) => {
                     let mut collected = self.collected();
                     collected.upkeep.auth_version = version;
-                    if collected.base.as_ref().is_some_and(|base| base.auth_version == version) {
+                    let is_same =
+                        collected.base.as_ref().is_some_and(|base| base.auth_version == version);
+                    if is_same && !self.archiver.owes_base.load(Ordering::Relaxed) {
                         collected.users_ms = asked_ms;
                     }
                 }
@@ -126,14 +129,11 @@ impl WriterEpoch<'_> {
             collected.upkeep.note_loss(label, text);
             collected.has_losses = true;
         }
-        let verified = result?;
-        if !verified.skipped.is_empty() {
-            return Err(Error::RestorePoint(verified.skipped.join("; ")));
+        let Verified { revision, keys, leases, users, skipped, .. } = result?;
+        if !skipped.is_empty() {
+            return Err(Error::RestorePoint(skipped.join("; ")));
         }
-        info!(
-            verified.revision,
-            verified.keys, verified.leases, verified.users, "verified the archive"
-        );
+        info!(revision, keys, leases, users, "verified the archive");
         Ok(())
     }
 }

@@ -45,20 +45,12 @@ impl WriterEpoch<'_> {
     }
 
     async fn list_leases(&self, leases: &mut Leases) -> Result<(), Error> {
-        let listed = self
-            .archiver
-            .client
-            .lease_leases(LeaseLeasesRequest {}, Some(CALL_LIMIT))
-            .await?;
-        let (alive, seen_ms): (BTreeSet<i64>, _) = (
-            listed.leases.iter().map(|it| it.id).collect(),
-            self.archiver.wall_ms(),
-        );
-        let ended = leases.noted.difference(&alive).map(|id| LeaseNote {
-            id: *id,
-            ttl: 0,
-            seen_ms,
-        });
+        let listed =
+            self.archiver.client.lease_leases(LeaseLeasesRequest {}, Some(CALL_LIMIT)).await?;
+        let (alive, seen_ms): (BTreeSet<i64>, _) =
+            (listed.leases.iter().map(|it| it.id).collect(), self.archiver.wall_ms());
+        let ended =
+            leases.noted.difference(&alive).map(|id| LeaseNote { id: *id, ttl: 0, seen_ms });
         self.collected().leases.extend(ended);
         leases.noted.retain(|id| alive.contains(id));
         leases.wanted = alive.difference(&leases.noted).copied().collect();
@@ -72,10 +64,7 @@ impl WriterEpoch<'_> {
         let rest = leases.wanted.len().saturating_sub(ROUND.1);
         let ask = |id: &i64| {
             client.lease_time_to_live(
-                LeaseTimeToLiveRequest {
-                    id: *id,
-                    keys: false,
-                },
+                LeaseTimeToLiveRequest { id: *id, keys: false },
                 Some(CALL_LIMIT),
             )
         };

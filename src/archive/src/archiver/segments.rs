@@ -60,7 +60,9 @@ impl WriterEpoch<'_> {
             set(&metrics.revision, position.revision);
             *self.archiver.seen() = Some((self.identity, position.clone()));
             collected.head = Head { position, hash };
-            self.publish(&collected);
+            if collected.is_surveyed {
+                self.publish(&collected);
+            }
         }
     }
 
@@ -69,7 +71,8 @@ impl WriterEpoch<'_> {
         let (metrics, end) = (&self.archiver.metrics, &collected.head.position);
         let Some(base) = &collected.base else {
             metrics.restorable.set(0);
-            return metrics.status.set(2);
+            let has_failed = collected.has_losses || !collected.upkeep.base_failure.is_empty();
+            return metrics.status.set(1 + usize::from(has_failed));
         };
         let seconds =
             |gauge: &mainstay_metrics::Gauge, ms| gauge.set_seconds(Duration::from_millis(ms));

@@ -55,15 +55,9 @@ impl Archive {
         mut each: impl FnMut(Change, &KeyValue),
     ) -> Result<Vec<String>, Error> {
         let end = self.head().await?.position;
-        let before = self
-            .bases_before(&end, from)
-            .ok()
-            .and_then(|(bases, _)| bases.last().copied());
-        let first = self
-            .bases
-            .iter()
-            .position(|base| Some(base) == before)
-            .unwrap_or(0);
+        let before =
+            self.bases_before(&end, from).ok().and_then(|(bases, _)| bases.last().copied());
+        let first = self.bases.iter().position(|base| Some(base) == before).unwrap_or(0);
         let (mut left_out, mut reached, mut broken_at) = (Vec::new(), 0, 0);
         if first > 0 {
             left_out.push(format!(
@@ -88,28 +82,17 @@ impl Archive {
             let mut segments = self.segments(base, end.sequence);
             while let Some(read) = segments.next().await {
                 if let Err(error @ (Error::RestorePoint(_) | Error::Object { .. })) = &read {
-                    left_out.push(format!(
-                        "changes after revision {reached} may be missing: {error}"
-                    ));
+                    left_out
+                        .push(format!("changes after revision {reached} may be missing: {error}"));
                     break;
                 }
                 let segment = read?;
-                for revision in segment
-                    .revisions
-                    .into_iter()
-                    .filter(|it| it.number > reached)
-                {
+                for revision in segment.revisions.into_iter().filter(|it| it.number > reached) {
                     let seen_ms = Some(revision.seen_ms);
                     let is_exact =
                         revision.seen_ms.abs_diff(revision.not_before_ms) <= crate::TOLERANCE_MS;
                     for (row, kv) in rows_of(revision).filter(|(_, kv)| is_wanted(&kv.key)) {
-                        each(
-                            Change {
-                                is_exact,
-                                ..Change::new(row.main.0, &kv, seen_ms)
-                            },
-                            &kv,
-                        );
+                        each(Change { is_exact, ..Change::new(row.main.0, &kv, seen_ms) }, &kv);
                     }
                 }
                 (reached, broken_at) = (reached.max(segment.end.revision), broken_at + 1);

@@ -70,44 +70,23 @@ impl Archive {
             progress: Box::new(|_| ()),
         };
         let this = &archive;
-        let header: Option<Header> = this.tolerate(
-            this.fetch(IDENTITY)
-                .await
-                .and_then(|it| decode_object(IDENTITY, &it)),
-        )?;
-        let listed = this
-            .list(BASES, "")
-            .await?
-            .into_iter()
-            .map(|object| object.name);
-        let names: Vec<String> = listed
-            .filter(|name| format::label_of(name).is_some())
-            .collect();
+        let header: Option<Header> =
+            this.tolerate(this.fetch(IDENTITY).await.and_then(|it| decode_object(IDENTITY, &it)))?;
+        let listed = this.list(BASES, "").await?.into_iter().map(|object| object.name);
+        let names: Vec<String> = listed.filter(|name| format::label_of(name).is_some()).collect();
         let fetched =
             stream::iter(names).map(|name| async move { (this.record(&name).await, name) });
         let (mut found, mut is_locked) = (Vec::<(String, Base)>::new(), false);
         for (read, name) in fetched.buffered(FETCHES).collect::<Vec<_>>().await {
-            is_locked |= matches!(
-                read,
-                Err(Error::Object {
-                    problem: NO_KEY,
-                    ..
-                })
-            );
+            is_locked |= matches!(read, Err(Error::Object { problem: NO_KEY, .. }));
             // An expiry may have deleted an old base since the listing.
-            if !matches!(
-                read,
-                Err(Error::Object {
-                    problem: MISSING,
-                    ..
-                })
-            ) {
+            if !matches!(read, Err(Error::Object { problem: MISSING, .. })) {
                 found.extend(this.tolerate(read)?.map(|(base, _)| (name, base)));
             }
         }
-        // Anybody can forge the header, so it counts only if no base opens.
+        // Anybody can forge the header, so it does not overrule an authentic base.
         let ids = this.keys.ids();
-        if found.is_empty() {
+        if found.is_empty() || ids.is_empty() {
             let first_keys = header.as_ref().map(|header| &header.keys[..]);
             let has_first_key =
                 first_keys.is_some_and(|keys| keys.iter().any(|id| ids.contains(id)));
@@ -116,21 +95,15 @@ impl Archive {
                     return Err(Error::Rejected(NOT_ENCRYPTED.to_owned()));
                 }
                 Some([_, ..]) if !has_first_key => return Err(this.wrong_key()),
-                None if is_locked => return Err(this.wrong_key()),
+                None if is_locked && found.is_empty() => return Err(this.wrong_key()),
                 _ => {}
             }
         }
-        let stated = header.map(|it| Identity {
-            archive_id: it.archive_id,
-            cluster_id: it.cluster_id,
-        });
+        let stated =
+            header.map(|it| Identity { archive_id: it.archive_id, cluster_id: it.cluster_id });
         // The loss of one small object must not cost the whole archive.
-        let votes = |identity: &Identity| {
-            found
-                .iter()
-                .filter(|(_, it)| it.identity == *identity)
-                .count()
-        };
+        let votes =
+            |identity: &Identity| found.iter().filter(|(_, it)| it.identity == *identity).count();
         archive.identity =
             stated.or_else(|| found.iter().map(|(_, it)| it.identity).max_by_key(votes));
         for (name, base) in found {
@@ -158,20 +131,13 @@ impl Archive {
             .range(newest..)
             .any(|(name, problem)| name.starts_with(BASES) && *problem == NO_KEY);
         let is_log_locked = unusable.get(&segment_name(head.position.sequence)) == Some(&NO_KEY);
-        if is_base_locked && is_log_locked {
-            Err(self.wrong_key())
-        } else {
-            Ok(())
-        }
+        if is_base_locked && is_log_locked { Err(self.wrong_key()) } else { Ok(()) }
     }
 
     /// Lets long work call `report` often, with a message about its progress.
     #[must_use]
     pub fn with_progress(self, report: impl Fn(&str) + Send + Sync + 'static) -> Self {
-        Self {
-            progress: Box::new(report),
-            ..self
-        }
+        Self { progress: Box::new(report), ..self }
     }
 
     /// Returns the id of the archived cluster, or `None` if there is no archive at this place.
@@ -184,9 +150,7 @@ impl Archive {
     /// # Errors
     /// If the bucket fails.
     pub async fn end(&self) -> Result<(i64, u64), Error> {
-        self.head()
-            .await
-            .map(|head| (head.position.revision, head.position.complete_ms))
+        self.head().await.map(|head| (head.position.revision, head.position.complete_ms))
     }
 
     /// Returns a sentence for each unusable object that this reader has met.
@@ -199,15 +163,9 @@ impl Archive {
 
     /// Returns the problems that concern history, each with the first label of a base that it does not affect.
     pub(crate) fn losses(&self) -> impl Iterator<Item = (format::Label, String)> + use<> {
-        self.unusable()
-            .clone()
-            .into_iter()
-            .filter_map(|(name, problem)| {
-                Some((
-                    format::label_after(&name)?,
-                    Error::object(&name, problem).to_string(),
-                ))
-            })
+        self.unusable().clone().into_iter().filter_map(|(name, problem)| {
+            Some((format::label_after(&name)?, Error::object(&name, problem).to_string()))
+        })
     }
 
     fn unusable(&self) -> MutexGuard<'_, BTreeMap<String, &'static str>> {
@@ -236,8 +194,7 @@ impl Archive {
                 read = self.bucket.get(name).await;
             }
         }
-        read.map_err(Error::Bucket)?
-            .ok_or_else(|| Error::object(name, MISSING))
+        read.map_err(Error::Bucket)?.ok_or_else(|| Error::object(name, MISSING))
     }
 
     /// Returns an authentic record and its hash.
@@ -248,18 +205,13 @@ impl Archive {
 
     pub(crate) async fn check_waiver(&self, name: &str) -> Result<(), Error> {
         let (Waiver { identity }, _) = self.record(name).await?;
-        (Some(identity) == self.identity)
-            .then_some(())
-            .ok_or_else(|| Error::object(name, FOREIGN))
+        (Some(identity) == self.identity).then_some(()).ok_or_else(|| Error::object(name, FOREIGN))
     }
 
     /// Returns the numbers of the segments after this one.
     pub(crate) async fn sequences(&self, after: u64) -> Result<Vec<u64>, Error> {
         let listed = self.list(LOG, &segment_name(after)).await?;
-        Ok(listed
-            .iter()
-            .filter_map(|object| sequence_of(&object.name))
-            .collect())
+        Ok(listed.iter().filter_map(|object| sequence_of(&object.name)).collect())
     }
 
     /// Returns a segment and its hash.
@@ -274,32 +226,16 @@ impl Archive {
 
     /// Finds the end of the log. Its position is that of the last usable segment, with the number of the very last one.
     pub(crate) async fn head(&self) -> Result<Head, Error> {
-        let known = self
-            .bases
-            .last()
-            .map(|base| base.after.clone())
-            .unwrap_or_default();
+        let known = self.bases.last().map(|base| base.after.clone()).unwrap_or_default();
         let sequences = self.sequences(known.sequence.saturating_sub(1)).await?;
         let last = sequences.last().copied().unwrap_or(known.sequence);
         for sequence in sequences.into_iter().rev() {
             if let Some((segment, hash)) = self.tolerate(self.segment(sequence).await)? {
                 let hash = if sequence == last { hash } else { Bytes::new() };
-                return Ok(Head {
-                    position: Position {
-                        sequence: last,
-                        ..segment.end
-                    },
-                    hash,
-                });
+                return Ok(Head { position: Position { sequence: last, ..segment.end }, hash });
             }
         }
-        Ok(Head {
-            position: Position {
-                sequence: last,
-                ..known
-            },
-            hash: Bytes::new(),
-        })
+        Ok(Head { position: Position { sequence: last, ..known }, hash: Bytes::new() })
     }
 
     /// Returns the segments after a base, up to the number `last`. Each one continues the one before. A gap is an error.
@@ -325,10 +261,7 @@ impl Archive {
                 ));
             }
             (before, previous) = (segment.end.clone(), hash);
-            (self.progress)(&format!(
-                "read the changes up to {}",
-                crate::date(before.complete_ms)
-            ));
+            (self.progress)(&format!("read the changes up to {}", crate::date(before.complete_ms)));
             Ok(segment)
         });
         checked.boxed()
@@ -341,11 +274,8 @@ impl Archive {
         mut each: impl FnMut(&str, Bytes) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let fetch = |number| async move { self.fetch(&base.part_name(number)).await };
-        let mut fetched = stream::iter(0..base.parts.len())
-            .map(fetch)
-            .buffered(4)
-            .enumerate()
-            .boxed();
+        let mut fetched =
+            stream::iter(0..base.parts.len()).map(fetch).buffered(4).enumerate().boxed();
         while let Some((number, part)) = fetched.next().await {
             let part = part?;
             if format::hash(&part) != base.parts[number] {

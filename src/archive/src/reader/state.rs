@@ -98,8 +98,7 @@ impl Archive {
         point: RestorePoint,
         scratch: &Scratch,
     ) -> Result<State, Error> {
-        self.rebuild(&self.head().await?.position, point, scratch)
-            .await
+        self.rebuild(&self.head().await?.position, point, scratch).await
     }
 
     /// Returns the bases that are not later than a restore point, and the segments whose times count for it.
@@ -151,9 +150,7 @@ impl Archive {
                 Error::RestorePoint("a segment that it needs is not usable".to_owned())
             });
         }
-        Err(Error::RestorePoint(
-            "the archive has no usable base from before that".to_owned(),
-        ))
+        Err(Error::RestorePoint("the archive has no usable base from before that".to_owned()))
     }
 
     async fn replay(
@@ -166,17 +163,10 @@ impl Archive {
     ) -> Result<State, Error> {
         let mut segments = self.segments(base, last);
         // The cluster had no later revision than the state's before this time.
-        let mut complete_ms = if base.after.sequence < span.start {
-            0
-        } else {
-            base.after.complete_ms
-        };
+        let mut complete_ms =
+            if base.after.sequence < span.start { 0 } else { base.after.complete_ms };
         // The base was current at its own time.
-        let mut least_ms = if base.after.sequence < span.start {
-            0
-        } else {
-            base.time_ms
-        };
+        let mut least_ms = if base.after.sequence < span.start { 0 } else { base.time_ms };
         let has_passed = |revision, complete_ms| match point {
             RestorePoint::Latest => false,
             RestorePoint::Revision(wanted) => revision == wanted,
@@ -237,23 +227,14 @@ impl State {
         point: RestorePoint,
     ) -> Result<(u64, Option<Error>), Error> {
         self.leases.append(&mut segment.leases);
-        segment
-            .revisions
-            .retain(|revision| revision.number > self.revision);
-        let wanted = segment
-            .revisions
-            .iter()
-            .take_while(|it| point.includes(it.number, it.seen_ms))
-            .count();
+        segment.revisions.retain(|revision| revision.number > self.revision);
+        let wanted =
+            segment.revisions.iter().take_while(|it| point.includes(it.number, it.seen_ms)).count();
         let later = segment.revisions.split_off(wanted);
         if let Some(last) = segment.revisions.last() {
             (self.revision, self.time_ms) = (last.number, last.seen_ms);
-            let events = segment
-                .revisions
-                .iter()
-                .flat_map(|revision| &revision.events);
-            self.named_leases
-                .extend(events.filter_map(|event| Some(event.kv.as_ref()?.lease)));
+            let events = segment.revisions.iter().flat_map(|revision| &revision.events);
+            self.named_leases.extend(events.filter_map(|event| Some(event.kv.as_ref()?.lease)));
             let encoded = segment.encode_to_vec();
             self.changes.0.append(&encoded)?;
             self.changes.1.push(encoded.len());
@@ -281,25 +262,16 @@ impl State {
 
     /// Returns the revision of the cluster's hash with which the keys are compared. Archives of the first release have none.
     pub fn checked_revision(&self) -> Option<i64> {
-        self.checkpoint
-            .as_ref()
-            .map(|checkpoint| checkpoint.revision)
+        self.checkpoint.as_ref().map(|checkpoint| checkpoint.revision)
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
-        self.checkpoint
-            .iter()
-            .try_for_each(|it| self.compare(it, "that the cluster has reported"))
+        self.checkpoint.iter().try_for_each(|it| self.compare(it, "that the cluster has reported"))
     }
 
     /// Compares the keys with a hash. `source` describes it in the error.
     pub(crate) fn compare(&self, expected: &Checkpoint, source: &str) -> Result<(), Error> {
-        let Checkpoint {
-            revision,
-            compacted,
-            hash,
-            ..
-        } = *expected;
+        let Checkpoint { revision, compacted, hash, .. } = *expected;
         if self.hash(revision, compacted)? != Some(hash) {
             return Err(Error::Mismatch(format!(
                 "at revision {revision}, the archive's keys differ from the hash {source}"
@@ -321,9 +293,7 @@ impl State {
         };
         let finished = Facts::read(&self.base)?.finished.unwrap_or_default();
         let compact = (compacted > 0).then_some(types::Revision(compacted));
-        Ok(Some(
-            hash_rows(rows, finished, compact, types::Revision(revision))?.0,
-        ))
+        Ok(Some(hash_rows(rows, finished, compact, types::Revision(revision))?.0))
     }
 
     /// The archiver asks for a lease after its first key. So this reads on until the TTLs of all named leases are known.
@@ -342,9 +312,9 @@ impl State {
         let mut later = later.take(LOOK_AHEAD);
         while !unknown.is_empty() {
             match later.next().await {
-                Some(Ok(next)) => self
-                    .leases
-                    .extend(next.leases.iter().filter(|it| unknown.remove(&it.id))),
+                Some(Ok(next)) => {
+                    self.leases.extend(next.leases.iter().filter(|it| unknown.remove(&it.id)))
+                }
                 Some(Err(error @ Error::Bucket(_))) => return Err(error),
                 _ => break,
             }
@@ -408,26 +378,9 @@ pub(super) fn base_rows(
 pub(super) fn rows_of(revision: Revision) -> impl Iterator<Item = (RowKey, KeyValue)> {
     let main = types::Revision(revision.number);
     (0..).zip(revision.events).map(move |(sub, event)| {
-        let (tombstone, kv) = (
-            event.r#type() == EventType::Delete,
-            event.kv.unwrap_or_default(),
-        );
-        let kv = if tombstone {
-            KeyValue {
-                key: kv.key,
-                ..KeyValue::default()
-            }
-        } else {
-            kv
-        };
-        (
-            RowKey {
-                main,
-                sub,
-                tombstone,
-            },
-            kv,
-        )
+        let (tombstone, kv) = (event.r#type() == EventType::Delete, event.kv.unwrap_or_default());
+        let kv = if tombstone { KeyValue { key: kv.key, ..KeyValue::default() } } else { kv };
+        (RowKey { main, sub, tombstone }, kv)
     })
 }
 
@@ -446,8 +399,7 @@ mod tests {
             writer.finish().expect("both passes are equal")
         };
         let (base, (layout, _)) = (spool(), write(Writer::measure()));
-        base.append(&write(Writer::write(layout)).1)
-            .expect("written");
+        base.append(&write(Writer::write(layout)).1).expect("written");
         State {
             revision: 1,
             time_ms: 0,
@@ -465,46 +417,17 @@ mod tests {
 
     #[test]
     fn the_ttl_of_a_lease_is_found_several_segments_after_its_first_key() {
-        let kv = Some(KeyValue {
-            key: "k".into(),
-            lease: 7,
-            ..KeyValue::default()
-        });
-        let events = vec![Event {
-            kv,
-            ..Event::default()
-        }];
-        let revisions = vec![Revision {
-            number: 2,
-            events,
-            ..Revision::default()
-        }];
+        let kv = Some(KeyValue { key: "k".into(), lease: 7, ..KeyValue::default() });
+        let events = vec![Event { kv, ..Event::default() }];
+        let revisions = vec![Revision { number: 2, events, ..Revision::default() }];
         let mut state = empty_state();
-        let segment = Segment {
-            revisions,
-            ..Segment::default()
-        };
-        state
-            .add(segment, RestorePoint::Revision(2))
-            .expect("added");
+        let segment = Segment { revisions, ..Segment::default() };
+        state.add(segment, RestorePoint::Revision(2)).expect("added");
 
-        let note = LeaseNote {
-            id: 7,
-            ttl: 3600,
-            seen_ms: 3000,
-        };
+        let note = LeaseNote { id: 7, ttl: 3600, seen_ms: 3000 };
         let later = [vec![], vec![], vec![note]];
-        let later = later.map(|leases| {
-            Ok(Segment {
-                leases,
-                ..Segment::default()
-            })
-        });
-        state
-            .find_ttls(stream::iter(later).boxed())
-            .now_or_never()
-            .expect("done")
-            .expect("read");
+        let later = later.map(|leases| Ok(Segment { leases, ..Segment::default() }));
+        state.find_ttls(stream::iter(later).boxed()).now_or_never().expect("done").expect("read");
         assert_eq!(state.leases, [note]);
     }
 }

@@ -74,7 +74,8 @@ fn text(report: &Report, lag_seconds: Option<f64>, checked: &str) -> String {
     lines.extend(windows.iter().map(|window| ("Restorable", archives::window(window))));
     lines.extend(known(report.users_ms).map(|ms| ("Users", format!("as at {}", date(ms)))));
     lines.push(("Verified", known(report.verified_ms).map_or("not yet".to_owned(), date)));
-    lines.push(("Checked", checked.to_owned()));
+    let cluster = if report.is_compared { "and the cluster" } else { "but not the cluster" };
+    lines.push(("Checked", format!("{checked}, {cluster}")));
     let problems = report.problems.iter();
     lines.extend(
         problems
@@ -95,7 +96,7 @@ fn json(report: &Report, lag_seconds: Option<f64>, checked: &str) -> String {
     let [base, users, verified] =
         [report.base_ms, report.users_ms, report.verified_ms].map(|ms| known(ms).map(date));
     let status = json!({
-        "status": name, "checked": checked,
+        "status": name, "checked": checked, "cluster_checked": report.is_compared,
         "cluster_id": format!("{:x}", report.cluster_id),
         "lag_seconds": lag_seconds, "lag_revisions": report.lag_revisions,
         "bases": it.bases, "base_bytes": it.base_bytes,
