@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# `mainstayctl top` in a real terminal, and the status page: with one member, three members, a dead member and an alarm.
+# `mainstayctl top` in a real terminal, and the status page: with one member, three members, a dead member, an alarm,
+# members with different data, and a leader that flaps.
 # With SCREENSHOTS=DIR, it saves the terminal at 80 and 160 columns, and pictures of the page from chromium, light and dark.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
@@ -75,6 +76,39 @@ three_members() {
     t kill-server
 }
 
+# unwell WHAT REGEX-FOR-TOP REGEX-FOR-THE-PAGE
+unwell() {
+    soon "$1" "$2" c top --interval=200ms
+    same "$1: top does not call it healthy" 0 "$(grep -c HEALTHY <<<"$got")"
+    [ -z "$with_page" ] || { soon "$1, the page" "$3" page; same "$1: nor does the page" 0 "$(grep -c Healthy <<<"$got")"; }
+}
+
+different_data() {
+    local id backup=old
+    cluster 1
+    { c snapshot save old; c put a b; c snapshot save new; } >/dev/null 2>&1
+    stop 1; rm -r "$dir/m1.etcd"
+    initial_cluster 1 2 3
+    for id in 1 2 3; do
+        "$(is_mainstay && echo "$mainstayutl" || echo "$etcdutl")" snapshot restore $backup --name m$id --data-dir "$dir/m$id.etcd" \
+            --initial-cluster "$initial" --initial-advertise-peer-urls "${peers[$id]}"
+        backup=new
+    done >/dev/null 2>&1
+    cluster 3 $with_page
+    # m1 only lacks the last write, so all hashes at its own revision are equal.
+    unwell "different data" 'DIFFERENT DATA +m1 has other keys' 'm1 has other keys than the majority'
+    [ -z "$with_page" ] || soon "the page of another member" 'm1 has other keys' curl -s "${metrics[2]}/status"
+}
+
+flapping_leader() {
+    local id
+    cluster 3 $with_page
+    for id in $(for _ in 1 2 3; do c member list | cut -d, -f1; done); do
+        until_true 30 c --endpoints="${clients[2]},${clients[3]}" move-leader "$id"
+    done
+    unwell "a leader that flaps" 'ELECTIONS +m1 has seen [0-9]+ changes of the leader' 'm1 has seen [0-9]+ changes of the leader'
+}
+
 guarded_page() {
     [ -n "$with_page" ] || return 0
     use_tls
@@ -91,6 +125,7 @@ guarded_page() {
     got=$(curl -s "${trusted[@]}" "${clients[1]}/metrics")
     for name in mainstay_version mainstay_leases mainstay_election_timeout_seconds mainstay_disk_wait_seconds mainstay_time_seconds \
         mainstay_memory_budget_bytes mainstay_memory_used_bytes mainstay_memory_waits_total mainstay_memory_rejections_total mainstay_memory_client_bytes \
+        mainstay_leader_changes_recent mainstay_initial_members_absent mainstay_flag_info \
         mainstay_backup_last_timestamp_seconds mainstay_certificate_not_before_seconds mainstay_certificate_not_after_seconds; do
         like "the metric $name" $'\n'"$name[ {]" "$got"
     done
@@ -99,4 +134,4 @@ guarded_page() {
     same "none at all" 0 "$(grep -c registry <<<"$got")"
 }
 
-cases one_member three_members guarded_page
+cases one_member three_members different_data flapping_leader guarded_page

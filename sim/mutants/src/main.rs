@@ -37,8 +37,8 @@ fn copy(folder: &Path) -> Result<(), String> {
     }
     files.extend(read(&here.join("copy"))?);
     // The switches are in the lowest crate. The others use them by the same path.
-    let users =
-        ["archive", "net", "raft", "server", "store"].map(|it| format!("src/{it}/src/lib.rs"));
+    let users = ["archive", "metrics", "net", "raft", "server", "store"]
+        .map(|it| format!("src/{it}/src/lib.rs"));
     let users = users.iter().map(String::as_str).chain([INTERLEAVINGS]);
     let users = users.map(|path| (path, "\npub use mainstay_types::mutants;\n"));
     // The tools do not depend on that crate directly.

@@ -181,6 +181,8 @@ pub struct Metrics {
     pub store_waits: Waits,
     /// The end of the last complete backup in seconds since the Unix epoch, or 0 if there was none.
     pub last_backup: Gauge,
+    /// The number of leaders that the member had seen before the [recent](stats::ELECTIONS_WINDOW) changes.
+    pub old_leaders: Gauge,
     /// The beginning and the end of each certificate's validity in seconds since the Unix epoch, by the flag that names its file.
     /// Both are 0 while the file is not usable.
     pub certificates: Family<&'static str, [Gauge; 2]>,
@@ -272,6 +274,7 @@ impl Metrics {
             log_waits: Waits::default(),
             store_waits: Waits::default(),
             last_backup: Gauge::default(),
+            old_leaders: Gauge::default(),
             certificates: Family::default(),
             defragmentation: Histogram::new(DEFRAGMENTATION),
             defragmentations: Gauge::default(),

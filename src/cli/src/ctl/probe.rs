@@ -30,7 +30,7 @@ pub(super) struct Probe {
     pub members: Vec<Seen>,
     /// Whether a member has listed the members.
     pub is_listed: bool,
-    /// The given endpoints that belong to another cluster than the first one that responds.
+    /// The endpoints that belong to another cluster than the first one that responds. That cluster may have the same id.
     pub foreign_endpoints: Vec<String>,
 }
 
@@ -56,6 +56,8 @@ pub(super) struct Silence {
 #[derive(Clone)]
 pub(super) struct Reading {
     pub at: Instant,
+    /// The wall time of this machine.
+    pub time: Duration,
     pub scrape: Scrape,
     /// The least and the most seconds by which the member's clock can be ahead of this machine's.
     pub clock_ahead: Option<(f64, f64)>,
@@ -83,6 +85,11 @@ impl Seen {
         self.scrape()?.value(name)
     }
 
+    /// Returns the value of a flag, if the member reports it.
+    pub fn flag(&self, name: &str) -> Option<&str> {
+        self.scrape()?.label("mainstay_flag_info", Some(("flag", &[name])), "value")
+    }
+
     /// Tells whether the metrics show a member without a leader. Nobody can authenticate there, so it may not report its status.
     pub fn runs_without_leader(&self) -> bool {
         self.metric("etcd_server_has_leader") == Some(0.0)
@@ -99,7 +106,7 @@ impl Seen {
             .filter(|seen| started(seen) == started(self))
             .find_map(|seen| seen.metrics.as_ref());
         let before = before.unwrap_or(now);
-        Stats::between(&before.scrape, &now.scrape, now.at - before.at)
+        Stats::between(&before.scrape, &now.scrape, now.at - before.at, now.time)
     }
 
     /// Returns the server and its version, as far as the member reports them.
@@ -116,6 +123,11 @@ impl Seen {
 impl Probe {
     pub fn member(&self, id: u64) -> Option<&Seen> {
         self.members.iter().find(|seen| seen.member.id == id)
+    }
+
+    /// Returns the name of a member, or its id if it is not listed.
+    pub fn name_of(&self, id: u64) -> String {
+        self.member(id).map_or_else(|| format!("{id:x}"), Seen::name)
     }
 
     /// Returns the members that have reported their status.
@@ -153,8 +165,7 @@ impl Probe {
         let alarm = |text: &String| {
             let field = |name| text.split_whitespace().find_map(|word| word.strip_prefix(name));
             let id = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
-            let name = self.member(id).map_or_else(|| format!("{id:x}"), Seen::name);
-            Some((units::printable(field("alarm:")?), name))
+            Some((units::printable(field("alarm:")?), self.name_of(id)))
         };
         self.newest().iter().flat_map(|(_, status)| &status.errors).filter_map(alarm).collect()
     }
@@ -185,6 +196,42 @@ impl Responses {
     fn ids(&self) -> Option<(u64, u64)> {
         self.status.as_ref().ok()?.header.as_ref().map(|it| (it.cluster_id, it.member_id))
     }
+
+    /// Returns the start of the member's process. Behind a load balancer, the metrics may be those of another member.
+    fn started(&self) -> Option<f64> {
+        let (scrape, id) = (&self.metrics.as_ref()?.scrape, format!("{:x}", self.ids()?.1));
+        scrape.sum("etcd_server_id", Some(("server_id", &[&id])))?;
+        scrape.value("process_start_time_seconds")
+    }
+
+    /// Tells whether two responses with the same cluster id come from separate clusters. Restores with the same flags give
+    /// such clusters, and so does `--force-new-cluster`.
+    fn is_split_from(&self, other: &Self) -> bool {
+        if self.ids() == other.ids() {
+            // One id stands for two processes, or for two members with their own URLs.
+            let urls = |it: &Self| {
+                Some(
+                    it.members
+                        .as_ref()?
+                        .iter()
+                        .map(|it| it.client_urls.clone())
+                        .collect::<Vec<_>>(),
+                )
+            };
+            return self.started().zip(other.started()).is_some_and(|(a, b)| a != b)
+                || urls(self)
+                    .zip(urls(other))
+                    .is_some_and(|(a, b)| a.len() == 1 && b.len() == 1 && a != b);
+        }
+        // A leader knows its members. One that was just removed soon exits.
+        let disowns = |one: &Self, other: &Self| {
+            let (status, members) = (one.status.as_ref().ok()?, one.members.as_ref()?);
+            let (id, its_leader) = (other.ids()?.1, other.status.as_ref().ok()?.leader);
+            let leads = status.leader == one.ids()?.1;
+            Some(leads && its_leader != status.leader && members.iter().all(|it| it.id != id))
+        };
+        disowns(self, other) == Some(true) || disowns(other, self) == Some(true)
+    }
 }
 
 impl<'s> Prober<'s> {
@@ -212,9 +259,11 @@ impl<'s> Prober<'s> {
         let for_metrics =
             join_all(self.metrics_clients.iter().map(|client| read(client, self.limit)));
         let (mut all, readings) = tokio::join!(biased; self.ask(0), for_metrics);
+        let mut foreign_endpoints = self.take_foreign(&mut all);
         self.learn_members(&all);
         let known = self.update_clients(&all);
         all.extend(self.ask(known).await);
+        foreign_endpoints.extend(self.take_foreign(&mut all));
         let readings = all.iter().map(|it| it.metrics.clone()).chain(readings).flatten();
         let mut readings: BTreeMap<String, Reading> = readings
             .filter_map(|it| {
@@ -224,11 +273,11 @@ impl<'s> Prober<'s> {
                 ))
             })
             .collect();
-        let is_foreign =
-            |it: &&Responses| it.ids().is_some_and(|ids| Some(ids.0) != self.cluster_id);
         let mut members: Vec<Seen> = match self.members.as_slice() {
-            [] => all.iter().filter(|it| !is_foreign(it)).map(unlisted).collect(),
-            listed => listed.iter().map(|member| self.find(member, &all)).collect(),
+            [] => all.iter().map(unlisted).collect(),
+            listed => {
+                listed.iter().map(|member| self.find(member, &all, &foreign_endpoints)).collect()
+            }
         };
         for seen in &mut members {
             seen.metrics = readings.remove(&seen.id()).or(seen.metrics.take());
@@ -240,8 +289,6 @@ impl<'s> Prober<'s> {
             }
         }
         members.sort_by_key(Seen::name);
-        let given = all.iter().take(self.shell.globals.endpoints.len());
-        let foreign_endpoints = given.filter(is_foreign).map(|it| it.endpoint.clone()).collect();
         Probe { members, is_listed: !self.members.is_empty(), foreign_endpoints }
     }
 
@@ -262,11 +309,24 @@ impl<'s> Prober<'s> {
         join_all(each).await
     }
 
+    /// Removes the responses of other clusters, and returns their endpoints.
+    fn take_foreign(&mut self, all: &mut Vec<Responses>) -> Vec<String> {
+        self.cluster_id = self.cluster_id.or_else(|| Some(all.iter().find_map(Responses::ids)?.0));
+        let mut foreign = Vec::new();
+        for it in std::mem::take(all) {
+            let is_split = || all.iter().any(|own| own.ids().is_some() && own.is_split_from(&it));
+            if it.ids().is_some_and(|ids| Some(ids.0) != self.cluster_id || is_split()) {
+                foreign.push(it.endpoint);
+            } else {
+                all.push(it);
+            }
+        }
+        foreign
+    }
+
     /// Takes the list of the member that has applied the most.
     fn learn_members(&mut self, all: &[Responses]) {
-        self.cluster_id = self.cluster_id.or_else(|| Some(all.iter().find_map(Responses::ids)?.0));
-        let own = all.iter().filter(|it| it.ids().map(|ids| ids.0) == self.cluster_id);
-        let lists = own.filter_map(|it| {
+        let lists = all.iter().filter_map(|it| {
             Some((it.status.as_ref().ok()?.raft_applied_index, it.members.as_ref()?))
         });
         if let Some((_, members)) = lists.max_by_key(|(applied, _)| *applied) {
@@ -299,7 +359,7 @@ impl<'s> Prober<'s> {
         all.iter().find(|it| it.ids() == Some((self.cluster_id.unwrap_or(0), member.id)))
     }
 
-    fn find(&self, member: &Member, all: &[Responses]) -> Seen {
+    fn find(&self, member: &Member, all: &[Responses], foreign: &[String]) -> Seen {
         let silence = |reason: &str| Err(Silence { reason: reason.to_owned(), is_denied: false });
         let tried = all.iter().find(|it| member.client_urls.contains(&it.endpoint));
         let (endpoint, status) = match (self.response_of(member, all), tried) {
@@ -310,6 +370,9 @@ impl<'s> Prober<'s> {
                 (it.endpoint.clone(), silence("another member responds at its URL"))
             }
             (None, None) => match member.client_urls.first() {
+                Some(url) if foreign.contains(url) => {
+                    (url.clone(), silence("another cluster responds at its URL"))
+                }
                 Some(url) => (url.clone(), silence("this client cannot use its URL")),
                 None => (String::new(), silence("it has never started")),
             },
@@ -343,7 +406,7 @@ async fn read(client: &Client, limit: Duration) -> Option<Reading> {
     let exact = scrape.value("mainstay_time_seconds").map(|time| (time, time));
     let clock = exact.or(page.date.map(|date| (date.as_secs_f64(), date.as_secs_f64() + 1.0)));
     let clock_ahead = clock.map(|(earliest, latest)| (earliest - arrived, latest - asked));
-    Some(Reading { at, scrape, clock_ahead })
+    Some(Reading { at, time: runtime.wall(), scrape, clock_ahead })
 }
 
 impl From<Error> for Silence {

@@ -34,15 +34,41 @@ pub(super) enum Action<'a> {
     /// Find the lines of the log that have this word.
     SearchLog(&'a str),
     ShowStatus,
+    /// Start it if it is down. This does nothing to a member that runs.
     Start,
+    Stop,
     Restart,
     /// Find out why it is down, and start it.
     Revive,
-    /// Run this command while the member is stopped.
-    WhileStopped(&'a str),
-    StartAsNewCluster,
-    EditLimits,
+    /// Let it copy the store of another member. The data directory is a word for a shell.
+    Rebuild {
+        dir: &'a str,
+        keeps_copy: bool,
+    },
+    /// Give these flags these values, and restart.
+    Set(&'a [(&'a str, f64)]),
+    /// Raise the limit of open files to this number, and restart.
+    AllowFiles(f64),
     PrioritiseDisk,
+}
+
+impl Action<'_> {
+    /// Tells whether the action stops a member that runs.
+    pub fn interrupts(self) -> bool {
+        !matches!(
+            self,
+            Self::ReadLog
+                | Self::SearchLog(_)
+                | Self::ShowStatus
+                | Self::Start
+                | Self::PrioritiseDisk
+        )
+    }
+}
+
+/// Returns the variable that stands for a flag of the server.
+pub(super) fn variable_of(flag: &str) -> String {
+    format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
 
 impl Supervisor {
@@ -99,43 +125,73 @@ impl Supervisor {
     pub fn command(self, action: Action, service: &str) -> String {
         const LOGS: &str = "/var/log/pods/kube-system_etcd-*/etcd/*.log";
         let also = |action| self.command(action, service);
+        let file_limit = |unit: &str, files| {
+            let dir = format!("/etc/systemd/system/{unit}.service.d");
+            format!(
+                "mkdir -p {dir} && printf '[Service]\\nLimitNOFILE={files}\\n' | tee {dir}/nofile.conf && systemctl daemon-reload"
+            )
+        };
         match (self, action) {
             (_, Action::Revive) => format!("{}; {}", also(Action::ReadLog), also(Action::Restart)),
+            // With a wrong directory, the member must not be left stopped.
+            (_, Action::Rebuild { dir, keeps_copy }) => {
+                let copy = if keeps_copy {
+                    format!("cp -a {dir} {dir}.$(date +%s) && ")
+                } else {
+                    String::new()
+                };
+                let (stop, start) = (also(Action::Stop), also(Action::Start));
+                format!(
+                    "test -d {dir}/member && {stop} && {copy}mainstayutl rebuild {dir} && {start}"
+                )
+            }
             (Self::Systemd, Action::ReadLog) => format!("journalctl -u {service} -n 50"),
             (Self::Systemd, Action::SearchLog(word)) => {
                 format!("journalctl -u {service} -g {word}")
             }
             (Self::Systemd, Action::ShowStatus) => format!("systemctl status {service}"),
             (Self::Systemd, Action::Start) => format!("systemctl start {service}"),
+            (Self::Systemd, Action::Stop) => format!("systemctl stop {service}"),
             (Self::Systemd, Action::Restart) => format!("systemctl restart {service}"),
-            (Self::Systemd, Action::WhileStopped(command)) => {
-                format!("systemctl stop {service} && {command} && systemctl start {service}")
-            }
-            (Self::Systemd, Action::StartAsNewCluster) => {
-                format!("{service} --force-new-cluster USUAL_FLAGS")
-            }
-            (Self::Systemd, Action::EditLimits) => {
-                format!("systemctl edit {service} && {}", also(Action::Restart))
-            }
-            (Self::StaticPod, Action::ReadLog | Action::ShowStatus) => format!("tail -n 50 {LOGS}"),
-            (Self::StaticPod, Action::SearchLog(word)) => format!("grep {word} {LOGS}"),
-            // The kubelet may look at its manifests only every 20 seconds.
-            (Self::StaticPod, Action::Start | Action::Restart) => {
-                also(Action::WhileStopped("sleep 20"))
-            }
-            (Self::StaticPod, Action::WhileStopped(command)) => {
-                format!("{} && {command} && {}", stop_pod().join(" && "), start_pod())
-            }
-            (Self::StaticPod, Action::StartAsNewCluster) => {
-                format!("vi {MANIFEST}   # add --force-new-cluster to the command")
-            }
-            // A container inherits the limits of its runtime.
-            (Self::StaticPod, Action::EditLimits) => {
+            // A member does not start with both a flag and its variable, and it ignores the variables if it has a configuration file.
+            (Self::Systemd, Action::Set(flags)) => {
+                let names: Vec<_> =
+                    flags.iter().map(|(flag, _)| *flag).chain(["config-file"]).collect();
+                let lines: Vec<_> = flags
+                    .iter()
+                    .map(|(flag, value)| format!("{}={value}", variable_of(flag)))
+                    .collect();
                 format!(
-                    "systemctl edit containerd && systemctl restart containerd && {}",
+                    "! grep -aoE '{}' /proc/$(systemctl show -p MainPID --value {service})/cmdline && \
+         printf '\\n%s\\n' {} | tee -a /etc/default/{service} && {}   # if this only prints a flag, change that one",
+                    names.join("|"),
+                    lines.join(" "),
                     also(Action::Restart)
                 )
             }
+            (Self::Systemd, Action::AllowFiles(files)) => {
+                format!("{} && {}", file_limit(service, files), also(Action::Restart))
+            }
+            (Self::StaticPod, Action::ReadLog | Action::ShowStatus) => format!("tail -n 50 {LOGS}"),
+            (Self::StaticPod, Action::SearchLog(word)) => format!("grep {word} {LOGS}"),
+            // The kubelet restarts a pod by itself, unless its manifest is parked.
+            (Self::StaticPod, Action::Start) => format!("(test -e {MANIFEST} || {})", start_pod()),
+            (Self::StaticPod, Action::Stop) => stop_pod().join(" && "),
+            // The kubelet may look at its manifests only every 20 seconds.
+            (Self::StaticPod, Action::Restart) => {
+                format!("{} && sleep 20 && {}", also(Action::Stop), start_pod())
+            }
+            (Self::StaticPod, Action::Set(flags)) => {
+                let flags: Vec<_> =
+                    flags.iter().map(|(flag, value)| format!("--{flag}={value}")).collect();
+                format!("vi {MANIFEST}   # set {} in the command", flags.join(" "))
+            }
+            // A container inherits the limits of its runtime.
+            (Self::StaticPod, Action::AllowFiles(files)) => format!(
+                "{} && systemctl restart containerd && {}",
+                file_limit("containerd", files),
+                also(Action::Restart)
+            ),
             (_, Action::PrioritiseDisk) => {
                 let program = if self == Self::StaticPod { "etcd" } else { service };
                 format!("ionice -c2 -n0 -p $(ls /proc/$(pidof -s {program})/task)")

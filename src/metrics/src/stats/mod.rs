@@ -1,16 +1,18 @@
-//! Computes the stats that people look at: rates, latencies, sizes, and the busiest key prefixes.
+//! Computes the stats that people look at: rates, latencies, sizes, the busiest key prefixes, and what is wrong.
 //!
 //! The status page, `mainstayctl top` and `mainstayctl doctor` share this module, so they agree with each other. Its input is
 //! the page `/metrics`, so it works for etcd too. A value that a server does not report is `None`, never zero.
 //!
 //! This module does no I/O and reads no clock.
 
+mod health;
 mod prefixes;
 mod scrape;
 pub mod units;
 
 use std::time::Duration;
 
+pub use health::{ELECTIONS_WINDOW, Elections, Notice, Verdict};
 pub use prefixes::{Busy, Prefixes};
 pub use scrape::{Latency, Scrape};
 
@@ -36,6 +38,14 @@ pub struct Stats {
     pub apply: Option<Latency>,
     /// The seconds for which a write has waited for the disk, if that is longer than an election timeout.
     pub disk_hangs: Option<f64>,
+    /// Whether the free disk space is below the reserve.
+    pub disk_is_short: bool,
+    /// The flags of the certificates that have expired or cannot be used. etcd does not report them.
+    pub dead_certificates: Vec<String>,
+    /// The recent changes of the leader.
+    pub elections: Option<Elections>,
+    /// The number of members in `--initial-cluster` that the cluster has never had. etcd does not report it.
+    pub absent_members: Option<f64>,
     /// The size of the store.
     pub store: Option<Store>,
     /// The number of keys.
@@ -53,8 +63,9 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// Compares two scrapes of one member. There are no rates and latencies if the member has restarted between them.
-    pub fn between(before: &Scrape, now: &Scrape, elapsed: Duration) -> Self {
+    /// Compares two scrapes of one member. There are no rates and latencies if the member has restarted between them. `time`
+    /// is the wall time of the second one.
+    pub fn between(before: &Scrape, now: &Scrape, elapsed: Duration, time: Duration) -> Self {
         let change = now.since(before).filter(|_| !elapsed.is_zero()).unwrap_or_default();
         let per_second = |count: Option<f64>| count.map(|count| count / elapsed.as_secs_f64());
         let rate = |name| per_second(change.value(name));
@@ -76,6 +87,15 @@ impl Stats {
             disk_hangs: now
                 .value("mainstay_disk_wait_seconds")
                 .filter(|it| Some(*it) > election_timeout),
+            disk_is_short: now.value("mainstay_disk_short") == Some(1.0),
+            dead_certificates: now
+                .by_label("mainstay_certificate_not_after_seconds", "flag")
+                .into_iter()
+                .filter(|(_, end)| *end < time.as_secs_f64())
+                .map(|(flag, _)| units::printable(flag))
+                .collect(),
+            elections: Elections::of(now, &change, time),
+            absent_members: now.value("mainstay_initial_members_absent"),
             store: Store::of(now),
             keys: now.value("etcd_debugging_mvcc_keys_total"),
             watchers: now.value("etcd_debugging_mvcc_watcher_total"),
@@ -163,7 +183,9 @@ mod tests {
                 "process_start_time_seconds {start}\netcd_mvcc_put_total {puts}"
             ))
         };
-        let puts = |now| Stats::between(&scrape(100, 10), &now, Duration::from_secs(2)).puts;
+        let puts = |now| {
+            Stats::between(&scrape(100, 10), &now, Duration::from_secs(2), Duration::ZERO).puts
+        };
         assert_eq!(puts(scrape(100, 50)), Some(20.0));
         assert_eq!(puts(scrape(200, 50)), None);
     }

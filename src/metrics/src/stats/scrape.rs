@@ -52,6 +52,11 @@ impl Scrape {
             .collect()
     }
 
+    /// Returns one label of the first sample that passes a filter. A value with a comma or an escape counts as missing.
+    pub fn label(&self, name: &str, filter: Filter<'_>, wanted: &str) -> Option<&str> {
+        label(self.samples(name, filter).next()?.0, wanted).filter(|it| !it.contains('\\'))
+    }
+
     /// Returns how much each sample has grown since an earlier scrape, or `None` if another process has made that one.
     pub fn since(&self, before: &Self) -> Option<Self> {
         let [then, now] =

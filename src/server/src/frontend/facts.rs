@@ -30,6 +30,10 @@ pub struct Limits {
     pub features: Vec<(&'static str, &'static str, bool)>,
     /// The quota as configured. The Status method reports this value.
     pub quota_configured: i64,
+    /// The flags whose values `doctor` needs for its commands.
+    pub flags: Vec<(&'static str, String)>,
+    /// The number of members in `--initial-cluster`.
+    pub initial_members: usize,
     /// The election timeout.
     pub election_timeout: Duration,
     /// How long a request may wait for Raft.

@@ -66,6 +66,35 @@ fn diagnosis(page: &mut Page, local: &LocalMember) {
     page.gauge("mainstay_leases", "Leases.", local.reader().with_leases(|leases| leases.len()));
     let timeout = seconds(local.limits().election_timeout);
     page.gauge("mainstay_election_timeout_seconds", "The election timeout.", timeout);
+    // The first leader is no change.
+    let recent = local.status().leader_changes.saturating_sub(metrics.old_leaders.get().max(1));
+    page.gauge(
+        "mainstay_leader_changes_recent",
+        "Changes of leader seen in the last five minutes.",
+        recent,
+    );
+    let members = local.reader().members();
+    // A member that joins knows only a part of the membership, until it has applied its own addition.
+    let ever =
+        members.member(local.id()).map(|_| members.members().count() + members.removed().count());
+    page.gauge(
+        "mainstay_initial_members_absent",
+        "How many more members --initial-cluster names than the cluster has ever had.",
+        ever.map_or(0, |ever| local.limits().initial_members.saturating_sub(ever)),
+    );
+    drop(members);
+    page.family(
+        (
+            "mainstay_flag_info",
+            "gauge",
+            "The paths and the peer URLs that this member was started with.",
+        ),
+        local
+            .limits()
+            .flags
+            .iter()
+            .map(|(flag, value)| ([("flag", *flag), ("value", value.as_str())], 1_u64)),
+    );
     let now = runtime.now().0;
     let waited = metrics.log_waits.current(now).max(metrics.store_waits.current(now));
     let help = "How long the oldest unfinished write to the log or the store has taken so far.";

@@ -16,6 +16,9 @@
 //! The majority is right. Each member outside it gets the alarm CORRUPT, which names the member. Without a majority,
 //! the alarm names member 0, as in etcd. etcd's check of all keys always believes the leader.
 //!
+//! The status page cannot wait for the leader's next check. So a member with that page also compares the keys itself ([`observe`]),
+//! but it raises no alarm.
+//!
 //! # The effects of the alarm
 //!
 //! The alarm is in the log. All members reject writes until it is cleared, as in etcd. In addition, the named member
@@ -28,6 +31,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mainstay_metrics::stats::Verdict;
 use mainstay_raft::Role;
 use mainstay_runtime::{Executor, Runtime};
 use mainstay_store::cluster::alarms::CORRUPT;
@@ -36,6 +40,7 @@ use mainstay_store::mvcc::{HashJob, HashKv};
 use mainstay_types::{NodeId, Origin};
 use tracing::{error, info, warn};
 
+use super::Periodic;
 use crate::common::error::ServeError;
 use crate::common::hex;
 use crate::frontend::{Chunked, HashOf, LocalMember, PeerHash};
@@ -48,6 +53,12 @@ const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
 
 /// The pause after a comparison is at least this many times as long as the leader needed for its hash.
 const PAUSE_PER_HASH: u32 = 50;
+
+/// How often [`observe`] looks for new connections.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a verdict of [`observe`] lasts while no member reconnects.
+const OBSERVE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// What the members compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,6 +163,44 @@ pub(crate) async fn run(runtime: Runtime, local: LocalMember, check: Check, inte
     }
 }
 
+/// Publishes whether all voters have the same keys, or `None` while that is not known. A member that reconnects may have come
+/// back with other data, so it causes a new comparison.
+pub(crate) async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdict>)) {
+    // The connections at the last verdict, when that verdict ends, and when the member may hash again.
+    let start = member.runtime().now();
+    let (mut compared, mut ends, mut rested) = (None, start, start);
+    while let Some(local) = member.after(LOOK_INTERVAL).await {
+        let (connected, now) = (local.cluster().connected(), local.runtime().now());
+        let voters: Vec<NodeId> = local.reader().members().voters().collect();
+        if voters == [local.id()] {
+            publish(Some(Verdict::Equal));
+            continue;
+        }
+        if compared.as_ref() != Some(&connected) {
+            publish(None);
+            ends = now;
+        }
+        let are_connected = voters.iter().all(|id| *id == local.id() || connected.contains_key(id));
+        if !are_connected || now < ends.max(rested) {
+            continue;
+        }
+        let (mut status, mut hashing) = (local.watch_status(), Duration::ZERO);
+        let hashed = tokio::select! {
+            biased;
+            // An error means that the driver has ended.
+            _ = status.wait_for(|status| status.stopped.is_some()) => return,
+            hashed = hash_keys(&local, &mut hashing) => hashed,
+        };
+        let verdict = hashed.ok().flatten().and_then(|(responses, _)| {
+            let is_complete = voters.iter().all(|id| responses.hashes.contains_key(id));
+            Some(responses.verdict()).filter(|it| is_complete || *it != Verdict::Equal)
+        });
+        rested = local.runtime().now() + pause(LOOK_INTERVAL, hashing);
+        (compared, ends) = (verdict.is_some().then_some(connected), now + OBSERVE_INTERVAL);
+        publish(verdict);
+    }
+}
+
 /// Returns the time until the next comparison. It limits the share of CPU and disk time, however large the store is.
 fn pause(interval: Duration, hashing: Duration) -> Duration {
     interval.max(hashing.saturating_mul(PAUSE_PER_HASH))
@@ -203,6 +252,10 @@ struct Responses {
 }
 
 impl Responses {
+    fn verdict(&self) -> Verdict {
+        Verdict::of(&self.hashes, self.asked + 1)
+    }
+
     fn are_complete(&self) -> bool {
         self.hashes.len() == self.asked + 1
     }
@@ -249,8 +302,24 @@ async fn ask(local: &LocalMember, of: HashOf, own: HashKv) -> Responses {
     responses
 }
 
-/// Compares all keys at the newest revision. Adds the time for this member's hashes to `hashing`.
+/// Compares all keys at the newest revision, and raises the alarm if they differ.
 async fn compare_keys(local: &LocalMember, hashing: &mut Duration) -> Result<(), ServeError> {
+    let Some((responses, own)) = hash_keys(local, hashing).await? else {
+        warn!("the members were not compared, because there are too many compactions");
+        return Ok(());
+    };
+    act(local, &responses, own).await?;
+    let checked = responses.hashes.len() - 1;
+    info!("number-of-peers-checked" = checked, "finished peer corruption check");
+    Ok(())
+}
+
+/// Gets the hashes of all members at the newest revision, unless compactions prevent it. Adds the time for this member's hashes
+/// to `hashing`.
+async fn hash_keys(
+    local: &LocalMember,
+    hashing: &mut Duration,
+) -> Result<Option<(Responses, HashKv)>, ServeError> {
     for _ in 0..ROUNDS_MAX {
         local.read_barrier().await?;
         let store = local.reader().store();
@@ -264,13 +333,21 @@ async fn compare_keys(local: &LocalMember, hashing: &mut Duration) -> Result<(),
         if !responses.are_complete() && compact != own.compact_revision {
             continue;
         }
-        act(local, &responses, own).await?;
-        let checked = responses.hashes.len() - 1;
-        info!("number-of-peers-checked" = checked, "finished peer corruption check");
-        return Ok(());
+        // NB: If this member lacks the last writes of an idle cluster, all hashes at its revision are equal.
+        let is_idle = || local.reader().revision().0 == own.hash_revision;
+        if responses.asked > 0 && responses.verdict() == Verdict::Equal && is_idle() {
+            let mut next = ask(local, HashOf::Revision(own.hash_revision + 1), own).await;
+            next.hashes.insert(local.id(), None);
+            if next.verdict() != Verdict::Equal {
+                local.read_barrier().await?;
+                if is_idle() {
+                    return Ok(Some((next, own)));
+                }
+            }
+        }
+        return Ok(Some((responses, own)));
     }
-    warn!("the members were not compared, because there are too many compactions");
-    Ok(())
+    Ok(None)
 }
 
 /// Compares the hashes of the compactions after `verified`, newest first. A complete agreement about one compaction
@@ -302,7 +379,7 @@ async fn compare_compactions(local: &LocalMember, verified: &mut i64) -> Result<
 
 /// Raises the alarm for the members with wrong keys. Returns whether there are none.
 async fn act(local: &LocalMember, responses: &Responses, own: HashKv) -> Result<bool, ServeError> {
-    let wrong = match compare_hashes(&responses.hashes, responses.asked + 1) {
+    let wrong = match responses.verdict() {
         Verdict::Equal => return Ok(true),
         Verdict::Wrong(members) => members,
         Verdict::Undecided => vec![NodeId(0)],
@@ -323,62 +400,14 @@ async fn act(local: &LocalMember, responses: &Responses, own: HashKv) -> Result<
     Ok(false)
 }
 
-/// The result of a comparison.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Verdict {
-    /// All hashes are equal.
-    Equal,
-    /// Most members of the cluster agree, and these do not agree with them.
-    Wrong(Vec<NodeId>),
-    /// There are different hashes, and none of them has a majority.
-    Undecided,
-}
-
-/// Compares the hashes of members. `members` is the size of the whole cluster.
-fn compare_hashes(hashes: &BTreeMap<NodeId, Option<u32>>, members: usize) -> Verdict {
-    let count = |wanted: &Option<u32>| hashes.values().filter(|hash| *hash == wanted).count();
-    let Some(most) = hashes.values().max_by_key(|hash| count(hash)) else { return Verdict::Equal };
-    assert!(hashes.len() <= members, "{} of {members} members have responded", hashes.len());
-    if count(most) == hashes.len() {
-        return Verdict::Equal;
-    }
-    if count(most) <= members / 2 {
-        return Verdict::Undecided;
-    }
-    let wrong = hashes.iter().filter(|(_, hash)| *hash != most);
-    Verdict::Wrong(wrong.map(|(id, _)| *id).collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn verdict(hashes: &[Option<u32>], members: usize) -> Verdict {
-        compare_hashes(&(1..).map(NodeId).zip(hashes.iter().copied()).collect(), members)
-    }
-
-    #[test]
-    fn the_majority_of_the_cluster_names_the_wrong_members() {
-        let wrong = |ids: &[u64]| Verdict::Wrong(ids.iter().copied().map(NodeId).collect());
-        assert_eq!(verdict(&[Some(1), Some(1), Some(1)], 3), Verdict::Equal);
-        assert_eq!(verdict(&[Some(1), Some(1)], 3), Verdict::Equal, "one is silent");
-        assert_eq!(verdict(&[Some(2), Some(1), Some(1)], 3), wrong(&[1]), "the leader is wrong");
-        assert_eq!(verdict(&[Some(1), None, Some(1)], 3), wrong(&[2]), "one lacks a revision");
-        assert_eq!(verdict(&[Some(1), Some(2), Some(1), Some(3), Some(1)], 5), wrong(&[2, 4]));
-    }
 
     #[test]
     fn a_large_store_is_compared_less_often() {
         let seconds = Duration::from_secs;
         assert_eq!(pause(seconds(300), seconds(1)), seconds(300));
         assert_eq!(pause(seconds(300), seconds(60)), seconds(3000));
-    }
-
-    #[test]
-    fn without_a_majority_nobody_is_named() {
-        assert_eq!(verdict(&[Some(1), Some(2)], 2), Verdict::Undecided);
-        assert_eq!(verdict(&[Some(1), Some(2)], 3), Verdict::Undecided, "one is silent");
-        assert_eq!(verdict(&[Some(1), Some(2), Some(3)], 3), Verdict::Undecided);
-        assert_eq!(verdict(&[Some(1), Some(1), Some(2), Some(2)], 5), Verdict::Undecided);
     }
 }

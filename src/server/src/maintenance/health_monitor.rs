@@ -6,11 +6,14 @@
 //!
 //! A problem gets a warning at its beginning, at each new reason, and after each [`REPEAT_INTERVAL`]. Every warning names the
 //! problem, the reason and the beginning. One line at the level `info` reports the end.
+//!
+//! The same task notes which changes of the leader are no longer recent, for the metrics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use mainstay_metrics::Waits;
+use mainstay_metrics::stats::ELECTIONS_WINDOW;
 use mainstay_runtime::{Instant, timestamp};
 use mainstay_store::cluster::alarms::{CORRUPT, NOSPACE};
 use mainstay_types::NodeId;
@@ -41,9 +44,14 @@ struct Found {
 
 /// Logs problems for as long as the member runs.
 pub(crate) async fn run(mut member: Periodic) {
-    let mut known = Known::default();
+    let (mut known, mut leaders) = (Known::default(), VecDeque::new());
     while let Some(local) = member.after(INTERVAL).await {
         let (now, wall) = (member.runtime().now(), member.runtime().wall());
+        leaders.push_back((now, local.status().leader_changes));
+        while let Some((_, old)) = leaders.front().filter(|(at, _)| now - *at >= ELECTIONS_WINDOW) {
+            local.metrics().old_leaders.set(usize::try_from(*old).unwrap_or(usize::MAX));
+            leaders.pop_front();
+        }
         for found in look(&local, now) {
             if let Some(began) = known.note(&found, now, wall) {
                 let Found { problem, reason, waited, .. } = found;

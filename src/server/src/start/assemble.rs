@@ -105,6 +105,8 @@ pub(super) fn assemble(
             .quota_backend_bytes
             .map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX)),
         features: config.feature_gates.all().collect(),
+        flags: reported_flags(config),
+        initial_members: config.initial_cluster.len(),
         election_timeout: config.effective_election_timeout(),
         request_timeout: config.request_timeout(),
         lease_ttl_min: config.min_lease_ttl_seconds(),
@@ -239,4 +241,29 @@ fn read_history(reader: &Reader, from: Revision) -> Result<CatchUpBatch, Revisio
         // The store is damaged. It has already told the driver, so the member is stopping.
         Err(_) => Ok(CatchUpBatch::new(Vec::new(), from.next())),
     }
+}
+
+/// Returns the flags that the metrics report. A relative path would mean nothing to their reader.
+fn reported_flags(config: &Config) -> Vec<(&'static str, String)> {
+    let (client, peer) = (&config.client_tls, &config.peer_tls);
+    let dial = peer.dial_cert_and_key_files.as_ref();
+    let paths = [
+        ("data-dir", Some(&config.data_dir)),
+        ("cert-file", client.cert_file.as_ref()),
+        ("key-file", client.key_file.as_ref()),
+        ("trusted-ca-file", client.trusted_ca_file.as_ref()),
+        ("peer-cert-file", peer.cert_file.as_ref()),
+        ("peer-key-file", peer.key_file.as_ref()),
+        ("peer-trusted-ca-file", peer.trusted_ca_file.as_ref()),
+        ("peer-client-cert-file", dial.map(|files| &files.0)),
+        ("peer-client-key-file", dial.map(|files| &files.1)),
+    ];
+    let paths = paths.into_iter().filter_map(|(flag, path)| {
+        Some((
+            flag,
+            path.filter(|it| it.is_absolute())?.components().as_path().to_str()?.to_owned(),
+        ))
+    });
+    let urls = mainstay_config::texts(&config.initial_advertise_peer_urls).join(",");
+    paths.chain([("initial-advertise-peer-urls", urls)]).collect()
 }

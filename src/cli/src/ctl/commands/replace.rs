@@ -163,8 +163,8 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     };
     let request = MemberListRequest { linearizable: true };
     let listed = shell.client()?.member_list(request, shell.limit()).await.map_err(|error| {
-        let after = ": a member can be replaced only while a quorum of the others serves. If the quorum is lost \
-                     for good, restore a backup (mainstayutl snapshot restore)";
+        let after = ": a member can be replaced only while a quorum of the others serves. Ask another member, and see \
+                     /usr/share/doc/mainstay/runbooks/lost-quorum.md";
         Failure::from(error).with_context("the cluster does not list its members: ", after)
     })?;
     let alive = alive(shell, &listed.members).await?;

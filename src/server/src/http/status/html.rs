@@ -3,7 +3,7 @@
 //! NB: Clients choose keys, and members choose names. So every string goes through [`element`], which escapes it.
 
 use mainstay_config::ETCD_VERSION;
-use mainstay_metrics::stats::{Busy, Stats, WINDOW, units};
+use mainstay_metrics::stats::{Busy, Notice, Stats, Verdict, WINDOW, units};
 use mainstay_runtime::timestamp;
 use mainstay_store::cluster::Member;
 use mainstay_types::NodeId;
@@ -14,8 +14,13 @@ use crate::http::health::alarm_name;
 /// The number of prefixes in each of the two tables.
 const PREFIXES_SHOWN: usize = 8;
 
-/// Makes the whole page. `busiest` is `None` if the page must not show keys.
-pub(super) fn page(local: &LocalMember, stats: &Stats, busiest: Option<Vec<Busy>>) -> String {
+/// Makes the whole page. `verdict` is `None` until the keys are compared. `busiest` is `None` if the page must not show keys.
+pub(super) fn page(
+    local: &LocalMember,
+    stats: &Stats,
+    verdict: Option<&Verdict>,
+    busiest: Option<Vec<Busy>>,
+) -> String {
     let name = name_of(local, local.id());
     let facts = format!(
         "cluster {:x} · term {} · revision {} · API {ETCD_VERSION} · {} UTC",
@@ -32,7 +37,7 @@ pub(super) fn page(local: &LocalMember, stats: &Stats, busiest: Option<Vec<Busy>
     let content = [
         element("h1", "", &format!("Mainstay · {name}")),
         element("p", "dim", &facts),
-        notices(local, stats),
+        notices(local, stats, verdict),
         members(local),
         format!("<div class=\"cards\">{}</div>", cards(stats)),
         format!("<div class=\"cards wide\">{}</div>", prefixes(busiest)),
@@ -42,50 +47,46 @@ pub(super) fn page(local: &LocalMember, stats: &Stats, busiest: Option<Vec<Busy>
 }
 
 /// Says at a glance whether the cluster is well.
-fn notices(local: &LocalMember, stats: &Stats) -> String {
-    let (mut text, connected) = (String::new(), local.cluster().connected());
-    let mut say = |class, notice: &str| text += &element("p", class, notice);
+fn notices(local: &LocalMember, stats: &Stats, verdict: Option<&Verdict>) -> String {
+    let (mut all, connected) = (Vec::new(), local.cluster().connected());
     if local.status().leader.is_none() {
-        say("notice bad", "This member has no leader. Its writes and consistent reads fail.");
+        all.push(Notice::error(
+            "NO LEADER",
+            "This member has no leader. Its writes and consistent reads fail",
+        ));
     }
     for alarm in local.reader().alarms() {
         let (kind, member) = (alarm_name(alarm.kind), name_of(local, NodeId(alarm.member)));
-        say("notice bad", &format!("Alarm {kind} at {member}. The cluster rejects writes."));
+        all.push(Notice::error(
+            "ALARM",
+            format!("Alarm {kind} at {member}. The cluster rejects writes"),
+        ));
     }
-    if let Some(seconds) = stats.disk_hangs {
-        say(
-            "notice bad",
-            &format!("The disk has not finished a write for {}.", units::time(seconds)),
-        );
-    }
-    if local.disk_space().is_short() {
-        say("notice bad", "The disk is nearly full.");
-    }
-    let now = local.runtime().wall().as_secs();
-    for (flag, _) in
-        local.metrics().certificates.all().iter().filter(|(_, ends)| ends[1].get() < now)
-    {
-        say("notice bad", &format!("The certificate of --{flag} is expired or not usable."));
-    }
+    all.extend(verdict.iter().flat_map(|it| it.notices(|id| name_of(local, id))));
+    all.extend(stats.notices(&name_of(local, local.id())));
     for member in local.reader().members().members() {
         if member.id != local.id() && !connected.contains_key(&member.id) {
-            say("notice warn", &format!("{} is not connected.", name_of(local, member.id)));
+            all.push(Notice::warning(
+                "DOWN",
+                format!("{} is not connected", name_of(local, member.id)),
+            ));
         }
     }
-    if let Some(store) = stats.store.filter(|store| store.is_nearly_full()) {
-        say(
-            "notice warn",
-            &format!("The store has {} of its quota.", units::percent(store.share())),
-        );
+    if all.is_empty() && verdict.is_none() {
+        all.push(Notice::warning(
+            "UNCHECKED",
+            "The keys of the members have not been compared yet",
+        ));
     }
-    if text.is_empty() {
+    if all.is_empty() {
         return element(
             "p",
             "notice good",
-            "Healthy. There is a leader, all members are connected, and no alarm is on.",
+            "Healthy. The leader is stable, all members are connected and have the same keys, and no alarm is on.",
         );
     }
-    text
+    let class = |it: &Notice| if it.is_error { "notice bad" } else { "notice warn" };
+    all.iter().map(|it| element("p", class(it), &format!("{}.", it.text))).collect()
 }
 
 fn members(local: &LocalMember) -> String {

@@ -1,7 +1,8 @@
 //! `/status`: the state of this member and its view of the cluster, as one page for people.
 //!
 //! A task looks at the member every [`INTERVAL`], and a background thread makes the page from the recent looks. A request only
-//! gets the finished page, so readers cost almost nothing. The page needs no quorum, and it loads nothing from elsewhere.
+//! gets the finished page, so readers cost almost nothing. The page needs no quorum, and it loads nothing from elsewhere. Another
+//! task compares the keys of the members, because the page calls a cluster healthy only after that.
 //!
 //! The busiest prefixes come from the store's history, so a write pays nothing for them. The page hides them while
 //! authentication is on, because a metrics port knows no users. It also hides them if clients need a certificate and a metrics
@@ -18,14 +19,14 @@ use axum::http::header;
 use axum::response::{Html, Redirect};
 use axum::routing::get;
 use bytes::Bytes;
-use mainstay_metrics::stats::{Prefixes, Scrape, Stats, WINDOW};
+use mainstay_metrics::stats::{Prefixes, Scrape, Stats, Verdict, WINDOW};
 use mainstay_runtime::{Executor, Instant};
 use mainstay_store::command::Event;
 use mainstay_store::mvcc::{Budget, Store};
 use mainstay_types::Revision;
 
 use crate::frontend::LocalMember;
-use crate::maintenance::Periodic;
+use crate::maintenance::{Periodic, corruption};
 
 /// The time between two looks. The page's script asks as often.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -37,13 +38,23 @@ const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 
 /// a prefix.
 pub fn routes(local: &LocalMember, hides_keys: bool) -> Router {
     let mut looks = Looks::default();
-    let page = Arc::new(Mutex::new(looks.next_page(local, hides_keys)));
+    let page = Arc::new(Mutex::new(looks.next_page(local, hides_keys, None)));
+    let verdict = Arc::new(Mutex::new(None));
+    let published = verdict.clone();
+    let publish = move |new| *published.lock().unwrap_or_else(PoisonError::into_inner) = new;
+    drop(local.runtime().spawn(
+        Executor::Serve,
+        "compare keys",
+        corruption::observe(Periodic::new(local), publish),
+    ));
     let (mut member, current) = (Periodic::new(local), page.clone());
     // The page matters most when the workers for clients are overloaded, so it has its own.
     let worker = local.runtime().worker("status page");
     drop(local.runtime().spawn(Executor::Serve, "status page", async move {
         while let Some(local) = member.after(INTERVAL).await {
-            let made = worker.ask(move || (looks.next_page(&local, hides_keys), looks));
+            let verdict = verdict.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let made =
+                worker.ask(move || (looks.next_page(&local, hides_keys, verdict.as_ref()), looks));
             let Some((text, kept)) = made.await else { return };
             looks = kept;
             *current.lock().unwrap_or_else(PoisonError::into_inner) = text;
@@ -73,7 +84,12 @@ struct Look {
 }
 
 impl Looks {
-    fn next_page(&mut self, local: &LocalMember, hides_keys: bool) -> Bytes {
+    fn next_page(
+        &mut self,
+        local: &LocalMember,
+        hides_keys: bool,
+        verdict: Option<&Verdict>,
+    ) -> Bytes {
         let (at, store) = (local.runtime().now(), local.reader().store());
         let revision = store.revision();
         let shows_keys = !hides_keys && !local.reader().auth().is_enabled();
@@ -88,7 +104,8 @@ impl Looks {
         let elapsed = at - first.at;
         let samples = self.0.iter().skip(1).map(|look| &look.writes);
         let busiest = shows_keys.then(|| Prefixes::busiest(samples, elapsed.as_secs_f64()));
-        html::page(local, &Stats::between(&first.metrics, &last.metrics, elapsed), busiest).into()
+        let stats = Stats::between(&first.metrics, &last.metrics, elapsed, local.runtime().wall());
+        html::page(local, &stats, verdict, busiest).into()
     }
 }
 

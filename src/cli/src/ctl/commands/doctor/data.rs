@@ -1,150 +1,191 @@
-//! The checks of the data: alarms, the quota, and the age of the last backup.
+//! The checks of the data: whether the members have the same keys, the alarms, and the quota.
 
-use std::path::Path;
-
-use mainstay_metrics::stats::units;
+use mainstay_metrics::stats::{Verdict, units};
 
 use super::Severity::{Error, Warning};
-use super::{Facts, Finding, Report, quoted};
+use super::{Check, Facts, Finding, Gap, runbook};
 use crate::ctl::probe::Seen;
 use crate::ctl::supervisor::Action;
 
-pub(super) fn alarms(facts: &Facts, report: &mut Report) {
-    let service = facts.service();
-    for (kind, name) in facts.now.alarms() {
-        let finding = report.add(Error, format!("The alarm {kind} is on for {name}."));
-        let named = facts.now.members.iter().find(|seen| seen.name() == name);
-        if kind == "NOSPACE" {
-            make_room(
-                facts,
-                finding.why(
-                    "A quota or a disk was full. The cluster rejects all writes except deletes.",
-                ),
-            );
+pub(super) fn consistency(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    let comparison =
+        facts.comparison.as_ref().ok_or_else(|| Gap::unknown("The keys were not compared."))?;
+    let notices = comparison.verdict.notices(|id| facts.now.name_of(id.0));
+    for (at, notice) in notices.iter().enumerate() {
+        let wrong = match &comparison.verdict {
+            Verdict::Wrong(ids) => facts.now.member(ids[at].0),
+            _ => None,
+        };
+        let finding = check
+            .add(Error, runbook::CORRUPT, format!("{}.", notice.text))
+            .why("What a client reads depends on the member that it asks.");
+        repair(facts, finding, wrong);
+    }
+    for reason in &comparison.left_out {
+        check.attempt(|_| Err(Gap::unknown(reason)));
+    }
+    Ok(())
+}
+
+/// Adds the steps that give a member the keys of the majority. Without a majority, only a person can say which keys are right.
+fn repair(facts: &Facts, finding: &mut Finding, wrong: Option<&Seen>) {
+    let Some(seen) = wrong else {
+        finding.step(
+            "Compare the hashes, and choose the data to keep as the runbook says",
+            facts.command("endpoint hashkv --cluster"),
+        );
+        return;
+    };
+    // A repaired member gets the leader's keys.
+    if let Some((leader, sound)) =
+        facts.now.leader().filter(|it| facts.is_wrong(it)).zip(facts.sound_voter())
+        && !facts.is_wrong(sound)
+    {
+        let command = facts.command_at(&leader.endpoint, &format!("move-leader {}", sound.id()));
+        let condition = if leader.member.id == seen.member.id {
+            "Let"
         } else {
-            finding.why("The keys of the members differ. The cluster rejects all writes.");
-            match named {
-                Some(_) if service == "mainstay" => finding.act(
-                    format!("At {name}, fetch the keys of the majority"),
-                    facts,
-                    Action::WhileStopped("mainstayutl rebuild DATA_DIR"),
-                ),
-                Some(seen) => finding.step(
-                    format!("Stop {name}, and replace it"),
-                    facts.command(&format!("member replace {}", seen.id())),
-                ),
-                None => finding.step(
-                    "Find the member whose hash differs, and replace it",
-                    facts.command("endpoint hashkv --cluster"),
-                ),
-            };
-        }
-        finding.step("If the alarm stays after that, clear it", facts.command("alarm disarm"));
+            "If the leader is still the same, let"
+        };
+        finding.step(format!("{condition} {} lead", sound.name()), command);
+    }
+    let dir = Facts::flag(seen, "data-dir");
+    if facts.service() == "mainstay" {
+        finding.act(
+            facts,
+            seen,
+            "Keep a copy of its data, and fetch the keys of the majority",
+            Action::Rebuild { dir: &dir, keeps_copy: true },
+        );
+    } else {
+        finding
+            .act(facts, seen, "Stop it, and keep a copy of its data directory", Action::Stop)
+            .step(
+                "Replace it. This prints how to start the new member",
+                facts.command(&format!("member replace {}", seen.id())),
+            );
     }
 }
 
-pub(super) fn quota(facts: &Facts, report: &mut Report) {
-    let has_alarm = report.findings.iter().any(|it| it.check == "alarms");
-    for seen in &facts.now.members {
-        let Some(store) = facts.stats(seen).store.filter(|it| it.is_nearly_full()) else {
+pub(super) fn alarms(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    facts.now.newest().ok_or_else(|| Gap::unknown("No member responds."))?;
+    let alarms = facts.now.alarms();
+    // NB: `alarm disarm` clears all alarms. A member with wrong keys would serve them again.
+    let may_disarm = alarms.iter().all(|(kind, _)| kind == "NOSPACE");
+    for (kind, name) in &alarms {
+        let problem = format!("The alarm {kind} is on for {name}.");
+        let named = facts.now.members.iter().find(|seen| seen.name() == *name);
+        if kind != "NOSPACE" {
+            let finding = check
+                .add(Error, runbook::CORRUPT, problem)
+                .why("The keys of the members differ. The cluster rejects all writes.");
+            repair(facts, finding, named);
+            if facts.service() == "etcd" && named.is_some() {
+                finding.step(
+                    "If the member is replaced, clear the alarm",
+                    facts.command("alarm disarm"),
+                );
+            }
             continue;
-        };
+        }
+        let finding = check
+            .add(Error, runbook::NOSPACE, problem)
+            .why("A quota or a disk was full. The cluster rejects all writes except deletes.");
+        let stats = || facts.now.members.iter().map(|seen| (seen, facts.stats(seen)));
+        if let Some((seen, _)) = stats().find(|(_, it)| it.disk_is_short) {
+            finding.step_at(
+                seen,
+                "Enlarge the disk, or delete files outside the data directory",
+                format!("df -h {}", Facts::flag(seen, "data-dir")),
+            );
+        } else if stats()
+            .any(|(seen, it)| it.store.map_or(seen.status.is_ok(), |it| it.is_nearly_full()))
+        {
+            make_room(facts, finding);
+            if may_disarm {
+                let stays = if facts.service() == "etcd" {
+                    "Clear the alarm"
+                } else {
+                    "If the alarm stays after that, clear it"
+                };
+                finding.step(stays, facts.command("alarm disarm"));
+            }
+        } else if may_disarm {
+            finding.step(
+                "No store is near its quota any more. Clear the alarm",
+                facts.command("alarm disarm"),
+            );
+        } else {
+            finding.step("Deal with the other alarm first", facts.command("alarm list"));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn quota(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    let has_alarm = facts.now.alarms().iter().any(|(kind, _)| kind == "NOSPACE");
+    check.each_member(facts, |check, seen| {
+        Facts::scrape(seen)?;
+        let store = facts
+            .stats(seen)
+            .store
+            .ok_or_else(|| Facts::unreported(seen, "the size of its store"))?;
+        if !store.is_nearly_full() {
+            return Ok(());
+        }
         let (size, quota) = (units::bytes(store.counted_bytes), units::bytes(store.quota_bytes));
-        let finding = report
+        let (name, share) = (seen.name(), units::percent(store.share()));
+        let finding = check
             .add(
                 Warning,
-                format!(
-                    "The store of {} has {size}, {} of its quota of {quota}.",
-                    seen.name(),
-                    units::percent(store.share())
-                ),
+                runbook::NOSPACE,
+                format!("The store of {name} has {size}, {share} of its quota of {quota}."),
             )
             .why("At the quota, the cluster rejects all writes except deletes.");
         if !has_alarm {
             make_room(facts, finding);
         }
-        finding.step("If it fills again, set --auto-compaction-retention=1h or raise --quota-backend-bytes. This shows who writes", facts.command("top"));
-    }
+        finding.step(
+            "If it fills again, set --auto-compaction-retention=1h. This shows who writes",
+            facts.command("top"),
+        );
+        Ok(())
+    })
 }
 
-/// Adds the steps that make the stores smaller.
+/// Adds the steps that get the stores below their quota. They delete no key.
 fn make_room(facts: &Facts, finding: &mut Finding) {
     let compacted = facts
         .now
         .newest()
         .and_then(|(seen, _)| seen.metric("etcd_debugging_mvcc_compact_revision"));
-    match facts.now.revision().filter(|revision| Some(*revision as f64) > compacted) {
-        Some(revision) => finding.step(
+    let stores =
+        || facts.now.members.iter().filter_map(|seen| Some((seen, facts.stats(seen).store?)));
+    let revision = facts.now.revision().filter(|revision| Some(*revision as f64) > compacted);
+    if let Some(revision) = revision {
+        finding.step(
             "Drop the old revisions. Watchers that still need them must list again",
             facts.command(&format!("compaction --physical {revision}")),
-        ),
-        None => finding.step(
-            "No old revisions are left. Delete keys that nobody needs, and run the doctor again",
-            facts.command("del --prefix PREFIX"),
-        ),
-    };
-    if facts.service() == "etcd" {
+        );
+    }
+    let has_free_pages = stores().any(|(_, it)| it.used_bytes < 0.8 * it.counted_bytes);
+    if facts.service() == "etcd" && (revision.is_some() || has_free_pages) {
         finding.step(
             "Shrink the files. Each member pauses while it does that",
             facts.command("defrag --cluster"),
         );
-    }
-}
-
-pub(super) fn backup(facts: &Facts, report: &mut Report) {
-    let most = facts.backup_age_max.as_secs_f64();
-    let problem = match &facts.backups {
-        Some((path, Err(error))) => format!("The backups at {path} cannot be read: {error}."),
-        Some((path, Ok(None))) => format!("There is no backup at {path}."),
-        Some((path, Ok(Some(written)))) => {
-            match facts.time.saturating_sub(*written).as_secs_f64() {
-                age if age > most => {
-                    format!("The newest backup at {path} is {} old.", units::time(age))
-                }
-                _ => return,
-            }
+    } else if revision.is_none() {
+        finding.step(
+            "No old revisions are left. Look for keys that nobody needs",
+            facts.command("du"),
+        );
+        for (seen, store) in stores() {
+            let doubled = 2.0 * store.quota_bytes.unwrap_or(store.counted_bytes);
+            let instruction = format!(
+                "If all keys are needed and the disk has {}, raise the quota",
+                units::bytes(3.0 * doubled)
+            );
+            finding.act(facts, seen, instruction, Action::Set(&[("quota-backend-bytes", doubled)]));
         }
-        None => {
-            let known: Vec<_> =
-                facts.now.members.iter().map(|seen| last_backup(facts, seen)).collect();
-            if known.iter().any(|(age, is_exact)| *is_exact && *age <= most) {
-                return;
-            }
-            match known.iter().map(|(age, _)| *age).reduce(f64::min) {
-                Some(age) if age > most => {
-                    format!("No member has sent a backup for at least {}.", units::time(age))
-                }
-                _ => {
-                    return report.unchecked(
-                        "The members do not know when the last one was made. Use --backups.",
-                    );
-                }
-            }
-        }
-    };
-    let dir = facts.backups.as_ref().map(|(path, _)| path.as_str());
-    let command = match dir.unwrap_or(".") {
-        url if url.contains("://") => format!("archive run --to {}", quoted(url)),
-        file if Path::new(file).is_file() => format!("snapshot save {}", quoted(file)),
-        dir => format!("snapshot save {}/backup-$(date +%s).db", quoted(dir)),
-    };
-    report
-        .add(Warning, problem)
-        .why("After a wrong delete or the loss of all disks, everything since the last backup is gone.")
-        .step("Save a backup now, and check the job that should do it", facts.command(&command));
-}
-
-/// Returns for how many seconds a member has certainly sent no backup, and whether it sent one then. A member only remembers
-/// the time since its start. etcd only counts its backups.
-fn last_backup(facts: &Facts, seen: &Seen) -> (f64, bool) {
-    let now = seen.metric("mainstay_time_seconds").unwrap_or(facts.time.as_secs_f64());
-    let uptime = seen.metric("process_start_time_seconds").map_or(0.0, |start| now - start);
-    match seen.metric("mainstay_backup_last_timestamp_seconds") {
-        Some(0.0) => (uptime, false),
-        Some(time) => (now - time, true),
-        None if seen.metric("etcd_disk_backend_snapshot_duration_seconds_count") == Some(0.0) => {
-            (uptime, false)
-        }
-        None => (0.0, false),
     }
 }

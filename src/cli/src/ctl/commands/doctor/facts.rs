@@ -1,29 +1,33 @@
 //! Collects everything that the checks need.
 //!
 //! The doctor probes the cluster twice, so that it sees the present and not the average since each start. In between, it lists
-//! the alarms several times. These requests pass through the log, so every member syncs its disk even in an idle cluster.
+//! the alarms several times. These requests pass through the log, so every member syncs its disk even in an idle cluster. The keys are
+//! compared afterwards, so that this work does not show in the latencies.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
-use std::{fs, io};
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use futures_util::future::join_all;
 use mainstay_client::Endpoint;
-use mainstay_metrics::stats::Stats;
+use mainstay_metrics::stats::{Scrape, Stats, Verdict, WINDOW};
 use mainstay_net::tls::Validity;
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_runtime::timeout;
+use mainstay_types::NodeId;
 
-use super::quoted;
+use super::backups::Backups;
+use super::{Gap, quoted, variable};
 use crate::ctl::cli::Args;
 use crate::ctl::commands::cluster::alarms;
+use crate::ctl::consistency::{Comparison, compare};
 use crate::ctl::failure::Outcome;
 use crate::ctl::probe::{Probe, Prober, Seen, Silence};
-use crate::ctl::supervisor::Supervisor;
-use crate::ctl::{NAME, Shell, archives};
+use crate::ctl::supervisor::{Supervisor, variable_of};
+use crate::ctl::{NAME, Shell};
 
 /// The time between the two probes.
 const OBSERVATION: Duration = Duration::from_secs(2);
@@ -39,15 +43,18 @@ pub(super) struct Facts {
     pub before: Probe,
     pub now: Probe,
     /// Why a consistent read has failed, by the id of the member.
-    pub failed_reads: BTreeMap<u64, String>,
+    pub failed_reads: BTreeMap<u64, Silence>,
     /// Why a request through the log has failed.
-    pub failed_write: Option<String>,
+    pub failed_write: Option<Silence>,
+    pub comparison: Option<Comparison>,
     /// The certificates that the members have shown, or why they have not, by the name of the member and the flag for the file.
     pub shown: BTreeMap<(String, &'static str), Result<Validity, String>>,
     /// The certificates of this client, by their flag.
     pub own: Vec<(&'static str, Validity)>,
-    /// The path of `--backups`, and the wall time of the newest backup there.
-    pub backups: Option<(String, io::Result<Option<Duration>>)>,
+    /// The files of this client, by their flag.
+    pub own_files: BTreeMap<&'static str, PathBuf>,
+    /// What was found at `--backups`.
+    pub backups: Option<Backups>,
     pub backup_age_max: Duration,
     /// The election timeout of members that do not report theirs.
     pub election_timeout: Duration,
@@ -64,6 +71,7 @@ impl Facts {
         shell: &Shell,
         matches: &ArgMatches,
         environment: &BTreeMap<String, String>,
+        skipped: &[&str],
     ) -> Outcome<Self> {
         let globals = &shell.globals;
         let mut prober = Prober::new(shell, matches, globals.dial_timeout)?;
@@ -82,28 +90,121 @@ impl Facts {
             ("cacert", globals.cacert.as_deref().and_then(Validity::of_ca_file)),
         ];
         let duration = |name| matches.get_one::<Duration>(name).copied().unwrap_or_default();
-        Ok(Self {
-            now: prober.probe().await,
-            time: shell.runtime.wall(),
+        let mut now = prober.probe().await;
+        // etcd does not report when its leader changed. If that has just happened, the doctor looks for longer.
+        let is_unclear = |seen: &Seen| {
+            seen.stats([&before])
+                .elections
+                .is_some_and(|it| it.least > 0.0 && !it.are_rare() && it.problem("").is_none())
+        };
+        if now.members.iter().any(is_unclear) {
+            shell.runtime.sleep(WINDOW).await;
+            now = prober.probe().await;
+        }
+        let time = shell.runtime.wall();
+        let comparison = match skipped.contains(&"consistency") {
+            true => None,
+            false => Some(compare(&prober, &now, globals.command_timeout).await),
+        };
+        let files = [("cert", &globals.cert), ("key", &globals.key), ("cacert", &globals.cacert)];
+        let mut facts = Self {
+            now,
+            time,
+            comparison,
+            own_files: files
+                .into_iter()
+                .filter_map(|(flag, path)| Some((flag, path.clone()?)))
+                .collect(),
             before,
             failed_reads,
             failed_write,
             shown,
             supervisor,
             own: own.into_iter().filter_map(|(flag, validity)| Some((flag, validity?))).collect(),
-            backups: match matches.get_one::<String>("backups") {
-                Some(url) if url.contains("://") => {
-                    Some((url.clone(), end_of_archive(shell, url).await))
-                }
-                path => path.map(|path| (path.clone(), newest_file(path.as_ref(), 3))),
-            },
+            backups: None,
             backup_age_max: duration("max-backup-age"),
             election_timeout: duration("election-timeout"),
             access_flags: access_flags(matches),
             endpoints_in_environment: environment
                 .get("ETCDCTL_ENDPOINTS")
                 .is_some_and(|it| !it.is_empty()),
+        };
+        if let Some(place) =
+            matches.get_one::<String>("backups").filter(|_| !skipped.contains(&"backup"))
+        {
+            let client = facts.sound_voter().and_then(|seen| prober.client(&seen.endpoint));
+            facts.backups = Some(
+                Backups::examine(shell, place, facts.backup_age_max, &facts.now, client).await,
+            );
+        }
+        Ok(facts)
+    }
+
+    /// Returns a gap unless the probe has all members.
+    pub fn listed(&self) -> Result<(), Gap> {
+        if self.now.is_listed { Ok(()) } else { Err(Gap::unknown("No member lists the members.")) }
+    }
+
+    /// Returns the metrics of a member.
+    pub fn scrape(seen: &Seen) -> Result<&Scrape, Gap> {
+        seen.scrape().ok_or_else(|| match seen.status {
+            Ok(_) => Gap::unknown(format!("{} serves no metrics.", seen.name())),
+            Err(_) => Self::silent(seen),
         })
+    }
+
+    /// Returns one metric of a member. `meaning` is for the gap.
+    pub fn metric(seen: &Seen, name: &str, meaning: &str) -> Result<f64, Gap> {
+        Self::scrape(seen)?.value(name).ok_or_else(|| Self::unreported(seen, meaning))
+    }
+
+    pub fn silent(seen: &Seen) -> Gap {
+        Gap::unknown(format!("{} does not respond.", seen.name()))
+    }
+
+    /// Returns the gap for a fact that this kind of server does not have.
+    pub fn unreported(seen: &Seen, fact: &str) -> Gap {
+        Gap::skipped(format!("{} does not report {fact}.", seen.name()))
+    }
+
+    /// Returns the shell's word for a flag of a member. If the member does not report it, that is the flag's variable.
+    pub fn flag(seen: &Seen, name: &str) -> String {
+        seen.flag(name).map_or_else(|| variable(&variable_of(name)), quoted)
+    }
+
+    /// Returns the shell's word for a file of this client.
+    pub fn own_file(&self, flag: &str) -> String {
+        let path = self.own_files.get(flag);
+        path.map_or_else(|| variable(&flag.to_uppercase()), |it| quoted(&it.to_string_lossy()))
+    }
+
+    /// Tells whether a member is known to have wrong keys.
+    pub fn is_wrong(&self, seen: &Seen) -> bool {
+        let verdict = self.comparison.as_ref().map(|it| &it.verdict);
+        matches!(verdict, Some(Verdict::Wrong(ids)) if ids.contains(&NodeId(seen.member.id)))
+            || self.now.alarms().contains(&("CORRUPT".to_owned(), seen.name()))
+    }
+
+    /// Returns the member that is best suited for requests.
+    pub fn sound_voter(&self) -> Option<&Seen> {
+        let newest = self.now.newest()?.0;
+        let working = self.now.responding().filter(|(_, it)| it.leader != 0 && !it.is_learner);
+        let mut candidates = [newest].into_iter().chain(working.map(|(seen, _)| seen));
+        Some(candidates.find(|seen| !self.is_wrong(seen)).unwrap_or(newest))
+    }
+
+    /// Tells whether a member may be working while the cluster has no voter to spare, because others are missing.
+    pub fn depends_on(&self, seen: &Seen) -> bool {
+        let others = || {
+            self.now
+                .members
+                .iter()
+                .filter(|it| !it.member.is_learner && it.member.id != seen.member.id)
+        };
+        let working =
+            others().filter(|it| it.status.as_ref().is_ok_and(|it| it.leader != 0)).count();
+        let voters = others().count() + 1;
+        !seen.member.is_learner && working < others().count() && working <= voters / 2
     }
 
     /// Returns what a member has done between the two probes.
@@ -128,7 +229,7 @@ impl Facts {
 
     /// Returns a command line for any member that works.
     pub fn command(&self, command: &str) -> String {
-        let seen = self.now.newest().map(|(seen, _)| seen).or(self.now.members.first());
+        let seen = self.sound_voter().or(self.now.members.first());
         self.command_at(seen.map_or("", |seen| &seen.endpoint), command)
     }
 
@@ -163,30 +264,27 @@ async fn read_everywhere(
     shell: &Shell,
     prober: &Prober<'_>,
     probe: &Probe,
-) -> BTreeMap<u64, String> {
+) -> BTreeMap<u64, Silence> {
     let voters = probe.responding().filter(|(_, status)| !status.is_learner && status.leader != 0);
     let reads = voters.map(|(seen, _)| async move {
         let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
         let failed = Silence::from(
             prober.client(&seen.endpoint)?.range(request, shell.limit()).await.err()?,
         );
-        (!failed.is_denied).then_some((seen.member.id, failed.reason))
+        Some((seen.member.id, failed))
     });
     join_all(reads).await.into_iter().flatten().collect()
 }
 
 /// Returns the reason if a request through the log fails.
-async fn write_for_a_while(shell: &Shell, prober: &Prober<'_>, probe: &Probe) -> Option<String> {
+async fn write_for_a_while(shell: &Shell, prober: &Prober<'_>, probe: &Probe) -> Option<Silence> {
     let (runtime, (seen, status)) = (&shell.runtime, probe.newest()?);
     let (client, end) = (prober.client(&seen.endpoint)?, runtime.now() + OBSERVATION);
-    let mut can_write = status.leader != 0 && !status.is_learner;
+    let can_write = status.leader != 0 && !status.is_learner;
     while runtime.now() < end {
         if can_write && let Err(failed) = alarms(client, shell.limit()).await.map_err(Silence::from)
         {
-            if !failed.is_denied {
-                return Some(failed.reason);
-            }
-            can_write = false;
+            return Some(failed);
         }
         runtime.sleep(PROBE_PAUSE).await;
     }
@@ -225,26 +323,4 @@ async fn certificates(
         Some(((seen.name(), flag), shown.map_err(|error| format!("{}: {error}", endpoint.address))))
     });
     join_all(each).await.into_iter().flatten().collect()
-}
-
-/// Returns the latest restore point that an archive can restore.
-async fn end_of_archive(shell: &Shell, url: &str) -> io::Result<Option<Duration>> {
-    let archive =
-        archives::open(shell, url, false).await.map_err(|it| io::Error::other(it.text))?;
-    let inventory = archive.inventory(false).await.map_err(io::Error::other)?;
-    Ok(inventory.windows.last().map(|window| Duration::from_millis(window.times_ms.1)))
-}
-
-/// Returns when the newest backup at a path was written. It looks `depth` directories deep.
-fn newest_file(path: &Path, depth: u8) -> io::Result<Option<Duration>> {
-    let metadata = fs::metadata(path)?;
-    if !metadata.is_dir() {
-        // A failing job still writes empty files, unfinished downloads and its log.
-        let is_other =
-            path.extension().is_some_and(|end| ["part", "tmp", "log"].iter().any(|it| end == *it));
-        let modified = metadata.modified()?.duration_since(UNIX_EPOCH).ok();
-        return Ok(modified.filter(|_| metadata.len() > 0 && !is_other));
-    }
-    let entries = fs::read_dir(path)?.flatten().filter(|_| depth > 0);
-    Ok(entries.filter_map(|entry| newest_file(&entry.path(), depth - 1).ok()?).max())
 }

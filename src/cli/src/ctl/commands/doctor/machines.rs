@@ -7,38 +7,48 @@ use mainstay_net::tls::Validity;
 use mainstay_runtime::timestamp;
 
 use super::Severity::{Error, Warning};
-use super::{Facts, Finding, Report, Severity};
+use super::{Check, Facts, Finding, Gap, Severity, runbook};
 use crate::ctl::probe::Seen;
-use crate::ctl::supervisor::Action;
+use crate::ctl::supervisor::{Action, Supervisor};
 
 /// The largest difference between two clocks without a warning, in seconds. etcd's log has the same limit.
 const CLOCK_DIFFERENCE_MAX: f64 = 1.0;
 
-pub(super) fn certificates(facts: &Facts, report: &mut Report) {
-    for seen in &facts.now.members {
-        let Some(scrape) = seen.scrape() else { continue };
+pub(super) fn certificates(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    let listed = check.each_member(facts, |check, seen| {
+        let shown = || facts.shown.iter().filter(|((name, _), _)| *name == seen.name());
+        for ((name, flag), validity) in shown() {
+            check.attempt(|check| {
+                let hidden =
+                    |reason| Gap::unknown(format!("{name} does not show its --{flag} ({reason})."));
+                certificate(facts, check, Some(seen), flag, *validity.as_ref().map_err(hidden)?);
+                Ok(())
+            });
+        }
+        let scrape = Facts::scrape(seen)?;
         let [starts, ends] = ["before", "after"]
             .map(|end| scrape.by_label(&format!("mainstay_certificate_not_{end}_seconds"), "flag"));
         for ((flag, start), end) in starts.into_iter().zip(ends.into_values()) {
             let [not_before, not_after] =
                 [start, end].map(|it| Duration::try_from_secs_f64(it).unwrap_or_default());
-            certificate(facts, report, &seen.name(), flag, Validity { not_before, not_after });
+            certificate(facts, check, Some(seen), flag, Validity { not_before, not_after });
         }
-    }
-    for ((name, flag), shown) in &facts.shown {
-        match shown {
-            Ok(validity) => certificate(facts, report, name, flag, *validity),
-            Err(reason) => {
-                report.unchecked(format!("{name} does not show its --{flag} ({reason})."))
-            }
-        }
-    }
+        shown().next().map_or(Ok(()), |_| Err(Facts::unreported(seen, "the CAs that it trusts")))
+    });
     for (flag, validity) in &facts.own {
-        certificate(facts, report, "this client", flag, *validity);
+        certificate(facts, check, None, flag, *validity);
     }
+    listed
 }
 
-fn certificate(facts: &Facts, report: &mut Report, owner: &str, flag: &str, validity: Validity) {
+/// Checks a certificate of a member, or else of this client.
+fn certificate(
+    facts: &Facts,
+    check: &mut Check,
+    owner: Option<&Seen>,
+    flag: &str,
+    validity: Validity,
+) {
     let (Validity { not_before, not_after }, now) = (validity, facts.time);
     let date = |time| format!("{} UTC", timestamp(time)[..16].replace('T', " "));
     let state = if not_after.is_zero() {
@@ -56,90 +66,132 @@ fn certificate(facts: &Facts, report: &mut Report, owner: &str, flag: &str, vali
     } else {
         return;
     };
-    let finding = report
+    let in_kubeadm = match flag {
+        "cert-file" => Some("etcd-server"),
+        "peer-cert-file" | "peer-client-cert-file" => Some("etcd-peer"),
+        "cert" => Some("etcd-healthcheck-client"),
+        _ => None,
+    };
+    let name = owner.map_or("this client".to_owned(), Seen::name);
+    let finding = check
         .add(
             Severity::error_if(!validity.contains(now)),
-            format!("The certificate in --{flag} of {owner} {state}."),
+            if in_kubeadm.is_some() { runbook::CERTIFICATE } else { runbook::CA },
+            format!("The certificate in --{flag} of {name} {state}."),
         )
         .why("Without a valid certificate, every new connection fails.");
-    let in_kubeadm = match flag {
-        "cert-file" => "etcd-server",
-        "peer-cert-file" | "peer-client-cert-file" => "etcd-peer",
-        "cert" => "etcd-healthcheck-client",
-        _ => {
-            finding
-                .step("Renew the CA with its old key, so that its certificates stay valid", "openssl x509 -in ca.crt -signkey ca.key -days 3650 -out new-ca.crt")
-                .step("Replace the file at all members and clients. Mainstay reloads it by itself, but etcd needs a restart", "mv new-ca.crt ca.crt");
-            return;
-        }
+    let path =
+        |flag: &str| owner.map_or_else(|| facts.own_file(flag), |seen| Facts::flag(seen, flag));
+    let file = path(flag);
+    // The copy keeps the owner and the mode, and the rename shows no half-written file.
+    let replace = |make: String| {
+        format!("cp -p {file} {file}.new && {make} -out {file}.new && mv {file}.new {file}")
     };
-    if not_after.is_zero() {
-        finding
-            .act(
-                "The member's log names the file. Put it back; no restart is needed",
-                facts,
-                Action::SearchLog("certificate"),
-            )
-            .step(
-                "With kubeadm, remove what is left of the pair, and make a new one",
-                format!("kubeadm init phase certs {in_kubeadm}"),
+    let with_kubeadm = in_kubeadm.filter(|_| facts.supervisor != Some(Supervisor::Systemd));
+    if let Some(seen) = owner.filter(|_| not_after.is_zero()) {
+        finding.act(
+            facts,
+            seen,
+            "The log names the file. Put it back; no restart is needed",
+            Action::SearchLog("certificate"),
+        );
+        if let Some(name) = with_kubeadm {
+            finding.step_at(
+                seen,
+                "If kubeadm made it, remove what is left of the pair, and make a new one",
+                format!("kubeadm init phase certs {name}"),
             );
-        return;
+        }
+    } else if now < not_before {
+        finding.step_at(
+            owner,
+            "Check the clocks of this machine and of the one that has signed it",
+            "date -u",
+        );
+    } else if in_kubeadm.is_none() {
+        // openssl reads only the first certificate of a file.
+        let renew = replace(format!("openssl x509 -in {file} -signkey ca.key -days 3650"));
+        finding.step_at(
+            owner,
+            "Renew the CA with its old key, ca.key, so that its certificates stay valid. etcd then needs a restart",
+            format!("test $(grep -c BEGIN {file}) = 1 && {} && {renew}", same_key(&file)),
+        );
+    } else {
+        let key = path(&flag.replace("cert", "key"));
+        let sign = replace(format!(
+            "openssl x509 -x509toreq -copy_extensions copy -in {file} -signkey {key} | \
+             openssl x509 -req -copy_extensions copy -CA ca.crt -CAkey ca.key -days 365"
+        ));
+        finding.step_at(
+            owner,
+            "Sign it again with the CA that has issued it, in ca.crt and ca.key; no restart is needed",
+            format!("openssl verify -no_check_time -CAfile ca.crt {file} && {sign}"),
+        );
+        if let Some(name) = with_kubeadm {
+            finding.step_at(
+                owner,
+                "If kubeadm made it, renew it that way instead",
+                format!("kubeadm certs renew {name}"),
+            );
+        }
     }
-    finding
-        .step(
-            "Sign it again and replace the file; no restart is needed",
-            "openssl x509 -x509toreq -copy_extensions copy -in old.crt -signkey old.key | \
-             openssl x509 -req -copy_extensions copy -CA ca.crt -CAkey ca.key -days 365 -out new.crt",
-        )
-        .step("Or, with kubeadm, run on that machine", format!("kubeadm certs renew {in_kubeadm}"));
+}
+
+/// Returns a command that fails unless `ca.key` is the key of a certificate. With another key, a renewal would make a new CA.
+fn same_key(file: &str) -> String {
+    format!(
+        "test \"$(openssl x509 -in {file} -noout -pubkey)\" = \"$(openssl pkey -in ca.key -pubout)\""
+    )
 }
 
 /// Compares each clock with the median of all clocks. So a wrong clock of this machine does not put the blame on the members.
-pub(super) fn clocks(facts: &Facts, report: &mut Report) {
-    let mut clocks = vec![("this machine".to_owned(), (0.0, 0.0))];
-    for (seen, _) in facts.now.responding() {
-        match seen.metrics.as_ref().and_then(|reading| reading.clock_ahead) {
-            Some(ahead) => clocks.push((seen.name(), ahead)),
-            None => report.unchecked(format!("{} does not tell its time.", seen.name())),
-        }
-    }
+pub(super) fn clocks(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    let mut clocks = vec![(None, (0.0, 0.0))];
+    let listed = check.each_member(facts, |_, seen| {
+        Facts::scrape(seen)?;
+        let ahead = seen.metrics.as_ref().and_then(|reading| reading.clock_ahead);
+        clocks.push((Some(seen), ahead.ok_or_else(|| Facts::unreported(seen, "its time"))?));
+        Ok(())
+    });
+    let name = |seen: Option<&Seen>| seen.map_or("this machine".to_owned(), Seen::name);
     let middle = |(least, most): (f64, f64)| f64::midpoint(least, most);
     clocks.sort_by(|a, b| middle(a.1).total_cmp(&middle(b.1)));
-    let (lower, upper) = (&clocks[(clocks.len() - 1) / 2], &clocks[clocks.len() / 2]);
+    let (lower, upper) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
     let (reference, median) =
         if middle(lower.1).abs() < middle(upper.1).abs() { lower } else { upper };
-    for (name, clock) in &clocks {
+    for (seen, clock) in clocks {
         if (clock.0 - median.1).max(median.0 - clock.1) > CLOCK_DIFFERENCE_MAX {
-            let ahead = middle(*clock) - middle(*median);
+            let ahead = middle(clock) - middle(median);
             let (by, side) =
                 (units::time(ahead.abs()), if ahead > 0.0 { "ahead of" } else { "behind" });
-            report
-                .add(Warning, format!("The clock of {name} is {by} {side} that of {reference}."))
+            check
+                .add(Warning, runbook::CLOCKS, format!("The clock of {} is {by} {side} that of {}.", name(seen), name(reference)))
                 .why("A wrong clock rejects valid certificates and tokens, and the logs no longer line up.")
-                .step(format!("Switch time synchronisation on at {name}"), "timedatectl set-ntp true");
+                .step_at(seen, "Switch time synchronisation on", "timedatectl set-ntp true");
         }
     }
+    listed
 }
 
-pub(super) fn disk(facts: &Facts, report: &mut Report) {
-    for seen in facts.now.members.iter().filter(|seen| seen.metrics.is_some()) {
-        latency(facts, report, seen);
-        let (name, is_short) = (seen.name(), seen.metric("mainstay_disk_short") == Some(1.0));
-        let Some(free) = seen.metric("mainstay_disk_free_bytes") else { continue };
+pub(super) fn disk(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    check.each_member(facts, |check, seen| {
+        check.attempt(|check| latency(facts, check, seen));
+        let free = Facts::metric(seen, "mainstay_disk_free_bytes", "its free disk space")?;
+        let is_short = facts.stats(seen).disk_is_short;
         if is_short || seen.metric("etcd_mvcc_db_total_size_in_use_in_bytes") > Some(free) {
-            report
-                .add(Severity::error_if(is_short), format!("The disk of {name} has only {} free.", units::bytes(free)))
+            let largest = format!("du -xh \"$(findmnt -no TARGET -T {})\" | sort -h | tail", Facts::flag(seen, "data-dir"));
+            check
+                .add(Severity::error_if(is_short), runbook::FULL_DISK, format!("The disk of {} has only {} free.", seen.name(), units::bytes(free)))
                 .why("A snapshot needs space for a second store. With a full disk, the member rejects writes or stops.")
-                .step(format!("Enlarge the disk of {name}, or delete files outside the data directory. This lists the largest"), "du -xh \"$(findmnt -no TARGET -T DATA_DIR)\" | sort -h | tail");
+                .step_at(seen, "Enlarge the disk, or delete files outside the data directory. This lists the largest", largest);
         }
-    }
+        Ok(())
+    })
 }
 
-fn latency(facts: &Facts, report: &mut Report, seen: &Seen) {
+fn latency(facts: &Facts, check: &mut Check, seen: &Seen) -> Result<(), Gap> {
     let (name, stats, timeout) = (seen.name(), facts.stats(seen), facts.election_seconds(seen));
-    let ever =
-        seen.scrape().and_then(|it| it.latency("etcd_disk_wal_fsync_duration_seconds", None));
+    let ever = Facts::scrape(seen)?.latency("etcd_disk_wal_fsync_duration_seconds", None);
     // By default, a tenth of the election timeout is one heartbeat interval.
     let (severity, state) = match (stats.disk_hangs, stats.sync, ever) {
         (Some(seconds), ..) => {
@@ -156,18 +208,22 @@ fn latency(facts: &Facts, report: &mut Report, seen: &Seen) {
                 units::time(ever.p99.0)
             ),
         ),
-        (_, None, _) => return report.unchecked(format!("{name} has finished no sync meanwhile.")),
-        _ => return,
+        (_, None, _) => {
+            return Err(Gap::unknown(format!("{name} has finished no sync meanwhile.")));
+        }
+        _ => return Ok(()),
     };
-    let finding = report
-        .add(severity, format!("The disk of {name} {state}. The election timeout is {}.", units::time(timeout)))
+    let finding = check
+        .add(severity, runbook::SLOW_DISK, format!("The disk of {name} {state}. The election timeout is {}.", units::time(timeout)))
         .why("Every write waits for the syncs of a quorum, and a leader with a slow disk can lose its leadership.");
     move_leader(facts, finding, seen);
-    finding.step(format!("Find out what else uses the disk of {name}"), "pidstat -d 1 5").act(
-        "Give the member priority. If that is not enough, it needs an SSD of its own",
+    finding.step_at(seen, "Find out what else uses the disk", "pidstat -d 1 5").act(
         facts,
+        seen,
+        "Give the member priority. If that is not enough, it needs an SSD of its own",
         Action::PrioritiseDisk,
     );
+    Ok(())
 }
 
 /// If the slow member leads, adds the step that transfers leadership to a voter with a faster disk.
@@ -178,36 +234,32 @@ fn move_leader(facts: &Facts, finding: &mut Finding, slow: &Seen) {
     let mut followers = facts.now.responding().filter(|(seen, it)| {
         it.leader == slow.member.id && it.leader != seen.member.id && !it.is_learner
     });
-    if let Some((transferee, _)) = followers.find(|(seen, _)| is_fast(seen)) {
+    if let Some((transferee, _)) =
+        followers.find(|(seen, _)| is_fast(seen) && !facts.is_wrong(seen))
+    {
         let command = facts.command_at(&slow.endpoint, &format!("move-leader {}", transferee.id()));
         finding.step(format!("Let {} lead", transferee.name()), command);
     }
 }
 
-pub(super) fn files(facts: &Facts, report: &mut Report) {
-    for seen in &facts.now.members {
-        let Some((open, limit)) =
-            seen.metric("process_open_fds").zip(seen.metric("process_max_fds"))
-        else {
-            continue;
-        };
+pub(super) fn files(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    check.each_member(facts, |check, seen| {
+        let open = Facts::metric(seen, "process_open_fds", "its open files")?;
+        let limit = Facts::metric(seen, "process_max_fds", "its file limit")?;
         // 1024 is the limit of a process that nobody has configured.
-        if open < 0.8 * limit && limit > 1024.0 {
-            continue;
+        if open >= 0.8 * limit || limit <= 1024.0 {
+            let problem =
+                format!("{} may open only {limit} files, and has {open} open.", seen.name());
+            check
+                .add(Severity::error_if(open >= 0.95 * limit), runbook::FILES, problem)
+                .why("Each connection takes one. Near the limit, new clients get no response.")
+                .act(
+                    facts,
+                    seen,
+                    "Raise the limit, and restart",
+                    Action::AllowFiles((limit * 2.0).max(65_536.0)),
+                );
         }
-        let (name, wanted) = (seen.name(), (limit * 2.0).max(65_536.0));
-        report
-            .add(
-                Severity::error_if(open >= 0.95 * limit),
-                format!("{name} may open only {limit} files, and has {open} open."),
-            )
-            .why("Each connection takes one. Near the limit, new clients get no response.")
-            .act(
-                format!(
-                    "At {name}, set LimitNOFILE={wanted} in the section [Service], and restart"
-                ),
-                facts,
-                Action::EditLimits,
-            );
-    }
+        Ok(())
+    })
 }

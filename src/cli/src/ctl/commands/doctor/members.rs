@@ -1,147 +1,194 @@
-//! The checks of the cluster as a whole: who responds, who reaches whom, who votes, and which versions run.
+//! The checks of the cluster as a whole: who responds, who reaches whom, who leads, who votes, and which versions run.
 
 use std::collections::BTreeMap;
 
 use mainstay_metrics::stats::units;
 
 use super::Severity::{Error, Warning};
-use super::{Facts, Report, quoted};
+use super::{Check, Facts, Finding, Gap, quoted, runbook, variable};
 use crate::ctl::probe::{Probe, Seen, Silence};
 use crate::ctl::supervisor::Action;
 
 /// A member lags if it has applied this many entries fewer than another one had at the first probe.
 const LAG_ENTRIES: u64 = 1000;
 
-pub(super) fn health(facts: &Facts, report: &mut Report) {
+/// The longest election timeout that a member accepts, in milliseconds.
+const ELECTION_MILLIS_MAX: f64 = 50_000.0;
+
+pub(super) fn health(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     let probe = &facts.now;
+    let denied =
+        |what, it: &Silence| Gap::unknown(format!("This user may not {what}: {}.", it.reason));
     if probe.newest().is_some() && !probe.has_leader() {
-        no_leader(facts, report);
-    } else if let Some(reason) = &facts.failed_write {
-        report
-            .add(
-                Error,
-                format!("The cluster has a leader, but did not commit a request: {reason}."),
-            )
-            .why("Writes fail. The disks of a quorum may hang, or the leader has just changed.")
-            .act("Read the leader's log", facts, Action::ReadLog);
+        no_leader(facts, check);
+    } else if let Some(failed) = &facts.failed_write {
+        check.attempt(|check| {
+            let (seen, _) = probe
+                .newest()
+                .filter(|_| !failed.is_denied)
+                .ok_or_else(|| denied("list the alarms", failed))?;
+            check
+                .add(
+                    Error,
+                    runbook::SLOW_DISK,
+                    format!(
+                        "The cluster has a leader, but did not commit a request: {}.",
+                        failed.reason
+                    ),
+                )
+                .why("Writes fail. The disks of a quorum may hang, or the leader has just changed.")
+                .act(
+                    facts,
+                    probe.leader().unwrap_or(seen),
+                    "Read the leader's log",
+                    Action::ReadLog,
+                );
+            Ok(())
+        });
     }
     let applied_before = facts.before.newest().map_or(0, |(_, status)| status.raft_applied_index);
-    for seen in probe.members.iter().filter(|seen| !seen.endpoint.is_empty()) {
+    check.each_member(facts, |check, seen| {
         let status = match &seen.status {
             Ok(status) => status,
             Err(silence) => {
-                silent(facts, report, seen, silence);
-                continue;
+                silent(facts, check, seen, silence);
+                return Ok(());
             }
         };
         let (name, lag) = (seen.name(), applied_before.saturating_sub(status.raft_applied_index));
-        let state = match facts.failed_reads.get(&seen.member.id) {
-            _ if !probe.has_leader() => None,
-            _ if status.leader == 0 => {
-                Some((Error, "has no leader, but the others have one".to_owned()))
-            }
-            Some(reason) => Some((Error, format!("fails a consistent read: {reason}"))),
-            None => (lag > LAG_ENTRIES).then(|| (Warning, format!("is {lag} entries behind"))),
-        };
-        if let Some((severity, state)) = state {
-            report
-                .add(severity, format!("{name} {state}."))
-                .why("Its clients wait or get errors, and the cluster cannot rely on it.")
-                .act(format!("The log of {name} names the reason"), facts, Action::ReadLog);
-        }
         if seen.metrics.is_none() {
-            report
-                .add(Warning, format!("{name} serves no metrics at {}.", seen.endpoint))
-                .why("Its disk, quota, clock, file limit and connections were not checked.")
-                .step(
-                    "Name the members' --listen-metrics-urls",
-                    facts.command("doctor --metrics-endpoints=URL,URL"),
-                );
+            let again = format!("doctor --metrics-endpoints={}", variable("METRICS_URLS"));
+            check
+                .add(
+                    Warning,
+                    runbook::ACCESS,
+                    format!("{name} serves no metrics at {}.", seen.endpoint),
+                )
+                .why("Most checks need them.")
+                .step("Name the members' --listen-metrics-urls", facts.command(&again));
         }
-    }
+        let (severity, state) = match facts.failed_reads.get(&seen.member.id) {
+            _ if !probe.has_leader() => return Ok(()),
+            _ if status.leader == 0 => {
+                cut_off(facts, check, seen);
+                return Ok(());
+            }
+            Some(failed) if failed.is_denied => return Err(denied("read the key health", failed)),
+            Some(failed) => (Error, format!("fails a consistent read: {}", failed.reason)),
+            None if lag > LAG_ENTRIES => (Warning, format!("is {lag} entries behind")),
+            None => return Ok(()),
+        };
+        check
+            .add(severity, runbook::LAGGING, format!("{name} {state}."))
+            .why("Its clients wait or get errors, and the cluster cannot rely on it.")
+            .act(facts, seen, "Its log names the reason", Action::ReadLog);
+        Ok(())
+    })
 }
 
-fn no_leader(facts: &Facts, report: &mut Report) {
-    let voters = || facts.now.members.iter().filter(|seen| !seen.member.is_learner);
-    let (up, all) = (voters().filter(|it| it.status.is_ok()).count(), voters().count());
-    let finding = report
+fn cut_off(facts: &Facts, check: &mut Check, seen: &Seen) {
+    check
         .add(
             Error,
-            format!(
-                "The cluster has no leader. {up} of {all} voters respond, and it needs {}.",
-                all / 2 + 1
-            ),
+            runbook::NETWORK,
+            format!("{} has no leader, but the others have one.", seen.name()),
         )
-        .why("All writes and consistent reads fail.");
-    if up > all / 2 {
-        finding.act(
-            "Fix the network or the disks. The members' logs name the reason",
+        .why("The cluster works without it, and its clients wait or get errors.")
+        .act(
             facts,
+            seen,
+            "Its log names the members that it cannot reach, and why",
             Action::ReadLog,
         );
-        return;
-    }
-    finding
-        .act("Start the missing members with their data. Then nothing is lost", facts, Action::Start)
-        .act(
-            "Only if they are gone for good: stop all members, copy their data, and start the one with the newest log once with this flag. \
-             It may lack the last writes",
-            facts,
-            Action::StartAsNewCluster,
-        )
-        .step("Then restart it without the flag, and add the others again, one at a time", facts.command("member add NAME --learner --peer-urls=URL"));
 }
 
-fn silent(facts: &Facts, report: &mut Report, seen: &Seen, silence: &Silence) {
-    let (name, url, reason) = (seen.name(), &seen.endpoint, &silence.reason);
+fn no_leader(facts: &Facts, check: &mut Check) {
+    let voters = || facts.now.members.iter().filter(|seen| !seen.member.is_learner);
+    let (up, all) = (voters().filter(|it| it.status.is_ok()).count(), voters().count());
+    let needed = all / 2 + 1;
+    let (problem, why) = match up >= needed {
+        true => (
+            "The cluster has no leader",
+            "All writes and consistent reads fail. Fix the network or the disks.",
+        ),
+        false => (
+            "The members that respond have no leader",
+            "Their writes and consistent reads fail. The others are down, or they work behind a broken network.",
+        ),
+    };
+    let problem = format!("{problem}. {up} of {all} voters respond, and a quorum is {needed}.");
+    let finding = check.add(Error, runbook::LOST_QUORUM, problem).why(why);
+    for (seen, _) in facts.now.responding() {
+        finding.act(facts, seen, "The log names the reason", Action::ReadLog);
+    }
+}
+
+fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
+    let (probe, name, url, reason) = (&facts.now, seen.name(), &seen.endpoint, &silence.reason);
+    if probe.foreign_endpoints.contains(url) {
+        // The check of the membership has the advice.
+        return check.attempt(|_| {
+            Err(Gap::unknown(format!("Another cluster responds at the URL of {name}.")))
+        });
+    }
+    if seen.runs_without_leader() && probe.has_leader() {
+        return cut_off(facts, check, seen);
+    }
     if seen.runs_without_leader() {
-        report
-            .add(Error, format!("{name} runs, but has no leader."))
-            .why("Without a quorum, all requests fail, and nobody can authenticate.")
-            .act("Start the missing members with their data. Then nothing is lost", facts, Action::Start)
-            .act("Only if they are gone for good, restart this member once as a cluster of one. It may lack the last writes", facts, Action::StartAsNewCluster);
+        check
+            .add(Error, runbook::LOST_QUORUM, format!("{name} runs, but has no leader."))
+            .why("Nobody can authenticate there. The other members are down, or they work behind a broken network.")
+            .act(facts, seen, "The log names the missing members. Start those that are down, with their data", Action::ReadLog);
         return;
     }
     if silence.is_denied {
-        report
-            .add(Error, format!("{name} does not accept this user: {reason}."))
+        let again =
+            if facts.access_flags.contains("--user=") { "doctor" } else { "doctor --user=root" };
+        check
+            .add(Error, runbook::ACCESS, format!("{name} does not accept this user: {reason}."))
             .why("The member runs, but it was not examined.")
-            .step(
-                "Authenticate as an administrator",
-                facts.command_at(
-                    url,
-                    if facts.access_flags.contains("--user=") {
-                        "doctor"
-                    } else {
-                        "doctor --user=root"
-                    },
-                ),
-            );
+            .step("Authenticate as an administrator", facts.command_at(url, again));
         return;
     }
-    if !facts.now.is_listed {
-        report
-            .add(Error, format!("{url} does not respond: {reason}."))
+    if !probe.is_listed {
+        check
+            .add(Error, runbook::ACCESS, format!("{url} does not respond: {reason}."))
             .why("The member is down or waits for a quorum, or this client has the wrong URL or certificates.")
-            .act("Check --endpoints, --cacert, --cert and --key. Then look at the member", facts, Action::ShowStatus);
+            .act(facts, seen, "Check --endpoints, --cacert, --cert and --key. Then look at the member", Action::ShowStatus)
+            .act(facts, seen, "If it is down, start it", Action::Start);
         return;
     }
-    let finding = report.add(Error, format!("{name} does not respond at {url}: {reason}."));
-    let is_connected = |(from, _): (&Seen, _)| reaches(&facts.now, from, seen) == Some(true);
-    if facts.now.responding().any(is_connected) {
-        finding
-            .why("Other members are still connected to it. It may hang, or only clients cannot reach it.")
-            .act(format!("Check the firewall, the certificate and --advertise-client-urls of {name}, and read its log"), facts, Action::ReadLog);
-        return;
-    }
-    finding.why("The cluster stops when half of its voters are missing.").act(
-        format!("At {name}, find out why, and start it"),
-        facts,
-        Action::Revive,
-    );
-    if facts.now.has_leader() {
+    let problem = format!("{name} does not respond at {url}: {reason}.");
+    let reached: Vec<_> =
+        probe.responding().filter_map(|(from, _)| reaches(probe, from, seen)).collect();
+    // Only members with a quorum can testify that another one takes no part in the cluster.
+    if !probe.has_leader() {
+        check
+            .add(Error, runbook::LOST_QUORUM, problem)
+            .why("When a majority runs with its data, the cluster continues and has lost nothing.")
+            .act(facts, seen, "If it is down, start it", Action::Start);
+    } else if reached.is_empty() || reached.contains(&true) {
+        check
+            .add(Error, runbook::LAGGING, problem)
+            .why("Other members may still be connected to it. It hangs, or only clients cannot reach it.")
+            .act(facts, seen, "Check its firewall, certificate and --advertise-client-urls, and read its log", Action::ReadLog)
+            .act(facts, seen, "If it hangs, restart it", Action::Restart);
+    } else {
+        let finding = check
+            .add(Error, runbook::LOST_MEMBER, problem)
+            .why("The cluster stops when half of its voters are missing.")
+            .act(facts, seen, "Find out why, and start it", Action::Revive);
+        if facts.service() == "mainstay" {
+            let dir = Facts::flag(seen, "data-dir");
+            finding.act(
+                facts,
+                seen,
+                "If its log asks for a rebuild, let it copy the store",
+                Action::Rebuild { dir: &dir, keeps_copy: false },
+            );
+        }
         finding.step(
-            "If its machine or its data is lost, replace it",
+            "If its machine or its data is lost, replace it. This prints how to start the new member",
             facts.command(&format!("member replace {}", seen.id())),
         );
     }
@@ -154,96 +201,196 @@ fn reaches(probe: &Probe, from: &Seen, to: &Seen) -> Option<bool> {
     Some(about("mainstay_peer_dialled").or_else(|| about("etcd_network_active_peers")) > Some(0.0))
 }
 
-pub(super) fn network(facts: &Facts, report: &mut Report) {
-    let members = || facts.now.responding().map(|(seen, _)| seen);
-    for (from, to) in members().flat_map(|from| members().map(move |to| (from, to))) {
-        let Some(url) = to.member.peer_urls.first().filter(|_| from.member.id != to.member.id)
-        else {
-            continue;
-        };
-        let (source, target) = (from.name(), to.name());
-        let round_trip = from.scrape().and_then(|it| {
-            it.latency("etcd_network_peer_round_trip_time_seconds", Some(("To", &[&to.id()])))
-        });
-        if [&facts.before, &facts.now].iter().all(|it| reaches(it, from, to) == Some(false)) {
-            report
-                .add(Error, format!("{source} cannot reach {target} at {url}."))
-                .why("Members need both directions for snapshots and for calls to the leader.")
-                .step(format!("At {source}, find out whether a firewall, DNS or a certificate is in the way"), format!("curl -v {}", quoted(&format!("{url}/version"))))
-                .step("If the URL is wrong, correct it", facts.command(&format!("member update {} --peer-urls=URL", to.id())));
-        } else if let Some(slow) = round_trip
-            .filter(|it| it.count >= 100.0 && it.mean > facts.election_seconds(from) / 5.0)
-        {
-            let millis = (slow.mean * 1000.0).ceil();
-            report
-                .add(Warning, format!("A round trip from {source} to {target} takes {}.", units::time(slow.mean)))
-                .why("An election timeout of only a few round trips causes needless elections.")
-                .act(format!("Set --heartbeat-interval={millis} and --election-timeout={} at all members. Restart one after the other", millis * 10.0), facts, Action::Restart);
+pub(super) fn network(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    let mut slowest: Option<(f64, String)> = None;
+    let listed = check.each_member(facts, |check, from| {
+        let scrape = Facts::scrape(from)?;
+        for (to, _) in facts.now.responding().filter(|(to, _)| to.member.id != from.member.id) {
+            let Some(url) = to.member.peer_urls.first() else { continue };
+            let (source, target) = (from.name(), to.name());
+            if [&facts.before, &facts.now].iter().all(|it| reaches(it, from, to) == Some(false)) {
+                let finding = check
+                    .add(
+                        Error,
+                        runbook::NETWORK,
+                        format!("{source} cannot reach {target} at {url}."),
+                    )
+                    .why("Members need both directions for snapshots and for calls to the leader.");
+                unreachable(facts, finding, from, to);
+            }
+            let round_trip = scrape
+                .latency("etcd_network_peer_round_trip_time_seconds", Some(("To", &[&to.id()])));
+            let least = slowest.as_ref().map_or(facts.election_seconds(from) / 5.0, |it| it.0);
+            if let Some(slow) = round_trip.filter(|it| it.count >= 100.0 && it.mean > least) {
+                slowest = Some((slow.mean, format!("from {source} to {target}")));
+            }
         }
+        Ok(())
+    });
+    if let Some((seconds, way)) = slowest {
+        let finding = check
+            .add(
+                Warning,
+                runbook::ELECTIONS,
+                format!("A round trip {way} takes {}.", units::time(seconds)),
+            )
+            .why("An election timeout of only a few round trips causes needless elections.");
+        set_timeouts(facts, finding, "Lengthen the timeouts", 10.0 * seconds);
+    }
+    listed
+}
+
+fn unreachable(facts: &Facts, finding: &mut Finding, from: &Seen, to: &Seen) {
+    let update =
+        |urls: &str| facts.command(&format!("member update {} --peer-urls={urls}", to.id()));
+    let (listed, advertised) = (&to.member.peer_urls, to.flag("initial-advertise-peer-urls"));
+    if let Some(url) = advertised.filter(|url| !listed.iter().any(|it| it == url)) {
+        finding.step(
+            format!("Tell the members the URL that {} advertises", to.name()),
+            update(&quoted(url)),
+        );
+        return;
+    }
+    let curl = format!("curl -v -m 5 {}", quoted(&format!("{}/version", listed[0])));
+    finding
+        .step_at(from, "Find out whether a firewall, DNS or a certificate is in the way", curl)
+        .step("If the URL is wrong, correct it", update(&variable("PEER_URL")));
+}
+
+/// Adds the steps that give all members the same election timeout, and a heartbeat interval of a tenth of it.
+fn set_timeouts(facts: &Facts, finding: &mut Finding, instruction: &str, seconds: f64) {
+    let heartbeat = (seconds * 100.0).ceil().clamp(100.0, ELECTION_MILLIS_MAX / 10.0);
+    let flags = [("heartbeat-interval", heartbeat), ("election-timeout", heartbeat * 10.0)];
+    for (seen, _) in facts.now.responding() {
+        finding.act(
+            facts,
+            seen,
+            format!("{instruction}, one member after the other"),
+            Action::Set(&flags),
+        );
     }
 }
 
-pub(super) fn membership(facts: &Facts, report: &mut Report) {
-    let probe = &facts.now;
-    for url in &probe.foreign_endpoints {
-        report
-            .add(Error, format!("{url} belongs to another cluster than the first endpoint."))
-            .why("A client with both endpoints sees two different sets of keys.")
-            .step(
-                "Find out which cluster it is, and take the wrong endpoint away from all clients",
-                facts.command_at(url, "member list -w table"),
-            );
-    }
-    if !probe.is_listed {
-        if let Some((seen, _)) = probe.newest() {
-            report
-                .add(Warning, format!("{} does not list the members.", seen.endpoint))
-                .why("The other members were not examined.")
-                .step("Ask a voter, as an administrator", facts.command_at("URL", "doctor"));
+pub(super) fn elections(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    let mut worst: Option<(f64, String, &Seen)> = None;
+    let listed = check.each_member(facts, |_, seen| {
+        Facts::scrape(seen)?;
+        let elections = facts
+            .stats(seen)
+            .elections
+            .ok_or_else(|| Facts::unreported(seen, "changes of the leader"))?;
+        match elections.problem(&seen.name()) {
+            Some(problem) if worst.as_ref().is_none_or(|it| it.0 < elections.least) => {
+                worst = Some((elections.least, problem, seen))
+            }
+            None if !elections.are_rare() => {
+                return Err(Facts::unreported(
+                    seen,
+                    &format!("when its {} changes of the leader happened", elections.most),
+                ));
+            }
+            _ => {}
         }
-        return;
+        Ok(())
+    });
+    if let Some((_, problem, seen)) = worst {
+        let finding = check
+            .add(Warning, runbook::ELECTIONS, format!("{problem}."))
+            .why("Writes wait during each election. The usual cause is a slow disk, a slow network or a lack of CPU time.")
+            .act(facts, seen, "The log shows what came before each election", Action::ReadLog);
+        set_timeouts(
+            facts,
+            finding,
+            "If the delays cannot be avoided, lengthen the timeouts",
+            2.0 * facts.election_seconds(seen),
+        );
     }
+    listed
+}
+
+pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    let probe = &facts.now;
+    let mut split = |problem: String, url: &str| {
+        check
+            .add(Error, runbook::SPLIT, problem)
+            .why("Separate clusters accept different writes, and their clients see different keys.")
+            .step("See which members it has", facts.command_at(url, "member list -w table"))
+            .step(
+                "Save its data. Then choose one cluster as the runbook says",
+                facts.command_at(url, "snapshot save split-$(date +%s%N).db"),
+            );
+    };
+    for url in &probe.foreign_endpoints {
+        split(format!("{url} belongs to another cluster than the first endpoint."), url);
+    }
+    for seen in &probe.members {
+        if let Some(notice) = facts.stats(seen).split(&seen.name()) {
+            split(format!("{}. They may be separate clusters.", notice.text), &seen.endpoint);
+        }
+    }
+    facts.listed()?;
     for seen in &probe.members {
         let (name, id) = (seen.name(), seen.id());
         if seen.endpoint.is_empty() {
-            report
-                .add(Warning, format!("Member {id} at {} was added and has never started.", seen.member.peer_urls.join(",")))
+            check
+                .add(Warning, runbook::MEMBERSHIP, format!("Member {id} at {} was added and has never started.", seen.member.peer_urls.join(",")))
                 .why("It takes the place of a member. If it is a voter, it counts like one that has failed.")
-                .step("Start it with --initial-cluster-state=existing, or remove it", facts.command(&format!("member remove {id}")));
+                .step("If nobody is going to start it, remove it", facts.command(&format!("member remove {id}")));
         } else if seen.member.is_learner && seen.status.is_ok() {
-            report
-                .add(Warning, format!("{name} is still a learner."))
+            check
+                .add(Warning, runbook::MEMBERSHIP, format!("{name} is still a learner."))
                 .why("A learner does not vote, so it does not help the cluster to survive a failure.")
                 .step("Promote it", facts.command(&format!("member promote {id}")));
         }
     }
     let is_settled = probe.members.iter().all(|it| !it.member.is_learner && it.status.is_ok());
     if is_settled && probe.members.len() % 2 == 0 {
-        report
+        let add = format!(
+            "member add {} --learner --peer-urls={}",
+            variable("NAME"),
+            variable("PEER_URL")
+        );
+        check
             .add(
                 Warning,
+                runbook::MEMBERSHIP,
                 format!("The cluster has {} voters, an even number.", probe.members.len()),
             )
             .why("It survives no more failures than a cluster with one voter less.")
-            .step("Add a member", facts.command("member add NAME --learner --peer-urls=URL"));
+            .step("Add a member. This prints how to start it", facts.command(&add));
     }
+    Ok(())
 }
 
-pub(super) fn versions(facts: &Facts, report: &mut Report) {
-    let mut names = BTreeMap::<String, Vec<String>>::new();
-    for seen in &facts.now.members {
-        if let Some(version) = seen.version() {
-            names.entry(version).or_default().push(seen.name());
+pub(super) fn versions(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    let mut members = BTreeMap::<String, Vec<&Seen>>::new();
+    let listed = check.each_member(facts, |_, seen| {
+        Facts::scrape(seen)?;
+        members.entry(seen.version().ok_or_else(|| Facts::silent(seen))?).or_default().push(seen);
+        Ok(())
+    });
+    let names =
+        |members: &[&Seen]| members.iter().map(|it| it.name()).collect::<Vec<_>>().join(", ");
+    let upgrade = |finding: &mut Finding, members: &[&Seen]| {
+        for seen in members {
+            finding.act(
+                facts,
+                seen,
+                "If a later version is installed, restart one member after the other",
+                Action::Restart,
+            );
         }
-    }
-    if names.len() > 1 {
-        let each: Vec<_> = names
-            .iter()
-            .map(|(version, names)| format!("{version} at {}", names.join(", ")))
-            .collect();
-        let finding = report
-            .add(Warning, format!("The members run different versions: {}.", each.join("; ")));
-        if ["etcd", "Mainstay"].iter().all(|server| names.keys().any(|it| it.starts_with(server))) {
+    };
+    if members.len() > 1 {
+        let each: Vec<_> =
+            members.iter().map(|(version, it)| format!("{version} at {}", names(it))).collect();
+        let finding = check.add(
+            Warning,
+            runbook::VERSIONS,
+            format!("The members run different versions: {}.", each.join("; ")),
+        );
+        if ["etcd", "Mainstay"].iter().all(|server| members.keys().any(|it| it.starts_with(server)))
+        {
             finding
                 .why("Mainstay and etcd do not talk to each other, so only one side serves.")
                 .step(
@@ -251,23 +398,17 @@ pub(super) fn versions(facts: &Facts, report: &mut Report) {
                     facts.command("replace-etcd"),
                 );
         } else {
-            finding.why("Mixed versions are only meant for the time of an upgrade.").act(
-                "Install the newest one everywhere. Restart one member after the other",
-                facts,
-                Action::Restart,
-            );
+            finding.why("Mixed versions are only meant for the time of an upgrade.");
+            upgrade(finding, &members.values().flatten().copied().collect::<Vec<_>>());
         }
     }
     for version in ["etcd 3.5.0", "etcd 3.5.1", "etcd 3.5.2"] {
-        if let Some(names) = names.get(version) {
-            report
-                .add(Warning, format!("{version} runs at {}.", names.join(", ")))
-                .why("This version can lose committed writes in a crash (etcd issue 13766).")
-                .act(
-                    "Install a later version. Restart one member after the other",
-                    facts,
-                    Action::Restart,
-                );
+        if let Some(members) = members.get(version) {
+            let finding = check
+                .add(Warning, runbook::VERSIONS, format!("{version} runs at {}.", names(members)))
+                .why("This version can lose committed writes in a crash (etcd issue 13766).");
+            upgrade(finding, members);
         }
     }
+    listed
 }

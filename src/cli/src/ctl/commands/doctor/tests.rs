@@ -2,20 +2,24 @@
 
 use std::time::Duration;
 
-use mainstay_metrics::stats::Scrape;
+use mainstay_metrics::stats::{Scrape, Verdict};
 use mainstay_proto::etcdserverpb::{Member, StatusResponse};
 use mainstay_runtime::Instant;
 
-use super::{Facts, examine, quoted};
-use crate::ctl::probe::{Probe, Reading, Seen};
+use super::report::Status;
+use super::{Facts, Report, examine, quoted};
+use crate::ctl::consistency::Comparison;
+use crate::ctl::probe::{Probe, Reading, Seen, Silence};
+use crate::ctl::supervisor::Supervisor;
 
-/// Returns the problems of three healthy members after a change to each of them.
-fn problems(change: impl Fn(usize, &mut StatusResponse, &mut Reading)) -> Vec<String> {
+/// Returns the facts of three members after a change to each of them. Their metrics are empty.
+fn facts(change: impl Fn(usize, &mut StatusResponse, &mut Reading)) -> Facts {
+    let [time, backup_age_max, election_timeout] = [100, 50, 1].map(Duration::from_secs);
     let member = |at: usize| {
         let mut status =
             StatusResponse { leader: 1, version: "3.7.1".into(), ..Default::default() };
         let mut reading =
-            Reading { at: Instant::default(), scrape: Scrape::default(), clock_ahead: None };
+            Reading { at: Instant::default(), time, scrape: Scrape::default(), clock_ahead: None };
         change(at, &mut status, &mut reading);
         let member =
             Member { id: at as u64 + 1, name: format!("m{}", at + 1), ..Member::default() };
@@ -23,18 +27,120 @@ fn problems(change: impl Fn(usize, &mut StatusResponse, &mut Reading)) -> Vec<St
     };
     let now =
         Probe { members: (0..3).map(member).collect(), is_listed: true, foreign_endpoints: vec![] };
-    let [time, backup_age_max, election_timeout] = [100, 50, 1].map(Duration::from_secs);
-    let facts = Facts {
+    Facts {
         before: now.clone(),
         now,
         time,
         backup_age_max,
         election_timeout,
+        comparison: Some(Comparison { verdict: Verdict::Equal, left_out: vec![] }),
+        supervisor: Some(Supervisor::Systemd),
         ..Facts::default()
-    };
-    let findings = examine(&facts, &[]).findings;
+    }
+}
+
+fn problems(change: impl Fn(usize, &mut StatusResponse, &mut Reading)) -> Vec<String> {
+    let Report(checks) = examine(&facts(change), &[]);
+    let findings: Vec<_> = checks.into_iter().flat_map(|check| check.findings).collect();
     assert!(findings.iter().all(|it| !it.why.is_empty() && !it.steps.is_empty()));
     findings.into_iter().map(|finding| finding.problem).collect()
+}
+
+fn silence(seen: &mut Seen) {
+    seen.status = Err(Silence { reason: "no response in time".into(), is_denied: false });
+    seen.metrics = None;
+}
+
+#[test]
+fn no_check_passes_without_facts() {
+    let mut facts = facts(|_, _, _| {});
+    facts.now.members.iter_mut().for_each(silence);
+    facts.comparison = None;
+    let passed = |facts: &Facts| {
+        let passed = examine(facts, &[]).0.into_iter().filter(|it| it.status() == Status::Passed);
+        passed.map(|check| check.name).collect::<Vec<_>>()
+    };
+    assert_eq!(passed(&facts), ["membership"], "only the list of members is known");
+    facts.now.is_listed = false;
+    assert!(passed(&facts).is_empty(), "{:?}", passed(&facts));
+}
+
+#[test]
+fn a_check_that_could_not_run_changes_the_exit_code_and_a_skipped_one_only_the_summary() {
+    let facts = facts(|_, _, _| {});
+    let report = examine(&facts, &[]);
+    let (text, json) = (report.text(false), report.json());
+    assert_eq!(report.exit_code(), 3, "{text}");
+    assert!(text.contains("UNKNOWN [disk] m1 has finished no sync meanwhile.\n"), "{text}");
+    assert!(
+        text.ends_with(
+            "The examination is incomplete. 7 of 13 checks passed, 1 could not run, 5 skipped.\n"
+        ),
+        "{text}"
+    );
+    assert!(
+        json.contains(r#""disk":"unknown""#) && json.contains(r#""backup":"skipped""#),
+        "{json}"
+    );
+    let report = examine(&facts, &["disk"]);
+    assert_eq!((report.exit_code(), report.text(false).as_str()), (0, ""));
+    assert!(report.text(true).ends_with("No problem found. 7 of 13 checks passed, 6 skipped.\n"));
+}
+
+#[test]
+fn a_majority_out_of_reach_is_neither_stopped_nor_replaced() {
+    for supervisor in [Supervisor::Systemd, Supervisor::StaticPod] {
+        let mut facts = facts(|_, status, _| status.leader = 0);
+        facts.supervisor = Some(supervisor);
+        facts.now.members[1..].iter_mut().for_each(silence);
+        let Report(checks) = examine(&facts, &[]);
+        let steps: Vec<_> =
+            checks.iter().flat_map(|it| &it.findings).flat_map(|it| &it.steps).collect();
+        assert_eq!(steps.len(), 3);
+        for step in steps {
+            let harmless = ["journalctl ", "tail ", "systemctl start ", "(test -e "];
+            assert!(harmless.iter().any(|it| step.command.starts_with(it)), "{}", step.command);
+        }
+    }
+}
+
+#[test]
+fn a_member_where_nobody_can_authenticate_is_only_cut_off_if_the_others_have_a_leader() {
+    let mut facts = facts(|_, _, it| it.scrape = Scrape::parse("etcd_server_has_leader 0"));
+    facts.now.members[2].status = Err(Silence { reason: String::new(), is_denied: false });
+    let Report(checks) = examine(&facts, &[]);
+    let findings: Vec<_> = checks.iter().flat_map(|it| &it.findings).collect();
+    let [finding] = findings[..] else { panic!("{} findings", findings.len()) };
+    assert_eq!(finding.problem, "m3 has no leader, but the others have one.");
+    assert!(finding.steps.iter().all(|it| it.command.starts_with("journalctl")));
+}
+
+#[test]
+fn a_member_that_the_quorum_needs_is_not_restarted() {
+    let mut facts = facts(|at, _, it| {
+        it.scrape = Scrape::parse(&format!(
+            "process_open_fds 9\nprocess_max_fds {}",
+            [512, 9999, 9999][at]
+        ));
+    });
+    let restarts =
+        |facts: &Facts| examine(facts, &["health"]).text(true).contains("systemctl restart");
+    assert!(restarts(&facts));
+    silence(&mut facts.now.members[2]);
+    assert!(!restarts(&facts));
+}
+
+#[test]
+fn no_advice_clears_a_corrupt_alarm_along_with_another_one() {
+    let disarms = |alarms: &[&str]| {
+        let facts = facts(|_, status, it| {
+            status.errors = alarms.iter().map(|kind| format!("memberID:3 alarm:{kind}")).collect();
+            it.scrape = Scrape::parse("mainstay_leases 0");
+        });
+        examine(&facts, &[]).text(true).contains("alarm disarm")
+    };
+    assert!(disarms(&["NOSPACE"]));
+    assert!(!disarms(&["NOSPACE", "CORRUPT"]));
 }
 
 #[test]

@@ -2,22 +2,32 @@
 //!
 //! The busiest prefixes come from a watch. When the sample of an interval is full, the watch ends until the next interval. So
 //! `top` does not double the traffic of a cluster that is already overloaded.
+//!
+//! The keys of the members are compared in the background: at the start, when a member has restarted, and then rarely.
 
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::time::Duration;
 
 use clap::ArgMatches;
+use futures_util::future::{BoxFuture, FutureExt};
 use mainstay_client::{Client, WatchSpec};
-use mainstay_metrics::stats::{Busy, Prefixes, Stats, WINDOW, units};
+use mainstay_metrics::stats::{Busy, Prefixes, Stats, Verdict, WINDOW, units};
 use mainstay_proto::etcdserverpb::LeaseLeasesRequest;
 use mainstay_runtime::Instant;
 
 use crate::ctl::Shell;
 use crate::ctl::cli::Args;
 use crate::ctl::commands::prefix_range;
+use crate::ctl::consistency::{Comparison, compare};
 use crate::ctl::failure::Outcome;
 use crate::ctl::probe::{Probe, Prober, Silence};
+
+/// How long the result of a complete comparison lasts while no member restarts.
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(300);
+
+/// The pause after a comparison is at least this many times as long as its hashes took.
+const PAUSE_PER_COMPARISON: u32 = 10;
 
 /// Everything on the screen.
 #[derive(Default)]
@@ -33,6 +43,8 @@ pub(super) struct View {
     pub busiest: Vec<Busy>,
     /// Why the writes cannot be watched.
     pub unwatched: Option<String>,
+    /// The last comparison of the keys, unless the members have changed since.
+    pub comparison: Option<Comparison>,
 }
 
 pub(super) struct Collector<'s> {
@@ -44,6 +56,52 @@ pub(super) struct Collector<'s> {
     rounds: VecDeque<Round>,
     /// When etcd has last listed its leases, and their number.
     listed_leases: Option<(Instant, Option<f64>)>,
+    keys: Keys,
+}
+
+/// The state of the comparison of the keys.
+#[derive(Default)]
+struct Keys {
+    /// The members that the comparison is about, each with the start of its process.
+    processes: Vec<(u64, Option<f64>)>,
+    running: Option<BoxFuture<'static, (Comparison, Duration)>>,
+    result: Option<Comparison>,
+    /// The result is outdated from this time on.
+    ends: Instant,
+    /// No comparison begins before this time.
+    rested: Instant,
+}
+
+impl Keys {
+    /// Returns when the running comparison has ended, and never if there is none.
+    async fn finish(&mut self, shell: &Shell) {
+        let Some(running) = &mut self.running else { return std::future::pending().await };
+        let (result, took) = running.await;
+        let (now, is_complete) = (shell.runtime.now(), result.left_out.is_empty());
+        let lasts = if is_complete && result.verdict == Verdict::Equal {
+            COMPARISON_INTERVAL
+        } else {
+            WINDOW
+        };
+        self.rested = now + if is_complete { took * PAUSE_PER_COMPARISON } else { took };
+        (self.running, self.result, self.ends) = (None, Some(result), now + lasts);
+    }
+
+    /// Begins a comparison if one is due.
+    fn update(&mut self, shell: &Shell, prober: &Prober<'_>, probe: &Probe) {
+        let working = probe.responding().filter(|(_, status)| status.leader != 0);
+        let processes: Vec<_> = working
+            .map(|(seen, _)| (seen.member.id, seen.metric("process_start_time_seconds")))
+            .collect();
+        let (runtime, now) = (shell.runtime.clone(), shell.runtime.now());
+        if processes != self.processes {
+            *self = Self { processes, rested: self.rested, ..Self::default() };
+        }
+        if self.running.is_none() && now >= self.ends.max(self.rested) {
+            let comparison = compare(prober, probe, shell.globals.command_timeout);
+            self.running = Some(async move { (comparison.await, runtime.now() - now) }.boxed());
+        }
+    }
 }
 
 struct Round {
@@ -63,13 +121,34 @@ impl<'s> Collector<'s> {
             watched: WatchSpec { key, range_end, ..WatchSpec::default() },
             rounds: VecDeque::new(),
             listed_leases: None,
+            keys: Keys::default(),
         })
+    }
+
+    /// Waits for the comparison of the keys, so that the next view has its result.
+    pub async fn finish_comparison(&mut self) {
+        if self.keys.running.is_some() {
+            self.keys.finish(self.shell).await;
+        }
     }
 
     /// Returns the first view at once, and each further one after the interval.
     pub async fn next(&mut self) -> View {
         let runtime = &self.shell.runtime;
-        let (probe, writes, unwatched) = self.round().await;
+        let (shell, mut keys) = (self.shell, std::mem::take(&mut self.keys));
+        let (probe, writes, unwatched) = {
+            let mut round = pin!(self.round());
+            loop {
+                tokio::select! {
+                    biased;
+                    () = keys.finish(shell) => {}
+                    round = &mut round => break round,
+                }
+            }
+        };
+        keys.update(shell, &self.prober, &probe);
+        let comparison = keys.result.clone();
+        self.keys = keys;
         let at = runtime.now();
         while self.rounds.get(1).is_some_and(|second| at - second.at >= WINDOW) {
             self.rounds.pop_front();
@@ -81,7 +160,7 @@ impl<'s> Collector<'s> {
         let samples = self.rounds.iter().skip(1).map(|round| &round.writes);
         let busiest = Prefixes::busiest(samples, window.as_secs_f64());
         let leases = self.leases(&probe).await;
-        View { time: runtime.wall(), window, probe, stats, leases, busiest, unwatched }
+        View { time: runtime.wall(), window, probe, stats, leases, busiest, unwatched, comparison }
     }
 
     /// Watches the writes until the next probe is complete.

@@ -46,6 +46,7 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
     let mut collector = Collector::new(shell, matches, interval)?;
     if matches.flag("once") || !io::stdout().is_terminal() {
         collector.next().await;
+        collector.finish_comparison().await;
         let view = collector.next().await;
         print(screen::plain(&view).as_bytes())?;
         return view

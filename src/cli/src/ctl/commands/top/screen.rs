@@ -1,7 +1,6 @@
 //! Draws a view. It fits into 80 columns, and a wider terminal gets more columns.
 
-use mainstay_metrics::stats::Budget;
-use mainstay_metrics::stats::{Stats, units};
+use mainstay_metrics::stats::{Budget, Notice, Stats, units};
 use mainstay_runtime::timestamp;
 use ratatui::buffer::Buffer;
 use ratatui::layout::Constraint::{Fill, Length};
@@ -145,53 +144,57 @@ fn heaviest(budget: &Budget) -> Option<String> {
 
 /// Says at a glance whether the cluster is healthy. Words carry the meaning, and colours only repeat it.
 fn notices(view: &View) -> Vec<Line<'static>> {
-    let (probe, mut bad, mut doubtful) = (&view.probe, Vec::new(), Vec::new());
+    let (probe, mut all) = (&view.probe, Vec::new());
     if probe.newest().is_some() && !probe.has_leader() {
-        bad.push("NO LEADER  writes and consistent reads fail".to_owned());
+        all.push(Notice::error("NO LEADER", "writes and consistent reads fail"));
     }
     for (kind, name) in probe.alarms() {
-        bad.push(format!("ALARM  {kind} at {name}: the cluster rejects writes"));
+        all.push(Notice::error("ALARM", format!("{kind} at {name}: the cluster rejects writes")));
     }
-    bad.extend(probe.foreign_endpoints.iter().map(|url| format!("OTHER CLUSTER  at {url}")));
+    all.extend(
+        probe
+            .foreign_endpoints
+            .iter()
+            .map(|url| Notice::error("OTHER CLUSTER", format!("at {url}"))),
+    );
+    all.extend(view.comparison.iter().flat_map(|it| it.verdict.notices(|id| probe.name_of(id.0))));
     for (seen, stats) in probe.members.iter().zip(&view.stats) {
         let name = seen.name();
-        match &seen.status {
-            Err(it) => bad.push(format!("{}  {name}: {}", role(seen), it.reason)),
+        all.extend(match &seen.status {
+            Err(it) => Some(Notice::error(role(seen), format!("{name}: {}", it.reason))),
             Ok(it) if it.leader == 0 && probe.has_leader() => {
-                bad.push(format!("CUT OFF  {name} has no leader"))
+                Some(Notice::error("CUT OFF", format!("{name} has no leader")))
             }
             Ok(_) if !probe.is_listed => {
-                doubtful.push(format!("INCOMPLETE  {name} does not list the members"))
+                Some(Notice::warning("INCOMPLETE", format!("{name} does not list the members")))
             }
             Ok(_) if seen.metrics.is_none() => {
-                doubtful.push(format!("NO METRICS  from {name}: try --metrics-endpoints"))
+                Some(Notice::warning("NO METRICS", format!("from {name}: try --metrics-endpoints")))
             }
-            Ok(_) => {}
-        }
-        if let Some(seconds) = stats.disk_hangs {
-            bad.push(format!("DISK  {name} has waited {} for one write", units::time(seconds)));
-        }
-        if let Some(budget) = stats.budget.as_ref().filter(|it| it.rejections > Some(0.0)) {
-            let (rate, most) =
-                (units::number(budget.rejections), heaviest(budget).unwrap_or_default());
-            doubtful
-                .push(format!("MEMORY  {name} rejects {rate} requests/s; heaviest client {most}"));
-        }
-        if seen.metric("mainstay_disk_short") == Some(1.0) {
-            bad.push(format!("DISK  {name} has little space left"));
-        }
+            Ok(_) => None,
+        });
+        all.extend(stats.notices(&name));
     }
-    let nearly_full = view.stats.iter().filter_map(|it| it.store).filter(|it| it.is_nearly_full());
-    if let Some(share) = nearly_full.filter_map(|store| store.share()).reduce(f64::max) {
-        doubtful.push(format!("QUOTA  the store has {} of its quota", units::percent(share)));
+    if all.is_empty() {
+        let reason = match view.comparison.as_ref().map(|it| it.left_out.first()) {
+            None => "the keys of the members have not been compared yet".to_owned(),
+            Some(Some(reason)) => format!("keys not compared: {reason}"),
+            Some(None) => {
+                return vec![
+                    "HEALTHY  all members respond with the same keys, and no alarm is on"
+                        .green()
+                        .into(),
+                ];
+            }
+        };
+        all.push(Notice::warning("UNCHECKED", reason));
     }
-    if bad.is_empty() && doubtful.is_empty() {
-        return vec![
-            "HEALTHY  all members respond and have a leader, and no alarm is on".green().into(),
-        ];
-    }
-    let bad = bad.into_iter().map(|text| text.light_red().bold());
-    bad.chain(doubtful.into_iter().map(Stylize::yellow)).map(Line::from).collect()
+    all.sort_by_key(|notice| !notice.is_error);
+    let line = |Notice { is_error, label, text }| {
+        let text = format!("{label}  {text}");
+        Line::from(if is_error { text.light_red().bold() } else { text.yellow() })
+    };
+    all.into_iter().map(line).collect()
 }
 
 fn role(seen: &Seen) -> &'static str {

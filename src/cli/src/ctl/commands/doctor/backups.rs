@@ -1,0 +1,292 @@
+//! The check of the backups. The newest one must be recent, complete, undamaged, and of this cluster.
+//!
+//! A backup file does not name its cluster. It counts as one of this cluster if the two have a member in common, and if its last
+//! write does not contradict the cluster's history. The ids alone prove little, because clusters with the same URLs have the same.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+use std::{fs, io};
+
+use mainstay_archive::{Depth, Problem};
+use mainstay_client::Client;
+use mainstay_metrics::stats::units;
+use mainstay_proto::etcdserverpb::RangeRequest;
+use mainstay_proto::mvccpb::KeyValue;
+use mainstay_runtime::OpenMode;
+use mainstay_store::etcdfile::{FileError, Image, key_row, rows};
+
+use super::Severity::{Error, Warning};
+use super::{Check, Facts, Gap, Severity, quoted, runbook};
+use crate::ctl::probe::{Probe, Seen, Silence};
+use crate::ctl::{Shell, archives};
+
+/// The extensions of the files that backup jobs leave beside their backups.
+const OTHER_FILES: [&str; 12] =
+    ["part", "tmp", "lock", "log", "txt", "json", "md5", "sha1", "sha256", "sha512", "sig", "asc"];
+
+/// The first bytes of gzip, zstd, xz, bzip2, zip, age and `openssl enc`.
+const PACKED: [&[u8]; 7] = [
+    b"\x1f\x8b",
+    b"\x28\xb5\x2f\xfd",
+    b"\xfd7zXZ",
+    b"BZh",
+    b"PK\x03\x04",
+    b"age-encr",
+    b"Salted__",
+];
+
+/// How far the clock of a file server may be ahead.
+const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(600);
+
+/// An archive that is older has no working archiver, whatever `--max-backup-age` allows.
+const ARCHIVE_LAG_MAX: Duration = Duration::from_secs(600);
+
+/// What is wrong with the backups at a place.
+#[derive(Default)]
+pub(super) struct Backups {
+    place: String,
+    problems: Vec<(Severity, String)>,
+    gap: Option<Gap>,
+}
+
+pub(super) fn check(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    let Some(Backups { place, problems, gap }) = &facts.backups else {
+        return by_metrics(facts, check);
+    };
+    for (severity, problem) in problems {
+        report(facts, check, *severity, problem, place);
+    }
+    gap.clone().map_or(Ok(()), Err)
+}
+
+fn report(facts: &Facts, check: &mut Check, severity: Severity, problem: &str, place: &str) {
+    let (is_archive, is_file, place) =
+        (place.contains("://"), Path::new(place).is_file(), quoted(place));
+    let finding = check
+        .add(severity, if is_archive { runbook::ARCHIVE } else { runbook::BACKUP }, problem)
+        .why("After a wrong delete or the loss of all disks, everything since the last good backup is gone.");
+    let save = "Save a backup now, and check the job that should do it";
+    let here = facts.command("snapshot save backup-$(date +%s).db");
+    if is_archive {
+        let run = facts.command(&format!("archive run --to {place}"));
+        finding.step("Save a backup now", here).step("If no archiver runs, start one", run);
+    } else if is_file {
+        // The old file may be the only backup of this cluster, or of another one.
+        let command = facts.command(&format!("snapshot save {place}"));
+        finding.step(save, format!("cp -p {place} {place}.$(date +%s) && {command}"));
+    } else {
+        finding.step(save, facts.command(&format!("snapshot save {place}/backup-$(date +%s).db")));
+    }
+}
+
+/// Without `--backups`, the members can only prove that there is no recent backup.
+fn by_metrics(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    let ages = facts.now.members.iter().map(|seen| seconds_without_backup(facts, seen));
+    let age = ages.reduce(f64::min).filter(|age| *age > facts.backup_age_max.as_secs_f64());
+    let age = age.ok_or_else(|| Gap::skipped("No backup was examined. Use --backups."))?;
+    let problem = format!("No member has sent a backup for at least {}.", units::time(age));
+    report(facts, check, Warning, &problem, ".");
+    Ok(())
+}
+
+/// Returns for how long a member has certainly sent no backup. A member only remembers the time since its start. etcd only counts
+/// its backups.
+fn seconds_without_backup(facts: &Facts, seen: &Seen) -> f64 {
+    let now = seen.metric("mainstay_time_seconds").unwrap_or(facts.time.as_secs_f64());
+    let uptime = seen.metric("process_start_time_seconds").map_or(0.0, |start| now - start);
+    match seen.metric("mainstay_backup_last_timestamp_seconds") {
+        Some(0.0) => uptime,
+        Some(time) => now - time,
+        None if seen.metric("etcd_disk_backend_snapshot_duration_seconds_count") == Some(0.0) => {
+            uptime
+        }
+        None => 0.0,
+    }
+}
+
+impl Backups {
+    /// Examines the backups at a path or a URL. `client` belongs to a member of the probe.
+    pub async fn examine(
+        shell: &Shell,
+        place: &str,
+        age_max: Duration,
+        probe: &Probe,
+        client: Option<&Client>,
+    ) -> Self {
+        let mut found = Self { place: place.to_owned(), ..Self::default() };
+        if place.contains("://") {
+            found.gap = found.archive(shell, age_max).await.err();
+        } else {
+            found.gap = found.files(shell, age_max, probe, client).await.err();
+        }
+        found
+    }
+
+    async fn files(
+        &mut self,
+        shell: &Shell,
+        age_max: Duration,
+        probe: &Probe,
+        client: Option<&Client>,
+    ) -> Result<(), Gap> {
+        let (place, now) = (&self.place, shell.runtime.wall());
+        let mut add = |severity, problem| self.problems.push((severity, problem));
+        let (written, path) = match newest_file(place.as_ref(), 3) {
+            Ok(Some(newest)) => newest,
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(Gap::unknown(format!(
+                    "The backups at {place} cannot be read: {error}."
+                )));
+            }
+            _ => {
+                add(Warning, format!("There is no backup at {place}."));
+                return Ok(());
+            }
+        };
+        let newest = format!("The newest backup, {},", path.display());
+        if written > now + CLOCK_AHEAD_MAX {
+            add(Warning, format!("{newest} has a date in the future, so its age is unknown."));
+        } else if now.saturating_sub(written) > age_max {
+            add(
+                Warning,
+                format!("{newest} is {} old.", units::time((now - written).as_secs_f64())),
+            );
+        }
+        let unreadable = |error| Gap::unknown(format!("{newest} cannot be read: {error}."));
+        if is_packed(&path).map_err(unreadable)? {
+            return Err(Gap::unknown(format!(
+                "{newest} is compressed or encrypted. Name an unpacked copy."
+            )));
+        }
+        let file = shell.runtime.disk().open(&path, OpenMode::Read).map_err(unreadable)?;
+        match Image::open(file, "it").and_then(|image| Content::read(&image)) {
+            Err(FileError::Io { error, .. }) => return Err(unreadable(error)),
+            Err(FileError::Hash { .. }) => {
+                add(Error, format!("{newest} does not match its checksum."))
+            }
+            Err(error) => add(Error, format!("{newest} is not a complete backup ({error}).")),
+            Ok(None) => add(
+                Error,
+                format!("{newest} has no checksum. It is cut off, or a copy of a running store."),
+            ),
+            Ok(Some(content)) => {
+                if let Some(reason) = content.why_foreign(shell, probe, client).await? {
+                    add(Error, format!("{newest} is not one of this cluster: {reason}."));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the verdict of `archive status`.
+    async fn archive(&mut self, shell: &Shell, age_max: Duration) -> Result<(), Gap> {
+        let url = &self.place;
+        let examined =
+            archives::examine(shell, url, Depth::Latest, age_max.min(ARCHIVE_LAG_MAX)).await;
+        let report = match examined {
+            Ok(report) => report,
+            Err(failure) => {
+                self.problems.push((
+                    Error,
+                    format!("The archive at {url} cannot be read: {}.", failure.text),
+                ));
+                return Ok(());
+            }
+        };
+        for Problem { is_error, text } in report.problems {
+            let severity = if is_error { Error } else { Warning };
+            self.problems.push((severity, format!("In the archive at {url}, {text}.")));
+        }
+        report
+            .is_compared
+            .then_some(())
+            .ok_or_else(|| Gap::unknown("The cluster did not say whether the archive is its own."))
+    }
+}
+
+/// What tells the backups of different clusters apart.
+struct Content {
+    /// The ids of the members, in hex.
+    members: Vec<String>,
+    last_put: Option<KeyValue>,
+}
+
+impl Content {
+    /// Reads and checks the whole file. Returns `None` if it has no checksum.
+    fn read(image: &Image) -> Result<Option<Self>, FileError> {
+        if !image.has_hash() {
+            return Ok(None);
+        }
+        image.check_hash()?;
+        let (mut walk, mut content) = (image.walk()?, Self { members: Vec::new(), last_put: None });
+        for bucket in walk.names() {
+            for row in walk.bucket(&bucket)? {
+                let (key, value, offset) = row?;
+                if bucket == rows::MEMBERS {
+                    content.members.push(String::from_utf8_lossy(&key).into_owned());
+                } else if bucket == rows::KEY {
+                    let (row, kv) = key_row(image, &key, value, offset)?;
+                    if !row.tombstone && !kv.key.is_empty() {
+                        content.last_put = Some(kv);
+                    }
+                }
+            }
+        }
+        Ok(Some(content))
+    }
+
+    async fn why_foreign(
+        self,
+        shell: &Shell,
+        probe: &Probe,
+        client: Option<&Client>,
+    ) -> Result<Option<&'static str>, Gap> {
+        let unknown = |reason: &str| {
+            Gap::unknown(format!("The newest backup was not compared with the cluster: {reason}."))
+        };
+        let client =
+            client.filter(|_| probe.is_listed).ok_or_else(|| unknown("no member responds"))?;
+        if !probe.members.iter().any(|seen| self.members.contains(&seen.id())) {
+            return Ok(Some("it has none of its members"));
+        }
+        let Some(put) = self.last_put else { return Ok(None) };
+        let request = RangeRequest {
+            key: put.key.clone(),
+            revision: put.mod_revision,
+            ..RangeRequest::default()
+        };
+        match client.range(request, shell.limit()).await.map_err(|it| Silence::from(it).reason) {
+            Ok(response) => {
+                Ok((response.kvs != [put])
+                    .then_some("its last write is not in the cluster's history"))
+            }
+            Err(reason) if reason.contains("future revision") => {
+                Ok(Some("it has a later revision than the cluster"))
+            }
+            Err(reason) if reason.contains("has been compacted") => Ok(None),
+            Err(reason) => Err(unknown(&reason)),
+        }
+    }
+}
+
+fn is_packed(path: &Path) -> io::Result<bool> {
+    let mut start = Vec::new();
+    io::Read::read_to_end(&mut io::Read::take(fs::File::open(path)?, 8), &mut start)?;
+    Ok(PACKED.iter().any(|magic| start.starts_with(magic)))
+}
+
+/// Returns the newest file at a path that should be a backup, and when it was written. It looks `depth` directories deep.
+fn newest_file(path: &Path, depth: u8) -> io::Result<Option<(Duration, PathBuf)>> {
+    let metadata = fs::metadata(path)?;
+    if !metadata.is_dir() {
+        let written = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+        return Ok(metadata.is_file().then(|| (written, path.to_owned())));
+    }
+    let is_other = |path: &PathBuf| {
+        path.extension().is_some_and(|end| OTHER_FILES.iter().any(|it| end == *it))
+            || path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+    };
+    let entries = fs::read_dir(path)?.flatten().map(|entry| entry.path());
+    let candidates = entries.filter(|path| depth > 0 && !is_other(path));
+    Ok(candidates.filter_map(|path| newest_file(&path, depth - 1).ok()?).max())
+}

@@ -1,0 +1,303 @@
+//! The results of the checks, as text, as JSON and as an exit code.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use mainstay_metrics::stats::units::printable;
+use serde_json::json;
+
+use super::Facts;
+use super::runbook::Runbook;
+use crate::ctl::probe::Seen;
+use crate::ctl::supervisor::{Action, Supervisor};
+
+/// How urgent a finding is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Severity {
+    /// The cluster works, and somebody should act soon.
+    Warning,
+    /// The cluster, a member or a backup does not work.
+    Error,
+}
+
+impl Severity {
+    pub fn error_if(is_error: bool) -> Self {
+        if is_error { Self::Error } else { Self::Warning }
+    }
+
+    fn status(self) -> Status {
+        match self {
+            Self::Warning => Status::Warning,
+            Self::Error => Status::Error,
+        }
+    }
+}
+
+/// The result of a check. The worst one comes last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Status {
+    Passed,
+    /// The user has left out the check, or this kind of server cannot report what it needs. Another run would not help.
+    Skipped,
+    /// The check should have run, and could not.
+    Unknown,
+    Warning,
+    Error,
+}
+
+impl Status {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Passed => "ok",
+            Self::Skipped => "skipped",
+            Self::Unknown => "unknown",
+            Self::Warning => "warning",
+            Self::Error => "error",
+        }
+    }
+}
+
+/// The reason why a check, or a part of it, did not run.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Gap {
+    status: Status,
+    reason: String,
+}
+
+impl Gap {
+    /// See [`Status::Unknown`].
+    pub fn unknown(reason: impl AsRef<str>) -> Self {
+        Self { status: Status::Unknown, reason: printable(reason.as_ref()) }
+    }
+
+    /// See [`Status::Skipped`].
+    pub fn skipped(reason: impl AsRef<str>) -> Self {
+        Self { status: Status::Skipped, reason: printable(reason.as_ref()) }
+    }
+}
+
+/// One thing that is wrong.
+pub(super) struct Finding {
+    severity: Severity,
+    runbook: Runbook,
+    pub problem: String,
+    pub why: &'static str,
+    pub steps: Vec<Step>,
+}
+
+#[derive(PartialEq)]
+pub(super) struct Step {
+    instruction: String,
+    /// The member on whose machine the command runs. Other commands run where the doctor does.
+    member: Option<String>,
+    pub command: String,
+}
+
+impl Finding {
+    pub fn why(&mut self, why: &'static str) -> &mut Self {
+        self.why = why;
+        self
+    }
+
+    /// Adds a step for this machine.
+    pub fn step(&mut self, instruction: impl AsRef<str>, command: impl AsRef<str>) -> &mut Self {
+        self.step_at(None, instruction, command)
+    }
+
+    /// Adds a step for the machine of a member.
+    pub fn step_at<'s>(
+        &mut self,
+        seen: impl Into<Option<&'s Seen>>,
+        instruction: impl AsRef<str>,
+        command: impl AsRef<str>,
+    ) -> &mut Self {
+        self.steps.push(Step {
+            instruction: printable(instruction.as_ref()),
+            member: seen.into().map(Seen::name),
+            command: printable(command.as_ref()),
+        });
+        self
+    }
+
+    /// Adds a step whose command depends on the members' supervisor. It withholds a command that could cost the quorum.
+    pub fn act(
+        &mut self,
+        facts: &Facts,
+        seen: &Seen,
+        instruction: impl AsRef<str>,
+        action: Action,
+    ) -> &mut Self {
+        if action.interrupts() && facts.depends_on(seen) {
+            let wait =
+                format!("The remedy restarts {}. First bring back the other voters", seen.name());
+            return self.step(wait, facts.command("endpoint health --cluster"));
+        }
+        for (supervisor, label) in Supervisor::candidates(facts.supervisor) {
+            let command = supervisor.command(action, facts.service());
+            self.step_at(seen, format!("{}{label}", instruction.as_ref()), command);
+        }
+        self
+    }
+}
+
+/// One check, and what it has found so far.
+pub(super) struct Check {
+    pub name: &'static str,
+    pub findings: Vec<Finding>,
+    gaps: Vec<Gap>,
+}
+
+impl Check {
+    pub fn new(name: &'static str) -> Self {
+        Self { name, findings: Vec::new(), gaps: Vec::new() }
+    }
+
+    pub fn add(
+        &mut self,
+        severity: Severity,
+        runbook: Runbook,
+        problem: impl AsRef<str>,
+    ) -> &mut Finding {
+        let problem = printable(problem.as_ref());
+        self.findings.push(Finding { severity, runbook, problem, why: "", steps: Vec::new() });
+        self.findings.last_mut().expect("just added")
+    }
+
+    /// Runs a part of the check, and notes its gap. The other parts go on.
+    pub fn attempt(&mut self, part: impl FnOnce(&mut Self) -> Result<(), Gap>) {
+        if let Err(gap) = part(self)
+            && !self.gaps.contains(&gap)
+        {
+            self.gaps.push(gap);
+        }
+    }
+
+    /// Runs a part of the check for each member that has ever started. It is a gap if there may be more members.
+    pub fn each_member<'f>(
+        &mut self,
+        facts: &'f Facts,
+        mut part: impl FnMut(&mut Self, &'f Seen) -> Result<(), Gap>,
+    ) -> Result<(), Gap> {
+        for seen in facts.now.members.iter().filter(|seen| !seen.endpoint.is_empty()) {
+            self.attempt(|check| part(check, seen));
+        }
+        facts.listed()
+    }
+
+    pub fn status(&self) -> Status {
+        let found = self.findings.iter().map(|it| it.severity.status());
+        found.chain(self.gaps.iter().map(|it| it.status)).max().unwrap_or(Status::Passed)
+    }
+}
+
+/// All checks.
+pub(super) struct Report(pub Vec<Check>);
+
+impl Report {
+    fn status(&self) -> Status {
+        let ran = self.0.iter().map(Check::status).filter(|it| *it != Status::Skipped);
+        ran.max().unwrap_or(Status::Unknown)
+    }
+
+    /// Returns the exit code, as for plugins of Nagios.
+    pub fn exit_code(&self) -> u8 {
+        match self.status() {
+            Status::Passed | Status::Skipped => 0,
+            Status::Warning => 1,
+            Status::Error => 2,
+            Status::Unknown => 3,
+        }
+    }
+
+    /// Returns the findings with the names of their checks. Errors come first.
+    fn findings(&self) -> Vec<(&'static str, &Finding)> {
+        let mut all: Vec<_> = self
+            .0
+            .iter()
+            .flat_map(|check| check.findings.iter().map(|it| (check.name, it)))
+            .collect();
+        all.sort_by_key(|(_, finding)| Reverse(finding.severity));
+        all
+    }
+
+    pub fn text(&self, is_verbose: bool) -> String {
+        let (mut text, findings) = (String::new(), self.findings());
+        if !is_verbose && self.exit_code() == 0 {
+            return text;
+        }
+        for (at, (check, Finding { severity, runbook, problem, why, steps })) in
+            findings.iter().enumerate()
+        {
+            text += &format!("{} [{check}] {problem}\n", severity.status().name().to_uppercase());
+            // Findings with the same advice share it.
+            if findings
+                .get(at + 1)
+                .is_some_and(|(_, next)| next.why == *why && next.steps == *steps)
+            {
+                continue;
+            }
+            text += &format!("  {why}\n");
+            for Step { instruction, member, command } in steps {
+                let place = member.as_ref().map(|name| format!(" [at {name}]")).unwrap_or_default();
+                text += &format!("  {instruction}{place}:\n    $ {command}\n");
+            }
+            text += &format!("  Runbook: {runbook}\n\n");
+        }
+        let mut gaps = BTreeMap::<_, Vec<_>>::new();
+        for check in &self.0 {
+            check.gaps.iter().for_each(|gap| gaps.entry(gap).or_default().push(check.name));
+        }
+        for (Gap { status, reason }, checks) in gaps.into_iter().rev() {
+            text += &format!("{} [{}] {reason}\n", status.name().to_uppercase(), checks.join(", "));
+        }
+        text + &self.summary(findings.len())
+    }
+
+    fn summary(&self, problems: usize) -> String {
+        let count = |status| self.0.iter().filter(|check| check.status() == status).count();
+        let verdict = match problems {
+            0 if self.status() == Status::Unknown => "The examination is incomplete".to_owned(),
+            0 => "No problem found".to_owned(),
+            1 => "1 problem found".to_owned(),
+            _ => format!("{problems} problems found"),
+        };
+        let mut text =
+            format!("{verdict}. {} of {} checks passed", count(Status::Passed), self.0.len());
+        for (status, words) in [(Status::Unknown, "could not run"), (Status::Skipped, "skipped")] {
+            if count(status) > 0 {
+                text += &format!(", {} {words}", count(status));
+            }
+        }
+        text + ".\n"
+    }
+
+    pub fn json(&self) -> String {
+        let findings = self.findings().into_iter().map(|(check, it)| {
+            let steps = it.steps.iter().map(|Step { instruction, member, command }| {
+                json!({"instruction": instruction, "member": member, "command": command})
+            });
+            json!({
+                "check": check,
+                "severity": it.severity.status().name(),
+                "problem": it.problem,
+                "why": it.why,
+                "steps": Vec::from_iter(steps),
+                "runbook": it.runbook.to_string(),
+            })
+        });
+        let unchecked = self.0.iter().flat_map(|check| {
+            let gaps = check.gaps.iter();
+            gaps.map(
+                |it| json!({"check": check.name, "status": it.status.name(), "reason": it.reason}),
+            )
+        });
+        let checks = self.0.iter().map(|it| (it.name.to_owned(), json!(it.status().name())));
+        let report = json!({
+            "status": self.status().name(),
+            "findings": Vec::from_iter(findings),
+            "unchecked": Vec::from_iter(unchecked),
+            "checks": serde_json::Map::from_iter(checks),
+        });
+        format!("{report}\n")
+    }
+}

@@ -1,0 +1,135 @@
+//! Compares the keys of the voters, for `top` and `doctor`. Each voter hashes its whole store for that.
+//!
+//! After a consistent read, a member has every revision that any member had before. If it lacks one, its data differs. The
+//! others are compared by their hashes at that revision, which are only comparable at the same compact revision.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use mainstay_client::Client;
+use mainstay_metrics::stats::Verdict;
+use mainstay_proto::etcdserverpb::{HashKvRequest, RangeRequest};
+use mainstay_types::NodeId;
+
+use super::probe::{Probe, Prober, Silence};
+
+/// The time that a member gets for its hash, unless the limit for other requests is longer.
+const HASH_LIMIT: Duration = Duration::from_secs(120);
+
+/// The result of a comparison.
+#[derive(Clone)]
+pub(super) struct Comparison {
+    /// The verdict about the voters that took part.
+    pub verdict: Verdict,
+    /// Why the other voters did not take part.
+    pub left_out: Vec<String>,
+}
+
+struct Voter {
+    id: NodeId,
+    name: String,
+    client: Result<Client, String>,
+}
+
+/// What a voter has at a revision.
+#[derive(Clone, Copy, PartialEq)]
+struct Hash {
+    revision: i64,
+    compact_revision: i64,
+    hash: u32,
+}
+
+/// Compares the voters of a probe. `limit` applies to each read.
+pub(super) fn compare(
+    prober: &Prober<'_>,
+    probe: &Probe,
+    limit: Duration,
+) -> impl Future<Output = Comparison> + use<> {
+    let alarms = probe.alarms();
+    let voters = probe.members.iter().filter(|seen| !seen.member.is_learner).map(|seen| {
+        let client = match (&seen.status, prober.client(&seen.endpoint)) {
+            (Ok(status), _) if status.leader == 0 => Err("has no leader".to_owned()),
+            (Ok(_), _) if alarms.contains(&("CORRUPT".to_owned(), seen.name())) => {
+                Err("has the alarm CORRUPT".to_owned())
+            }
+            (Ok(_), Some(client)) => Ok(client.clone()),
+            _ => Err("does not respond".to_owned()),
+        };
+        Voter { id: NodeId(seen.member.id), name: seen.name(), client }
+    });
+    // Endpoints that stand for members may be only some of them.
+    let (voters, is_listed) = (voters.collect(), probe.is_listed);
+    async move {
+        if is_listed { rounds(voters, limit).await } else { undone("No member lists the members.") }
+    }
+}
+
+fn undone(reason: &str) -> Comparison {
+    Comparison { verdict: Verdict::Equal, left_out: vec![reason.to_owned()] }
+}
+
+async fn rounds(mut voters: Vec<Voter>, limit: Duration) -> Comparison {
+    if voters.len() == 1 {
+        return Comparison { verdict: Verdict::Equal, left_out: Vec::new() };
+    }
+    let mut compactions_before = Vec::new();
+    // NB: At the compact revision itself, etcd rejects the request or responds from a memory that a restart erases. So the second
+    // round asks for the current revision, which is the same everywhere in an idle cluster.
+    for asks_for_current in [false, true, false] {
+        let first = join_all(voters.iter().map(|it| revision(it, limit))).await;
+        let newest = first.iter().flatten().copied().max().unwrap_or(0);
+        for (voter, read) in voters.iter_mut().zip(first) {
+            if let Err(reason) = read {
+                voter.client = Err(reason);
+            }
+        }
+        let asked = if asks_for_current { 0 } else { newest };
+        let responses = join_all(voters.iter().map(|it| hash(it, newest, asked, limit))).await;
+        let (mut hashes, mut left_out) = (BTreeMap::new(), Vec::new());
+        for (voter, response) in voters.iter().zip(responses) {
+            match response {
+                Ok(hash) => drop(hashes.insert(voter.id, hash)),
+                Err(reason) => left_out.push(format!("{} {reason}.", voter.name)),
+            }
+        }
+        let all = |of: fn(&Hash) -> i64| hashes.values().flatten().map(of).collect::<Vec<_>>();
+        let (revisions, compactions) = (all(|it| it.revision), all(|it| it.compact_revision));
+        let is_uniform = compactions.windows(2).all(|pair| pair[0] == pair[1]);
+        // A compaction is in the log. If the compact revisions stay different, no compaction has come in between.
+        let is_comparable = revisions.iter().all(|it| *it == newest)
+            && (is_uniform || compactions == compactions_before);
+        let was_compacted = left_out.iter().any(|reason| reason.contains("has been compacted"));
+        if is_comparable && !was_compacted {
+            return Comparison { verdict: Verdict::of(&hashes, voters.len()), left_out };
+        }
+        compactions_before = compactions;
+    }
+    undone("Compactions got in the way of each attempt.")
+}
+
+/// Returns the revision of a consistent read.
+async fn revision(voter: &Voter, limit: Duration) -> Result<i64, String> {
+    let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
+    let response = voter.client.as_ref()?.range(request, Some(limit)).await;
+    let failed = |error| format!("fails a consistent read: {}", Silence::from(error).reason);
+    Ok(response.map_err(failed)?.header.unwrap_or_default().revision)
+}
+
+/// Returns the hash at the revision `asked`, or `None` if the voter lacks the revision `newest`.
+async fn hash(
+    voter: &Voter,
+    newest: i64,
+    asked: i64,
+    limit: Duration,
+) -> Result<Option<Hash>, String> {
+    if revision(voter, limit).await? < newest {
+        return Ok(None);
+    }
+    let (request, limit) = (HashKvRequest { revision: asked }, limit.max(HASH_LIMIT));
+    let response = voter.client.as_ref()?.hash_kv(request, Some(limit)).await;
+    let it = response.map_err(|error| format!("gives no hash: {}", Silence::from(error).reason))?;
+    // The header has the hashed revision or a later one. So if all headers have `newest`, all have hashed that.
+    let revision = if asked == 0 { it.header.unwrap_or_default().revision } else { asked };
+    Ok(Some(Hash { revision, compact_revision: it.compact_revision, hash: it.hash }))
+}

@@ -1,0 +1,207 @@
+//! The rules that say when a member is not well. The status page, `top` and `doctor` share them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mainstay_types::NodeId;
+
+use super::{Scrape, Stats, units};
+
+/// A change of the leader is recent for this time.
+pub const ELECTIONS_WINDOW: Duration = Duration::from_secs(300);
+
+/// The most recent changes of the leader in a healthy cluster. A rolling restart of five members can cause that many.
+const ELECTIONS_MAX: f64 = 4.0;
+
+/// One reason why a cluster is not healthy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Notice {
+    /// Whether something does not work. Otherwise, it only needs attention.
+    pub is_error: bool,
+    /// The topic, in capitals.
+    pub label: &'static str,
+    /// What is wrong, without a full stop.
+    pub text: String,
+}
+
+impl Notice {
+    /// Makes a notice of something that does not work.
+    pub fn error(label: &'static str, text: impl Into<String>) -> Self {
+        Self { is_error: true, label, text: text.into() }
+    }
+
+    /// Makes a notice of something that needs attention.
+    pub fn warning(label: &'static str, text: impl Into<String>) -> Self {
+        Self { is_error: false, label, text: text.into() }
+    }
+}
+
+impl Stats {
+    /// Returns everything that the metrics of a member show to be wrong.
+    pub fn notices(&self, name: &str) -> Vec<Notice> {
+        let mut all = Vec::from_iter(self.split(name));
+        if let Some(seconds) = self.disk_hangs {
+            let text = format!("{name} has waited {} for one write", units::time(seconds));
+            all.push(Notice::error("DISK", text));
+        }
+        if self.disk_is_short {
+            all.push(Notice::error("DISK", format!("{name} has little disk space left")));
+        }
+        for flag in &self.dead_certificates {
+            let text = format!("--{flag} of {name} is expired or not usable");
+            all.push(Notice::error("CERTIFICATE", text));
+        }
+        if let Some(text) = self.elections.and_then(|it| it.problem(name)) {
+            all.push(Notice::warning("ELECTIONS", text));
+        }
+        if let Some(budget) = self.budget.as_ref().filter(|it| it.rejections > Some(0.0)) {
+            let rate = units::number(budget.rejections);
+            let text = format!("{name} rejects {rate} requests/s for lack of memory");
+            all.push(Notice::warning("MEMORY", text));
+        }
+        if let Some(store) = self.store.filter(|it| it.is_nearly_full()) {
+            let text = format!("{name} uses {} of its quota", units::percent(store.share()));
+            all.push(Notice::warning("QUOTA", text));
+        }
+        all
+    }
+
+    /// Returns a notice if the member's flags name members that its cluster has never had. A restore without the flags for the
+    /// membership causes that.
+    pub fn split(&self, name: &str) -> Option<Notice> {
+        let absent = self.absent_members.filter(|it| *it > 0.0)?;
+        Some(Notice::error(
+            "SPLIT",
+            format!("The cluster of {name} lacks {absent} of the members in its --initial-cluster"),
+        ))
+    }
+}
+
+/// The bounds on how many changes of the leader a member has seen in the last [`ELECTIONS_WINDOW`].
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Elections {
+    /// The changes that are certainly recent.
+    pub least: f64,
+    /// The changes that may be recent.
+    pub most: f64,
+}
+
+impl Elections {
+    /// Mainstay reports the number. etcd only counts since its start, so its changes are known to be recent if it is young, or if
+    /// they are part of `change`. `time` is the member's clock.
+    pub(super) fn of(now: &Scrape, change: &Scrape, time: Duration) -> Option<Self> {
+        const SEEN: &str = "etcd_server_leader_changes_seen_total";
+        if let Some(recent) = now.value("mainstay_leader_changes_recent") {
+            return Some(Self { least: recent, most: recent });
+        }
+        // The first leader is no change.
+        let most = (now.value(SEEN)? - 1.0).max(0.0);
+        let since = time.saturating_sub(ELECTIONS_WINDOW).as_secs_f64();
+        let is_young = now.value("process_start_time_seconds") >= Some(since);
+        Some(Self { least: if is_young { most } else { change.value(SEEN).unwrap_or(0.0) }, most })
+    }
+
+    /// Describes the changes if there are certainly too many.
+    pub fn problem(self, name: &str) -> Option<String> {
+        let (count, window) = (self.least, units::time(ELECTIONS_WINDOW.as_secs_f64()));
+        (count > ELECTIONS_MAX)
+            .then(|| format!("{name} has seen {count} changes of the leader in the last {window}"))
+    }
+
+    /// Tells whether there are certainly few changes.
+    pub fn are_rare(self) -> bool {
+        self.most <= ELECTIONS_MAX
+    }
+}
+
+/// The result of a comparison of the members' keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// All hashes are equal.
+    Equal,
+    /// Most members of the cluster agree, and these do not agree with them.
+    Wrong(Vec<NodeId>),
+    /// There are different hashes, and none of them has a majority.
+    Undecided,
+}
+
+impl Verdict {
+    /// Compares the hashes of members. `members` is the size of the whole cluster.
+    ///
+    /// # Panics
+    /// If there are more hashes than members.
+    pub fn of<H: PartialEq>(hashes: &BTreeMap<NodeId, H>, members: usize) -> Self {
+        let count = |wanted: &H| hashes.values().filter(|hash| *hash == wanted).count();
+        let Some(most) = hashes.values().max_by_key(|hash| count(hash)) else { return Self::Equal };
+        assert!(hashes.len() <= members, "{} of {members} members have responded", hashes.len());
+        if count(most) == hashes.len() {
+            return Self::Equal;
+        }
+        if count(most) <= members / 2 {
+            return Self::Undecided;
+        }
+        let wrong = hashes.iter().filter(|(_, hash)| *hash != most);
+        Self::Wrong(wrong.map(|(id, _)| *id).collect())
+    }
+
+    /// Describes the differences.
+    pub fn notices(&self, name_of: impl Fn(NodeId) -> String) -> Vec<Notice> {
+        let notice = |text: String| Notice::error("DIFFERENT DATA", text);
+        match self {
+            Self::Equal => Vec::new(),
+            Self::Wrong(ids) => {
+                let text =
+                    |id: &NodeId| format!("{} has other keys than the majority", name_of(*id));
+                ids.iter().map(text).map(notice).collect()
+            }
+            Self::Undecided => {
+                vec![notice("The members' keys differ, and no majority agrees".into())]
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn verdict(hashes: &[Option<u32>], members: usize) -> Verdict {
+        Verdict::of(&(1..).map(NodeId).zip(hashes.iter().copied()).collect(), members)
+    }
+
+    #[test]
+    fn the_majority_of_the_cluster_names_the_wrong_members() {
+        let wrong = |ids: &[u64]| Verdict::Wrong(ids.iter().copied().map(NodeId).collect());
+        assert_eq!(verdict(&[Some(1), Some(1), Some(1)], 3), Verdict::Equal);
+        assert_eq!(verdict(&[Some(1), Some(1)], 3), Verdict::Equal, "one is silent");
+        assert_eq!(verdict(&[Some(2), Some(1), Some(1)], 3), wrong(&[1]), "the leader is wrong");
+        assert_eq!(verdict(&[Some(1), None, Some(1)], 3), wrong(&[2]), "one lacks a revision");
+        assert_eq!(verdict(&[Some(1), Some(2), Some(1), Some(3), Some(1)], 5), wrong(&[2, 4]));
+    }
+
+    #[test]
+    fn without_a_majority_nobody_is_named() {
+        assert_eq!(verdict(&[Some(1), Some(2)], 2), Verdict::Undecided);
+        assert_eq!(verdict(&[Some(1), Some(2)], 3), Verdict::Undecided, "one is silent");
+        assert_eq!(verdict(&[Some(1), Some(2), Some(3)], 3), Verdict::Undecided);
+        assert_eq!(verdict(&[Some(1), Some(1), Some(2), Some(2)], 5), Verdict::Undecided);
+    }
+
+    #[test]
+    fn changes_of_etcds_leader_count_only_if_they_are_certainly_recent() {
+        let judged = |start: u64, before: u64, now: u64| {
+            let scrape = |seen| {
+                Scrape::parse(&format!(
+                    "process_start_time_seconds {start}\netcd_server_leader_changes_seen_total {seen}"
+                ))
+            };
+            let [elapsed, time] = [10, 1000].map(Duration::from_secs);
+            let stats = Stats::between(&scrape(before), &scrape(now), elapsed, time);
+            (stats.notices("m1").len(), stats.elections.is_some_and(Elections::are_rare))
+        };
+        assert_eq!(judged(900, 5, 5), (0, true));
+        assert_eq!(judged(900, 6, 6), (1, false), "all changes are younger than the process");
+        assert_eq!(judged(100, 30, 30), (0, false), "nobody knows when they happened");
+        assert_eq!(judged(100, 30, 35), (1, false));
+    }
+}
