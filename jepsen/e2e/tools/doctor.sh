@@ -1,105 +1,415 @@
 #!/usr/bin/env bash
-# Causes faults in real clusters. `mainstayctl doctor` must find each one and name its remedy, and must be silent afterwards.
-# Where the remedy is a command of mainstayctl or openssl, the script runs it as printed. With Mainstay, the members' logs must
-# name the fault too. SERVER may be an etcd, and SHOW=1 prints the reports.
+# Causes faults in real clusters while a client writes. For each fault in $cured, the script runs all commands that
+# `mainstayctl doctor` prints, literally and in their order. Then the doctor must be silent, and every member must have every
+# acknowledged write. The cases in $named only check the report, because their remedy needs a person or new hardware.
+# With Mainstay, the members' logs must name the fault too. SERVER may be an etcd, and SHOW=1 prints the reports.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 PATH=$bin:$PATH
 
+# -- Stand-ins for the machine of member $machine. Its /etc is below $dir/mN.
+
+machine=
+tee() { mkdir -p /etc/default; command tee "${@/#\/etc\//$dir/m$machine/etc/}"; }
+mkdir() { command mkdir "${@/#\/etc\//$dir/m$machine/etc/}"; }
+journalctl() { tail -n 50 "$dir/m$machine.log"; }
+timedatectl() { [ "$*" = "set-ntp true" ] && echo +0 >"$dir/m$machine.clock"; }
+runs() { [ -n "${pids[$machine]:-}" ] && alive "$machine"; }
+systemctl() {
+    case $1 in
+    status) runs && echo active || echo inactive ;;
+    start) runs || { boot "$machine"; ready "$machine"; } ;;
+    # Like systemd, this wakes a stopped process, so that it can end.
+    stop) ! runs || { kill -CONT "${pids[$machine]}"; stop "$machine"; } ;;
+    restart) systemctl stop && systemctl start ;;
+    show) echo "${pids[$machine]}" ;;
+    daemon-reload) ;;
+    *) return 1 ;;
+    esac
+}
+# boot ID FLAG…: starts a member with the variables and the limit of its machine.
+boot() {
+    local variables files
+    variables=$(cat "$dir/m$1"/etc/default/* 2>/dev/null)
+    files=$(cat "$dir/m$1"/etc/systemd/system/*.service.d/*.conf 2>/dev/null | sed -n 's/^LimitNOFILE=//p')
+    # Unlike systemd, the test may be unable to raise its hard limit.
+    [ -z "$files" ] || [ "$files" -le "$(ulimit -Hn)" ] || files=$(ulimit -Hn)
+    through="env $variables ${files:+prlimit --nofile=$files}" launch "$@"
+}
+# join ID: starts a new member with the settings that the last command has printed. They become flags, to override the harness.
+join() {
+    rm -rf "$dir/m$1.etcd"
+    boot "$1" $(tr -d '"' <"$dir/obeyed" | awk -F= '/^ETCD_/ { name = tolower(substr($1, 6)); gsub("_", "-", name); print "--" name substr($0, length($1) + 1) }')
+    await "$1"
+}
+
+# -- The doctor and its patient
+
 doctor() { c doctor "$@"; echo "exit $?"; }
-finds() { soon "$1" "$2" doctor "${@:3}"; [ -z "${SHOW:-}" ] || printf '### %s\n%s\n' "$1" "$got"; }
+# finds WHAT REGEX FLAG…: the report must match. It is then in $got.
+finds() {
+    soon "$1" "$2" doctor "${@:3}"
+    [ -z "${SHOW:-}" ] || printf '### %s\n%s\n' "$1" "$got"
+    same "$1: no command that loses writes" "" "$(grep -E '^    \$ .*(force-new-cluster|restore| del | rm )' <<<"$got")"
+    [[ $got != *"exit "[12] ]] || like "$1: a runbook" 'Runbook: /usr/share/doc/mainstay/runbooks/' "$got"
+}
 silent() { soon "$1" '^exit 0$' doctor "${@:2}"; }
-# obey REGEX: runs the matching commands of the last report.
+# obey [REGEX]: runs the commands of the last report. A step that begins with "If" only runs if it matches. Each command must
+# succeed, unless it matches $in_vain.
 obey() {
-    local commands
-    commands=$(sed -n 's/^    \$ //p' <<<"$got" | grep -E "$1" | awk '!seen[$0]++')
-    like "the commands '$commands' work" 'obeyed$' "$(cd "$dir" && bash -ec "${commands:-false}" 2>&1 && echo obeyed)"
+    local line instruction= machine count=0 outcome
+    while IFS= read -r -u 3 line; do
+        [[ $line == '    $ '* ]] || { instruction=$line; continue; }
+        [[ $instruction != '  If '* || $instruction =~ ${1:-^$} ]] || continue
+        # Without a list of the members, the doctor has a URL instead of a name.
+        machine=$(sed -nE 's/.*\[at (m|http.*\.)([0-9])(:[0-9]+)?\]:$/\2/p' <<<"$instruction")
+        [[ $line != *'>'*/etc/* ]] || die "the stand-ins cannot redirect this: $line"
+        # A cluster rejects changes of the membership for some seconds after its members have connected.
+        for _ in {1..100}; do
+            eval "${line:6}" >"$dir/obeyed" 2>&1; outcome=$?
+            [ $outcome != 0 ] && grep -qE 'unhealthy cluster|can only promote' "$dir/obeyed" && sleep 0.3 || break
+        done
+        count=$((count + 1))
+        [[ $line =~ ${in_vain:-^$} ]] || same "${line:6}" 0 "$outcome$([ $outcome = 0 ] || tail -n 5 "$dir/obeyed")"
+    done 3<<<"$got"
+    like "the doctor prints a command" '^[1-9]' $count
+}
+# write: starts a client that writes until the case ends, and notes what was acknowledged.
+write() {
+    (for ((n = 1; ; n++)); do c --command-timeout=2s put "acknowledged/$n" $n && echo "acknowledged/$n $n" >>"$dir/acknowledged"; sleep 0.5; done) >/dev/null 2>&1 &
+    writer=$!
+    until_true 60 test -s "$dir/acknowledged" || die "the first write"
+}
+patient() { cluster "$@"; write; }
+# recovered FLAG…: the doctor must be silent, writes must work, and no member may lack an acknowledged one.
+recovered() {
+    local id before
+    silent "the doctor is content" "$@"
+    before=$(wc -l <"$dir/acknowledged")
+    until_true 30 eval '[ "$(wc -l <"$dir/acknowledged")" -gt $before ]'; same "writes work" 0 $?
+    kill $writer; wait $writer 2>/dev/null
+    for id in "${!pids[@]}"; do
+        soon "m$id has all acknowledged writes" '^$' eval 'at=$id c get --prefix acknowledged/ | paste -d" " - - | grep -vxFf - "$dir/acknowledged"'
+    done
 }
 # logs WHAT MEMBER REGEX: a warning of Mainstay must match, and say since when the problem exists.
 logs() { local got; ! is_mainstay || soon "$1" '"since":"20' grep -E "\"level\":\"warn\".*$3" "$dir/m$2.log"; }
+only_mainstay() { is_mainstay || { skip "${FUNCNAME[1]}" "etcd does not report that"; return 1; }; }
+id_of() { c member list | awk -F', ' -v name="m$1" '$3 == name { print $1 }'; }
+save() { c snapshot save "$1" >/dev/null 2>&1 || die "snapshot save"; }
+restore() { "$(is_mainstay && echo "$mainstayutl" || echo "$etcdutl")" snapshot restore "$@" >/dev/null 2>&1 || die "snapshot restore"; }
+promoted() { finds "a learner" "m$1 is still a learner.*exit 1"; obey; }
 
-dead_members() {
-    cluster 3
+# -- Members that are down
+
+crashed_member() {
+    patient 3
     silent "a healthy cluster"
-    soon "JSON without findings" '^\{"status":"ok","findings":\[\]' doctor -w json
     crash 3
-    finds "a dead member" 'ERROR \[health\] m3 does not respond.*systemctl restart.*member replace [0-9a-f]+.*exit 2'
     finds "a dead static pod" 'm3 does not respond.*tail -n 50 /var/log/pods.*mv /etc/kubernetes/manifests/etcd.yaml' --supervisor=static-pod
     logs "the log names the peer" 1 'prober detected unhealthy status'
-    crash 2
-    finds "no quorum" 'no leader. 1 of 3 voters respond.*systemctl start.*--force-new-cluster.*member add.*exit 2'
+    finds "a dead member" 'ERROR \[health\] m3 does not respond.*member replace.*UNKNOWN \[.*disk.*\] m3 does not respond.*exit 2'
+    obey; recovered
+}
+
+frozen_member() {
+    patient 3
+    kill -STOP "${pids[3]}"
+    finds "a member that hangs" '^ERROR \[health\] m3 does not respond.*systemctl restart.*exit 2'
+    obey 'it hangs'; recovered
+}
+
+lost_quorum() {
+    patient 3
+    crash 2 3
+    finds "no quorum" 'have no leader. 1 of 3 voters respond.*lost-quorum.md.*exit 2'
     logs "the log names the missing voters" 1 'no quorum: 1 of 3 voters are connected, without m[23].*m[23]'
-    launch 2; launch 3
-    silent "the members are back"
+    obey 'it is down'; recovered
     ! is_mainstay || soon "the log has the end" 'no leader' grep 'a problem has ended' "$dir/m1.log"
 }
 
-one_direction() {
-    cluster 3
-    crash 3; launch 3 --listen-peer-urls "http://$net.3:$spare_port"
-    finds "a member that nobody can dial" 'm1 cannot reach m3.*m2 cannot reach m3.*member update.*exit 2'
-    ! is_mainstay || same "the other direction works" 0 "$(grep -c 'm3 cannot reach' <<<"$got")"
-    got=${got//=URL/=http://$net.3:$spare_port} obey 'member update'
-    silent "the URL is right"
-    reserve 4
-    until_true 30 c member add m4 --learner --peer-urls="${peers[4]}"
-    finds "a member that never started" 'has never started.*member remove.*exit 1'
-    obey 'member remove'
-    silent "it is removed"
+nobody_responds() {
+    patient 1
+    crash 1
+    finds "nobody responds" 'does not respond.* 0 of 13 checks passed.*exit 2' --supervisor=systemd
+    obey 'it is down'; recovered
 }
 
-full_quota() {
-    cluster 1 --quota-backend-bytes 16000000
-    write() { head -c 500000 /dev/zero | tr '\0' v | c put key >/dev/null 2>&1; }
-    size() { c endpoint status -w json | jq '.[0].Status.dbSizeInUse'; }
-    while [ "$(size)" -lt 13000000 ] && write; do sleep 0.15; done
-    finds "a quota that is nearly full" 'WARNING \[quota\].*compaction --physical [0-9]+'
-    for _ in {1..100}; do write || break; done
+lost_disk() {
+    patient 3
+    crash 3; rm -r "$dir/m3.etcd"
+    finds "a member without its data" 'm3 does not respond.*member replace.*exit 2'
+    in_vain='systemctl restart' obey 'data is lost'
+    join 3; promoted 3; recovered
+}
+
+damaged_store() {
+    only_mainstay || return
+    patient 3
+    stop 3; truncate -s 8192 "$dir"/m3.etcd/member/store/*/data.mdb
+    finds "a member with a damaged store" 'm3 does not respond.*mainstayutl rebuild.*exit 2'
+    local ETCD_DATA_DIR=$dir/m3.etcd
+    in_vain='systemctl restart' obey 'asks for a rebuild'
+    like "the log has asked for it" 'fatal.*mainstayutl rebuild' "$(tail -n 3 "$dir/m3.old.log")"
+    recovered
+}
+
+# -- Members that disagree
+
+different_backups() {
+    local id
+    cluster 1
+    save monday
+    c put acknowledged/0 0 >/dev/null; echo "acknowledged/0 0" >"$dir/acknowledged"
+    save tuesday
+    stop 1; rm -r "$dir/m1.etcd"
+    initial_cluster 1 2 3
+    for id in 1:tuesday 2:tuesday 3:monday; do
+        restore ${id#*:} --name m${id%:*} --data-dir "$dir/m${id%:*}.etcd" --initial-cluster "$initial" --initial-advertise-peer-urls "${peers[${id%:*}]}"
+    done
+    cluster 3
+    finds "different data while idle" 'ERROR \[consistency\] m3 has other keys than the majority.*corrupt.md.*exit 2'
+    write
+    finds "different data under load" 'ERROR \[consistency\] m3 has other keys than the majority.*exit 2'
+    obey
+    is_mainstay || { join 3; promoted 3; }
+    recovered
+}
+
+corrupt_alarm() {
+    only_mainstay || return
+    patient 3 --corrupt-check-time=1s
+    soon "m3 has a write" acknowledged eval 'at=3 c get acknowledged/1'
+    stop 3
+    like "a value is changed" "changed the value" "$("$bin/jepsen" corrupt "$dir/m3.etcd")"
+    start 3
+    finds "the alarm CORRUPT" 'alarm CORRUPT is on for m3.*exit 2'
+    obey; recovered
+}
+
+flapping_leader() {
+    local leader
+    through="env ETCD_HEARTBEAT_INTERVAL=30 ETCD_ELECTION_TIMEOUT=300" patient 3
+    changes() { curl -s "${metrics[1]}/metrics" | awk '/^etcd_server_leader_changes_seen_total/ { print $2 }'; }
+    leads() { [[ $(curl -sm 1 "${metrics[$1]}/metrics") == *$'\netcd_server_is_leader 1'* ]]; }
+    # Each leader stalls until another one has taken over.
+    stall() {
+        for leader in 1 2 3; do
+            leads $leader || continue
+            kill -STOP "${pids[$leader]}"
+            until_true 30 eval 'leads $((leader % 3 + 1)) || leads $(((leader + 1) % 3 + 1))'
+            kill -CONT "${pids[$leader]}"
+        done
+        [ "$(changes)" -ge 8 ]
+    }
+    until_true 90 stall
+    finds "a leader that flaps" '^WARNING \[elections\] m. has seen [0-9]+ changes of the leader.*ELECTION_TIMEOUT=[12]000.*exit 1' --skip=disk
+    obey 'lengthen the timeouts'; recovered
+}
+
+# -- The membership
+
+moved_member() {
+    patient 3
+    crash 3; peers[3]=http://$net.3:$spare_port; launch 3
+    finds "a member that nobody can dial" 'm1 cannot reach m3.*m2 cannot reach m3.*member update.*exit 2'
+    ! is_mainstay || same "the other direction works" 0 "$(grep -c 'm3 cannot reach' <<<"$got")"
+    if is_mainstay; then obey; else PEER_URL=${peers[3]} in_vain=curl obey 'URL is wrong'; fi
+    recovered
+}
+
+unstarted_member() {
+    patient 1
+    reserve 2
+    until_true 30 c member add m2 --learner --peer-urls="${peers[2]}"
+    finds "a member that never started" 'has never started.*exit 1'
+    obey 'nobody is going to start it'; recovered
+}
+
+two_voters() {
+    patient 2
+    finds "two voters" 'an even number.*exit 1'
+    reserve 3
+    NAME=m3 PEER_URL=${peers[3]} obey
+    join 3; promoted 3; recovered
+}
+
+# -- Space
+
+fill() { head -c 200000 /dev/zero | tr '\0' v | c put "$1" >/dev/null 2>&1; }
+in_use() { c endpoint status -w json | jq '.[0].Status.dbSizeInUse'; }
+
+nearly_full_quota() {
+    patient 1 --quota-backend-bytes 8000000
+    while [ "$(in_use)" -lt 6450000 ] && fill key; do sleep 0.15; done
+    finds "a quota that is nearly full" '^WARNING \[quota\].*exit 1'
+    obey; recovered
+}
+
+quota_full_of_history() {
+    patient 1 --quota-backend-bytes 4000000
+    until_true 60 eval '! fill key'
     finds "a full quota" 'alarm NOSPACE is on for m1.*compaction.*exit 2'
     logs "the log names the alarm" 1 'alarm NOSPACE.*at m1'
     logs "the log names the rejected request" 1 'a request failed.*KV/Put.*database space exceeded'
-    if is_mainstay; then obey compaction; else obey 'compaction|defrag|disarm'; fi
-    silent "there is room again"
+    obey; recovered
 }
 
-old_certificates() {
+quota_full_of_keys() {
+    local keys=0
+    only_mainstay || return
+    through="env ETCD_QUOTA_BACKEND_BYTES=4000000" patient 1
+    while fill key$keys; do keys=$((keys + 1)); done
+    until_true 30 eval 'c alarm list | grep NOSPACE'
+    finds "a full quota" 'alarm NOSPACE is on for m1.*compaction.*exit 2'
+    obey
+    finds "a full quota without history" 'No old revisions are left.*QUOTA_BACKEND_BYTES=8000000'
+    obey 'raise the quota'; recovered
+    like "all keys are there" "^($keys|$((keys + 1)))$" "$(c get --prefix key --keys-only | grep -c key)"
+}
+
+forgotten_alarm() {
+    patient 1
+    curl -s "${clients[1]}/v3/maintenance/alarm" -d "{\"action\": \"ACTIVATE\", \"alarm\": \"NOSPACE\", \"memberID\": \"$(printf %u "0x$(id_of 1)")\"}" >/dev/null
+    finds "an alarm without a cause" 'alarm NOSPACE.*No store is near its quota.*exit 2'
+    obey; recovered
+    like "the history is still there" acknowledged/1 "$(c get acknowledged/1 --rev 2)"
+}
+
+# -- Certificates
+
+# age FILE DAYS: the certificate of the members' key was made that many days ago, for a year.
+age() { cp "$dir/server.key" "$dir/old.key"; member_cert old --from "$2 days ago" --until "$((365 - $2)) days"; mv "$dir/old.crt" "$dir/$1"; }
+
+expiring_peer_certificate() {
     use_tls
-    cluster 1 "${tls[@]}"
-    silent "fresh certificates"
-    # age FILE DAYS: the certificate was made that many days ago, for a year.
-    age() { member_cert old --from "$2 days ago" --until "$((365 - $2)) days"; cp "$dir/old.crt" "$dir/$1"; }
-    cp "$dir/server.key" "$dir/old.key"
+    patient 1 "${tls[@]}"
     age peer.crt 360
-    finds "a certificate that expires" 'peer-cert-file of m1 expires in 5d.*kubeadm certs renew etcd-peer.*exit 1'
+    finds "a certificate of kubeadm" 'kubeadm certs renew etcd-peer' --supervisor=static-pod
+    finds "a certificate that expires" 'peer-cert-file of m1 expires in 5d.*exit 1'
     logs "the log names the certificate" 1 'peer-cert-file.*it expires at'
-    obey openssl; mv "$dir/new.crt" "$dir/peer.crt"
+    if is_mainstay; then obey; else ETCD_PEER_CERT_FILE=$dir/peer.crt ETCD_PEER_KEY_FILE=$dir/server.key obey; fi
+    recovered
+}
+
+expired_server_certificate() {
+    use_tls
+    patient 1 "${tls[@]}"
     age server.crt 366
-    finds "an expired certificate" 'ERROR \[certificates\] The certificate in --cert-file of .* expired on.*renew etcd-server.*exit 2'
-    obey openssl; mv "$dir/new.crt" "$dir/server.crt"
-    silent "the certificates are renewed"
+    finds "an expired certificate" 'ERROR \[certificates\] The certificate in --cert-file of .* expired on.*exit 2' --supervisor=systemd
+    ETCD_CERT_FILE=$dir/server.crt ETCD_KEY_FILE=$dir/server.key obey
+    recovered
+}
+
+expiring_client_certificate() {
+    use_tls
+    certs client --from "360 days ago" --until "5 days"
+    patient 1 "${tls[@]}"
+    finds "this client's certificate" '--cert of this client expires in 5d.*exit 1'
+    obey; recovered
+}
+
+expiring_ca() {
+    use_tls
+    certs ca --ca ca --subject "$(openssl x509 -in ca.crt -noout -subject -nameopt compat | cut -d= -f2-)" --from "360 days ago" --until "5 days"
+    patient 1 "${tls[@]}"
+    finds "a CA that expires" '--cacert of this client expires in 5d.*#the-certificate-of-a-ca.*exit 1'
+    obey; recovered
+}
+
+# -- Machines
+
+wrong_clock() {
+    needs "a wrong clock" faketime && only_mainstay || return
+    patient 3
+    soon "the doctor's own clock" 'clock of this machine is (89|90|91)s ahead' $(shifted +90) "$mainstayctl" --endpoints="${clients[1]}" doctor
+    echo +90 >"$dir/m2.clock"
+    crash 2; through="$(shifted +0 | sed 's/FAKETIME=+0//') FAKETIME_TIMESTAMP_FILE=$dir/m2.clock FAKETIME_CACHE_DURATION=1" launch 2
+    finds "a member's clock" '^WARNING \[clocks\] The clock of m2 is 90s ahead.*exit 1'
+    obey; recovered
+    crash 2
+}
+
+few_files() {
+    through="prlimit --nofile=512" cluster 1
+    write
+    soon "JSON with a finding" '"status":"warning".*"check":"files".*"member":"m1".*"runbook":"/usr.*"files":"warning"' doctor -w json
+    finds "a low file limit" 'm1 may open only 51[12] files.*LimitNOFILE=65536.*exit 1'
+    obey; recovered
+}
+
+# -- Backups
+
+old_backup() {
+    patient 1
+    finds "no backup" 'No member has sent a backup for at least.*snapshot save.*exit 1' --max-backup-age=1s
+    mkdir "my backups"
+    save "my backups/a.db"; touch -d '3 days ago' "my backups/a.db"; echo new | tee "my backups/"{b.db.part,job.log} >/dev/null
+    finds "an old backup" 'newest backup, my backups/a.db, is 3d old.*exit 1' --backups="my backups"
+    obey; recovered --backups="my backups"
+}
+
+broken_backup() {
+    patient 1
+    mkdir backups; save backups/good.db; touch -d '1 hour ago' backups/good.db
+    head -c -32 backups/good.db >backups/new.db
+    finds "a backup without its end" 'new.db, has no checksum.*exit 2' --backups=backups
+    sed 's/acknowledged/Acknowledged/' backups/good.db >backups/new.db
+    finds "a damaged backup" 'new.db, does not match its checksum.*exit 2' --backups=backups
+    echo "Error: context deadline exceeded" >backups/new.db
+    finds "an error message as a backup" '^ERROR \[backup\] The newest backup, backups/new.db, is not a complete backup.*exit 2' --backups=backups
+    obey; recovered --backups=backups
+}
+
+foreign_backup() {
+    # This cluster has the same URLs, and so the same ids.
+    cluster 1; c put staging 1 >/dev/null; save twin.db; stop 1; rm -r "$dir/m1.etcd"
+    initial_cluster 2; start 2; at=2 save other.db; stop 2
+    patient 1
+    finds "another cluster's backup" 'is not one of this cluster: it has none of its members.*exit 2' --backups=other.db
+    finds "the backup of a cluster with the same ids" 'is not one of this cluster: its last write.*exit 2' --backups=twin.db
+    obey; recovered --backups=twin.db
+    like "the other backup is kept" '^[0-9a-f]+, 2, 1,' "$("$mainstayutl" snapshot status twin.db.[0-9]*)"
+}
+
+# -- Faults that the doctor only names
+
+split_cluster() {
+    local id
+    cluster 1; save backup.db; stop 1; rm -r "$dir/m1.etcd"
+    for id in 1 2 3; do restore backup.db --data-dir "$dir/m$id.etcd"; done
+    cluster 3
+    ! is_mainstay || finds "a restore without the flags" 'cluster of m1 lacks 2 of the members.*split-cluster.md.*exit 2'
+    finds "three clusters with one id" "${clients[2]} belongs to another cluster.*${clients[3]} belongs to another.*exit 2" --endpoints="${clients[2]},${clients[3]}"
+}
+
+forced_cluster() {
+    cluster 3
+    # The others would exit if they reached it, because it has removed them.
+    stop 3; start 3 --force-new-cluster --listen-peer-urls "http://$net.3:$spare_port"
+    finds "a forced cluster beside the old one" "${clients[3]} belongs to another cluster.*exit 2"
+    same "nothing restarts or replaces it" "" "$(grep -E 'systemctl restart|member replace' <<<"$got")"
+}
+
+unchecked() {
+    cluster 1
+    finds "what was skipped" 'SKIPPED \[backup\].*SKIPPED \[clocks\]|SKIPPED \[clocks\].*SKIPPED \[backup\]' --verbose --skip=clocks
+    like "the summary" 'No problem found. [0-9]+ of 13 checks passed, [0-9] skipped.*exit 0' "$got"
+    save backup.db; gzip backup.db
+    finds "a check that could not run" '^UNKNOWN \[backup\].*compressed.*examination is incomplete.*1 could not run.*exit 3' --backups=backup.db.gz
+    soon "the same as JSON" '^\{"status":"unknown","findings":\[\].*"backup":"unknown"' doctor -w json --backups=backup.db.gz
 }
 
 lost_certificate() {
-    is_mainstay || { skip "a lost certificate" "etcd does not report it"; return; }
+    only_mainstay || return
     use_tls
     cluster 1 "${tls[@]}"
     rm "$dir/peer.crt"
-    finds "a lost certificate" 'peer-cert-file of m1 cannot be read.*kubeadm init phase certs etcd-peer.*exit 2'
+    finds "a lost certificate" 'peer-cert-file of m1 cannot be read.*kubeadm init phase certs etcd-peer.*exit 2' --supervisor=static-pod
     logs "the log names the file" 1 'new connections fail: open .*peer.crt'
     c --cert="$dir/foreign.crt" --key="$dir/foreign.key" --command-timeout=1s get a >/dev/null 2>&1
     logs "the log names a rejected certificate" 1 'rejected connection on client endpoint'
-}
-
-wrong_clock() {
-    needs "a wrong clock" faketime || return
-    cluster 3
-    soon "the doctor's own clock" 'clock of this machine is (89|90|91)s ahead' $(shifted +90) "$mainstayctl" --endpoints="${clients[1]}" doctor
-    is_mainstay || { skip "a member's clock" "faketime has no effect on Go"; return; }
-    crash 2; through=$(shifted +90) launch 2
-    finds "a member's clock" '^WARNING \[clocks\] The clock of m2 is 90s ahead.*timedatectl set-ntp true.*exit 1'
-    silent "a check that is left out" --skip=clocks
-    crash 2
 }
 
 slow_disk() {
@@ -117,26 +427,6 @@ slow_disk() {
     kill -KILL "${pids[3]}" $(awk '$1 == "TracerPid:" && $2 > 0 { print $2 }' "/proc/${pids[3]}/status")
 }
 
-few_files() {
-    through="prlimit --nofile=512" cluster 1
-    finds "a low file limit" 'm1 may open only 51[12] files.*LimitNOFILE=65536.*exit 1'
-    soon "JSON with a finding" '"status":"warning".*"check":"files".*"command":"systemctl edit' doctor -w json
-    initial_cluster 2; launch 2
-    finds "two clusters" 'belongs to another cluster.*member list.*exit 2' --endpoints="${clients[2]}"
-}
-
-old_backup() {
-    cluster 1
-    soon "what was not checked" 'Not checked \[backup\].*No problem found' doctor --verbose
-    finds "no backup" 'No member has sent a backup for at least.*snapshot save.*exit 1' --max-backup-age=1s
-    mkdir "$dir/my backups"
-    echo old >"$dir/my backups/a.db"; touch -d '3 days ago' "$dir/my backups/a.db"; echo new >"$dir/my backups/b.db.part"
-    finds "an old backup" 'newest backup at .* is 3d old.*exit 1' --backups="$dir/my backups"
-    obey 'snapshot save'
-    silent "a new backup" --backups="$dir/my backups"
-    ! is_mainstay || soon "the member remembers it" '^No problem found' doctor --verbose
-}
-
 only_grpc() {
     [[ $("$server" --help 2>&1) == *listen-client-http-urls* ]] || { skip "a port without HTTP" "the server is too old"; return; }
     cluster 1 --listen-client-http-urls "http://$net.1:$spare_port" --bcrypt-cost 4
@@ -149,10 +439,21 @@ only_grpc() {
 
 no_quorum_to_authenticate() {
     cluster 2 --bcrypt-cost 4
-    finds "two voters" 'an even number.*member add'
     { c user add root:sesame; c role add root; c user grant-role root root; c auth enable; } >/dev/null
     crash 2
-    finds "no quorum to authenticate" 'runs, but has no leader.*systemctl start.*exit 2' --user=root:sesame
+    finds "no quorum to authenticate" 'runs, but has no leader.*lost-quorum.md.*exit 2' --user=root:sesame
 }
 
-cases no_quorum_to_authenticate dead_members one_direction full_quota old_certificates lost_certificate wrong_clock slow_disk few_files old_backup only_grpc
+etcd_with_different_backups() { server=$etcd; different_backups; }
+etcd_with_a_full_quota() { server=$etcd; quota_full_of_history; }
+
+cured=(flapping_leader frozen_member crashed_member lost_disk different_backups two_voters wrong_clock lost_quorum damaged_store corrupt_alarm
+    moved_member nobody_responds unstarted_member nearly_full_quota quota_full_of_history quota_full_of_keys forgotten_alarm few_files
+    expiring_peer_certificate expired_server_certificate expiring_client_certificate expiring_ca old_backup broken_backup foreign_backup
+    etcd_with_different_backups etcd_with_a_full_quota)
+named=(slow_disk split_cluster forced_cluster unchecked lost_certificate only_grpc no_quorum_to_authenticate)
+
+# With all cases at once, the members would starve each other, and the doctor would rightly say so.
+left=(${ONLY:-${cured[@]} ${named[@]}}) result=0
+for ((first = 0; first < ${#left[@]}; first += 12)); do ONLY= cases "${left[@]:first:12}" || result=1; done
+exit $result
