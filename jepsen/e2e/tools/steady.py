@@ -3,7 +3,7 @@
 
 Use: steady.py URL SECONDS PUTS-PER-SECOND VALUE-BYTES
 Each acknowledged put prints its revision, the time of its response, its latency in ms, and its bytes. A value is random
-hex digits, so it shrinks to half at best.
+hex digits, so it shrinks to half at best. With authentication, the variable TOKEN has the token.
 """
 import base64
 import http.client
@@ -14,6 +14,7 @@ import time
 
 connection = http.client.HTTPConnection(sys.argv[1].split("//")[1], timeout=10)
 seconds, rate, size = map(int, sys.argv[2:])
+headers = {"Authorization": os.environ["TOKEN"]} if "TOKEN" in os.environ else {}
 began = time.time()
 for number in range(seconds * rate):
     time.sleep(max(0, began + number / rate - time.time()))
@@ -21,7 +22,7 @@ for number in range(seconds * rate):
     body = json.dumps({name: base64.b64encode(text.encode()).decode() for name, text in put.items()})
     sent = time.time()
     try:
-        connection.request("POST", "/v3/kv/put", body)
+        connection.request("POST", "/v3/kv/put", body, headers)
         revision = json.load(connection.getresponse())["header"]["revision"]
     except (OSError, http.client.HTTPException):
         break
