@@ -39,7 +39,7 @@ config = store("config.v1+json", json.dumps({
     "config": {
         # kubeadm's keys and data directory belong to root.
         "User": "0",
-        "Env": ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"],
+        "Env": ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "MAINSTAY_DEFAULT_COMPACTION_RETENTION=12h"],
         "Cmd": ["/usr/local/bin/etcd"],
         "WorkingDir": "/var/lib/etcd/",
         "ExposedPorts": {"2379/tcp": {}, "2380/tcp": {}},

@@ -79,6 +79,8 @@ spec:
             - --advertise-client-urls=https://$(POD).$(DOMAIN):2379
             - --initial-advertise-peer-urls=https://$(POD).$(DOMAIN):2380
             - --initial-cluster=mainstay-0=https://mainstay-0.$(DOMAIN):2380,mainstay-1=https://mainstay-1.$(DOMAIN):2380,mainstay-2=https://mainstay-2.$(DOMAIN):2380
+            # A store that is never compacted fills up. An archiver may be down for this long without a gap in its archive.
+            - --auto-compaction-retention=12h
             - --client-cert-auth
             - --trusted-ca-file=/etc/mainstay/server/ca.crt
             - --cert-file=/etc/mainstay/server/tls.crt

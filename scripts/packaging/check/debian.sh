@@ -5,6 +5,7 @@ check_debian() {
     boot "the Debian package" && make_older_package && install_and_upgrade || return
     check_unit
     check_ends
+    check_archive_units
     check_removal
     step "the package beside Debian's etcd"
     check_beside_etcd
@@ -55,18 +56,23 @@ install_and_upgrade() {
     done
 }
 
-check_unit() {
-    same "systemd-analyze verify" "" "$(inside systemd-analyze verify --man=no mainstay.service || echo failed)"
-    works "systemd-analyze security" inside systemd-analyze security --offline=yes --threshold=17 mainstay.service
+# check_hardening SERVICE: afterwards, a forbidden system call kills the service, so the service cannot ignore the error.
+check_hardening() {
+    same "systemd-analyze verify: $1" "" "$(inside systemd-analyze verify --man=no "$1.service" || echo failed)"
+    works "systemd-analyze security: $1" inside systemd-analyze security --offline=yes --threshold=17 "$1.service"
     grep -o 'Overall exposure.*' "$dir/output"
-    # A forbidden system call now kills the server, so the server cannot ignore the error.
     lines '[Service]' SystemCallErrorNumber= >"$root/srv/kill.conf"
-    works "the strict filter" inside install -D -m 644 -t /run/systemd/system/mainstay.service.d /srv/kill.conf
+    works "the strict filter" inside install -D -m 644 -t "/run/systemd/system/$1.service.d" /srv/kill.conf
     inside systemctl daemon-reload
+}
+
+check_unit() {
+    check_hardening mainstay
     works "a start with the strict filter" inside systemctl restart mainstay
     local pid
     pid=$(property MainPID)
     same "the server has notified systemd" "notify running" "$(property Type) $(property SubState)"
+    like "the server compacts" '"auto-compaction-retention":"12h' "$(journal mainstay)"
     same "the server has its own user" mainstay "$(inside stat -c %U "/proc/$pid")"
     like "the hardening applies" 'CapBnd:.0{16}.*NoNewPrivs:.1.*Seccomp:.2' "$(inside cat "/proc/$pid/status")"
     like "the system is read-only" 'Read-only' "$(inside nsenter --target "$pid" --mount touch /var/lib/file)"
@@ -109,9 +115,9 @@ check_ends() {
 check_removal() {
     works "a start before the removal" inside systemctl start mainstay
     works "the removal" inside dpkg --remove mainstay
-    same "the removal stops the server" inactive "$(property ActiveState)"
+    same "the removal stops all units" "$(lines inactive{,,})" "$(inside systemctl is-active mainstay{,-archive,-archive-expire.timer})"
     works "the purge" inside dpkg --purge mainstay
-    same "the purge leaves no file or link" "" "$(inside find /etc /usr -name '*mainstay*' -o -name '*etcd*')"
+    same "the purge leaves no file or link" "" "$(inside find /etc /usr -name '*mainstay*' ! -path /etc/mainstay -o -name '*etcd*')"
     works "a new installation" install_debs '/packages/new/*.deb'
     same "an installation starts nothing" "inactive disabled" "$(property ActiveState) $(property UnitFileState)"
     works "a start after the purge" inside systemctl start mainstay

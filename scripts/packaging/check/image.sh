@@ -16,6 +16,7 @@ check_image() {
     same "the files besides libraries and licenses" \
         "$(lines etc/hosts etc/nsswitch.conf etc/ssl/certs/ca-certificates.crt usr/local/bin/{etcd,mainstay}{,ctl,utl})" \
         "$(find "$rootfs" ! -type d ! -name '*.so.*' -printf '%P\n' | grep -vE '^usr/share/(doc|common-licenses)/' | sort)"
+    same "anybody can write temporary files" 1777 "$(stat -c %a "$rootfs/tmp")"
     echo "With these programs, the image has $(du --si "${archive[0]}" | cut -f1) at gzip -1 and $(du -s --si "$rootfs" | cut -f1) unpacked."
     echo "Published listings of \`crictl images\` give 22.9M compressed for Kubernetes' etcd:3.6.5-0 (image a3e246e9556e9)."
     mkdir "$rootfs/proc" "$dir/volumes"
@@ -27,9 +28,11 @@ check_image() {
 check_alone() {
     jq '{user: .User, command: .Cmd, env: [], mounts: ["alone " + .WorkingDir]}' "$dir/image.json" >"$dir/alone.json"
     mkdir "$dir/volumes/alone"
+    create_network alone
     create_container alone
     start_container alone
     works "the default command serves" until_true 60 page "${networks[alone]}" localhost:2379/readyz
+    like "the server compacts" '"auto-compaction-retention":"12h' "$(cat "$dir/alone.log")"
     same "the image's etcdctl writes" OK "$(ctl alone put a b)"
     works "the image's etcdctl saves a backup" ctl alone snapshot save backup
     works "the image's etcdutl reads the backup" run_in alone etcdutl snapshot status backup
@@ -43,17 +46,15 @@ check_stateful_set() {
     create_network switch
     ip_in switch "link add name switch up type bridge" "address add 10.99.0.1/24 dev switch"
     for n in 0 1 2; do
-        /usr/bin/python3 "$here/pod.py" "$packages/new/kubernetes.yaml" store $n >"$dir/$n.json"
-        mkdir "$dir/volumes/claim-$n"
+        describe $n mainstay $n
+        create_network $n
         create_container $n
         ip_in switch "link add pod$n type veth peer name eth0 netns ${networks[$n]}" "link set pod$n master switch up"
         ip_in $n "address add 10.99.0.1$n/24 dev eth0" "link set eth0 up"
         echo "10.99.0.1$n $(field $n .host)" >>"$rootfs/etc/hosts"
     done
-    chgrp -R "$(field 0 .volume_group)" "$dir/volumes"
-    chmod -R g+rX "$dir/volumes"
-    chmod g+ws "$dir"/volumes/claim-*
-    same "the manifests name the image" "$(tar -xOf "$packages"/new/*.oci.tar manifest.json | jq -r '.[0].RepoTags[0]')" "$(field 0 .image)"
+    same "the manifests name the image" "$(tar -xOf "$packages"/new/*.oci.tar manifest.json | jq -r '.[0].RepoTags[0]')" \
+        "$(sed -n 's/^ *image: //p' "$packages"/new/*.yaml | sort -u)"
 
     for n in 0 1 2; do start_container $n; done
     for n in 0 1 2; do
@@ -72,6 +73,7 @@ check_stateful_set() {
     works "pod 2 comes back" until_true 60 probe 2 readiness
     same "pod 2 catches up" c "$(ctl 2 get --print-value-only a)"
     check_lost_volume
+    check_archive_manifests
     for n in 2 1; do works "pod $n stops" stop_container $n; done
     works "a member without a quorum counts as alive" probe 0 liveness
     stop_container 0 KILL 2>/dev/null
@@ -89,6 +91,16 @@ check_lost_volume() {
     same "pod 2 has the data again" c "$(ctl 2 get --print-value-only a)"
 }
 
+# describe NAME CONTAINER ORDINAL: reads a container from the manifests. Like the kubelet, it gives the volumes to the pod's group.
+describe() {
+    local source
+    /usr/bin/python3 "$here/pod.py" "$dir/volumes" store "$3" "$2" "$packages"/new/*.yaml >"$dir/$1.json"
+    for source in $(field "$1" '.mounts[] | split(" ")[0]'); do
+        [ -d "$dir/volumes/$source" ] || mkdir -m 2775 "$dir/volumes/$source"
+        chgrp -R "$(field "$1" .volume_group)" "$dir/volumes/$source"
+        [[ $source == claim-* ]] || chmod -R g+rX "$dir/volumes/$source"
+    done
+}
 field() { jq -r "$2" "$dir/$1.json"; }
 ip_in() { lines "${@:2}" | nsenter --target "${networks[$1]}" --net ip -batch -; }
 probe() { page "${networks[switch]}" "10.99.0.1$1:$(field "$1" ".$2")"; }
@@ -105,10 +117,9 @@ create_network() {
     ip_in "$1" "link set lo up"
 }
 
-# create_container NAME: makes a network, and a read-only root with the volumes.
+# create_container NAME: makes a read-only root with the volumes.
 create_container() {
     local source path
-    create_network "$1"
     mount --mkdir --bind -o ro "$rootfs" "$dir/root-$1"
     while read -r source path; do
         mkdir -p "$rootfs$path"
@@ -126,10 +137,11 @@ exec_in() {
 }
 run_in() (exec_in "$@")
 
+# start_container NAME [FLAG…]
 start_container() {
     local command
     mapfile -t command < <(field "$1" '.command[]')
-    exec_in "$1" "${command[@]}" >>"$dir/$1.log" 2>&1 &
+    exec_in "$1" "${command[@]}" "${@:2}" >>"$dir/$1.log" 2>&1 &
     containers[$1]=$!
 }
 
