@@ -59,6 +59,8 @@ pub(super) struct Collected {
     pub has_losses: bool,
     /// Whether the cluster has shown that it continues the log.
     pub is_verified: bool,
+    /// Whether the first round of questions about leases has ended. An earlier segment could lack leases of any age.
+    pub has_asked_leases: bool,
     /// Whether nothing more is collected.
     pub is_closed: bool,
     /// Each with the digest after it.

@@ -35,7 +35,9 @@ impl WriterEpoch<'_> {
                 list_at = runtime.now() + LIST_INTERVAL;
                 self.list_leases(&mut leases).await
             } else {
-                self.ask_for_ttls(&mut leases).await
+                let done = self.ask_for_ttls(&mut leases).await;
+                self.collected().has_asked_leases = true;
+                done
             };
             if let Err(error) = done {
                 self.archiver.failed("ask for leases", &error).await;

@@ -98,7 +98,8 @@ impl Collected {
         // An archiver that cannot reach the cluster writes nothing, so that another one takes over.
         let is_idle = waited >= IDLE_INTERVAL && self.complete_ms != stored.complete_ms;
         let is_urgent = !self.has_written || self.is_closed || self.bytes >= SEGMENT_BYTES;
-        self.is_verified && (is_urgent || (waited >= interval && (has_news || is_idle)))
+        let is_ready = self.is_verified && (self.has_asked_leases || self.is_closed);
+        is_ready && (is_urgent || (waited >= interval && (has_news || is_idle)))
     }
 
     /// Takes the content of the next segment.
