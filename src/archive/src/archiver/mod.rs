@@ -314,11 +314,15 @@ impl Archiver {
     ) -> Result<Option<Checkpoint>, Error> {
         let compacted = cluster::compact_revision(&self.client, cluster::ZERO, 0).await?;
         let known = end.checkpoint.as_ref().map_or(0, |it| it.compacted).max(end.compacted);
+        // NB: HashKV fails for the compact revision itself, unless that is still the newest one.
+        let is_current = |it: &Checkpoint| {
+            it.compacted == compacted && (it.revision > compacted || it.revision == end.revision)
+        };
         if compacted.max(1) < known {
             return Err(cluster::other_history(&format!(
                 "the cluster's compact revision went back from {known} to {compacted}"
             )));
-        } else if end.checkpoint.as_ref().is_some_and(|it| it.compacted == compacted) {
+        } else if end.checkpoint.as_ref().is_some_and(is_current) {
             return Ok(end.checkpoint.clone());
         } else if compacted > end.revision {
             return Ok(None);
