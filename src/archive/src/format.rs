@@ -300,6 +300,9 @@ pub(crate) struct Base {
     /// The ids of the keys that open it.
     #[prost(fixed64, repeated, tag = "12")]
     pub keys: Vec<u64>,
+    /// A hash of what the API showed of users and roles after `auth_version`, or nothing.
+    #[prost(bytes = "bytes", tag = "13")]
+    pub accounts: Bytes,
 }
 
 impl Base {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use mainstay_client::Client;
 use mainstay_proto::authpb::{Permission, Role, User};
@@ -13,7 +14,7 @@ use mainstay_store::etcdfile::{self, Image, rows};
 use prost::Message;
 
 use crate::cluster::{self, CALL_LIMIT};
-use crate::format::{Checkpoint, Position};
+use crate::format::{self, Checkpoint, Position};
 use crate::{Archive, Error, RestorePoint, Scratch, State, millis, offload};
 
 /// The most leases whose TTL is compared. Each one costs a call.
@@ -172,6 +173,18 @@ async fn granted_ttls(client: &Client, ids: Vec<i64>) -> Result<BTreeMap<i64, i6
 
 /// The role that may do everything. Servers invent its permissions.
 const ROOT: &str = "root";
+
+/// Returns a hash of the cluster's users and roles, without the passwords. It is empty if a call fails.
+pub(crate) async fn accounts_hash(client: &Client) -> Bytes {
+    let Ok(Accounts { users, roles }) = accounts_of(client).await else { return Bytes::new() };
+    let users = users.into_iter().map(|(name, roles)| {
+        User { name: name.into(), roles, ..User::default() }.encode_length_delimited_to_vec()
+    });
+    let roles = roles.into_iter().map(|(name, key_permission)| {
+        Role { name: name.into(), key_permission }.encode_length_delimited_to_vec()
+    });
+    format::hash(&Vec::from_iter(users.chain(roles).flatten()))
+}
 
 async fn accounts_of(client: &Client) -> Result<Accounts, Error> {
     let (mut accounts, limit) = (Accounts::default(), Some(CALL_LIMIT));

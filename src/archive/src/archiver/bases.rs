@@ -15,6 +15,7 @@ use tracing::{error, info};
 use super::{Archiver, End, RETRY_PAUSE, WriterEpoch};
 use crate::cluster::{self, CALL_LIMIT};
 use crate::format::{self, Base, FOREIGN, WAIVERS, encode_object};
+use crate::verify::accounts_hash;
 use crate::{Archive, Error, Spool, offload};
 
 /// The size of a part before compression.
@@ -120,17 +121,32 @@ impl WriterEpoch<'_> {
         // The whole log can have millions of objects.
         let first = archive.bases.last().map_or(0, |base| base.after.sequence);
         let found = archive.survey(end, first, false).await?;
+        let has_other_users = self.has_other_users(found.newest.as_ref()).await?;
         let mut collected = self.collected();
         (collected.is_surveyed, collected.has_losses) = (true, !found.losses.is_empty());
         if let Some((label, texts)) = found.losses.last_key_value() {
             error!(loss = texts.join("; "), "history is lost; see `archive status`");
             collected.upkeep.note_loss(*label, texts.join("; "));
         }
-        let is_sound =
-            |base: &Base| found.has_latest && base.label() >= collected.upkeep.loss_label();
+        let is_sound = |base: &Base| {
+            found.has_latest && !has_other_users && base.label() >= collected.upkeep.loss_label()
+        };
         collected.base = found.newest.clone().filter(is_sound);
         self.publish(&collected);
         Ok(collected.base.clone())
+    }
+
+    /// A restored cluster can have the same keys, and other users with the same version. So an epoch compares the users themselves
+    /// before it relies on a base.
+    async fn has_other_users(&self, newest: Option<&Base>) -> Result<bool, Error> {
+        let is_unchecked = self.collected().base.is_none();
+        let Some(base) = newest.filter(|base| is_unchecked && !base.accounts.is_empty()) else {
+            return Ok(false);
+        };
+        let accounts = accounts_hash(&self.archiver.client).await;
+        let version = cluster::auth_version(&self.archiver.client).await?;
+        Ok(version < base.auth_version
+            || (version == base.auth_version && accounts != base.accounts))
     }
 
     /// Returns why the next base is due, if it is.
@@ -169,6 +185,7 @@ impl WriterEpoch<'_> {
         let (archiver, head) = (self.archiver, self.collected().head.clone());
         let (users_ms, auth_version) =
             (archiver.wall_ms(), cluster::auth_version(&archiver.client).await?);
+        let accounts = accounts_hash(&archiver.client).await;
         // After this read, the member has applied everything in the log.
         archiver.probe(self.identity, head.position.revision).await?;
         let (file, time_ms) = self.download().await?;
@@ -186,6 +203,7 @@ impl WriterEpoch<'_> {
             time_ms,
             file_bytes: file.len()?,
             auth_version,
+            accounts,
             checkpoint,
             previous: self.collected().upkeep.base.clone(),
             keys: archiver.keys.ids(),
