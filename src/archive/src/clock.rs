@@ -22,6 +22,8 @@ impl Position {
             return;
         }
         self.spans = self.all_spans();
+        // A time in the future would hide for how long nobody has compared the users.
+        self.users_ms = self.users_ms.min(now_ms);
         if now_ms < self.complete_ms {
             tracing::warn!(
                 from = date(self.complete_ms),
@@ -128,6 +130,13 @@ mod tests {
     fn a_time_that_was_shown_twice_is_rejected() {
         let end = log([(10 * DAY, 20 * DAY), (19 * DAY, 30 * DAY)]);
         assert_eq!([18, 19, 21].map(|day| end.span_of(day * DAY).is_ok()), [true, false, true]);
+    }
+
+    #[test]
+    fn a_wrong_clock_does_not_vouch_for_the_users_of_the_future() {
+        let mut end = Position { users_ms: 400 * DAY, ..log([(400 * DAY, 400 * DAY)]) };
+        end.set_clock(DAY);
+        assert_eq!(end.users_ms, DAY);
     }
 
     #[test]
