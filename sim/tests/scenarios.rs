@@ -5,7 +5,8 @@
 
 use sim::crash_matrix::{self, Effort};
 use sim::run::Options;
-use sim::scenarios::{self, archive, from_etcd};
+use sim::scenarios::archive::{self, Theme};
+use sim::scenarios::{self, from_etcd};
 
 fn play(name: &str) {
     match scenarios::run(name, &Options::default()) {
@@ -72,13 +73,42 @@ fn every_scenario_is_a_test() {
     assert_eq!(all, NAMED);
 }
 
+/// Plays the first seeds of a theme. A status that is never good would keep its promise too, so that fails.
+fn play_archive(theme: Theme) {
+    let run = |seed| archive::run(seed, &Options::default()).unwrap_or_else(|it| panic!("{it}"));
+    let tallies: Vec<_> = theme.seeds().take(3).map(run).collect();
+    assert!(tallies.iter().any(|it| it.green_with_cluster > 0), "never green: {tallies:?}");
+    assert!(theme == Theme::Kills || tallies.iter().any(|it| it.red > 0), "never red: {tallies:?}");
+}
+
 #[test]
-fn an_archive_stays_exact_through_a_thousand_kills() {
-    for seed in 0..u64::from(1000 / archive::KILLS) {
-        if let Err(failure) = archive::run(seed, &Options::default()) {
-            panic!("{failure}");
-        }
-    }
+fn an_archive_stays_exact_through_kills() {
+    play_archive(Theme::Kills);
+}
+
+#[test]
+fn an_archive_never_joins_two_histories() {
+    play_archive(Theme::Restores);
+}
+
+#[test]
+fn an_archive_outlives_wrong_clocks() {
+    play_archive(Theme::Clocks);
+}
+
+#[test]
+fn an_archive_reports_old_bases_and_old_users() {
+    play_archive(Theme::FullDirectories);
+}
+
+#[test]
+fn an_archive_reports_damage_and_forgery() {
+    play_archive(Theme::Damage);
+}
+
+#[test]
+fn an_archive_tells_the_truth_under_all_faults() {
+    play_archive(Theme::Mixed);
 }
 
 #[test]

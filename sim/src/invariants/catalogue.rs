@@ -170,6 +170,12 @@ pub const CHECKS: &[Check] = &[
         RAFT,
         "a member of etcd keeps its term, vote and entries when it is imported",
     ),
+    check(
+        "L1",
+        "green-means-restorable",
+        "the archive's status",
+        "if it is good, a restore has a real state that is as recent as it claims",
+    ),
     check("L1", "other-cluster", "Raft, §5.2", "no member votes in another cluster"),
     check(
         "L1",

@@ -233,13 +233,18 @@ impl World {
 
     /// Creates a client's machine.
     pub fn endpoint(&self, name: &str) -> Endpoint {
+        self.endpoint_on(name, Arc::default())
+    }
+
+    /// Creates a client's machine whose clocks the caller can set.
+    pub fn endpoint_on(&self, name: &str, machine: Arc<Mutex<Machine>>) -> Endpoint {
         let mut clients = lock(&self.clients);
         let next = Host(1_000 + u32::try_from(clients.len()).expect("a handful of clients"));
         let host = *clients.entry(name.to_owned()).or_insert(next);
         self.network.add_host(host, name);
         let rng = Rng::new(self.plan.seed, &format!("client {name}"));
         let port = self.network.boot(host);
-        let runtime = SimRuntime::new(port, self.clients_disk.boot(), Arc::default(), rng)
+        let runtime = SimRuntime::new(port, self.clients_disk.boot(), machine, rng)
             .noting(self.tasks.clone());
         let tls = self.tls.as_ref().map(Files::client);
         Endpoint::new(Runtime::new(runtime), tls).with_root_token(self.root_token.clone())
@@ -248,6 +253,11 @@ impl World {
     /// Returns the URL at which other members reach a member.
     pub fn peer_url(&self, name: &str) -> String {
         peer_url(&self.plan, name)
+    }
+
+    /// Returns the token from which the members derive the cluster's id.
+    pub fn token(&self) -> String {
+        token(&self.plan)
     }
 
     /// Runs a task in the background, at most until the run ends.

@@ -1,12 +1,15 @@
-//! An object store that is slow, fails, and reports failures for writes that it has done or will still do.
+//! An object store that is slow, fails, and reports failures for writes that it has done or will still do. Also temporary files
+//! in a directory that can be full.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_archive::{Bucket, Object};
+use mainstay_archive::{Bucket, Object, Scratch, Spool, millis};
+use mainstay_runtime::{DiskFile, Runtime};
 
 use crate::runtime::rng::Rng;
 use crate::runtime::time::sleep;
@@ -16,23 +19,35 @@ use crate::runtime::trace::lock;
 #[derive(Clone)]
 pub(super) struct SimBucket(pub Arc<Mutex<Content>>);
 
+#[derive(Clone)]
 pub(super) struct Content {
-    pub objects: BTreeMap<String, Bytes>,
-    /// When each object was created, in milliseconds of the simulation.
-    stored_ms: BTreeMap<String, u64>,
+    /// Each with the true time at which it was stored.
+    pub objects: BTreeMap<String, (Bytes, u64)>,
     /// The chance of each kind of fault, in millionths.
     pub faults: u32,
+    /// Whether requests take no time.
+    is_frozen: bool,
     rng: Rng,
+    /// A machine whose clock is right.
+    clock: Runtime,
 }
 
 impl SimBucket {
-    pub fn new(rng: Rng, faults: u32) -> Self {
-        Self(Arc::new(Mutex::new(Content {
-            objects: BTreeMap::new(),
-            stored_ms: BTreeMap::new(),
-            faults,
-            rng,
-        })))
+    pub fn new(rng: Rng, clock: Runtime) -> Self {
+        let content = Content { objects: BTreeMap::new(), faults: 0, is_frozen: false, rng, clock };
+        Self(Arc::new(Mutex::new(content)))
+    }
+
+    /// Returns a copy that responds at once and never fails. So a status and a restore see the same objects.
+    pub fn frozen(&self) -> Self {
+        Self(Arc::new(Mutex::new(Content { is_frozen: true, ..lock(&self.0).clone() })))
+    }
+
+    /// Returns the names in a folder, in order, with the times at which they were stored.
+    pub fn stored(&self, folder: &str) -> Vec<(String, u64)> {
+        let objects = &lock(&self.0).objects;
+        let found = objects.iter().filter(|(name, _)| name.starts_with(folder));
+        found.map(|(name, (_, stored_ms))| (name.clone(), *stored_ms)).collect()
     }
 
     /// Sends a request. It takes effect even if its sender dies meanwhile.
@@ -40,6 +55,9 @@ impl SimBucket {
         &self,
         effect: impl FnOnce(&mut Content) -> T + Send + 'static,
     ) -> io::Result<T> {
+        if lock(&self.0).is_frozen {
+            return Ok(effect(&mut lock(&self.0)));
+        }
         let (delay, [is_rejected, times_out, loses_response]) = {
             let Content { rng, faults, .. } = &mut *lock(&self.0);
             let most = Duration::from_millis(if rng.chance(*faults) { 5000 } else { 30 });
@@ -66,29 +84,28 @@ impl SimBucket {
 impl Bucket for SimBucket {
     async fn create(&self, name: &str, content: Bytes) -> io::Result<bool> {
         let name = name.to_owned();
-        self.request(move |Content { objects, stored_ms, .. }| {
-            let now = madsim::time::TimeHandle::current().elapsed();
-            stored_ms.entry(name.clone()).or_insert(mainstay_archive::millis(now));
-            !objects.contains_key(&name) && objects.insert(name, content).is_none()
+        self.request(move |Content { objects, clock, .. }| {
+            let object = (content, millis(clock.wall()));
+            !objects.contains_key(&name) && objects.insert(name, object).is_none()
         })
         .await
     }
 
     async fn get(&self, name: &str) -> io::Result<Option<Bytes>> {
         let name = name.to_owned();
-        self.request(move |it| it.objects.get(&name).cloned()).await
+        self.request(move |it| Some(it.objects.get(&name)?.0.clone())).await
     }
 
     async fn list(&self, folder: &str, after: &str) -> io::Result<Vec<Object>> {
         let (folder, after) = (format!("{folder}/"), after.to_owned());
-        self.request(move |Content { objects, stored_ms, .. }| {
+        self.request(move |Content { objects, .. }| {
             let found =
                 objects.iter().filter(|(name, _)| name.starts_with(&folder) && **name > after);
             found
-                .map(|(name, content)| Object {
+                .map(|(name, (content, stored_ms))| Object {
                     name: name.clone(),
                     bytes: content.len() as u64,
-                    stored_ms: stored_ms[name],
+                    stored_ms: *stored_ms,
                 })
                 .collect()
         })
@@ -100,5 +117,48 @@ impl Bucket for SimBucket {
             self.request(move |it| it.objects.retain(|name, _| !some.contains(name))).await?;
         }
         Ok(())
+    }
+}
+
+/// Returns a directory for temporary files that always has room.
+pub(super) fn scratch() -> Scratch {
+    scratch_unless(Arc::default())
+}
+
+/// Returns a directory in which all writes fail while it is full.
+pub(super) fn scratch_unless(is_full: Arc<AtomicBool>) -> Scratch {
+    Arc::new(move || Ok(Spool::new(File { bytes: Mutex::default(), is_full: is_full.clone() })))
+}
+
+struct File {
+    bytes: Mutex<Vec<u8>>,
+    is_full: Arc<AtomicBool>,
+}
+
+impl DiskFile for File {
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        io::Read::read(&mut lock(&self.bytes).get(offset as usize..).unwrap_or_default(), buf)
+    }
+
+    fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
+        if self.is_full.load(Ordering::Relaxed) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let mut bytes = lock(&self.bytes);
+        assert_eq!(offset, bytes.len() as u64, "a spool is written from front to back");
+        bytes.extend_from_slice(buf);
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn set_len(&self, _: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        Ok(lock(&self.bytes).len() as u64)
     }
 }

@@ -1,98 +1,149 @@
 //! Archivers follow a cluster while they are killed again and again, the bucket fails, and members lose their power.
 //!
-//! The seed decides the number of archivers, the bucket's faults, and whether there are compactions and a retention. The only
-//! client notes what the cluster holds after each write. At the end, `judge` compares the archive with these notes.
+//! The seed decides the [`Theme`], which adds further faults. It also decides the number of archivers, and whether there are
+//! compactions, a retention and encryption. A run has a few *phases* with faults, and the archive must recover after each one.
+//!
+//! - `source` is the only client. It notes each state of the cluster, and it restores the cluster from older backups.
+//! - `status` has the invariant, which is checked throughout: if the status is good, a restore is right.
+//! - `damage` removes, changes and forges objects.
+//! - `judge` checks the older restore points at the end.
+//!
+//! NB: The bytes and the length of an encrypted object are not the seed's choice. So nothing here may depend on them.
 
 mod bucket;
+mod damage;
 mod judge;
+mod source;
+mod status;
 
-use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use madsim::task::JoinHandle;
 use mainstay_archive::archiver::{self, Archiver};
-use mainstay_archive::{Error, Scratch, Spool, millis};
+use mainstay_archive::{Archive, Depth, Error, Keys};
 use mainstay_client::{self as client, Client};
-use mainstay_proto::etcdserverpb as pb;
-use mainstay_proto::mvccpb::KeyValue;
 
-use self::bucket::SimBucket;
-use super::{Act, Held, Scene, calm, must, play};
+use self::bucket::{SimBucket, scratch, scratch_unless};
+use self::damage::Harm;
+use self::source::Source;
+pub use self::status::Tally;
+use self::status::Verdict;
+use super::{Act, Scene, calm, must, play};
 use crate::invariants::Violation;
-use crate::run::Options;
+use crate::run::{Failure, Options};
+use crate::runtime::Machine;
 use crate::runtime::disk::Persistence;
 use crate::runtime::rng::Rng;
-use crate::runtime::time::{sleep, within};
+use crate::runtime::time::sleep;
+use crate::runtime::trace::lock;
 use crate::world::endpoint::CLIENT_PORT;
 
-/// The number of times that an archiver is killed in one run.
-pub const KILLS: u32 = 50;
+const PHASES: u64 = 3;
 
-const LIMIT: Option<Duration> = Some(Duration::from_secs(10));
+/// The number of times that an archiver is killed in one phase.
+const KILLS: u32 = 12;
 
-/// Each lease lives for this many seconds plus its id, so that the judge knows its TTL.
-const TTL_MIN: i64 = 10_000;
+/// How long an archive may take to become well after the faults.
+const RECOVERY_MAX_MS: u64 = 300_000;
 
-/// What the cluster held at one revision.
-struct Note {
-    /// When the client sent the write, and when it had the response.
-    times_ms: (u64, u64),
-    keys: Vec<KeyValue>,
-    /// The result of HashKV, and its compact revision.
-    hash: (u32, i64),
+/// The errors of a clock that no reader can tell from a slow bucket, and the obvious ones.
+const SMALL_JUMPS_MS: [i64; 3] = [2000, 8000, 25_000];
+const LARGE_JUMPS_MS: [i64; 3] = [3_600_000, 86_400_000, 365 * 86_400_000];
+
+/// The faults of a run, besides kills, power losses and a failing bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Theme {
+    /// No others.
+    Kills,
+    /// The cluster is restored from an older backup, and keeps its id.
+    Restores,
+    /// The archivers' clocks jump.
+    Clocks,
+    /// The archivers' temporary directories are full, and users and roles change.
+    FullDirectories,
+    /// Objects are removed, changed and forged.
+    Damage,
+    /// Each phase has a random choice of all these.
+    Mixed,
+}
+
+impl Theme {
+    const ALL: [Self; 6] = [
+        Self::Kills,
+        Self::Restores,
+        Self::Clocks,
+        Self::FullDirectories,
+        Self::Damage,
+        Self::Mixed,
+    ];
+
+    /// Returns the seeds with this theme.
+    pub fn seeds(self) -> impl Iterator<Item = u64> {
+        (self as u64..).step_by(Self::ALL.len())
+    }
 }
 
 struct Run {
     rng: Rng,
-    client: Client,
+    theme: Theme,
+    /// Counts the seeds of a theme. It decides the settings, so that a few seeds have them all.
+    variant: u64,
+    source: Source,
     bucket: SimBucket,
+    /// What was done to this bucket, and to the cluster since the bucket began.
+    harm: Harm,
+    /// The text of the key file, if the archive is encrypted.
+    key_file: Option<String>,
+    keys: Keys,
     options: archiver::Options,
-    compacts: bool,
-    leases: Vec<i64>,
-    notes: BTreeMap<i64, Note>,
+    hosts: Vec<Host>,
+    /// Whether the archivers' temporary directories are full.
+    is_full: Arc<AtomicBool>,
+    /// The largest of the small errors by which a clock was ahead, and by which one was behind.
+    skew_ms: (u64, u64),
+    tally: Tally,
 }
 
-/// Plays one seed.
-pub fn run(seed: u64, options: &Options) -> Held {
+/// The machine of an archiver.
+#[derive(Default)]
+struct Host {
+    machine: Arc<Mutex<Machine>>,
+    archiver: Option<JoinHandle<Result<(), Error>>>,
+}
+
+/// Plays one seed. Returns the verdicts of `archive status` during the faults.
+pub fn run(seed: u64, options: &Options) -> Result<Tally, Box<Failure>> {
     let options = Options { scenario: Some(format!("archive --seed {seed}")), ..options.clone() };
-    play(calm(if seed % 5 == 0 { 3 } else { 1 }, seed), &options, async move |scene| {
+    let (sender, result) = std::sync::mpsc::channel();
+    let plan = calm(if seed % 7 == 5 { 3 } else { 1 }, seed);
+    let report = play(plan, &options, async move |scene| {
         scene.unrecorded = true;
         scene.raise().await?;
-        let mut rng = Rng::new(seed, "archive");
-        let mut run = Run {
-            client: client(scene, "writer"),
-            bucket: SimBucket::new(Rng::new(seed, "bucket"), *rng.pick(&[0, 10_000, 30_000])),
-            options: archiver::Options {
-                interval: Duration::from_millis(800),
-                base_interval: Duration::from_secs(*rng.pick(&[10, 30, 3600])),
-                base_bytes: 0,
-                new_base: false,
-                verify_interval: Duration::from_secs(20),
-                may_init: true,
-                keep: (seed % 3 == 0).then_some(Duration::from_secs(60)),
-            },
-            compacts: seed % 2 == 1,
-            leases: Vec::new(),
-            notes: BTreeMap::new(),
-            rng,
-        };
-        run.inject_faults(scene).await?;
+        let mut run = Run::new(scene, seed).await?;
+        run.begin_archive(scene).await?;
+        run.recover(scene, false).await?;
+        for phase in 0..PHASES {
+            run.inject_faults(scene, phase).await?;
+            run.recover(scene, phase + 1 == PHASES).await?;
+        }
+        run.restart_awkwardly(scene).await?;
+        run.hand_over().await?;
         let summary = run.judge().await?;
-        println!("archive, seed {seed}: {KILLS} kills, {summary}");
-        if run.compacts { Ok(()) } else { run.another_history(scene).await }
-    })
+        sender.send((run.theme, run.tally, summary)).map_err(broken)
+    })?;
+    let (theme, tally, summary) = result.recv().expect("a run that holds has a result");
+    println!("archive, seed {seed}, {theme:?}: {tally}; {summary}; trace {:016x}", report.hash.0);
+    Ok(tally)
 }
 
-fn client(scene: &Scene, machine: &str) -> Client {
+fn client(scene: &Scene, name: &str, machine: Arc<Mutex<Machine>>) -> Client {
     let endpoints = scene.names.iter().map(|name| format!("{name}:{CLIENT_PORT}")).collect();
     let options = client::Options { endpoints, ..client::Options::default() };
-    Client::new(scene.world.endpoint(machine).runtime(), &options).expect("the endpoints are valid")
-}
-
-fn scratch() -> Scratch {
-    Arc::new(|| Ok(Spool::new(tempfile::tempfile()?)))
+    Client::new(scene.world.endpoint_on(name, machine).runtime(), &options)
+        .expect("the endpoints are valid")
 }
 
 fn broken(error: impl std::fmt::Display) -> Violation {
@@ -100,141 +151,260 @@ fn broken(error: impl std::fmt::Display) -> Violation {
 }
 
 impl Run {
-    fn start_archiver(&self, scene: &Scene, number: usize) -> JoinHandle<Result<(), Error>> {
-        let client = client(scene, &format!("archiver{number}"));
-        let archiver = Archiver::new(
-            client,
-            Arc::new(self.bucket.clone()),
-            Default::default(),
-            scratch(),
-            self.options.clone(),
-        );
-        madsim::task::spawn_local(async move { archiver.run(pin!(std::future::pending())).await })
-    }
-
-    async fn inject_faults(&mut self, scene: &mut Scene) -> Act {
-        let mut archivers: Vec<_> =
-            (0..=self.rng.index(3)).map(|at| self.start_archiver(scene, at)).collect();
-        for _ in 0..KILLS {
-            for _ in 0..self.rng.below(14) {
-                self.write().await?;
-            }
-            let at = self.rng.index(archivers.len());
-            kill(archivers.remove(at)).await?;
-            for _ in 0..*self.rng.pick(&[0, 0, 1, 12]) {
-                self.write().await?;
-            }
-            archivers.insert(at, self.start_archiver(scene, at));
-            if self.rng.chance(50_000) {
-                scene
-                    .power_cycle(&[self.rng.pick(&scene.names).clone()], Persistence::Nothing)
-                    .await?;
-                self.client = client(scene, "writer");
-            }
-        }
-        crate::runtime::trace::lock(&self.bucket.0).faults = 0;
-        sleep(Duration::from_secs(15)).await;
-        // The last archiver must take over from the others, whichever of them writes.
-        for archiver in archivers.split_off(1) {
-            kill(archiver).await?;
-        }
-        self.write().await?;
-        sleep(Duration::from_secs(8)).await;
-        kill(archivers.remove(0)).await
-    }
-
-    /// Changes something, notes the result, and pauses.
-    async fn write(&mut self) -> Act {
-        let (client, rng) = (&self.client, &mut self.rng);
-        let (sent_ms, first) = (millis(client.runtime().wall()), rng.below(20));
-        let key = |number: u64| format!("k{number:02}").into();
-        let revision = self.notes.last_key_value().map_or(1, |(revision, _)| *revision);
-        let done = match rng.below(20) {
-            0 => {
-                let id = i64::try_from(rng.below(1 << 30)).expect("it fits") + 1;
-                self.leases.push(id);
-                client
-                    .lease_grant(pb::LeaseGrantRequest { id, ttl: TTL_MIN + id }, LIMIT)
-                    .await
-                    .map(drop)
-            }
-            1 if self.leases.len() > 2 => client
-                .lease_revoke(pb::LeaseRevokeRequest { id: self.leases.remove(0) }, LIMIT)
-                .await
-                .map(drop),
-            2 if self.compacts => {
-                let revision = revision - rng.pick(&[0, 5, 40]);
-                // The revision may be compacted already.
-                let _ = client
-                    .compact(
-                        pb::CompactionRequest { revision: revision.max(2), physical: false },
-                        LIMIT,
-                    )
-                    .await;
-                Ok(())
-            }
-            3..6 => client
-                .delete_range(
-                    pb::DeleteRangeRequest {
-                        key: key(first),
-                        range_end: key(first + 3),
-                        prev_kv: false,
-                    },
-                    LIMIT,
-                )
-                .await
-                .map(drop),
-            _ => {
-                let puts = (first..=first + rng.below(3)).map(|number| {
-                    let lease = self.leases.get(rng.index(8)).copied().unwrap_or(0);
-                    let value = sent_ms.to_string().repeat(rng.index(20)).into();
-                    let put =
-                        pb::PutRequest { key: key(number), value, lease, ..Default::default() };
-                    pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
-                });
-                client
-                    .txn(pb::TxnRequest { success: puts.collect(), ..Default::default() }, LIMIT)
-                    .await
-                    .map(drop)
-            }
+    async fn new(scene: &Scene, seed: u64) -> Result<Self, Violation> {
+        let (rng, themes) = (Rng::new(seed, "archive"), Theme::ALL.len() as u64);
+        let (theme, variant) = (Theme::ALL[(seed % themes) as usize], seed / themes);
+        let source = Source::new(scene, Rng::new(seed, "source"), variant % 2 == 1).await?;
+        let is_encrypted = (variant % 4 == 1) != (theme == Theme::Damage);
+        let key_file = is_encrypted.then(Keys::generate);
+        let base_intervals: &[u64] = match theme {
+            Theme::Clocks => &[10, 30],
+            _ => &[10, 3600, 30],
         };
-        done.map_err(broken)?;
-        let times_ms = (sent_ms, millis(client.runtime().wall()));
-        let all =
-            pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-        let all = client.range(all, LIMIT).await.map_err(broken)?;
-        let hash =
-            client.hash_kv(pb::HashKvRequest { revision: 0 }, LIMIT).await.map_err(broken)?;
-        let note = Note { times_ms, keys: all.kvs, hash: (hash.hash, hash.compact_revision) };
-        self.notes.entry(all.header.unwrap_or_default().revision).or_insert(note);
-        sleep(rng.duration(Duration::ZERO, Duration::from_millis(700))).await;
+        let base_interval = base_intervals[variant as usize % base_intervals.len()];
+        let expires = theme == Theme::Clocks || matches!(variant % 5, 2 | 3);
+        Ok(Self {
+            theme,
+            variant,
+            bucket: SimBucket::new(Rng::new(seed, "bucket"), source.client.runtime().clone()),
+            source,
+            harm: Harm::default(),
+            keys: key_file.as_deref().map_or(Ok(Keys::default()), Keys::parse).map_err(broken)?,
+            key_file,
+            options: archiver::Options {
+                interval: Duration::from_millis(800),
+                base_interval: Duration::from_secs(base_interval),
+                base_bytes: 0,
+                new_base: false,
+                verify_interval: Duration::from_secs(20),
+                may_init: false,
+                keep: expires.then_some(Duration::from_secs(30)),
+            },
+            hosts: (0..=(variant + 1) % 3).map(|_| Host::default()).collect(),
+            is_full: Arc::default(),
+            skew_ms: (0, 0),
+            tally: Tally::default(),
+            rng,
+        })
+    }
+
+    /// Returns the true time.
+    fn now_ms(&self) -> u64 {
+        self.source.now_ms()
+    }
+
+    async fn open(&self, bucket: &SimBucket) -> Result<Archive, Error> {
+        Archive::open(Arc::new(bucket.clone()), self.keys.clone()).await
+    }
+
+    fn archiver(&self, client: Client, may_init: bool) -> Archiver {
+        let options = archiver::Options { may_init, ..self.options.clone() };
+        let (bucket, scratch) = (self.bucket.clone(), scratch_unless(self.is_full.clone()));
+        Archiver::new(client, Arc::new(bucket), self.keys.clone(), scratch, options)
+    }
+
+    /// Starts the archivers that do not run.
+    fn start_archivers(&mut self, scene: &Scene) {
+        for at in 0..self.hosts.len() {
+            if self.hosts[at].archiver.is_none() {
+                let machine = self.hosts[at].machine.clone();
+                let archiver =
+                    self.archiver(client(scene, &format!("archiver{at}"), machine), false);
+                let run = async move { archiver.run(pin!(std::future::pending())).await };
+                self.hosts[at].archiver = Some(madsim::task::spawn_local(run));
+            }
+        }
+    }
+
+    async fn kill(&mut self, at: usize) -> Act {
+        let Some(archiver) = self.hosts[at].archiver.take() else { return Ok(()) };
+        archiver.abort();
+        match archiver.await {
+            Ok(Err(Error::Rejected(_))) if self.harm.allows_rejection => Ok(()),
+            Ok(ended) => must(false, format!("an archiver has ended by itself: {ended:?}")),
+            Err(error) => must(error.is_cancelled(), "an archiver has panicked"),
+        }
+    }
+
+    async fn kill_all(&mut self) -> Act {
+        for at in 0..self.hosts.len() {
+            self.kill(at).await?;
+        }
         Ok(())
     }
 
-    /// A new cluster with the same id passes the archive's revision. An archiver must not add its history to the old one.
-    async fn another_history(&mut self, scene: &mut Scene) -> Act {
-        for name in &scene.names {
-            scene.world.wipe(scene.at(name)).await;
-        }
-        scene.raise().await?;
-        let client = client(scene, "writer");
-        for _ in 0..self.notes.len() + 5 {
-            client
-                .put(pb::PutRequest { key: "other".into(), ..Default::default() }, LIMIT)
-                .await
-                .map_err(broken)?;
-        }
-        let ended = within(Duration::from_secs(10), self.start_archiver(scene, 0)).await;
-        must(
-            matches!(ended, Some(Ok(Err(Error::Rejected(_))))),
-            "an archiver continues the archive with another history",
-        )
+    /// Returns the number of archivers that have ended by themselves.
+    fn ended(&self) -> usize {
+        self.hosts.iter().flat_map(|host| &host.archiver).filter(|it| it.is_finished()).count()
     }
-}
 
-async fn kill(archiver: JoinHandle<Result<(), Error>>) -> Act {
-    archiver.abort();
-    archiver
-        .await
-        .map_or(Ok(()), |ended| must(false, format!("an archiver has ended by itself: {ended:?}")))
+    /// Runs `archive init` for a new URL, and moves the archivers there.
+    async fn begin_archive(&mut self, scene: &Scene) -> Act {
+        self.kill_all().await?;
+        let rng = Rng::new(self.rng.next_u64(), "bucket");
+        self.bucket = SimBucket::new(rng, self.source.client.runtime().clone());
+        self.harm = Harm::default();
+        self.archiver(self.source.client.clone(), true).init().await.map_err(broken)?;
+        self.start_archivers(scene);
+        Ok(())
+    }
+
+    /// Changes the cluster a few times, with pauses.
+    async fn write(&mut self, count: u64) -> Act {
+        for _ in 0..count {
+            self.source.write().await?;
+            sleep(self.rng.duration(Duration::ZERO, Duration::from_millis(700))).await;
+        }
+        Ok(())
+    }
+
+    async fn inject_faults(&mut self, scene: &mut Scene, phase: u64) -> Act {
+        let is_mixed = self.theme == Theme::Mixed;
+        let [restores, jumps, fills, damages] =
+            [Theme::Restores, Theme::Clocks, Theme::FullDirectories, Theme::Damage]
+                .map(|theme| self.theme == theme || (is_mixed && self.rng.chance(500_000)));
+        lock(&self.bucket.0).faults = *self.rng.pick(&[0, 10_000, 30_000]);
+        if restores {
+            self.restore_source(scene, (self.variant + phase) % 3).await?;
+        }
+        // Changed users make the status bad, so they would hide a base that is only overdue.
+        self.source.changes_users =
+            if is_mixed { self.rng.chance(500_000) } else { fills && phase > 0 };
+        self.is_full.store(fills && (is_mixed || phase != 1), Ordering::Relaxed);
+        let damaged_at = damages.then(|| self.rng.below(u64::from(KILLS) / 2));
+        for round in 0..u64::from(KILLS) {
+            if damaged_at == Some(round) {
+                self.damage_archive(scene, self.variant * PHASES + phase).await?;
+            }
+            self.jump_clocks(jumps);
+            let count = self.rng.below(14);
+            self.write(count).await?;
+            self.sample(damages).await?;
+            let at = self.rng.index(self.hosts.len());
+            self.kill(at).await?;
+            self.jump_clocks(jumps);
+            let count = *self.rng.pick(&[0, 0, 1, 12]);
+            self.write(count).await?;
+            self.start_archivers(scene);
+            if count > 1 {
+                // The first segments of an archiver know the least.
+                for _ in 0..3 {
+                    sleep(Duration::from_millis(150)).await;
+                    self.sample(false).await?;
+                }
+            }
+            if self.rng.chance(50_000) {
+                let member = self.rng.pick(&scene.names).clone();
+                scene.power_cycle(&[member], Persistence::Nothing).await?;
+                self.source.reconnect(scene);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sometimes sets the clock of one archiver or of all. They are often right afterwards.
+    fn jump_clocks(&mut self, may_jump: bool) {
+        if !may_jump || !self.rng.chance(250_000) {
+            return;
+        }
+        // Small errors widen the tolerance of all checks, so only some runs have them.
+        let is_small = self.variant % 4 >= 2 && self.rng.chance(500_000);
+        let size = *self.rng.pick(if is_small { &SMALL_JUMPS_MS } else { &LARGE_JUMPS_MS });
+        let offset_ms = size * self.rng.pick(&[-1, 0, 0, 1, 1]);
+        if is_small {
+            let skew = if offset_ms > 0 { &mut self.skew_ms.0 } else { &mut self.skew_ms.1 };
+            *skew = offset_ms.unsigned_abs().max(*skew);
+        }
+        let only = self.rng.chance(300_000).then(|| self.rng.index(self.hosts.len()));
+        for (at, host) in self.hosts.iter().enumerate() {
+            if only.is_none_or(|only| only == at) {
+                lock(&host.machine).clock.offset_ms = offset_ms;
+            }
+        }
+    }
+
+    /// Ends all faults, and acts as the runbook says. The status must become good, a verification must succeed, and recent
+    /// times must be restorable. With `awaits_expiry`, the bases from before must also expire.
+    async fn recover(&mut self, scene: &Scene, awaits_expiry: bool) -> Act {
+        lock(&self.bucket.0).faults = 0;
+        self.is_full.store(false, Ordering::Relaxed);
+        self.source.changes_users = false;
+        self.hosts.iter().for_each(|host| lock(&host.machine).clock.offset_ms = 0);
+        if self.remove_strays() {
+            self.kill_all().await?;
+            self.start_archivers(scene);
+        }
+        let awaits_expiry = awaits_expiry && self.theme == Theme::Clocks;
+        let (began_ms, tally) = (self.now_ms(), self.tally);
+        loop {
+            if self.ended() > 0 {
+                self.begin_archive(scene).await?;
+            }
+            self.write(2).await?;
+            sleep(Duration::from_secs(2)).await;
+            let (now_ms, bucket) = (self.now_ms(), self.bucket.frozen());
+            let lacks = match self.sample(false).await? {
+                Verdict::Red(problems) => {
+                    self.acknowledge().await;
+                    problems
+                }
+                Verdict::Green { verified_ms } if !(began_ms..=now_ms).contains(&verified_ms) => {
+                    "no verification succeeds".to_owned()
+                }
+                _ if !self.restore_time(&bucket, now_ms - 2000).await? => {
+                    "a recent time cannot be restored".to_owned()
+                }
+                _ if awaits_expiry && bucket.stored("bases")[0].1 < began_ms => {
+                    "old bases do not expire".to_owned()
+                }
+                _ => break,
+            };
+            must(now_ms < began_ms + RECOVERY_MAX_MS, format!("long after the faults: {lacks}"))?;
+        }
+        self.tally = tally;
+        Ok(())
+    }
+
+    /// Accepts lost history, if a fault can explain it. Otherwise, a false alarm stays, and fails the run.
+    async fn acknowledge(&mut self) {
+        if (self.harm.is_damaged || self.harm.is_restored)
+            && let Ok(archive) = self.open(&self.bucket).await
+        {
+            // It fails until the archiver has made a base.
+            let _ = archive.acknowledge(Depth::Latest, &scratch()).await;
+        }
+    }
+
+    /// Starts the archivers where chance rarely does: the archive's last hash is of the compact revision itself, and the cluster
+    /// has an old lease that no archiver has seen.
+    async fn restart_awkwardly(&mut self, scene: &Scene) -> Act {
+        if self.source.compacts {
+            self.source.compact(self.source.revision()).await?;
+            sleep(Duration::from_secs(2)).await;
+            self.source.put("after").await?;
+        }
+        sleep(Duration::from_secs(2)).await;
+        self.kill_all().await?;
+        self.source.grant().await?;
+        sleep(Duration::from_secs(12)).await;
+        self.start_archivers(scene);
+        let (last, began_ms) = (self.bucket.stored("log").pop(), self.now_ms());
+        while self.bucket.stored("log").pop() == last {
+            must(self.now_ms() < began_ms + 10_000, "the archivers do not continue")?;
+            sleep(Duration::from_millis(100)).await;
+        }
+        self.sample(false).await?;
+        sleep(Duration::from_secs(2)).await;
+        Ok(())
+    }
+
+    /// The first archiver must take over from the others, whichever of them writes.
+    async fn hand_over(&mut self) -> Act {
+        for at in 1..self.hosts.len() {
+            self.kill(at).await?;
+        }
+        self.source.put("last").await?;
+        sleep(Duration::from_secs(8)).await;
+        self.kill(0).await
+    }
 }
