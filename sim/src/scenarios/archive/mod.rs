@@ -276,7 +276,14 @@ impl Run {
             if damaged_at == Some(round) {
                 self.damage_archive(scene, self.variant * PHASES + phase).await?;
             }
-            self.jump_clocks(jumps);
+            if self.jump_clocks(jumps) {
+                // An archiver that finds the cluster idle dates the next revisions only by the new clock.
+                sleep(Duration::from_secs(2)).await;
+                let time_ms = self.now_ms() + 2000;
+                self.source.put("jumped").await?;
+                sleep(Duration::from_secs(3)).await;
+                self.restore_time(&self.bucket.frozen(), time_ms).await?;
+            }
             let count = self.rng.below(14);
             self.write(count).await?;
             self.sample(damages).await?;
@@ -302,10 +309,10 @@ impl Run {
         Ok(())
     }
 
-    /// Sometimes sets the clock of one archiver or of all. They are often right afterwards.
-    fn jump_clocks(&mut self, may_jump: bool) {
+    /// Sometimes sets the clock of one archiver or of all. They are often right afterwards. Returns whether it has.
+    fn jump_clocks(&mut self, may_jump: bool) -> bool {
         if !may_jump || !self.rng.chance(250_000) {
-            return;
+            return false;
         }
         // Small errors widen the tolerance of all checks, so only some runs have them.
         let is_small = self.variant % 4 >= 2 && self.rng.chance(500_000);
@@ -321,6 +328,7 @@ impl Run {
                 lock(&host.machine).clock.offset_ms = offset_ms;
             }
         }
+        true
     }
 
     /// Ends all faults, and acts as the runbook says. The status must become good, a verification must succeed, and recent

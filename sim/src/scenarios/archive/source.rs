@@ -307,6 +307,10 @@ impl Run {
         // Without the archive's last revision, nothing can tell the two histories apart. Then a new run begins.
         let must_end = archived > saved.max(compacted) && !self.harm.is_damaged;
         for second in 0.. {
+            if !has_other_keys {
+                // An idle archiver stores its claims about the users only every ten seconds.
+                self.source.put("later").await?;
+            }
             sleep(Duration::from_secs(1)).await;
             self.sample(false).await?;
             if self.ended() == self.hosts.len() || (!must_end && second > 8) {
