@@ -205,6 +205,9 @@ restored_source() {
     same "the same history continues after a compaction, without a gap" 1 "$(status | grep -c Restorable)"
     like "a verification" 'match the cluster.*exit 0' "$(verify)"
     crash 11 1
+    mkdir "$dir/archive/log/00000050"; echo junk >"$dir/archive/log/00000050/000000500000"
+    like "a stray object does not end the log" 'Restored revision' "$(restore --format etcd --output "$dir/stray.db" 2>&1)"
+    rm -r "$dir/archive/log/00000050"
     like "a restore without the hash" 'were not compared' "$(restore --skip-hash-check --format etcd --output "$dir/unchecked.db" 2>&1)"
     like "one without the cluster" 'match the hash.*does not respond.*exit 0' "$(verify)"
 }

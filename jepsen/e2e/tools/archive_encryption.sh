@@ -132,6 +132,8 @@ keys() {
         like "$command: a missing file" "$dir/key.*$failure" "$(outcome archive $command "$archive")"
         like "$command: no key" "encrypted.*--archive-key-file.*$failure" "$(without_key outcome archive $command "$archive" --allow-unencrypted)"
     done
+    like "a key in place of its file is not printed" '^Error: [^-]*--archive-key-file takes the name' \
+        "$(with_key "$(tail -n 1 "$dir/a")" outcome archive status --from "$archive")"
     same "they have written nothing" "$before" "$(s3 ls --recursive s3/backups; ls -d "$dir/never" 2>/dev/null)"
 
     first=$(bases)
@@ -214,7 +216,7 @@ object_lock() {
     s3 retention set --default compliance 1d s3/backups >/dev/null || die "the default retention"
     s3_user writer PutObject
     s3_user expirer PutObject DeleteObject
-    export $(s3_credentials writer)
+    export $(s3_credentials writer) AWS_CHECKSUM_ALGORITHM=sha256
     cluster 1
     like "the writer starts the archive" 'exit 0$' "$(outcome archive init --to "$archive")"
     archiver 1 --no-init --base-interval 2s --verify-interval 1s --listen-metrics "$net.1:$spare_port"

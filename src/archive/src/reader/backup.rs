@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
 use mainstay_proto::leasepb::Lease;
 use mainstay_store::etcdfile::rows::{self, Facts, RowKey};
 use mainstay_store::etcdfile::{Layout, Writer};
@@ -85,10 +84,8 @@ impl State {
             small.entry(rows::LEASE.into()).or_default(),
             leased.into_values().collect(),
         );
-        // The base may be from a time when the quota was full. If it still is, the new members raise the alarm again.
-        let is_nospace =
-            |key: &[u8]| AlarmMember::decode(key).is_ok_and(|it| it.alarm() == AlarmType::Nospace);
-        small.entry(rows::ALARM.into()).or_default().retain(|key, _| !is_nospace(key));
+        // An alarm of the base may have ended since. If its cause is still there, the new members raise it again.
+        small.entry(rows::ALARM.into()).or_default().clear();
         if is_later {
             let fact = Bytes::copy_from_slice(&rows::revision_fact(compacted));
             let facts = [rows::SCHEDULED_COMPACTION, rows::FINISHED_COMPACTION]

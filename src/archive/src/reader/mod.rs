@@ -28,6 +28,9 @@ use crate::{Bucket, Error, Keys, Object, Scratch};
 /// The attempts to fetch an object. A restore needs thousands, and one broken connection must not end it.
 const ATTEMPTS: usize = 3;
 
+/// An unusable segment that is this far beyond the one before it is a stray object, and not the end of the log.
+const STRAY_DISTANCE: u64 = 1000;
+
 /// The number of objects that are fetched at the same time.
 const FETCHES: usize = 16;
 
@@ -104,6 +107,7 @@ impl Archive {
         // The loss of one small object must not cost the whole archive.
         let votes =
             |identity: &Identity| found.iter().filter(|(_, it)| it.identity == *identity).count();
+        let stated = stated.filter(|it| ids.is_empty() || found.is_empty() || votes(it) > 0);
         archive.identity =
             stated.or_else(|| found.iter().map(|(_, it)| it.identity).max_by_key(votes));
         for (name, base) in found {
@@ -227,7 +231,13 @@ impl Archive {
     /// Finds the end of the log. Its position is that of the last usable segment, with the number of the very last one.
     pub(crate) async fn head(&self) -> Result<Head, Error> {
         let known = self.bases.last().map(|base| base.after.clone()).unwrap_or_default();
-        let sequences = self.sequences(known.sequence.saturating_sub(1)).await?;
+        let mut sequences = self.sequences(known.sequence.saturating_sub(1)).await?;
+        while let Some((last, earlier)) = sequences.split_last()
+            && *last > earlier.last().unwrap_or(&known.sequence) + STRAY_DISTANCE
+            && self.tolerate(self.segment(*last).await)?.is_none()
+        {
+            sequences.pop();
+        }
         let last = sequences.last().copied().unwrap_or(known.sequence);
         for sequence in sequences.into_iter().rev() {
             if let Some((segment, hash)) = self.tolerate(self.segment(sequence).await)? {

@@ -70,6 +70,11 @@ pub(super) fn keys(shell: &Shell, url: &str) -> Outcome<Keys> {
             false => Ok(Keys::default()),
         };
     };
+    if path.to_string_lossy().to_ascii_uppercase().contains("AGE-SECRET-KEY-") {
+        return Err(Failure::bad_args(
+            "--archive-key-file takes the name of a file, not the key itself",
+        ));
+    }
     let text = std::fs::read(path).map_err(|error| error.to_string());
     text.and_then(|text| Keys::parse(&String::from_utf8_lossy(&text)))
         .map_err(|error| failed(format!("the key file {}: {error}", path.display())))

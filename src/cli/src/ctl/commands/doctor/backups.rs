@@ -68,8 +68,11 @@ fn report(facts: &Facts, check: &mut Check, severity: Severity, problem: &str, p
     let save = "Save a backup now, and check the job that should do it";
     let here = facts.command("snapshot save backup-$(date +%s).db");
     if is_archive {
-        let run = facts.command(&format!("archive run --to {place}"));
-        finding.step("Save a backup now", here).step("If no archiver runs, start one", run);
+        // A new archiver could hide an emptied bucket, or lack the key.
+        let status = facts.command(&format!("archive status --from {place}"));
+        finding
+            .step("Save a backup now", here)
+            .step("See what is left, with the archive's key if it has one", status);
     } else if is_file {
         // The old file may be the only backup of this cluster, or of another one.
         let command = facts.command(&format!("snapshot save {place}"));
