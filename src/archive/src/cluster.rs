@@ -15,7 +15,8 @@ use crate::format::{Checkpoint, Identity};
 /// The time limit of a short call.
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(5);
 
-/// The time limit of HashKV, which reads the whole store.
+/// The time limit of HashKV, which reads the whole store. The calls around it have the same limit, because on a slow link
+/// they wait behind events that nobody reads until the hash has been compared.
 const HASH_LIMIT: Duration = Duration::from_secs(900);
 
 /// The first key, and as the end of a range, all keys.
@@ -23,8 +24,12 @@ pub(crate) const ZERO: Bytes = Bytes::from_static(b"\0");
 
 /// Makes a linearizable read. Afterwards, the member has applied everything that the cluster has acknowledged.
 pub(crate) async fn present(client: &Client) -> Result<ResponseHeader, Error> {
+    present_within(client, CALL_LIMIT).await
+}
+
+async fn present_within(client: &Client, limit: Duration) -> Result<ResponseHeader, Error> {
     let request = RangeRequest { key: ZERO, count_only: true, ..Default::default() };
-    Ok(client.range(request, Some(CALL_LIMIT)).await?.header.unwrap_or_default())
+    Ok(client.range(request, Some(limit)).await?.header.unwrap_or_default())
 }
 
 /// Checks that a cluster can have made a revision that was known before it responded.
@@ -76,8 +81,8 @@ pub(crate) async fn checkpoint(
 ) -> Result<Option<Checkpoint>, Error> {
     // For the compact revision itself, etcd 3.5 fails, and later versions return a hash from before the compaction. But it
     // may still be the newest revision.
-    let is_compacted = compact_revision(client, ZERO, 0).await? >= revision;
-    if is_compacted && present(client).await?.revision != revision {
+    let is_compacted = compact_revision_within(client, ZERO, 0, HASH_LIMIT).await? >= revision;
+    if is_compacted && present_within(client, HASH_LIMIT).await?.revision != revision {
         return Ok(None);
     }
     let request = HashKvRequest { revision: if is_compacted { 0 } else { revision } };
@@ -85,7 +90,7 @@ pub(crate) async fn checkpoint(
         Err(error) if error.code() == Code::OutOfRange => return Ok(None),
         found => found?,
     };
-    if is_compacted && present(client).await?.revision != revision {
+    if is_compacted && present_within(client, HASH_LIMIT).await?.revision != revision {
         return Ok(None);
     }
     // The first row has revision 2, so a compaction at 1 changes nothing.
@@ -99,17 +104,26 @@ pub(crate) async fn checkpoint(
 /// # Errors
 /// If the cluster does not respond.
 pub async fn compact_revision(client: &Client, key: Bytes, known: i64) -> Result<i64, Error> {
+    compact_revision_within(client, key, known, CALL_LIMIT).await
+}
+
+async fn compact_revision_within(
+    client: &Client,
+    key: Bytes,
+    known: i64,
+    limit: Duration,
+) -> Result<i64, Error> {
     let revision = known.max(1);
     // Only a rejected watch tells the number. A watch that is not rejected would make the server read its whole history.
     let request =
         RangeRequest { key: key.clone(), revision, count_only: true, ..Default::default() };
-    match client.range(request, Some(CALL_LIMIT)).await {
+    match client.range(request, Some(limit)).await {
         Err(error) if error.code() == Code::OutOfRange => {}
         read => return Ok(read.map(|_| known)?),
     }
     let mut watch = client.watch(WatchSpec { key, revision, ..WatchSpec::default() });
     loop {
-        let next = client.unless_silent(CALL_LIMIT, watch.next()).await;
+        let next = client.unless_silent(limit, watch.next()).await;
         let response = next.map_err(|_| Error::Cluster("a watch is silent".into()))??;
         if response.canceled {
             return Ok(response.compact_revision.max(known));
