@@ -77,9 +77,50 @@ damage() {
     { c put key 5; c put key 6; c compaction "$(revision)"; c put key 7; } >/dev/null
     cp "$dir/sound" "$part"
     archiver 1
-    level
+    soon "a gap is lost history" 'Restorable.*Restorable.*ERROR.*has a gap after revision.*exit 2' status
+    c archive acknowledge --from "$archive" >/dev/null; level
     soon "a compaction that overtakes the archive" 'has a gap after' restore --revision $(($(revision) - 2)) --data-dir "$dir/never"
     equals --revision="$(revision)"
+}
+
+old_losses() {
+    needs "old losses" faketime || return
+    local first
+    use_files
+    cluster 1
+    archiver 1 --interval 100ms --base-interval 1s --verify-interval 2s --listen-metrics "$net.1:$spare_port"
+    soon "several bases" 'Bases +[4-9],' eval 'c put key x; status --quick'
+    level; rm "$dir/archive/log/00000000/000000000003"
+    soon "the metrics show a loss before the newest base" '^2$' metrics status
+    c archive acknowledge --from "$archive" >/dev/null
+    soon "until it is acknowledged" '^0$' metrics status
+    crash 11
+    first=$(ls "$dir/archive/bases" | head -1); mv "$dir/archive/bases/$first" "$dir/description"
+    like "an acknowledgement hides no other loss" "bases/$first is missing.*exit 2" "$(status)"
+    $(shifted +2h) "$mainstayctl" archive expire --from "$archive" --keep 30d >/dev/null 2>&1
+    mv "$dir/description" "$dir/archive/bases/$first"
+    like "an expiry keeps the parts of a lost description" 'exit 0' "$(status --verify)"
+    rm -r "$dir/archive"/*/
+    like "a service does not start over behind the header" 'there is no archive' "$(timeout 60 "$mainstayctl" --endpoints="${clients[1]}" archive run --to "$archive" --no-init 2>&1)"
+}
+
+# What a restore must not take from the cluster, and what it must not miss.
+leases_and_alarms() {
+    use_files
+    cluster 1
+    post() { curl -sf "${clients[$1]}/v3/$2" -d "$3"; }
+    grant() { post 1 lease/grant "{\"ID\":7,\"TTL\":$1}"; c put key x --lease 7; } >/dev/null
+    restored() { rm -f "$dir/restored.db"; restore --format etcd --output "$dir/restored.db" >/dev/null 2>&1; }
+    grant 100; post 1 maintenance/alarm '{"action":"ACTIVATE","memberID":"1","alarm":"NOSPACE"}' >/dev/null
+    archiver 1; level; c alarm disarm >/dev/null
+    c lease revoke 7 >/dev/null; grant 5000
+    soon "a lease that is granted again gets its new TTL" 'match the cluster.*exit 0' verify
+    level; crash 11; restored; crash 1; rm -r "$dir/m1.etcd"
+    "$(restorer)" snapshot restore "$dir/restored.db" --name m1 --data-dir "$dir/m1.etcd" --initial-cluster "$initial" \
+        --initial-advertise-peer-urls "${peers[1]}" >/dev/null 2>&1
+    start 1
+    like "also in a restore" 'TTL.5000s' "$(c lease timetolive 7)"
+    same "an alarm of the base is not restored" "" "$(c alarm list)"
 }
 
 key_history() {
@@ -167,6 +208,7 @@ mistakes() {
     { c snapshot save "$dir/backup.db"; level; sleep 1; c del key; } >/dev/null 2>&1
     level; crash 11
     soon "the doctor knows archives" 'archive at file:.*has not grown.*archive run' c doctor --backups "$archive" --max-backup-age 1ms
+    same "it starts no archiver, which could lack the key" "" "$(grep '\$ .*archive run' <<<"$got")"
     { c put key newer; c del key; } >/dev/null
     soon "a stale archive puts back no old value" "may lack the latest changes" c undelete key --archive "$archive"
     archiver 1; level; crash 11
@@ -203,13 +245,32 @@ restored_source() {
     rounds two; c compaction $(($(revision) - 10)) >/dev/null
     archiver 1; level
     same "the same history continues after a compaction, without a gap" 1 "$(status | grep -c Restorable)"
+    crash 11; c compaction "$(revision)" >/dev/null; rounds three
+    archiver 1; level
+    same "also if the archive's last revision is the compact revision" 1 "$(status | grep -c Restorable)"
     like "a verification" 'match the cluster.*exit 0' "$(verify)"
     crash 11 1
-    mkdir "$dir/archive/log/00000050"; echo junk >"$dir/archive/log/00000050/000000500000"
+    echo junk >"$dir/archive/log/00000000/000000000500"
     like "a stray object does not end the log" 'Restored revision' "$(restore --format etcd --output "$dir/stray.db" 2>&1)"
-    rm -r "$dir/archive/log/00000050"
+    rm "$dir/archive/log/00000000/000000000500"
     like "a restore without the hash" 'were not compared' "$(restore --skip-hash-check --format etcd --output "$dir/unchecked.db" 2>&1)"
     like "one without the cluster" 'match the hash.*does not respond.*exit 0' "$(verify)"
+}
+
+# Each compaction changes the hash that a starting archiver has to compare.
+frequent_compactions() {
+    local i
+    use_files
+    cluster 1
+    python3 "$here/fill.py" "${clients[1]}" /a/ 20000 500
+    (steady 2 300 10 >/dev/null)
+    archiver 1; level; crash 11
+    c compaction 2 >/dev/null
+    for ((i = 3; ; i++)); do curl -s "${clients[1]}/v3/kv/compaction" -d "{\"revision\":$i}" >/dev/null; sleep 0.1; done & pids[20]=$!
+    archiver 2
+    soon "an archiver starts between them" 'this archiver writes' cat "$dir/archiver2.log"
+    same "without a gap" "" "$(grep gap "$dir/archiver2.log")"
+    crash 20 12
 }
 
 failing_bases() {
@@ -260,4 +321,4 @@ kills() {
     for i in $(shuf -n 20 -i "2-$(revision)"); do equals --revision="$i"; done
 }
 
-cases restore_points damage key_history wrong_clocks mistakes restored_source failing_bases upgrade
+cases restore_points damage old_losses leases_and_alarms key_history wrong_clocks mistakes restored_source frequent_compactions failing_bases upgrade

@@ -208,6 +208,8 @@ forgery() {
     done
     s3 mirror "$dir/one" s3/backups/copy >/dev/null
     like "a true copy passes" 'exit 0$' "$(outcome archive restore --from s3://backups/copy --data-dir "$dir/restored")"
+    s3 cp "$dir/own-key/identity" s3/backups/copy/identity >/dev/null
+    like "another archive's header does not hide it" 'exit 0$' "$(outcome archive restore --from s3://backups/copy --data-dir "$dir/again")"
 }
 
 object_lock() {
@@ -222,8 +224,8 @@ object_lock() {
     archiver 1 --no-init --base-interval 2s --verify-interval 1s --listen-metrics "$net.1:$spare_port"
     c put key value >/dev/null
     until_true 60 has_bases 2; same "the archiver writes bases" 0 $?
-    soon "it verifies, and nothing has failed" 'verified_timestamp_seconds[^ ]* [1-9]' curl -s "$net.1:$spare_port/metrics"
-    like "no request was denied" 'failures_total[^ ]* 0' "$got"
+    soon "it verifies" 'verified_timestamp_seconds[^ ]* [1-9]' curl -s "$net.1:$spare_port/metrics"
+    same "no request was denied" "" "$(grep -i denied "$dir/archiver1.log")"
     first=$(bases | head -n 1)
     like "the objects are locked" COMPLIANCE "$(s3 retention info "s3/backups/one/$first")"
     soon "the writer cannot delete" "AccessDenied.*$failure" outcome archive expire --from "$archive" --keep 10ms

@@ -47,6 +47,7 @@ restore=("$mainstayctl" archive restore --from "$url")
 leaves_nothing "snapshot restore" INT 'out/new/data/member/store/*' "$mainstayutl" snapshot restore backup.db --data-dir out/new/data --wal-dir out/volume
 leaves_nothing "a salvage" TERM 'out/tmp/.tmp*/*' "$mainstayutl" snapshot restore source.etcd --data-dir out/data
 leaves_nothing "archive restore" TERM 'out/volume/member/store/*' "${restore[@]}" --data-dir out/volume
+leaves_nothing "a restore whose terminal closes" HUP 'out/volume/member/store/*' env --default-signal=HUP "${restore[@]}" --data-dir out/volume
 leaves_nothing "--all-members" TERM 'out/all/b.etcd' "${restore[@]}" --all-members --data-dir out/all --initial-cluster a=http://a:1,b=http://b:1
 leaves_nothing "--format etcd" INT 'out/*.part' "${restore[@]}" --format etcd --output out/backup
 

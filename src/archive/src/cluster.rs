@@ -16,7 +16,7 @@ use crate::format::{Checkpoint, Identity};
 pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(5);
 
 /// The time limit of HashKV, which reads the whole store. The calls around it have the same limit, because on a slow link
-/// they wait behind events that nobody reads until the hash has been compared.
+/// they wait behind the events of the watch.
 const HASH_LIMIT: Duration = Duration::from_secs(900);
 
 /// The first key, and as the end of a range, all keys.

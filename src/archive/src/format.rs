@@ -3,9 +3,10 @@
 //! | name | content |
 //! |---|---|
 //! | `identity` | a [`Header`]; it is never encrypted |
-//! | `log/GROUP/SEQUENCE` | a [`Segment`]; a group has 10,000, so that a file system has small directories |
+//! | `log/GROUP/SEQUENCE` | a [`Segment`]; a group has 10,000, so that a file system has small directories; `archive init` writes an empty one with the number 0 |
 //! | `bases/SEQUENCE-TIME` | a [`Base`]; it is written after all its parts |
 //! | `waivers/SEQUENCE-TIME` | a [`Waiver`] for everything before the base with this label |
+//! | `waivers/SEQUENCE-TIME.NUMBER` | a [`Waiver`] for the lost objects that it names |
 //! | `parts/SEQUENCE-TIME/NUMBER.zst` | a piece of a backup; `cat *.zst \| zstd -d` gives the file for `etcdutl` |
 //!
 //! All but the parts consist of [`MAGIC`], one byte for the version, a protobuf message compressed with zstd, and the SHA-256 of
@@ -27,6 +28,9 @@ const HASH_BYTES: usize = 32;
 
 /// No record is this short.
 pub(crate) const FRAME_BYTES: u64 = (MAGIC.len() + 1 + HASH_BYTES) as u64;
+
+/// The number of segments in one folder.
+pub(crate) const GROUP_SEGMENTS: u64 = 10_000;
 
 /// The archiver runs beside a member, so it takes the fastest ordinary level.
 const ZSTD_LEVEL: i32 = 1;
@@ -66,11 +70,33 @@ impl Header {
     }
 }
 
-/// The permission to miss the objects before a base.
+/// The permission to miss objects before a base.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Waiver {
     #[prost(message, required, tag = "1")]
     pub identity: Identity,
+    /// The objects whose loss a person has acknowledged.
+    #[prost(message, repeated, tag = "2")]
+    pub lost: Vec<Names>,
+}
+
+/// The names from `first` to `last`.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Names {
+    #[prost(string, tag = "1")]
+    pub first: String,
+    #[prost(string, tag = "2")]
+    pub last: String,
+}
+
+impl Names {
+    pub fn of(name: &str) -> Self {
+        Self { first: name.to_owned(), last: name.to_owned() }
+    }
+
+    pub fn contains(&self, other: &Self) -> bool {
+        self.first <= other.first && other.last <= self.last
+    }
 }
 
 /// Distinguishes an archive from all others. Every segment and base repeats it.
@@ -324,7 +350,13 @@ impl Base {
     }
 }
 
-/// Reads the label from the name of a base, a part or a waiver.
+/// Reads the label from the name of a waiver, and tells whether it is an acknowledgement.
+pub(crate) fn waiver_label(name: &str) -> Option<(Label, bool)> {
+    let (start, number) = name.split_once('.').unwrap_or((name, ""));
+    Some((label_of(start)?, !number.is_empty()))
+}
+
+/// Reads the label from the name of a base or a part.
 pub(crate) fn label_of(name: &str) -> Option<Label> {
     let (sequence, time) = name.split('/').nth(1)?.split_once('-')?;
     Some((sequence.parse().ok().filter(|_| sequence.len() == 12)?, time.parse().ok()?))
@@ -336,8 +368,13 @@ pub(crate) fn label_after(name: &str) -> Option<Label> {
     sequence_of(name).map(|sequence| (sequence, 0)).or_else(after_base)
 }
 
+/// Returns the folder of a segment.
+pub(crate) fn group_name(sequence: u64) -> String {
+    format!("{LOG}/{:08}", sequence / GROUP_SEGMENTS)
+}
+
 pub(crate) fn segment_name(sequence: u64) -> String {
-    format!("{LOG}/{:08}/{sequence:012}", sequence / 10_000)
+    format!("{}/{sequence:012}", group_name(sequence))
 }
 
 /// Returns the number of a segment, or `None` for any other name.

@@ -126,11 +126,19 @@ impl Archive {
         let base = inventory.newest.as_ref();
         problems.extend(base.into_iter().flat_map(|base| upkeep_problems(end, base)));
         problems.extend(inventory.losses.values().flatten().map(|text| {
-            Problem::error(format!(
-                "{text}. Repair that, or accept the loss with `archive acknowledge`"
-            ))
+            Problem::error(match inventory.recorded.as_ref() == Some(text) {
+                true => format!("{text}. When you have dealt with that, run `archive acknowledge`"),
+                false => {
+                    format!("{text}. Repair that, or accept the loss with `archive acknowledge`")
+                }
+            })
         }));
-        problems.extend(inventory.strays.iter().map(Problem::warning));
+        problems.extend(
+            inventory
+                .strays
+                .iter()
+                .map(|text| Problem::warning(format!("{text}. No restore needs it"))),
+        );
         Ok(Report {
             problems,
             cluster_id: self.cluster_id().unwrap_or(0),

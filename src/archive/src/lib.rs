@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A *base* and the *segments* after it give every later revision. If a compaction overtakes the archiver, the log has a *gap*.
-//! The segments between two gaps are a *run*, and each run needs a base of its own.
+//! The segments between two gaps are a *run*, and each run needs a base of its own. A gap counts as lost history.
 //!
 //! - [`archiver`] writes an archive.
 //! - [`Archive`] reads one: a restore point as a backup, and the history of keys. It also reports on its health, verifies it, and

@@ -1,13 +1,14 @@
 //! Gives up history, because it is old or because it is lost.
 //!
-//! Both write a *waiver*, which names a base. From then on, nobody misses what is older than that base. Without a waiver, a
-//! missing object is a loss, so an emptied bucket or a lifecycle rule cannot pass for an expiry.
+//! Both write a *waiver*. That of an expiry covers all that is older than a base. That of an acknowledgement covers only the objects
+//! that it names, and the losses that the log has recorded before a base. Without a waiver, a missing object is a loss, so an
+//! emptied bucket or a lifecycle rule cannot pass for an expiry.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::format::{
-    BASES, Base, LOG, PARTS, WAIVERS, Waiver, encode_object, label_of, segment_name,
+    BASES, Base, LOG, PARTS, WAIVERS, Waiver, encode_object, label_of, segment_name, waiver_label,
 };
 use crate::{Archive, Depth, Error, Scratch, millis};
 
@@ -38,24 +39,30 @@ impl Archive {
         let Some((last, _)) = inventory.losses.last_key_value() else {
             return Ok(Vec::new());
         };
-        let base = self.bases.iter().find(|base| base.label() >= *last);
+        let base = self.bases.last().filter(|base| base.label() >= *last);
         let Some(base) = base.filter(|_| inventory.has_latest && restore.is_ok()) else {
             return Err(Error::RestorePoint(
                 "no usable base follows the loss. Wait for the archiver's next one, or start `archive run` with --new-base"
                     .to_owned(),
             ));
         };
-        self.waive(base).await?;
+        let start = format!("{}.", base.name_in(WAIVERS));
+        let earlier = self.list(WAIVERS, &start).await?;
+        let numbers =
+            earlier.iter().filter_map(|it| it.name.strip_prefix(&start)?.parse::<u32>().ok());
+        let name = format!("{start}{:03}", numbers.max().map_or(1, |last| u64::from(last) + 1));
+        self.waive(&name, Waiver { identity: base.identity, lost: inventory.lost }).await?;
         Ok(inventory.losses.into_values().flatten().collect())
     }
 
-    async fn waive(&self, base: &Base) -> Result<(), Error> {
-        let (name, waiver) = (base.name_in(WAIVERS), Waiver { identity: base.identity });
-        let stored = self.keys.seal(&name, encode_object(&waiver));
-        if !self.bucket.create(&name, stored).await.map_err(Error::Bucket)? {
-            self.check_waiver(&name).await?;
+    async fn waive(&self, name: &str, waiver: Waiver) -> Result<(), Error> {
+        let stored = self.keys.seal(name, encode_object(&waiver));
+        if self.bucket.create(name, stored).await.map_err(Error::Bucket)?
+            || self.waiver(name).await? == waiver
+        {
+            return Ok(());
         }
-        Ok(())
+        Err(Error::object(name, "was just written by somebody else; try again"))
     }
 
     /// Returns the last of the first bases that are older than `keep`, both by the clients' clocks and by the bucket's. So one
@@ -98,7 +105,7 @@ impl Archive {
         let names = async |folder| {
             let listed = self.list(folder, "").await?.into_iter();
             Ok::<Vec<_>, Error>(
-                listed.filter_map(|it| Some((label_of(&it.name)?, it.name))).collect(),
+                listed.filter_map(|it| Some((waiver_label(&it.name)?.0, it.name))).collect(),
             )
         };
         let (mut parts, mut bases) = (names(PARTS).await?, names(BASES).await?);
@@ -114,7 +121,11 @@ impl Archive {
             sequences = self.sequences(0).await?;
             sequences.retain(|sequence| *sequence < oldest.after.sequence);
             if !is_dry_run {
-                self.waive(oldest).await?;
+                self.waive(
+                    &oldest.name_in(WAIVERS),
+                    Waiver { identity: oldest.identity, lost: Vec::new() },
+                )
+                .await?;
             }
         } else {
             waivers.clear();

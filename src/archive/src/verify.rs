@@ -20,7 +20,7 @@ use crate::{Archive, Error, RestorePoint, Scratch, State, millis, offload};
 /// The most leases whose TTL is compared. Each one costs a call.
 const TTLS_MAX: usize = 1000;
 
-/// A lease that is this old must be in the archive. An archiver lists them every eight seconds.
+/// How long a verification waits for the next missing lease. An archiver lists them every eight seconds, and then asks for each one.
 const LEASE_DELAY_MS: u64 = 30_000;
 
 /// The result of a verification that has found no difference.
@@ -130,13 +130,15 @@ impl Archive {
         let mut suspects: BTreeSet<i64> = wrong.into_keys().chain(missing).collect();
         let (runtime, mut reached) = (client.runtime(), end.clone());
         let patience = end.upkeep.as_ref().map_or(0, |it| 2 * it.interval_ms).max(15_000);
-        let mut grown = runtime.now();
-        while !suspects.is_empty() && reached.complete_ms < end.complete_ms + LEASE_DELAY_MS {
+        let (mut grown, mut noted_ms) = (runtime.now(), end.complete_ms);
+        while !suspects.is_empty() && reached.complete_ms < noted_ms + LEASE_DELAY_MS {
             (self.progress)("waiting for the newest leases to reach the archive");
             match self.segment(reached.sequence + 1).await {
                 Ok((segment, _)) => {
                     for note in &segment.leases {
-                        suspects.remove(&note.id);
+                        if suspects.remove(&note.id) {
+                            noted_ms = segment.end.complete_ms;
+                        }
                     }
                     (reached, grown) = (segment.end, runtime.now());
                 }

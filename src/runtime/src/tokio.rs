@@ -246,6 +246,26 @@ pub fn stop_signal() -> io::Result<BoxFuture<'static, &'static str>> {
     }))
 }
 
+/// Completes with the first SIGHUP, like [`stop_signal`]. It never completes if the process ignores that signal, as under `nohup`.
+///
+/// # Errors
+/// If the kernel rejects the signal handler.
+pub fn hangup_signal() -> io::Result<BoxFuture<'static, ()>> {
+    use ::tokio::signal::unix::{SignalKind, signal};
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    if ignored
+        .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+        .is_none_or(|mask| mask & 1 == 1)
+    {
+        return Ok(Box::pin(std::future::pending()));
+    }
+    let mut hangup = signal(SignalKind::hangup())?;
+    Ok(Box::pin(async move {
+        hangup.recv().await;
+    }))
+}
+
 /// Makes the tokio runtime of a thread that serves clients.
 fn serving() -> io::Result<::tokio::runtime::Runtime> {
     Builder::new_current_thread()

@@ -21,6 +21,8 @@ pub(super) struct Harm {
     /// Whether an archiver may refuse to continue.
     pub allows_rejection: bool,
     pub lost: Option<Lost>,
+    /// The objects that were damaged for good. Somebody may have acknowledged their loss.
+    damaged: Vec<String>,
     /// A damaged object that no restore needs. The operator must delete it.
     stray: Option<String>,
 }
@@ -51,12 +53,13 @@ impl Run {
         if case % 4 != 1 {
             let (what, lost) = self.damage(&self.bucket.clone());
             let name = what.split(' ').next().unwrap_or_default().to_owned();
+            self.harm.damaged.push(name.clone());
             self.harm.allows_rejection |= name == "identity";
             self.harm.stray = Some(name).filter(|it| it == "identity" || it.starts_with("waivers"));
             self.harm.lost = lost;
             return Ok(());
         }
-        // NB: A late write could put `identity` back, and then the bucket is just what `archive init` leaves.
+        // NB: A late write could put a segment back, which would look like the beginning of an archive.
         let faults = std::mem::take(&mut lock(&self.bucket.0).faults);
         sleep(Duration::from_secs(if faults > 0 { 100 } else { 2 })).await;
         self.write(10).await?;
@@ -64,7 +67,8 @@ impl Run {
             self.kill_all().await?;
             sleep(Duration::from_secs(1)).await;
         }
-        lock(&self.bucket.0).objects.clear();
+        let keeps_header = case % 16 == 1;
+        lock(&self.bucket.0).objects.retain(|name, _| keeps_header && name == "identity");
         (self.harm.allows_rejection, self.harm.lost) =
             (true, Some(Lost { name: None, waiver: None }));
         self.start_archivers(scene);
@@ -122,7 +126,7 @@ impl Run {
                 "is forged"
             }
             _ => {
-                let lost = is_needed(bucket, &name)
+                let lost = (is_needed(bucket, &name) && !self.harm.damaged.contains(&name))
                     .then(|| Lost { name: Some(name.clone()), waiver: newest_waiver(bucket) });
                 lock(&bucket.0).objects.remove(&name);
                 return (format!("{name} is removed"), lost);
@@ -135,8 +139,9 @@ impl Run {
 
 /// Tells whether an object holds history that is not waived, and whether later segments show that it has existed.
 fn is_needed(bucket: &SimBucket, name: &str) -> bool {
-    let (log, waiver) = (bucket.stored("log"), newest_waiver(bucket).unwrap_or_default());
-    let waived = waiver.strip_prefix("waivers/").unwrap_or_default();
+    let expiry = bucket.stored("waivers").into_iter().rfind(|it| !it.0.contains('.'));
+    let (log, waiver) = (bucket.stored("log"), expiry.unwrap_or_default().0);
+    let waived = waiver.strip_prefix("waivers/").unwrap_or("000000000000");
     match name.split('/').collect::<Vec<_>>()[..] {
         ["log", _, sequence] => sequence > waived && log.last().is_some_and(|it| it.0 != name),
         ["parts", label, _] => {

@@ -286,7 +286,13 @@ impl Run {
             }
             let count = self.rng.below(14);
             self.write(count).await?;
-            self.sample(damages).await?;
+            if let Verdict::Red(problems) = self.sample(damages).await?
+                && problems.contains("has a gap")
+                && !damages
+            {
+                // Otherwise, the invariant would not be checked for the rest of the phase.
+                self.acknowledge().await;
+            }
             let at = self.rng.index(self.hosts.len());
             self.kill(at).await?;
             self.jump_clocks(jumps);
@@ -367,7 +373,11 @@ impl Run {
                 }
                 _ => break,
             };
-            must(now_ms < began_ms + RECOVERY_MAX_MS, format!("long after the faults: {lacks}"))?;
+            let newest = ["log", "bases"].map(|folder| bucket.stored(folder).pop());
+            must(
+                now_ms < began_ms + RECOVERY_MAX_MS,
+                format!("long after the faults: {lacks}; the newest objects are {newest:?}"),
+            )?;
         }
         self.tally = tally;
         Ok(())
@@ -375,7 +385,7 @@ impl Run {
 
     /// Accepts lost history, if a fault can explain it. Otherwise, a false alarm stays, and fails the run.
     async fn acknowledge(&mut self) {
-        if (self.harm.is_damaged || self.harm.is_restored)
+        if (self.harm.is_damaged || self.harm.is_restored || self.source.compacts)
             && let Ok(archive) = self.open(&self.bucket).await
         {
             // It fails until the archiver has made a base.

@@ -80,8 +80,8 @@ impl Run {
         let (archive, mut report) = match self.status(&bucket).await? {
             Ok(green) => green,
             Err(problems) => {
-                let is_false_alarm = !self.harm.is_damaged
-                    && !self.harm.is_restored
+                let has_gap = self.source.compacts && problems.contains("has a gap");
+                let is_false_alarm = !(self.harm.is_damaged || self.harm.is_restored || has_gap)
                     && (problems.contains("acknowledge") || problems.contains("differ"));
                 return must(!is_false_alarm, format!("a false alarm: {problems}"))
                     .map(|()| Verdict::Red(problems));
@@ -167,6 +167,11 @@ impl Run {
                 format!("the old lease {id} has the TTL {ttl:?}"),
             )?;
         }
+        let has_gap = report.inventory.windows.len() > 1;
+        promised(
+            !has_gap || !bucket.stored("waivers").is_empty(),
+            "nobody has acknowledged a gap",
+        )?;
         let newest = |folder| bucket.stored(folder).pop().map_or(0, |(_, stored_ms)| stored_ms);
         promised(restorable_ms + millis(LAG_MAX) >= now_ms, "the archive is behind")?;
         promised(
@@ -180,9 +185,8 @@ impl Run {
 
     /// No clock may make an expiry delete what the retention keeps.
     fn check_expiry(&self, bucket: &SimBucket) -> Act {
-        let is_acknowledged = self.harm.is_damaged || self.harm.is_restored;
-        let Some((waiver, waived_ms)) = bucket.stored("waivers").pop().filter(|_| !is_acknowledged)
-        else {
+        let last = bucket.stored("waivers").into_iter().rfind(|it| !it.0.contains('.'));
+        let Some((waiver, waived_ms)) = last.filter(|_| !self.harm.is_damaged) else {
             return Ok(());
         };
         let oldest = bucket.stored(&waiver.replace("waivers", "bases")).pop();

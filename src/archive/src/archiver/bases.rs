@@ -14,7 +14,7 @@ use tracing::{error, info};
 
 use super::{Archiver, End, RETRY_PAUSE, WriterEpoch};
 use crate::cluster::{self, CALL_LIMIT};
-use crate::format::{self, Base, FOREIGN, WAIVERS, encode_object};
+use crate::format::{self, BASES, Base, FOREIGN, WAIVERS, encode_object};
 use crate::verify::accounts_hash;
 use crate::{Archive, Error, Spool, offload};
 
@@ -63,7 +63,7 @@ impl WriterEpoch<'_> {
 
     /// Looks at the archive, and makes a base if one becomes due before the next look. Changed users count from `users_at` on.
     async fn next_base(&self, users_at: &mut Instant) -> Result<(), End> {
-        let Archiver { runtime, options, bucket, .. } = self.archiver;
+        let Archiver { runtime, options, .. } = self.archiver;
         let archive = self.open_as_writer().await?;
         let waivers = archive.list(WAIVERS, "").await?;
         let Some(newest) = self.survey(&archive).await? else {
@@ -77,7 +77,9 @@ impl WriterEpoch<'_> {
                 Err(error) => self.archiver.failed("delete old objects", &error).await,
             }
         }
-        let until = runtime.now() + LIST_INTERVAL;
+        let (until, name) = (runtime.now() + LIST_INTERVAL, newest.name());
+        let from_newest = async || archive.list(BASES, &name[..name.len() - 1]).await;
+        let bases = from_newest().await?;
         while runtime.now() < until {
             if let Some(reason) = self.reason_after(&newest) {
                 return self.try_base(reason).await;
@@ -90,9 +92,10 @@ impl WriterEpoch<'_> {
             }
             self.collected().upkeep.base_failure.clear();
             runtime.sleep(CHECK_INTERVAL.min(options.base_interval / 4)).await;
-            // The metrics must follow soon if somebody empties the bucket, or acknowledges a loss.
+            // The metrics must follow soon if somebody empties the bucket or acknowledges a loss, or if an earlier writer's base arrives late.
             let has_losses = self.collected().has_losses;
-            if bucket.get(&newest.name()).await.map_err(Error::Bucket)?.is_none()
+            if bases.is_empty()
+                || from_newest().await? != bases
                 || (has_losses && archive.list(WAIVERS, "").await? != waivers)
             {
                 break;
@@ -104,7 +107,7 @@ impl WriterEpoch<'_> {
     /// NB: After a very long pause, the numbers of this archiver's next segments can be free again, because an expiry has deleted
     /// them. No reader follows such segments, as long as no base is tied to them.
     async fn open_as_writer(&self) -> Result<Archive, End> {
-        let archive = self.archiver.init().await?;
+        let archive = self.archiver.open_or_begin().await?;
         let own = self.collected().head.position.sequence;
         let is_passed = archive.bases.last().is_some_and(|base| base.after.sequence > own);
         if is_passed || archive.identity != Some(self.identity) {

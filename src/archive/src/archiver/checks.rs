@@ -8,7 +8,7 @@ use tracing::{error, info};
 
 use super::bases::CHECK_INTERVAL;
 use super::{Archiver, RETRY_PAUSE, WriterEpoch};
-use crate::format::{Base, Checkpoint};
+use crate::format::{Base, Checkpoint, WAIVERS};
 use crate::{Error, Verified, cluster};
 
 /// The time between two checkpoints while the cluster changes. The next archiver fetches the events since the last one again.
@@ -34,7 +34,7 @@ impl WriterEpoch<'_> {
                         || (it.revision < collected.revision
                             && runtime.now() - last >= CHECKPOINT_INTERVAL)
                 });
-                if !is_due || !collected.is_verified {
+                if !is_due || !collected.is_verified() {
                     continue;
                 }
                 (collected.revision, collected.digest.clone())
@@ -45,7 +45,12 @@ impl WriterEpoch<'_> {
                     self.collected().checkpoint = Some(Checkpoint { digest, ..found });
                     runtime.sleep((runtime.now() - last) * CHECKPOINT_REST).await;
                 }
-                Ok(None) => {}
+                // The cluster has compacted this revision, so the next one decides.
+                Ok(None) => {
+                    while self.collected().revision == revision {
+                        runtime.sleep(RETRY_PAUSE).await
+                    }
+                }
                 Err(error) => {
                     self.archiver.failed("ask for the cluster's hash", &error).await;
                     runtime.sleep(CHECK_INTERVAL).await;
@@ -78,7 +83,37 @@ impl WriterEpoch<'_> {
         }
     }
 
-    /// Verifies the archive on schedule, and at once after a base that follows a loss.
+    /// Lists the whole archive as often as it is verified. `bases` only looks at the objects of the latest state.
+    pub(super) async fn list_often(&self) -> Infallible {
+        let Archiver { runtime, options, bucket, has_old_losses, .. } = self.archiver;
+        let (mut next, mut waivers) = (runtime.now(), Vec::new());
+        let mut list = async || {
+            // The metrics must follow soon if somebody acknowledges a loss.
+            let is_open = has_old_losses.load(Ordering::Relaxed);
+            if runtime.now() < next
+                && !(is_open && bucket.list(WAIVERS, "").await.map_err(Error::Bucket)? != waivers)
+            {
+                return Ok(());
+            }
+            let archive = self.archiver.open().await?;
+            waivers = archive.list(WAIVERS, "").await?;
+            let losses = archive.inventory(false).await?.losses;
+            if let Some((_, texts)) = losses.last_key_value() {
+                error!(loss = texts.join("; "), "history is lost; see `archive status`");
+            }
+            has_old_losses.store(!losses.is_empty(), Ordering::Relaxed);
+            next = runtime.now() + options.verify_interval;
+            Ok(())
+        };
+        loop {
+            runtime.sleep(CHECK_INTERVAL).await;
+            if let Err(error) = list().await {
+                self.archiver.failed("list the archive", &error).await;
+            }
+        }
+    }
+
+    /// Verifies the archive on schedule. After a failure, it tries again as soon as a base follows the last loss.
     pub(super) async fn verify_often(&self) -> Infallible {
         let Archiver { runtime, options, .. } = self.archiver;
         let mut pause = VERIFY_PAUSE;
@@ -113,7 +148,7 @@ impl WriterEpoch<'_> {
         let Archiver { client, scratch, verify_worker, .. } = self.archiver;
         let archive = self.archiver.open().await?;
         let result = archive.verify(Some(client), scratch, verify_worker).await;
-        let mut losses: Vec<_> = archive.losses().collect();
+        let mut losses = archive.losses(self.collected().head.position.sequence);
         if let Err(Error::Mismatch(text)) = &result {
             let (sequence, time_ms) = archive.bases.last().map(Base::label).unwrap_or_default();
             losses.push(((sequence, time_ms + 1), text.clone()));
@@ -121,9 +156,7 @@ impl WriterEpoch<'_> {
         // `bases` looks after the older bases, and knows which ones are waived.
         let mut collected = self.collected();
         let newest = collected.base.as_ref().map(Base::label);
-        losses.retain(|(label, _)| {
-            Some(*label) > newest && label.0 <= collected.head.position.sequence
-        });
+        losses.retain(|(label, _)| Some(*label) > newest);
         for (label, text) in losses {
             error!(loss = text, "the archive has failed its verification");
             collected.upkeep.note_loss(label, text);

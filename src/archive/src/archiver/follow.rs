@@ -1,8 +1,7 @@
 //! Collects the cluster's revisions, with their times.
 //!
-//! **A restored cluster can have the same id and the same revisions with other content.** So an epoch stores nothing before it
-//! has compared the whole history: up to the log's checkpoint by HashKV, and from there on by the digest of the events. For the
-//! same reason, the watch never resumes by itself. If the end of the log is compacted, there is no proof, and a new run begins.
+//! The watch begins after the log's checkpoint. It first repeats the end of the log, and the digests of both must be equal. It
+//! never resumes by itself, because a restored cluster could respond instead. See `proof.rs`.
 //!
 //! **Events have no time.** So the archiver asks for the cluster's revision four times a second. A revision was made after the
 //! last probe that did not find it, and before the first one that did. This also holds while the watch is behind.
@@ -57,8 +56,12 @@ pub(super) struct Collected {
     pub base: Option<Base>,
     /// Whether the archive has a loss that nobody has acknowledged.
     pub has_losses: bool,
-    /// Whether the cluster has shown that it continues the log.
-    pub is_verified: bool,
+    /// Whether the watch exists.
+    pub has_watch: bool,
+    /// Whether the watch has repeated the end of the log.
+    has_repeated: bool,
+    /// Whether the cluster has the hash that the archive expects.
+    pub has_equal_hash: bool,
     /// Whether the first round of questions about leases has ended. An earlier segment could lack leases of any age.
     pub has_asked_leases: bool,
     /// Whether nothing more is collected.
@@ -69,7 +72,7 @@ pub(super) struct Collected {
     pub bytes: usize,
     pub revision: i64,
     pub digest: Bytes,
-    /// Until the epoch is verified, this is what the cluster must show. A new run has none until then.
+    /// Until the epoch is verified, this is what the cluster must show. It is `None` if the log has no such hash.
     pub checkpoint: Option<Checkpoint>,
     pub upkeep: Upkeep,
     pub users_ms: u64,
@@ -103,6 +106,11 @@ impl Collected {
         collected
     }
 
+    /// Tells whether the cluster has shown that it continues the log.
+    pub fn is_verified(&self) -> bool {
+        self.has_repeated && self.has_equal_hash
+    }
+
     fn settle_probes(&mut self) {
         while let Some(probe) = self.probes.front().filter(|probe| probe.revision <= self.revision)
         {
@@ -119,7 +127,7 @@ impl Collected {
                     "the changes up to revision {revision} differ between the archive and the cluster"
                 )));
             }
-            self.is_verified = true;
+            self.has_repeated = true;
         }
         Ok(())
     }
@@ -150,6 +158,11 @@ impl Archiver {
     }
 }
 
+/// Ends an epoch. The next one decides whether it can still continue the log.
+pub(super) fn interrupted(reason: &str) -> End {
+    Error::Cluster(reason.to_owned()).into()
+}
+
 impl WriterEpoch<'_> {
     pub(super) async fn read_events(&self) -> Result<Infallible, End> {
         let Archiver { client, runtime, .. } = self.archiver;
@@ -172,15 +185,15 @@ impl WriterEpoch<'_> {
             }
             let is_behind = {
                 let collected = self.collected();
-                !collected.is_verified || !collected.probes.is_empty()
+                !collected.has_repeated || !collected.probes.is_empty()
             };
             let response = match client.unless_silent(SILENCE_MAX, watch.next()).await {
                 Ok(response) => response?,
-                Err(_) if is_behind => return Err(self.interrupted("the watch is silent").await),
+                Err(_) if is_behind => return Err(interrupted("the watch is silent")),
                 Err(_) => continue,
             };
             if response.compact_revision > 0 {
-                return Err(self.interrupted("a compaction has ended the watch").await);
+                return Err(interrupted("a compaction has ended the watch"));
             } else if response.canceled {
                 return Err(Error::Cluster(response.cancel_reason).into());
             }
@@ -188,44 +201,15 @@ impl WriterEpoch<'_> {
             let header = ResponseHeader { revision: 0, ..response.header.unwrap_or_default() };
             cluster::check(&header, self.identity, 0)?;
             if response.created {
-                // NB: The watch comes first. It breaks if the cluster is replaced after the hash.
-                self.compare_hash(&repeated).await?;
-                self.collected().verify(&repeated)?;
+                let mut collected = self.collected();
+                collected.has_watch = true;
+                collected.verify(&repeated)?;
             }
             self.archiver.check_clock()?;
             if !self.take(&response.events, &mut repeated)? {
-                return Err(self.interrupted("the watch has left out a revision").await);
+                return Err(interrupted("the watch has left out a revision"));
             }
         }
-    }
-
-    /// Decides whether the next epoch can still continue the log.
-    async fn interrupted(&self, reason: &str) -> End {
-        match compact_revision(&self.archiver.client, ZERO, 0).await {
-            Ok(compacted) if compacted >= self.collected().revision => End::Overtaken,
-            _ => Error::Cluster(reason.to_owned()).into(),
-        }
-    }
-
-    /// Compares the cluster's hash with the expected one. For a new run, it becomes the first checkpoint.
-    async fn compare_hash(&self, (revision, digest): &(i64, Bytes)) -> Result<(), End> {
-        let found = cluster::checkpoint(&self.archiver.client, *revision).await?;
-        let expected = self.collected().checkpoint.clone();
-        let is_comparable =
-            |it: &Checkpoint| expected.as_ref().is_none_or(|own| own.compacted == it.compacted);
-        let Some(found) = found.filter(is_comparable) else {
-            return Err(self
-                .interrupted("a compaction has interrupted the comparison of hashes")
-                .await);
-        };
-        if expected.is_some_and(|expected| expected.hash != found.hash) {
-            let evidence = format!(
-                "the hash of revision {revision} differs between the archive and the cluster"
-            );
-            return Err(other_history(&evidence).into());
-        }
-        self.collected().checkpoint = Some(Checkpoint { digest: digest.clone(), ..found });
-        Ok(())
     }
 
     /// Collects the events of one response, which has only whole revisions. Returns whether they follow the last ones.
@@ -233,7 +217,7 @@ impl WriterEpoch<'_> {
         let number = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let (now_ms, mut collected) = (self.archiver.wall_ms(), self.collected());
         for events in events.chunk_by(|a, b| number(a) == number(b)) {
-            match (number(&events[0]), collected.is_verified) {
+            match (number(&events[0]), collected.has_repeated) {
                 (number, true) if number == collected.revision + 1 => {
                     collected.add(number, events, now_ms)
                 }

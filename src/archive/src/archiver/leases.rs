@@ -1,11 +1,12 @@
 //! Asks for leases, because a watch only shows their ids.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use mainstay_proto::etcdserverpb::{LeaseLeasesRequest, LeaseTimeToLiveRequest};
+use mainstay_runtime::Instant;
 
 use super::{Archiver, WriterEpoch};
 use crate::Error;
@@ -18,10 +19,16 @@ const LIST_INTERVAL: Duration = Duration::from_secs(8);
 /// The pause between two rounds of requests, and the maximum number of requests in a round. They limit the load on the cluster.
 const ROUND: (Duration, usize) = (Duration::from_millis(50), 100);
 
+/// The least time between two questions about a noted lease.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 #[derive(Default)]
 struct Leases {
-    /// The leases whose TTL is in the log.
-    noted: BTreeSet<i64>,
+    /// The leases that are in the log, with their TTLs.
+    noted: BTreeMap<i64, i64>,
+    /// The noted leases that events have named again. Their ids may have been granted anew, with other TTLs.
+    used: BTreeSet<i64>,
+    recheck_at: Instant,
     /// The leases to ask for. The last one is the most urgent.
     wanted: Vec<i64>,
 }
@@ -51,18 +58,29 @@ impl WriterEpoch<'_> {
             self.archiver.client.lease_leases(LeaseLeasesRequest {}, Some(CALL_LIMIT)).await?;
         let (alive, seen_ms): (BTreeSet<i64>, _) =
             (listed.leases.iter().map(|it| it.id).collect(), self.archiver.wall_ms());
-        let ended =
-            leases.noted.difference(&alive).map(|id| LeaseNote { id: *id, ttl: 0, seen_ms });
+        let ended = leases.noted.keys().filter(|id| !alive.contains(id)).map(|id| LeaseNote {
+            id: *id,
+            ttl: 0,
+            seen_ms,
+        });
         self.collected().leases.extend(ended);
-        leases.noted.retain(|id| alive.contains(id));
-        leases.wanted = alive.difference(&leases.noted).copied().collect();
+        leases.noted.retain(|id, _| alive.contains(id));
+        leases.used.extend(leases.wanted.iter().filter(|id| leases.noted.contains_key(id)));
+        leases.wanted = alive.into_iter().filter(|id| !leases.noted.contains_key(id)).collect();
         Ok(())
     }
 
     async fn ask_for_ttls(&self, leases: &mut Leases) -> Result<(), Error> {
-        let Archiver { client, .. } = self.archiver;
+        let Archiver { client, runtime, .. } = self.archiver;
         let named = std::mem::take(&mut self.collected().named_leases);
-        leases.wanted.extend(named.difference(&leases.noted));
+        let (used, new): (Vec<i64>, Vec<i64>) =
+            named.iter().partition(|id| leases.noted.contains_key(id));
+        leases.used.extend(used);
+        leases.wanted.extend(new);
+        if leases.wanted.is_empty() && runtime.now() >= leases.recheck_at {
+            leases.wanted.extend(std::mem::take(&mut leases.used));
+            leases.recheck_at = runtime.now() + RECHECK_INTERVAL;
+        }
         let rest = leases.wanted.len().saturating_sub(ROUND.1);
         let ask = |id: &i64| {
             client.lease_time_to_live(
@@ -72,7 +90,9 @@ impl WriterEpoch<'_> {
         };
         let questions: Vec<_> = leases.wanted[rest..].iter().map(ask).collect();
         for lease in try_join_all(questions).await? {
-            if lease.granted_ttl > 0 && leases.noted.insert(lease.id) {
+            if lease.granted_ttl > 0
+                && leases.noted.insert(lease.id, lease.granted_ttl) != Some(lease.granted_ttl)
+            {
                 let note = LeaseNote {
                     id: lease.id,
                     ttl: lease.granted_ttl,

@@ -5,7 +5,8 @@
 //!
 //! The time as the writer is an *epoch*. It starts from the last segment, and it ends when the watch breaks. During an epoch, these
 //! loops run side by side, so a slow one does not delay the segments:
-//! - `follow` proves that the cluster continues the log, reads the events, and gives them their times.
+//! - `follow` reads the events, and gives them their times.
+//! - `proof` compares the cluster's history with the log's.
 //! - `leases` asks for leases.
 //! - `segments` writes what the others have collected.
 //! - `bases` makes bases.
@@ -15,6 +16,7 @@ mod bases;
 mod checks;
 mod follow;
 mod leases;
+mod proof;
 mod segments;
 
 use std::pin::{Pin, pin};
@@ -29,11 +31,12 @@ use mainstay_runtime::{LogLimit, Runtime, Worker, timeout};
 use tracing::{info, warn};
 
 use self::follow::{Collected, Probe};
-use crate::format::{Base, Checkpoint, Header, IDENTITY, Identity, Position, Upkeep, segment_name};
-use crate::reader::Head;
-use crate::{
-    Archive, Bucket, Error, Keys, RestorePoint, Scratch, TOLERANCE_MS, cluster, millis, offload,
+use self::proof::Proof;
+use crate::format::{
+    Base, Header, IDENTITY, Identity, LOG, Position, Segment, Upkeep, encode_object, segment_name,
 };
+use crate::reader::Head;
+use crate::{Archive, Bucket, Error, Keys, Scratch, TOLERANCE_MS, cluster, millis};
 
 /// The pause before anything that has failed is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -98,6 +101,8 @@ pub struct Archiver {
     options: Options,
     /// Whether a base is due, whatever the archive has.
     owes_base: AtomicBool,
+    /// Whether the last listing of the whole archive has shown a loss that nobody has acknowledged.
+    has_old_losses: AtomicBool,
     /// The wall time minus the monotonic time at the beginning of the epoch, in milliseconds.
     clock_offset: AtomicU64,
     /// The last position that this archiver has written or read. It shows if the bucket loses the end of the log.
@@ -118,8 +123,8 @@ struct WriterEpoch<'a> {
 
 /// Why an epoch has ended.
 enum End {
-    /// The cluster no longer has the revisions after the one in the log.
-    Overtaken,
+    /// Nothing can prove that the cluster continues the log, for this reason.
+    Gap(String),
     /// Another archiver has written the next segment.
     Deposed,
     Stopped,
@@ -144,6 +149,7 @@ impl Archiver {
         let runtime = client.runtime().clone();
         Self {
             owes_base: options.new_base.into(),
+            has_old_losses: AtomicBool::default(),
             clock_offset: AtomicU64::default(),
             seen: Mutex::default(),
             metrics: Arc::default(),
@@ -174,15 +180,18 @@ impl Archiver {
         &self,
         mut stop: Pin<&mut (dyn Future<Output = ()> + Send)>,
     ) -> Result<(), Error> {
-        let (mut is_deposed, mut overtaken_at) = (false, None);
+        let (mut is_deposed, mut gap) = (false, None);
         loop {
             let begun = tokio::select! {
                 biased;
                 () = &mut stop => return Ok(()),
-                begun = self.begin_epoch(is_deposed, overtaken_at) => begun,
+                begun = self.begin_epoch(is_deposed, gap.as_ref()) => begun,
             };
             let (end, reached) = match begun {
-                Ok(epoch) => (epoch.run(stop.as_mut()).await, Some(epoch.collected().revision)),
+                Ok((epoch, proof)) => (
+                    epoch.run(proof, stop.as_mut()).await,
+                    Some(epoch.collected().head.position.sequence),
+                ),
                 Err(error) => (End::Failed(error), None),
             };
             self.metrics.is_writer.set(0);
@@ -191,7 +200,7 @@ impl Archiver {
                 End::Stopped => return Ok(()),
                 End::Failed(error @ Error::Rejected(_)) => return Err(error),
                 End::Failed(error) => self.failed("follow the cluster", &error).await,
-                End::Overtaken => overtaken_at = reached,
+                End::Gap(reason) => gap = reached.map(|sequence| (sequence, reason)),
                 End::Deposed => {
                     let Metrics {
                         restorable, last_base, is_base_overdue, verified, status, ..
@@ -205,73 +214,93 @@ impl Archiver {
         }
     }
 
-    /// `overtaken_at` is a revision at which the log cannot continue.
+    /// `gap` is a segment after which the log cannot continue, with the reason.
     async fn begin_epoch(
         &self,
         is_deposed: bool,
-        overtaken_at: Option<i64>,
-    ) -> Result<WriterEpoch<'_>, Error> {
+        gap: Option<&(u64, String)>,
+    ) -> Result<(WriterEpoch<'_>, Proof), Error> {
         if is_deposed {
             self.stand_by().await?;
         }
-        let archive = self.init().await?;
-        let identity = archive.identity.expect("`init` has checked it");
+        let archive = self.open_or_begin().await?;
+        let identity = archive.identity.expect("it is checked");
         let mut head = archive.head().await?;
         archive.check_keys(&head)?;
         self.note_lost_end(identity, &mut head);
-        // NB: Ask the cluster after the archive. Otherwise, another writer could make the archive seem ahead of the cluster.
-        cluster::check(&cluster::present(&self.client).await?, identity, head.position.revision)?;
-        let expected = match head.hash.is_empty() || overtaken_at == Some(head.position.revision) {
-            true => None,
-            false => self.expected_hash(&archive, &mut head.position).await?,
-        };
         self.clock_offset.store(self.present_offset(), Ordering::Relaxed);
-        let probe = self.probe(identity, head.position.revision).await?;
-        if expected.is_none() {
-            if head.position.sequence > 0 {
-                cluster::check_raft_index(&self.client, head.position.raft_index).await?;
-                let reason = match head.hash.is_empty() {
-                    true => "its last segment is not usable",
-                    false => {
-                        "the cluster has compacted what would prove that it continues the archive"
-                    }
-                };
-                let (after, until) = (head.position.revision, probe.revision);
+        // NB: Ask the cluster after the archive. Otherwise, another writer could make the archive seem ahead of the cluster.
+        let mut probe = self.probe(identity, head.position.revision).await?;
+        let (mut upkeep, has_history) =
+            (self.upkeep(&archive, &head.position, probe.asked_ms), !archive.bases.is_empty());
+        let proof = match gap.filter(|gap| gap.0 == head.position.sequence) {
+            Some((_, reason)) => Proof::Gap(reason.clone()),
+            None if head.hash.is_empty() => Proof::Gap("the last segment is not usable".to_owned()),
+            None => self.choose_proof(archive, &head.position, probe.revision).await?,
+        };
+        let went_back = cluster::check_raft_index(&self.client, head.position.raft_index).await;
+        if let Proof::Gap(reason) = &proof {
+            went_back?;
+            probe = self.probe(identity, head.position.revision).await?;
+            let (after, until) = (head.position.revision, probe.revision);
+            if has_history {
                 warn!(after, until, reason, "the archive gets a gap and a new base");
+                let text = format!(
+                    "the archive has a gap after revision {after}, because {reason}. If the cluster was restored, it needs an archive of its own"
+                );
+                upkeep.note_loss((head.position.sequence + 1, 0), text);
             }
             head.begin_run(&probe);
-        } else if let Err(Error::Rejected(_)) =
-            cluster::check_raft_index(&self.client, head.position.raft_index).await
-        {
+        } else if let Err(Error::Rejected(_)) = went_back {
             // A restored cluster can have the same keys, but other users and leases.
             self.owes_base.store(true, Ordering::Relaxed);
         }
         head.position.set_clock(probe.asked_ms);
-        let upkeep = self.upkeep(&archive, &head.position, probe.asked_ms);
+        let expected = if let Proof::Checkpoint(it) = &proof { Some(it.clone()) } else { None };
         let collected = Mutex::new(Collected::new(head, probe, expected, upkeep));
-        Ok(WriterEpoch { archiver: self, identity, collected })
+        Ok((WriterEpoch { archiver: self, identity, collected }, proof))
     }
 
-    /// Opens the archive, and begins it if there is none. It also tests the bucket's conditional writes.
+    /// Begins the archive if there is none, and returns it.
     ///
     /// # Errors
     /// If the bucket or the cluster fails. [`Error::Rejected`] if another attempt would not help.
     pub async fn init(&self) -> Result<Archive, Error> {
+        let archive = self.open_or_begin().await?;
+        if let Some(identity) = archive.identity.filter(|_| archive.bases.is_empty()) {
+            // This empty segment tells a new archive from one that has lost all but its header.
+            let (name, first) = (segment_name(0), Segment { identity, ..Segment::default() });
+            let stored = self.keys.seal(&name, encode_object(&first));
+            self.bucket.create(&name, stored).await.map_err(Error::Bucket)?;
+        }
+        Ok(archive)
+    }
+
+    /// Opens the archive, and writes its header if that is missing. Until the first segment, it also tests conditional writes.
+    async fn open_or_begin(&self) -> Result<Archive, Error> {
         let archive = self.open().await?;
         let seen = self.seen().as_ref().map(|seen| seen.0);
+        if !self.options.may_init
+            && seen.is_none()
+            && archive.bases.is_empty()
+            && (archive.identity.is_none() || archive.list(LOG, "").await?.is_empty())
+        {
+            let text = "there is no archive at this URL. If there was one, its history is lost. `archive init` begins a new one";
+            return Err(Error::Rejected(text.to_owned()));
+        }
         let identity = match archive.identity.or(seen) {
             Some(identity) => identity,
-            None if self.options.may_init => Identity {
+            None => Identity {
                 cluster_id: cluster::present(&self.client).await?.cluster_id,
                 archive_id: self.runtime.random_u64(),
             },
-            None => {
-                let text = "there is no archive at this URL. If there was one, its history is lost. `archive init` begins a new one";
-                return Err(Error::Rejected(text.to_owned()));
-            }
         };
         let create = || self.bucket.create(IDENTITY, Header::encoded(identity, self.keys.ids()));
-        if create().await.map_err(Error::Bucket)? && create().await.map_err(Error::Bucket)? {
+        let is_due = seen.is_none() || archive.lacks_header();
+        if is_due
+            && create().await.map_err(Error::Bucket)?
+            && create().await.map_err(Error::Bucket)?
+        {
             let text = "the bucket ignores conditional writes (If-None-Match), so two archivers could overwrite each other";
             return Err(Error::Rejected(text.to_owned()));
         }
@@ -304,49 +333,6 @@ impl Archiver {
         };
         let position = &mut head.position;
         position.upkeep.get_or_insert_default().note_loss((position.sequence + 1, 0), text);
-    }
-
-    /// Returns a hash that the cluster must have if it continues the log, or `None` if there is none.
-    async fn expected_hash(
-        &self,
-        archive: &Archive,
-        end: &mut Position,
-    ) -> Result<Option<Checkpoint>, Error> {
-        let compacted = cluster::compact_revision(&self.client, cluster::ZERO, 0).await?;
-        let known = end.checkpoint.as_ref().map_or(0, |it| it.compacted).max(end.compacted);
-        // NB: HashKV fails for the compact revision itself, unless that is still the newest one.
-        let is_current = |it: &Checkpoint| {
-            it.compacted == compacted && (it.revision > compacted || it.revision == end.revision)
-        };
-        if compacted.max(1) < known {
-            return Err(cluster::other_history(&format!(
-                "the cluster's compact revision went back from {known} to {compacted}"
-            )));
-        } else if end.checkpoint.as_ref().is_some_and(is_current) {
-            return Ok(end.checkpoint.clone());
-        } else if compacted > end.revision {
-            return Ok(None);
-        }
-        // Each compaction changes all hashes.
-        info!(
-            revision = end.revision,
-            "rebuilding the archive's last revision, to compare it with the cluster"
-        );
-        let state = match archive
-            .rebuild(end, RestorePoint::Revision(end.revision), &self.scratch)
-            .await
-        {
-            Err(Error::RestorePoint(_)) => {
-                for (label, text) in archive.losses().filter(|(label, _)| label.0 <= end.sequence) {
-                    end.upkeep.get_or_insert_default().note_loss(label, text);
-                }
-                return Ok(None);
-            }
-            state => state?,
-        };
-        let (revision, digest) = (end.revision, end.digest.clone());
-        let hash = offload(&self.verify_worker, move || state.hash(revision, compacted)).await?;
-        Ok(hash.map(|hash| Checkpoint { revision, compacted, hash, digest }))
     }
 
     /// Returns the record that an epoch continues.
@@ -460,13 +446,14 @@ impl Head {
 }
 
 impl WriterEpoch<'_> {
-    async fn run(&self, mut stop: Pin<&mut (dyn Future<Output = ()> + Send)>) -> End {
+    async fn run(&self, proof: Proof, mut stop: Pin<&mut (dyn Future<Output = ()> + Send)>) -> End {
         let mut writing = pin!(self.write_segments());
         let end = tokio::select! {
             biased;
             () = &mut stop => End::Stopped,
             () = &mut writing => return End::Deposed,
             Err(end) = self.read_events() => end,
+            Err(end) = self.prove(proof) => end,
             Err(end) = self.probe_often() => end,
             Err(end) = self.keep_bases() => end,
             never = self.note_progress() => match never {},
@@ -474,6 +461,7 @@ impl WriterEpoch<'_> {
             never = self.note_hashes() => match never {},
             never = self.note_users() => match never {},
             never = self.verify_often() => match never {},
+            never = self.list_often() => match never {},
         };
         // If the cluster is lost, these are its last writes.
         self.collected().is_closed = true;

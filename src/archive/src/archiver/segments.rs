@@ -1,5 +1,6 @@
 //! Writes the log, one segment after the other. The next one begins only when the one before it is stored, so the log has no holes.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use prost::Message;
@@ -26,7 +27,9 @@ impl WriterEpoch<'_> {
         loop {
             let segment = {
                 let mut collected = self.collected();
-                if collected.is_closed && collected.revisions.is_empty() {
+                if collected.is_closed
+                    && (collected.revisions.is_empty() || !collected.is_verified())
+                {
                     return;
                 }
                 collected
@@ -69,9 +72,11 @@ impl WriterEpoch<'_> {
     /// Sets the metrics that describe the stored archive.
     pub(super) fn publish(&self, collected: &Collected) {
         let (metrics, end) = (&self.archiver.metrics, &collected.head.position);
+        let has_losses =
+            collected.has_losses || self.archiver.has_old_losses.load(Ordering::Relaxed);
         let Some(base) = &collected.base else {
             metrics.restorable.set(0);
-            let has_failed = collected.has_losses || !collected.upkeep.base_failure.is_empty();
+            let has_failed = has_losses || !collected.upkeep.base_failure.is_empty();
             return metrics.status.set(1 + usize::from(has_failed));
         };
         let seconds =
@@ -80,8 +85,7 @@ impl WriterEpoch<'_> {
         seconds(&metrics.last_base, base.time_ms);
         seconds(&metrics.verified, collected.upkeep.verified_ms);
         metrics.is_base_overdue.set(is_base_overdue(end, base).into());
-        let code =
-            if collected.has_losses { 2 } else { Problem::code(&upkeep_problems(end, base)) };
+        let code = if has_losses { 2 } else { Problem::code(&upkeep_problems(end, base)) };
         metrics.status.set(code.into());
     }
 }
@@ -98,7 +102,7 @@ impl Collected {
         // An archiver that cannot reach the cluster writes nothing, so that another one takes over.
         let is_idle = waited >= IDLE_INTERVAL && self.complete_ms != stored.complete_ms;
         let is_urgent = !self.has_written || self.is_closed || self.bytes >= SEGMENT_BYTES;
-        let is_ready = self.is_verified && (self.has_asked_leases || self.is_closed);
+        let is_ready = self.is_verified() && (self.has_asked_leases || self.is_closed);
         is_ready && (is_urgent || (waited >= interval && (has_news || is_idle)))
     }
 

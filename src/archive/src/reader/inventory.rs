@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::StreamExt;
 
 use super::Archive;
-use crate::Error;
 use crate::format::{
-    BASES, Base, FRAME_BYTES, LOG, Label, MISSING, PARTS, Position, WAIVERS, WRONG_SIZE,
-    label_after, label_of, segment_name, sequence_of,
+    BASES, Base, FRAME_BYTES, GROUP_SEGMENTS, LOG, Label, MISSING, Names, PARTS, Position, WAIVERS,
+    WRONG_SIZE, group_name, label_after, label_of, segment_name, sequence_of, waiver_label,
 };
+use crate::{Error, Object};
 
 /// The content of an archive. [`Archive::problems`] has the unusable objects.
 #[derive(Debug, Default)]
@@ -34,6 +34,10 @@ pub struct Inventory {
     pub(crate) newest: Option<Base>,
     /// Sentences about lost history that no waiver covers, by the first label of a base that they do not affect.
     pub(crate) losses: BTreeMap<Label, Vec<String>>,
+    /// The objects of these losses.
+    pub(crate) lost: Vec<Names>,
+    /// The sentence about a loss that only the log records. A repair does not end it.
+    pub(crate) recorded: Option<String>,
     /// Sentences about wrong objects that no restore needs.
     pub(crate) strays: Vec<String>,
 }
@@ -45,6 +49,10 @@ pub struct Window {
     pub revisions: (i64, i64),
     /// The first time and the last one.
     pub times_ms: (u64, u64),
+}
+
+fn stray(name: &str) -> String {
+    format!("the object {name} does not belong to this archive")
 }
 
 impl Archive {
@@ -65,29 +73,19 @@ impl Archive {
         verify: bool,
     ) -> Result<Inventory, Error> {
         (self.progress)("listing the objects");
-        let before = first.checked_sub(1).map(segment_name).unwrap_or_default();
-        let (log, parts) = (self.list(LOG, &before).await?, self.list(PARTS, "").await?);
+        let mut inventory = Inventory { end: end.clone(), ..Inventory::default() };
+        // The groups before these are empty, or nobody needs them.
+        let waivers = self.list(WAIVERS, "").await?;
+        let expired = waivers.iter().rev().find_map(|it| label_of(&it.name)).unwrap_or_default();
+        let oldest = self.bases.first().map_or(0, |base| base.after.sequence).min(expired.0);
+        let sequences = self.list_log(first.max(oldest), &mut inventory).await?;
         // NB: List in this order. An expiry writes its waiver, and then deletes an old base before everything that the base needs.
-        let bases = self.list(BASES, "").await?;
-        let sequences: BTreeSet<u64> = log.iter().filter_map(|it| sequence_of(&it.name)).collect();
+        let (parts, bases) = (self.list(PARTS, "").await?, self.list(BASES, "").await?);
         let sizes: BTreeMap<&String, u64> =
             parts.iter().chain(&bases).map(|it| (&it.name, it.bytes)).collect();
-        let foreign = log.iter().map(|it| &it.name).filter(|name| sequence_of(name).is_none());
-        let foreign = foreign.chain(sizes.keys().copied().filter(|name| label_of(name).is_none()));
-        let last = segment_name(end.sequence);
-        let mut inventory = Inventory {
-            base_bytes: sizes.values().sum(),
-            segments: sequences.len(),
-            segment_bytes: log.iter().map(|it| it.bytes).sum(),
-            stored_ms: log.iter().rfind(|it| it.name == last).map(|it| it.stored_ms),
-            strays: foreign
-                .map(|name| format!("the object {name} does not belong to this archive"))
-                .collect(),
-            ..Inventory::default()
-        };
-        let short =
-            log.into_iter().filter(|it| it.bytes <= FRAME_BYTES && sequence_of(&it.name).is_some());
-        self.unusable().extend(short.map(|it| (it.name, WRONG_SIZE)));
+        let foreign = sizes.keys().filter(|name| label_of(name).is_none());
+        inventory.strays.extend(foreign.map(|name| stray(name)));
+        inventory.base_bytes = sizes.values().sum();
         let mut covered = None;
         for base in self.bases.iter().filter(|base| sizes.contains_key(&base.name())) {
             if !self.has_parts(base, &sizes, verify).await? {
@@ -116,9 +114,60 @@ impl Archive {
             .chain(end.upkeep.iter().map(|it| &it.base));
         let missing = named.filter(|name| !name.is_empty() && !sizes.contains_key(name));
         self.unusable().extend(missing.map(|name| (name.clone(), MISSING)));
-        inventory.end = end;
+
         self.find_losses(&mut inventory, &sequences, first).await?;
         Ok(inventory)
+    }
+
+    /// Returns the numbers of the segments from `first` on. There can be millions, so it lists one group at a time.
+    async fn list_log(
+        &self,
+        first: u64,
+        inventory: &mut Inventory,
+    ) -> Result<BTreeSet<u64>, Error> {
+        let (mut sequences, last) = (BTreeSet::new(), inventory.end.sequence);
+
+        let last_group = last / GROUP_SEGMENTS;
+        for group in (first / GROUP_SEGMENTS).min(last_group)..=last_group {
+            let start = first.max(group * GROUP_SEGMENTS);
+            let before = start.checked_sub(1).map(segment_name).unwrap_or_default();
+            // The last listing also finds what follows the log.
+            let folder = if group < last_group { group_name(start) } else { LOG.to_owned() };
+            for Object { name, bytes, stored_ms } in self.list(&folder, &before).await? {
+                inventory.segment_bytes += bytes;
+                match sequence_of(&name).inspect(|sequence| _ = sequences.insert(*sequence)) {
+                    None => inventory.strays.push(stray(&name)),
+                    Some(_) if bytes <= FRAME_BYTES => _ = self.unusable().insert(name, WRONG_SIZE),
+                    Some(sequence) if sequence == last => inventory.stored_ms = Some(stored_ms),
+                    Some(_) => {}
+                }
+            }
+        }
+        inventory.segments = sequences.len();
+        Ok(sequences)
+    }
+
+    /// Returns the label before which nothing is missed, and the later acknowledgements.
+    async fn waivers(
+        &self,
+        inventory: &mut Inventory,
+    ) -> Result<(Label, Vec<(Label, Vec<Names>)>), Error> {
+        let oldest = self.bases.first().map_or(0, |base| base.after.sequence);
+        let start = (inventory.end.upkeep.as_ref().map_or(oldest, |it| it.promised_after), 0);
+        let (mut expired, mut acknowledged) = (None, Vec::new());
+        for Object { name, .. } in self.list(WAIVERS, "").await?.iter().rev() {
+            match (waiver_label(name), self.waiver(name).await) {
+                (Some((label, true)), Ok(waiver)) => acknowledged.push((label, waiver.lost)),
+                (Some((label, false)), Ok(_)) => {
+                    expired = Some(label);
+                    break;
+                }
+                (_, Err(Error::Object { problem: MISSING, .. }) | Ok(_)) => {}
+                (_, Err(error @ Error::Object { .. })) => inventory.strays.push(error.to_string()),
+                (_, Err(error)) => return Err(error),
+            }
+        }
+        Ok((start.max(expired.unwrap_or_default()), acknowledged))
     }
 
     /// Sorts the unusable objects into losses and strays, and forgets those that are waived.
@@ -128,57 +177,55 @@ impl Archive {
         listed: &BTreeSet<u64>,
         first: u64,
     ) -> Result<(), Error> {
-        let Inventory { end, losses, strays, .. } = inventory;
-        let oldest = self.bases.first().map_or(0, |base| base.after.sequence);
-        let mut start = (end.upkeep.as_ref().map_or(oldest, |it| it.promised_after), 0);
-        for waiver in self.list(WAIVERS, "").await?.iter().rev() {
-            match (label_of(&waiver.name), self.check_waiver(&waiver.name).await) {
-                (Some(label), Ok(())) => {
-                    start = start.max(label);
-                    break;
-                }
-                (_, Err(Error::Object { problem: MISSING, .. }) | Ok(())) => {}
-                (_, Err(error @ Error::Object { .. })) => strays.push(error.to_string()),
-                (_, Err(error)) => return Err(error),
-            }
-        }
+        let (start, acknowledged) = self.waivers(inventory).await?;
+        let is_open =
+            |names: &Names| !acknowledged.iter().flat_map(|it| &it.1).any(|it| it.contains(names));
+        let Inventory { end, losses, lost, recorded, strays, .. } = inventory;
         let mut unusable = self.unusable();
-        unusable.retain(|name, _| label_after(name).is_none_or(|label| label > start));
+        unusable.retain(|name, _| {
+            label_after(name).is_none_or(|label| label > start) && is_open(&Names::of(name))
+        });
         let mut next = start.0.max(first) + 1;
-        let mut holes = Vec::new();
         for present in listed
             .range(next..)
             .copied()
             .take_while(|it| *it <= end.sequence)
             .chain([end.sequence + 1])
         {
-            if present > next {
-                let (from, to) = (segment_name(next), segment_name(present - 1));
-                let text = match from == to {
-                    true => Error::object(&from, MISSING).to_string(),
-                    false => format!("the objects {from} to {to} are missing"),
+            let hole = (present > next)
+                .then(|| Names { first: segment_name(next), last: segment_name(present - 1) });
+            if let Some(hole) = hole.filter(is_open) {
+                let text = match hole.first == hole.last {
+                    true => Error::object(&hole.first, MISSING).to_string(),
+                    false => format!("the objects {} to {} are missing", hole.first, hole.last),
                 };
                 losses.entry((present - 1, 0)).or_default().push(text);
-                holes.push(from..=to);
+                lost.push(hole);
             }
             next = present + 1;
         }
-        for (name, problem) in
-            unusable.iter().filter(|it| !holes.iter().any(|hole| hole.contains(it.0)))
-        {
-            let text = Error::object(name, problem).to_string();
+        let holes = lost.len();
+        for (name, problem) in unusable.iter() {
+            let (text, names) = (Error::object(name, problem).to_string(), Names::of(name));
             // An object beyond the end of the log is no part of the history.
             match label_after(name).filter(|label| label.0 <= end.sequence) {
-                Some(label) => losses.entry(label).or_default().push(text),
+                _ if lost[..holes].iter().any(|hole| hole.contains(&names)) => {}
+                Some(label) => {
+                    losses.entry(label).or_default().push(text);
+                    lost.push(names);
+                }
                 None => strays.push(text),
             }
         }
-        if let Some(upkeep) = end.upkeep.as_ref().filter(|it| it.loss_label() > start) {
+        let waived = acknowledged.iter().map(|it| it.0).fold(start, Label::max);
+        if let Some(upkeep) = end.upkeep.as_ref().filter(|it| it.loss_label() > waived) {
             let found = losses.entry(upkeep.loss_label()).or_default();
             if found.is_empty() {
-                found.extend(
-                    upkeep.loss.iter().map(|it| format!("an archiver has found that {}", it.text)),
-                );
+                *recorded = upkeep
+                    .loss
+                    .as_ref()
+                    .map(|it| format!("an archiver has found that {}", it.text));
+                found.extend(recorded.clone());
             }
         }
         Ok(())

@@ -10,6 +10,7 @@ mod state;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -27,9 +28,6 @@ use crate::{Bucket, Error, Keys, Object, Scratch};
 
 /// The attempts to fetch an object. A restore needs thousands, and one broken connection must not end it.
 const ATTEMPTS: usize = 3;
-
-/// An unusable segment that is this far beyond the one before it is a stray object, and not the end of the log.
-const STRAY_DISTANCE: u64 = 1000;
 
 /// The number of objects that are fetched at the same time.
 const FETCHES: usize = 16;
@@ -120,6 +118,10 @@ impl Archive {
         Ok(archive)
     }
 
+    pub(crate) fn lacks_header(&self) -> bool {
+        self.unusable().contains_key(IDENTITY)
+    }
+
     fn wrong_key(&self) -> Error {
         Error::Rejected(match self.keys.is_empty() {
             true => "the archive is encrypted: give its key with --archive-key-file".to_owned(),
@@ -157,6 +159,12 @@ impl Archive {
         self.head().await.map(|head| (head.position.revision, head.position.complete_ms))
     }
 
+    /// Returns the archiver's time between two segments.
+    pub fn interval(&self) -> Duration {
+        let upkeep = self.bases.last().and_then(|base| base.after.upkeep.as_ref());
+        Duration::from_millis(upkeep.map_or(0, |upkeep| upkeep.interval_ms))
+    }
+
     /// Returns a sentence for each unusable object that this reader has met.
     pub fn problems(&self) -> Vec<String> {
         self.unusable()
@@ -165,11 +173,13 @@ impl Archive {
             .collect()
     }
 
-    /// Returns the problems that concern history, each with the first label of a base that it does not affect.
-    pub(crate) fn losses(&self) -> impl Iterator<Item = (format::Label, String)> + use<> {
-        self.unusable().clone().into_iter().filter_map(|(name, problem)| {
-            Some((format::label_after(&name)?, Error::object(&name, problem).to_string()))
-        })
+    /// Returns the problems that concern the history up to a segment, each with the first label of a base that it does not affect.
+    pub(crate) fn losses(&self, last: u64) -> Vec<(format::Label, String)> {
+        let loss = |(name, problem): (&String, &&'static str)| {
+            let label = format::label_after(name).filter(|label| label.0 <= last)?;
+            Some((label, Error::object(name, problem).to_string()))
+        };
+        self.unusable().iter().filter_map(loss).collect()
     }
 
     fn unusable(&self) -> MutexGuard<'_, BTreeMap<String, &'static str>> {
@@ -207,9 +217,10 @@ impl Archive {
         Ok((decode_object(name, &encoded)?, format::hash_in(&encoded)))
     }
 
-    pub(crate) async fn check_waiver(&self, name: &str) -> Result<(), Error> {
-        let (Waiver { identity }, _) = self.record(name).await?;
-        (Some(identity) == self.identity).then_some(()).ok_or_else(|| Error::object(name, FOREIGN))
+    pub(crate) async fn waiver(&self, name: &str) -> Result<Waiver, Error> {
+        let (waiver, _): (Waiver, _) = self.record(name).await?;
+        let is_own = Some(waiver.identity) == self.identity;
+        is_own.then_some(waiver).ok_or_else(|| Error::object(name, FOREIGN))
     }
 
     /// Returns the numbers of the segments after this one.
@@ -228,24 +239,22 @@ impl Archive {
         Ok((segment, hash))
     }
 
-    /// Finds the end of the log. Its position is that of the last usable segment, with the number of the very last one.
+    /// Finds the end of the log: the last usable segment, and the unusable ones that follow it without a hole. Later objects are
+    /// strays. The position is that of the usable segment, with the number of the very last one.
     pub(crate) async fn head(&self) -> Result<Head, Error> {
         let known = self.bases.last().map(|base| base.after.clone()).unwrap_or_default();
-        let mut sequences = self.sequences(known.sequence.saturating_sub(1)).await?;
-        while let Some((last, earlier)) = sequences.split_last()
-            && *last > earlier.last().unwrap_or(&known.sequence) + STRAY_DISTANCE
-            && self.tolerate(self.segment(*last).await)?.is_none()
-        {
-            sequences.pop();
-        }
-        let last = sequences.last().copied().unwrap_or(known.sequence);
-        for sequence in sequences.into_iter().rev() {
-            if let Some((segment, hash)) = self.tolerate(self.segment(sequence).await)? {
-                let hash = if sequence == last { hash } else { Bytes::new() };
-                return Ok(Head { position: Position { sequence: last, ..segment.end }, hash });
+        let sequences = self.sequences(known.sequence.saturating_sub(1)).await?;
+        let mut head = Head { position: known, hash: Bytes::new() };
+        for sequence in sequences.iter().rev() {
+            if let Some((segment, hash)) = self.tolerate(self.segment(*sequence).await)? {
+                head = Head { position: segment.end, hash };
+                break;
             }
         }
-        Ok(Head { position: Position { sequence: last, ..known }, hash: Bytes::new() })
+        while sequences.binary_search(&(head.position.sequence + 1)).is_ok() {
+            (head.position.sequence, head.hash) = (head.position.sequence + 1, Bytes::new());
+        }
+        Ok(head)
     }
 
     /// Returns the segments after a base, up to the number `last`. Each one continues the one before. A gap is an error.

@@ -260,6 +260,11 @@ impl State {
         Ok((next.not_before_ms, Some(Error::RestorePoint(unknown))))
     }
 
+    /// Adds revisions that the archive does not have yet.
+    pub(crate) fn extend(&mut self, revisions: Vec<Revision>) -> Result<(), Error> {
+        self.add(Segment { revisions, ..Segment::default() }, RestorePoint::Latest).map(drop)
+    }
+
     /// Returns the revision of the cluster's hash with which the keys are compared. Archives of the first release have none.
     pub fn checked_revision(&self) -> Option<i64> {
         self.checkpoint.as_ref().map(|checkpoint| checkpoint.revision)

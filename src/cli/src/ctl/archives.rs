@@ -18,7 +18,7 @@ use super::{Shell, buckets};
 /// The time between two lines about the progress of long work.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// An archiver writes at least this often, with its default settings.
+/// An archiver writes at least this often, apart from its interval.
 const ARRIVAL_LIMIT: Duration = Duration::from_secs(12);
 
 /// The forms of a restore point, for help texts.
@@ -137,7 +137,8 @@ pub(super) async fn wait_for(
     archive: &Archive,
     point: RestorePoint,
 ) -> Outcome<bool> {
-    let (runtime, until) = (&shell.runtime, shell.runtime.now() + ARRIVAL_LIMIT);
+    let (runtime, limit) = (&shell.runtime, ARRIVAL_LIMIT + archive.interval());
+    let until = runtime.now() + limit;
     loop {
         let ((revision, complete_ms), now_ms) =
             (archive.end().await.map_err(failed)?, millis(runtime.wall()));
@@ -147,7 +148,7 @@ pub(super) async fn wait_for(
             RestorePoint::Revision(wanted) if wanted > revision => {}
             _ => return Ok(true),
         }
-        if runtime.now() > until || complete_ms + millis(ARRIVAL_LIMIT) < now_ms {
+        if runtime.now() > until || complete_ms + millis(limit) < now_ms {
             return Ok(false);
         }
         runtime.sleep(Duration::from_millis(500)).await;

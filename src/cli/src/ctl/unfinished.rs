@@ -1,13 +1,13 @@
-//! Removes the files of a command that does not finish, because of an error or because of SIGTERM or SIGINT.
+//! Removes the files of a command that does not finish, because of an error or because of SIGTERM, SIGINT or SIGHUP.
 //!
 //! A restore blocks its thread for minutes, so another thread waits for the signal. It removes the files and ends the process with
 //! that signal. A mutex keeps the command from creating or completing anything meanwhile.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use mainstay_runtime::tokio::stop_signal;
+use mainstay_runtime::tokio::{hangup_signal, stop_signal};
 use mainstay_runtime::{Executor, Runtime};
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::failure::{Outcome, failed};
 
@@ -28,12 +28,17 @@ pub(crate) struct Removals {
 impl Unfinished {
     /// Begins to wait for a signal. Call it early, because the first process of a container ignores signals until then.
     pub fn new(runtime: &Runtime) -> Outcome<Self> {
-        let signal = stop_signal()
+        let (signal, hangup) = stop_signal()
+            .and_then(|stop| Ok((stop, hangup_signal()?)))
             .map_err(|error| failed(format!("signals cannot be received: {error}")))?;
         let removals = Arc::<Mutex<Removals>>::default();
         let shared = removals.clone();
         runtime.spawn(Executor::Engine, "signal", async move {
-            let number = if signal.await == "interrupt" { SIGINT } else { SIGTERM };
+            let number = tokio::select! {
+                biased;
+                name = signal => if name == "interrupt" { SIGINT } else { SIGTERM },
+                () = hangup => SIGHUP,
+            };
             let mut removals = shared.lock().unwrap_or_else(PoisonError::into_inner);
             if !removals.is_over {
                 removals.run();

@@ -1,0 +1,138 @@
+//! Proves that the cluster continues the log.
+//!
+//! A restored cluster can have the same id and the same revisions with other content. So an epoch stores nothing before it has
+//! compared the whole history: up to a checkpoint by HashKV, and from there on by the digest of the events.
+//!
+//! Each compaction changes all hashes. If the log's checkpoint is from before one, the archiver rebuilds the archive's last
+//! revision and hashes that. If the cluster has compacted that revision too, there is no proof. The log then gets a gap, which a
+//! person must acknowledge.
+
+use std::convert::Infallible;
+
+use tracing::info;
+
+use super::follow::interrupted;
+use super::{Archiver, End, RETRY_PAUSE, WriterEpoch};
+use crate::cluster::{self, ZERO, compact_revision, other_history};
+use crate::format::{Checkpoint, Position};
+use crate::{Archive, Error, RestorePoint, offload};
+
+/// Why the log cannot continue after a compaction.
+const OVERTAKEN: &str = "the cluster has compacted the archive's last revision";
+
+const COMPACTED: &str = "a compaction has interrupted the comparison of hashes";
+
+/// What an epoch compares the cluster's hash with.
+pub(super) enum Proof {
+    /// A checkpoint of the log.
+    Checkpoint(Checkpoint),
+    /// The archive's last revision.
+    Rebuild(Box<Archive>),
+    /// Nothing, for this reason. A new run begins.
+    Gap(String),
+}
+
+impl Archiver {
+    /// Chooses the cheapest proof for a log that ends here.
+    pub(super) async fn choose_proof(
+        &self,
+        archive: Archive,
+        end: &Position,
+        present: i64,
+    ) -> Result<Proof, Error> {
+        let compacted = compact_revision(&self.client, ZERO, 0).await?;
+        let known = end.checkpoint.as_ref().map_or(0, |it| it.compacted).max(end.compacted);
+        if compacted.max(1) < known {
+            return Err(other_history(&format!(
+                "the cluster's compact revision went back from {known} to {compacted}"
+            )));
+        }
+        // NB: HashKV fails for the compact revision itself, unless that is still the newest one.
+        let is_current = |it: &Checkpoint| {
+            it.compacted == compacted && (it.revision > compacted || it.revision == present)
+        };
+        Ok(match end.checkpoint.clone().filter(is_current) {
+            Some(checkpoint) => Proof::Checkpoint(checkpoint),
+            None if compacted > end.revision => Proof::Gap(OVERTAKEN.to_owned()),
+            None => Proof::Rebuild(archive.into()),
+        })
+    }
+}
+
+impl WriterEpoch<'_> {
+    /// Compares the hashes, while the events are collected. So no compaction overtakes a long proof.
+    pub(super) async fn prove(&self, proof: Proof) -> Result<Infallible, End> {
+        // NB: The watch comes first. It breaks if the cluster is replaced after the hash.
+        while !self.collected().has_watch {
+            self.archiver.runtime.sleep(RETRY_PAUSE / 10).await;
+        }
+        let end = self.collected().head.position.clone();
+        let (found, hash) = match proof {
+            Proof::Checkpoint(expected) => {
+                let found = self.hash_of(expected.revision).await?;
+                if found.compacted != expected.compacted {
+                    return Err(interrupted(COMPACTED));
+                }
+                (Checkpoint { digest: expected.digest, ..found }, expected.hash)
+            }
+            Proof::Rebuild(archive) => self.rebuild(&archive, &end).await?,
+            Proof::Gap(_) => {
+                let found = self.hash_of(end.revision).await?;
+                (Checkpoint { digest: end.digest, ..found }, found.hash)
+            }
+        };
+        if hash != found.hash {
+            let revision = found.revision;
+            let evidence = format!(
+                "the hash of revision {revision} differs between the archive and the cluster"
+            );
+            return Err(other_history(&evidence).into());
+        }
+        {
+            let mut collected = self.collected();
+            (collected.checkpoint, collected.has_equal_hash) = (Some(found), true);
+        }
+        std::future::pending().await
+    }
+
+    async fn hash_of(&self, revision: i64) -> Result<Checkpoint, End> {
+        let found = cluster::checkpoint(&self.archiver.client, revision).await?;
+        found.ok_or_else(|| interrupted(COMPACTED))
+    }
+
+    /// Returns a hash of the cluster, and the one that the archive gives for it.
+    async fn rebuild(&self, archive: &Archive, end: &Position) -> Result<(Checkpoint, u32), End> {
+        let Archiver { client, runtime, scratch, verify_worker, .. } = self.archiver;
+        let (found, later) = match cluster::checkpoint(client, end.revision).await? {
+            Some(found) => (Checkpoint { digest: end.digest.clone(), ..found }, Vec::new()),
+            // The last revision is the compact revision, and the cluster has moved on. The next one still has a hash.
+            None => loop {
+                let next = self.collected().revisions.front().cloned();
+                if let Some((next, digest)) = next {
+                    break (Checkpoint { digest, ..self.hash_of(next.number).await? }, vec![next]);
+                }
+                runtime.sleep(RETRY_PAUSE / 10).await;
+            },
+        };
+        let Checkpoint { revision, compacted, .. } = found;
+        if compacted > end.revision {
+            return Err(interrupted(COMPACTED));
+        }
+        info!(revision, "rebuilding the archive's last revision, to compare it with the cluster");
+        let mut state =
+            match archive.rebuild(end, RestorePoint::Revision(end.revision), scratch).await {
+                Err(Error::RestorePoint(reason)) => {
+                    let mut losses = archive.losses(end.sequence).into_iter().map(|(_, text)| text);
+                    return Err(End::Gap(losses.next_back().unwrap_or(reason)));
+                }
+                state => state?,
+            };
+        let hash = move || state.extend(later).and_then(|()| state.hash(revision, compacted));
+        match offload(verify_worker, hash).await? {
+            Some(hash) => Ok((found, hash)),
+            None => Err(End::Gap(
+                "the newest base has a later compact revision than the cluster".to_owned(),
+            )),
+        }
+    }
+}
