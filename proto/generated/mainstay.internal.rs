@@ -14,7 +14,7 @@ pub struct Extension {
     /// The proposer. Entries of etcd and of earlier releases have neither field.
     #[prost(oneof = "extension::Sender", tags = "3, 4")]
     pub sender: ::core::option::Option<extension::Sender>,
-    #[prost(oneof = "extension::Command", tags = "10, 11, 14, 15, 16")]
+    #[prost(oneof = "extension::Command", tags = "10, 11, 14, 15, 16, 17")]
     pub command: ::core::option::Option<extension::Command>,
 }
 /// Nested message and enum types in `Extension`.
@@ -41,6 +41,8 @@ pub mod extension {
         StateOffer(super::StateOffer),
         #[prost(message, tag = "16")]
         StateWanted(super::StateWanted),
+        #[prost(message, tag = "17")]
+        FormatLevelSet(super::FormatLevelSet),
     }
 }
 /// Identifies a proposal of a member, even after restarts. Without the number of the start, an entry that is
@@ -115,6 +117,12 @@ pub struct MemberStoreSet {
 pub struct StateOffer {
     #[prost(uint64, tag = "1")]
     pub member: u64,
+}
+/// Raises the format level of the cluster. A member stops here if it does not support the level.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FormatLevelSet {
+    #[prost(uint32, tag = "1")]
+    pub level: u32,
 }
 /// An imported member asks the leader for the state that the cluster uses.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -432,6 +440,9 @@ pub struct SnapshotHeader {
     /// The size of the sender's store. Older releases do not send it.
     #[prost(uint64, tag = "7")]
     pub store_bytes: u64,
+    /// The format level of the cluster at this position. 0 means 1.
+    #[prost(uint32, tag = "8")]
+    pub format_level: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotTables {
@@ -535,6 +546,16 @@ pub struct DescribeResponse {
     pub cluster_version: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "7")]
     pub members: ::prost::alloc::vec::Vec<PeerMember>,
+    /// The format level of the cluster, the highest one that this member supports, and that of its store. 0 means 1.
+    #[prost(uint32, tag = "8")]
+    pub cluster_level: u32,
+    #[prost(uint32, tag = "9")]
+    pub supported_level: u32,
+    #[prost(uint32, tag = "10")]
+    pub store_level: u32,
+    /// Whether the store still has data of a lower level.
+    #[prost(bool, tag = "11")]
+    pub is_converting: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerMember {

@@ -94,6 +94,8 @@ pub mod mainstay {
     packages! {
         /// Peer protocol and log extensions.
         internal = "mainstay.internal";
+        /// The services for operators that etcd does not have.
+        admin = "mainstay.admin";
     }
 }
 
@@ -109,4 +111,4 @@ pub mod grpc {
 }
 
 pub use grpc::health::v1 as health;
-pub use mainstay::internal;
+pub use mainstay::{admin, internal};

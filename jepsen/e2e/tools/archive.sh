@@ -95,6 +95,7 @@ old_losses() {
     c archive acknowledge --from "$archive" >/dev/null
     soon "until it is acknowledged" '^0$' metrics status
     crash 11
+    rm "$dir/archive/bases/$(ls "$dir/archive/bases" | sed -n 2p)"; c archive acknowledge --from "$archive" >/dev/null
     first=$(ls "$dir/archive/bases" | head -1); mv "$dir/archive/bases/$first" "$dir/description"
     like "an acknowledgement hides no other loss" "bases/$first is missing.*exit 2" "$(status)"
     $(shifted +2h) "$mainstayctl" archive expire --from "$archive" --keep 30d >/dev/null 2>&1
@@ -220,6 +221,12 @@ mistakes() {
         --initial-advertise-peer-urls "${peers[1]}" --bump-revision 1000 --mark-compacted 2>/dev/null
     server=$bin/mainstay start 1; archiver 2
     soon "a restored one whose revision was moved on" 'Raft log went back' cat "$dir/archiver2.log"
+    archive=file://$dir/bumped; archiver 3; level
+    { c put key 1; c put key 2; c compaction "$(revision)"; c put key 3; } >/dev/null; sleep 2; level
+    like "its own archive keeps the hash through a compaction" 'match the cluster.*exit 0' "$(verify)"
+    crash 13; : >"$(ls "$dir"/bumped/log/*/* | tail -1)"; archiver 3
+    soon "a damaged end does not hide its gap" 'has a gap after.*exit 2' status
+    crash 13
 }
 
 # A source goes back to a snapshot and passes the archive's revision, whose last events are the same in both histories.

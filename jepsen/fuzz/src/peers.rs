@@ -89,6 +89,7 @@ pub fn parts() -> Vec<Vec<u8>> {
         format_version: 1,
         tables: Vec::new(),
         store_bytes: 1 << 20,
+        format_level: 1,
     };
     let row = |table| wire::TableRow { table, key: "k".into(), value: "v".into() };
     let rows = vec![wire::SnapshotRow { key: "k".into(), value: "v".into() }; 3];

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use mainstay_store::datadir::import::import;
 use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::wal::Wal;
+use mainstay_types::FormatLevel;
 
 use super::member::{Content, LOG, RecoveryResult, close, image};
 use super::{Effort, Machine, Row, Trial, fill};
@@ -65,7 +66,7 @@ fn run(host: &Arc<HostDisk>, call: Option<u64>) -> Result<(), String> {
     if let Some(call) = call {
         host.crash_in(call);
     }
-    let done = import(&disk, &paths(host), LOG, || 0x5eed, |_| (), &|_, _| ());
+    let done = import(&disk, &paths(host), LOG, FormatLevel::NEWEST, || 0x5eed, |_| (), &|_, _| ());
     host.freeze();
     done.map_err(|error| format!("the import fails: {error}"))
 }

@@ -15,7 +15,7 @@ use mainstay_store::datadir::{self, DataDirPaths, NewMember};
 use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
 use mainstay_store::storage::{Storage, StorageOptions};
 use mainstay_store::wal::{self, Mark, Wal, WalBatch, WalOptions, WalRecord};
-use mainstay_types::{ClusterId, Index, LeaseId, LogPosition, NodeId, Term};
+use mainstay_types::{ClusterId, FormatLevel, Index, LeaseId, LogPosition, NodeId, Term};
 
 use crate::runtime::disk::{HostDisk, SimDisk};
 
@@ -251,7 +251,7 @@ impl<'a> Stage<'a> {
         let content = Content { mark: last, hard, entries: Vec::new() };
         (self.promise.synced, self.promise.next) = (content.clone(), content);
         (self.promise.stored, self.promise.stored_next) = (last.index, last.index);
-        let new_member = NewMember { id, cluster_id, entries };
+        let new_member = NewMember { id, cluster_id, entries, level: FormatLevel::NEWEST };
         said(datadir::create(&self.disk, &self.paths, &new_member, LOG, || 0x5eed, |_| ()))?;
         self.promise.bootstrapped = true;
         Ok(())

@@ -13,6 +13,7 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_store::datadir::import::import;
 use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::wal::{Wal, WalOptions};
+use mainstay_types::FormatLevel;
 use pb::alarm_request::AlarmAction;
 
 use super::{Act, Held, Scene, calm, must, play};
@@ -112,7 +113,15 @@ async fn import_member(scene: &Scene, cluster: &Cluster, member: &Stopped, rng: 
         let process = disk.boot();
         call.into_iter().for_each(|call| disk.crash_in(call));
         let random = || scene.world.plan.seed;
-        import(&process, &paths, WalOptions::default(), random, |_| (), &|_, _| ())
+        import(
+            &process,
+            &paths,
+            WalOptions::default(),
+            FormatLevel::NEWEST,
+            random,
+            |_| (),
+            &|_, _| (),
+        )
     };
     for _ in 0..rng.between(1, 4) {
         let interrupted = import(Some(rng.between(1, CALLS_MAX)));

@@ -29,6 +29,9 @@ const HASH_BYTES: usize = 32;
 /// No record is this short.
 pub(crate) const FRAME_BYTES: u64 = (MAGIC.len() + 1 + HASH_BYTES) as u64;
 
+/// The most losses in a position.
+const LOSSES_MAX: usize = 16;
+
 /// The number of segments in one folder.
 pub(crate) const GROUP_SEGMENTS: u64 = 10_000;
 
@@ -226,9 +229,9 @@ pub(crate) struct Upkeep {
     /// Why the next one could not be completed, if it could not.
     #[prost(string, tag = "10")]
     pub verify_failure: String,
-    /// The last loss that an archiver has found. A waiver for it covers all earlier ones.
-    #[prost(message, optional, tag = "11")]
-    pub loss: Option<Loss>,
+    /// The last losses that archivers have found, oldest first. A waiver for one covers all earlier ones.
+    #[prost(message, repeated, tag = "11")]
+    pub losses: Vec<Loss>,
 }
 
 /// History that cannot be restored any more.
@@ -244,15 +247,27 @@ pub(crate) struct Loss {
 }
 
 impl Upkeep {
-    /// Keeps the later one of this loss and the known one.
-    pub fn note_loss(&mut self, (sequence, time_ms): Label, text: String) {
-        if self.loss_label() < (sequence, time_ms) {
-            self.loss = Some(Loss { sequence, time_ms, text });
+    /// Records a loss, if it is later than the known ones.
+    pub fn note_loss(&mut self, label: Label, text: String) {
+        if self.loss_label() < label {
+            self.add_loss(label, text);
         }
     }
 
+    /// Records a loss in any case.
+    pub fn add_loss(&mut self, (sequence, time_ms): Label, text: String) {
+        self.losses.push(Loss { sequence, time_ms, text });
+        self.losses.drain(..self.losses.len().saturating_sub(LOSSES_MAX));
+    }
+
     pub fn loss_label(&self) -> Label {
-        self.loss.as_ref().map_or((0, 0), |loss| (loss.sequence, loss.time_ms))
+        self.losses.iter().map(Loss::label).max().unwrap_or_default()
+    }
+}
+
+impl Loss {
+    pub fn label(&self) -> Label {
+        (self.sequence, self.time_ms)
     }
 }
 
@@ -329,11 +344,19 @@ pub(crate) struct Base {
     /// A hash of what the API showed of users and roles after `auth_version`, or nothing.
     #[prost(bytes = "bytes", tag = "13")]
     pub accounts: Bytes,
+    /// The names of the latest bases before `previous`. So a lost base does not hide the loss of an older one.
+    #[prost(string, repeated, tag = "14")]
+    pub earlier: Vec<String>,
 }
 
 impl Base {
     pub fn label(&self) -> Label {
         (self.after.sequence, self.time_ms)
+    }
+
+    /// Returns the names of the bases that have existed before it.
+    pub fn predecessors(&self) -> impl Iterator<Item = &String> {
+        self.earlier.iter().chain([&self.previous])
     }
 
     pub fn name_in(&self, folder: &str) -> String {

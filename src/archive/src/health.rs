@@ -126,7 +126,7 @@ impl Archive {
         let base = inventory.newest.as_ref();
         problems.extend(base.into_iter().flat_map(|base| upkeep_problems(end, base)));
         problems.extend(inventory.losses.values().flatten().map(|text| {
-            Problem::error(match inventory.recorded.as_ref() == Some(text) {
+            Problem::error(match inventory.recorded.contains(text) {
                 true => format!("{text}. When you have dealt with that, run `archive acknowledge`"),
                 false => {
                     format!("{text}. Repair that, or accept the loss with `archive acknowledge`")

@@ -133,7 +133,11 @@ impl Archive {
         waivers.retain(|(label, _)| is_old(*label));
         parts.retain(|(label, _)| {
             // An upload can take any time, so only a later base shows that it was given up.
-            let is_named = self.bases.iter().any(|it| label_of(&it.previous) == Some(*label));
+            let is_named = self
+                .bases
+                .iter()
+                .flat_map(Base::predecessors)
+                .any(|it| label_of(it) == Some(*label));
             // Somebody may still put a lost description back.
             let is_orphan = !labels.contains(label)
                 && !is_named

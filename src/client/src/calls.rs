@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use mainstay_net::Channel;
+use mainstay_proto::admin::upgrade_client::UpgradeClient;
+use mainstay_proto::admin::{
+    FinalizeUpgradeRequest, FinalizeUpgradeResponse, UpgradeStatusRequest, UpgradeStatusResponse,
+};
 use mainstay_proto::etcdserverpb::auth_client::AuthClient;
 use mainstay_proto::etcdserverpb::cluster_client::ClusterClient;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
@@ -83,6 +87,10 @@ calls! {
     defragment = MaintenanceClient(DefragmentRequest) -> DefragmentResponse, Writes;
     /// Checks, starts or cancels a downgrade.
     downgrade = MaintenanceClient(DowngradeRequest) -> DowngradeResponse, Writes;
+    /// Asks for the format levels of all members.
+    upgrade_status = UpgradeClient(UpgradeStatusRequest) -> UpgradeStatusResponse, Reads;
+    /// Raises the format level of the cluster. A repetition does no harm.
+    finalize_upgrade = UpgradeClient(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse, Reads;
     /// Reads, raises or clears alarms.
     alarm = MaintenanceClient(AlarmRequest) -> AlarmResponse, Writes;
     /// Switches authentication on.

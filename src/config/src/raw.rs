@@ -99,6 +99,7 @@ raw! {
     grpc_keepalive_interval: Nanoseconds = 7200 * SECOND,
     grpc_keepalive_timeout: Nanoseconds = 20 * SECOND,
     serving_threads: u32 = 0_u32,
+    format_level_max: u32 = 0_u32,
     memory_budget_bytes: u64 = 0_u64,
     socket_reuse_port: bool = false,
     socket_reuse_address: bool = false,

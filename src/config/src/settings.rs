@@ -9,6 +9,7 @@
 //! `pub`, because another crate might use them. A test in `tests.rs` watches those.
 #![deny(dead_code)]
 
+use mainstay_types::FormatLevel;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -142,6 +143,8 @@ pub struct Config {
     pub memory_mlock: bool,
     /// The number of threads that serve clients. 0 means one for each CPU.
     pub serving_threads: u32,
+    /// The highest format level that this member supports.
+    pub format_level_max: FormatLevel,
     /// The memory budget in bytes, or `None` if it follows the cgroup or the machine.
     pub memory_budget_bytes: Option<usize>,
     /// Whether the listening sockets set SO_REUSEPORT.

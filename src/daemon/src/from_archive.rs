@@ -63,6 +63,7 @@ pub(crate) async fn prepare(
         .arg(data_dir)
         .arg("--wal-dir")
         .arg(config.wal_dir.clone().unwrap_or_default());
+    restore.arg(format!("--format-level-max={}", config.format_level_max));
     restore.args((!at.is_empty()).then(|| format!("--at={at}")));
     let mut child = spawn(restore).map_err(|error| {
         format!("mainstayctl must be beside the server or on the PATH: {error}")

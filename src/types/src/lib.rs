@@ -91,6 +91,45 @@ number!(
     /// The number of a client's connection since the start of the member.
     ConnectionId(u64), "conn");
 
+/// A generation of the formats that members store and send to each other. A release supports all levels up to its newest one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FormatLevel(u32);
+
+impl FormatLevel {
+    /// The level that every release supports.
+    pub const FIRST: Self = Self(1);
+
+    /// The highest level that this release supports.
+    pub const NEWEST: Self = Self(1);
+
+    /// Makes a level. 0 is the first level, because that is what a message without a level means.
+    pub fn new(number: u32) -> Self {
+        Self(number).max(Self::FIRST)
+    }
+
+    /// Returns the highest level that this release supports under a limit. 0 means no limit.
+    pub fn newest_up_to(limit: u32) -> Self {
+        if limit == 0 { Self::NEWEST } else { Self(limit).min(Self::NEWEST) }
+    }
+
+    /// Returns the number itself.
+    pub const fn get(self) -> u32 {
+        self.0
+    }
+}
+
+impl Default for FormatLevel {
+    fn default() -> Self {
+        Self::FIRST
+    }
+}
+
+impl fmt::Display for FormatLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
 /// The source of a request. Fair queues and limits treat each origin separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {

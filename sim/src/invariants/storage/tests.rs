@@ -13,7 +13,7 @@ use mainstay_store::datadir::{self, DataDirPaths, NewMember};
 use mainstay_store::machine::{self, Machine, MachineOptions, bootstrap_entries};
 use mainstay_store::storage::{Storage, StorageOptions, WriteTxn, generations};
 use mainstay_store::wal::{HardState, Wal, WalBatch, WalOptions, WalRecord};
-use mainstay_types::{LeaseId, NodeId, Term};
+use mainstay_types::{FormatLevel, LeaseId, NodeId, Term};
 
 use super::image::{DiskImage, Opened};
 use super::{broken, check};
@@ -69,7 +69,8 @@ impl History {
         (18..22).for_each(|n| command(put(n, 0)));
         let stored = entries.len() - 4;
         let committed = entries.len() - 1;
-        let new_member = NewMember { id, cluster_id, entries: initial_members };
+        let new_member =
+            NewMember { id, cluster_id, entries: initial_members, level: FormatLevel::FIRST };
         Self { new_member, entries, stored, committed }
     }
 

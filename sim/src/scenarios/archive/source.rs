@@ -15,6 +15,7 @@ use mainstay_store::etcdfile::Image;
 use mainstay_store::machine::backup::{RestoreOptions, restore};
 use mainstay_store::machine::bootstrap_entries;
 use mainstay_store::wal::WalOptions;
+use mainstay_types::FormatLevel;
 
 use super::{Run, broken, client, scratch};
 use crate::invariants::Violation;
@@ -245,9 +246,14 @@ impl Source {
             let host = &world.slots[scene.at(name)].disk;
             let (disk, paths) = (host.boot(), DataDirPaths::new(&host.root().join("data"), None));
             let id = bootstrap_member_id(urls, &token);
-            let member = NewMember { id, cluster_id, entries: entries.clone() };
+            let member =
+                NewMember { id, cluster_id, entries: entries.clone(), level: FormatLevel::NEWEST };
             let fill = |dir: &Path| {
-                let restored = restore(&image, dir, RestoreOptions::default());
+                let restored = restore(
+                    &image,
+                    dir,
+                    RestoreOptions { bump_revision: 0, level: FormatLevel::NEWEST },
+                );
                 Ok::<_, BootError>(restored.expect("the backup is sound").storage)
             };
             let held = datadir::take(&disk, &paths).map_err(broken)?;

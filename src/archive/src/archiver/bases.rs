@@ -30,6 +30,9 @@ const LIST_INTERVAL: Duration = Duration::from_secs(300);
 /// The least time between two bases that changed users cause.
 const AUTH_PAUSE: Duration = Duration::from_secs(60);
 
+/// The most earlier bases that a base names.
+const EARLIER_MAX: usize = 64;
+
 /// The longest wait for the next byte of a backup.
 const PIECE_LIMIT: Duration = Duration::from_secs(120);
 
@@ -231,12 +234,19 @@ impl WriterEpoch<'_> {
             let collected = self.collected();
             let end = &collected.head.position;
             end.revision >= revision
-                && end.upkeep.as_ref().is_some_and(|it| it.loss == collected.upkeep.loss)
+                && end.upkeep.as_ref().is_some_and(|it| it.losses == collected.upkeep.losses)
         };
         while !is_logged() {
             archiver.runtime.sleep(RETRY_PAUSE / 5).await;
         }
-        self.open_as_writer().await?;
+        let earlier = self.open_as_writer().await?.bases;
+        base.earlier = earlier
+            .iter()
+            .rev()
+            .skip_while(|it| it.name() == base.previous)
+            .take(EARLIER_MAX)
+            .map(Base::name)
+            .collect();
         let name = base.name();
         if !archiver.store(&name, &archiver.keys.seal(&name, encode_object(&base))).await {
             return Err(Error::object(&name, FOREIGN).into());

@@ -241,6 +241,7 @@ impl Archiver {
         let went_back = cluster::check_raft_index(&self.client, head.position.raft_index).await;
         if let Proof::Gap(reason) = &proof {
             went_back?;
+            self.check_last_hash(&head.position).await?;
             probe = self.probe(identity, head.position.revision).await?;
             let (after, until) = (head.position.revision, probe.revision);
             if has_history {
@@ -248,7 +249,7 @@ impl Archiver {
                 let text = format!(
                     "the archive has a gap after revision {after}, because {reason}. If the cluster was restored, it needs an archive of its own"
                 );
-                upkeep.note_loss((head.position.sequence + 1, 0), text);
+                upkeep.add_loss((head.position.sequence + 1, 0), text);
             }
             head.begin_run(&probe);
         } else if let Err(Error::Rejected(_)) = went_back {

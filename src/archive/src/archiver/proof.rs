@@ -32,7 +32,26 @@ pub(super) enum Proof {
     Gap(String),
 }
 
+fn compare(found: &Checkpoint, hash: u32) -> Result<(), Error> {
+    if hash != found.hash {
+        let revision = found.revision;
+        return Err(other_history(&format!(
+            "the hash of revision {revision} differs between the archive and the cluster"
+        )));
+    }
+    Ok(())
+}
+
 impl Archiver {
+    /// Compares the log's last checkpoint, if the cluster still has it. That proves no continuity, but it exposes most restores.
+    pub(super) async fn check_last_hash(&self, end: &Position) -> Result<(), Error> {
+        let Some(own) = &end.checkpoint else { return Ok(()) };
+        let found = cluster::checkpoint(&self.client, own.revision).await?;
+        found
+            .filter(|it| it.compacted == own.compacted)
+            .map_or(Ok(()), |found| compare(&found, own.hash))
+    }
+
     /// Chooses the cheapest proof for a log that ends here.
     pub(super) async fn choose_proof(
         &self,
@@ -81,13 +100,7 @@ impl WriterEpoch<'_> {
                 (Checkpoint { digest: end.digest, ..found }, found.hash)
             }
         };
-        if hash != found.hash {
-            let revision = found.revision;
-            let evidence = format!(
-                "the hash of revision {revision} differs between the archive and the cluster"
-            );
-            return Err(other_history(&evidence).into());
-        }
+        compare(&found, hash)?;
         {
             let mut collected = self.collected();
             (collected.checkpoint, collected.has_equal_hash) = (Some(found), true);

@@ -124,7 +124,11 @@ impl State {
     ) -> Result<Layout, Error> {
         writer.bucket(rows::KEY);
         self.rows(|row, kv| {
-            if row.main >= content.compacted || content.kept.get(&kv.key[..]) == Some(&row) {
+            // No compaction removes the row without a key, which `--bump-revision` adds.
+            if row.main >= content.compacted
+                || kv.key.is_empty()
+                || content.kept.get(&kv.key[..]) == Some(&row)
+            {
                 writer.row(&row.encode(), &kv.encode_to_vec());
             }
             match writer.take() {

@@ -36,8 +36,8 @@ pub struct Inventory {
     pub(crate) losses: BTreeMap<Label, Vec<String>>,
     /// The objects of these losses.
     pub(crate) lost: Vec<Names>,
-    /// The sentence about a loss that only the log records. A repair does not end it.
-    pub(crate) recorded: Option<String>,
+    /// The sentences about losses that only the log records. A repair does not end them.
+    pub(crate) recorded: Vec<String>,
     /// Sentences about wrong objects that no restore needs.
     pub(crate) strays: Vec<String>,
 }
@@ -106,11 +106,11 @@ impl Archive {
             }
         }
         inventory.has_latest = covered == Some(end.sequence);
-        // Each base names the one before it, and the log names the newest one.
+        // Each base names those before it, and the log names the newest one.
         let named = self
             .bases
             .iter()
-            .map(|base| &base.previous)
+            .flat_map(Base::predecessors)
             .chain(end.upkeep.iter().map(|it| &it.base));
         let missing = named.filter(|name| !name.is_empty() && !sizes.contains_key(name));
         self.unusable().extend(missing.map(|name| (name.clone(), MISSING)));
@@ -218,14 +218,11 @@ impl Archive {
             }
         }
         let waived = acknowledged.iter().map(|it| it.0).fold(start, Label::max);
-        if let Some(upkeep) = end.upkeep.as_ref().filter(|it| it.loss_label() > waived) {
-            let found = losses.entry(upkeep.loss_label()).or_default();
-            if found.is_empty() {
-                *recorded = upkeep
-                    .loss
-                    .as_ref()
-                    .map(|it| format!("an archiver has found that {}", it.text));
-                found.extend(recorded.clone());
+        for loss in end.upkeep.iter().flat_map(|it| &it.losses).filter(|it| it.label() > waived) {
+            let found = losses.entry(loss.label()).or_default();
+            if !found.iter().any(|text| loss.text.starts_with(text)) {
+                recorded.push(format!("an archiver has found that {}", loss.text));
+                found.extend(recorded.last().cloned());
             }
         }
         Ok(())

@@ -12,6 +12,7 @@ use mainstay_store::etcdfile::Image;
 use mainstay_store::machine::backup::{RestoreError, RestoreOptions, Restored, restore};
 use mainstay_store::machine::bootstrap_entries;
 use mainstay_store::wal::{WalOptions, is_without_data};
+use mainstay_types::FormatLevel;
 use serde_json::Value;
 
 use super::cli::{Args, integer, switch, text};
@@ -39,6 +40,20 @@ pub(crate) fn with_flags(command: Command) -> Command {
         )
         .arg(integer("bump-revision", "how far to move the revision on").default_value("0"))
         .arg(switch("mark-compacted", "compact everything up to there, so that watchers read anew"))
+        .arg(level_flag())
+}
+
+/// Returns the flag that limits the format level of a new store.
+pub(crate) fn level_flag() -> clap::Arg {
+    integer("format-level-max", "the highest format level of the store, for a server of an older release; 0 means the newest").default_value("0")
+}
+
+/// Returns the format level of a new store according to [`level_flag`].
+pub(crate) fn level(matches: &ArgMatches) -> Outcome<FormatLevel> {
+    let limit = u32::try_from(matches.number("format-level-max"));
+    limit
+        .map(FormatLevel::newest_up_to)
+        .map_err(|_| Failure::bad_args("--format-level-max must be a format level, such as 1"))
 }
 
 /// Why a backup was not restored.
@@ -107,7 +122,7 @@ impl Restore {
         log(runtime, LogLevel::Info, "restoring snapshot", &facts(Value::Null));
         check_hash(image, skips_hash)?;
         occupy(runtime, &paths, &data_dir, wal_dir.as_deref(), &mut unfinished.hold())?;
-        let options = RestoreOptions { bump_revision };
+        let options = RestoreOptions { bump_revision, level: member.level };
         let (revision, alarms) =
             make(runtime, &paths, &member, image, options, unfinished).map_err(failed)?;
         if bump_revision > 0 {
@@ -175,7 +190,7 @@ fn new_member(matches: &ArgMatches, overrides: &Overrides) -> Outcome<(Config, N
     let id = bootstrap_member_id(&texts(own), &config.initial_cluster_token);
     let (cluster_id, _, entries) =
         bootstrap_entries(&named, &config.initial_cluster_token).map_err(failed)?;
-    Ok((config, NewMember { id, cluster_id, entries }))
+    Ok((config, NewMember { id, cluster_id, entries, level: level(matches)? }))
 }
 
 fn check_hash(image: &Image, skip: bool) -> Outcome {

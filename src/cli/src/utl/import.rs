@@ -11,12 +11,14 @@ use mainstay_store::wal::WalOptions;
 use super::failed;
 use crate::ctl::cli::{Args, text};
 use crate::ctl::failure::{Failure, Outcome};
+use crate::ctl::restore::{level, level_flag};
 
 pub(super) fn definition() -> Command {
     Command::new("import")
         .about("Takes over the data directory of a stopped etcd member")
         .arg(text("data-dir", "the data directory of the etcd member"))
         .arg(text("wal-dir", "the --wal-dir of the etcd member, if it has one"))
+        .arg(level_flag())
 }
 
 pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
@@ -32,8 +34,16 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
         super::log(runtime, LogLevel::Info, message, fields);
     };
     let disk = runtime.disk();
-    datadir::import::import(&*disk, &paths, WalOptions::default(), random, crash_point, &log)
-        .map_err(failed)?;
+    datadir::import::import(
+        &*disk,
+        &paths,
+        WalOptions::default(),
+        level(matches)?,
+        random,
+        crash_point,
+        &log,
+    )
+    .map_err(failed)?;
     let done =
         "the data directory belongs to Mainstay now: start `mainstay` with the flags of etcd\n";
     Ok(done.into())

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use mainstay_proto::internal as wire;
 use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime, timeout};
 use mainstay_store::auth::Principal;
-use mainstay_types::{ClusterId, LeaseId, NodeId, Revision};
+use mainstay_types::{ClusterId, FormatLevel, LeaseId, NodeId, Revision};
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use super::status::read_back;
 use crate::common::ServeError;
-use crate::frontend::{HashOf, PeerCalls, PeerHash};
+use crate::frontend::{HashOf, Levels, PeerCalls, PeerHash};
 use crate::transport::grpc::{Client, Transport};
 
 /// How long another member may take to hash its keys. It reads all of them.
@@ -128,6 +128,24 @@ impl PeerCalls for Forward {
             let call = client.forward_lease_time_to_live(request);
             let response = transport.call(call).await.map_err(|status| forwarded(&status))?;
             Ok(u64::try_from(response.ttl).ok().map(|seconds| seconds * 1000))
+        })
+    }
+
+    fn levels(&self, member: NodeId) -> BoxFuture<'static, Result<Levels, String>> {
+        let transport = self.transport.clone();
+        Box::pin(async move {
+            let mut client = transport.client(member).ok_or("there is no connection")?;
+            let request = wire::DescribeRequest { cluster_id: transport.cluster_id().0 };
+            let found = transport.call(client.describe(request)).await;
+            let found = found.map_err(|status| status.message().to_owned())?;
+            if found.member_id != member.0 {
+                return Err("another member responds at its address".to_owned());
+            }
+            Ok(Levels {
+                supported: FormatLevel::new(found.supported_level),
+                store: FormatLevel::new(found.store_level),
+                is_converting: found.is_converting,
+            })
         })
     }
 

@@ -6,7 +6,7 @@
 //! - [`convert`] turns requests into commands and outcomes into responses.
 //! - [`status`] contains every error code and message.
 //! - Each service has one file: [`kv`], [`watch`], [`lease`], [`cluster`], [`maintenance`], [`auth`], [`lock`],
-//!   [`election`], [`health`].
+//!   [`election`], [`health`], [`upgrade`].
 //!
 //! Left out: server reflection, as in etcd.
 
@@ -30,6 +30,7 @@ mod snapshot;
 mod state_copy;
 pub mod status;
 pub mod txn;
+pub mod upgrade;
 pub mod watch;
 
 use std::future::Future;
@@ -100,6 +101,8 @@ pub const METHODS: &[(&str, &str, Streams)] = &[
     ("v3electionpb.Election", "Leader", Streams::Unary),
     ("v3electionpb.Election", "Observe", Streams::Server),
     ("v3electionpb.Election", "Resign", Streams::Unary),
+    ("mainstay.admin.Upgrade", "UpgradeStatus", Streams::Unary),
+    ("mainstay.admin.Upgrade", "FinalizeUpgrade", Streams::Unary),
     ("grpc.health.v1.Health", "Check", Streams::Unary),
     ("grpc.health.v1.Health", "Watch", Streams::Server),
 ];

@@ -24,7 +24,7 @@ use super::watch::Receiver;
 use super::{state_copy, status};
 use crate::common::ServeError;
 use crate::driver::Event;
-use crate::frontend::{HashOf, LocalMember, PeerHash};
+use crate::frontend::{HashOf, Levels, LocalMember, PeerHash};
 use crate::transport::grpc::{Back, Transport, serve_exchange};
 use crate::transport::{Inbox, TRANSFER_HEADER};
 
@@ -32,7 +32,6 @@ use crate::transport::{Inbox, TRANSFER_HEADER};
 pub struct PeerApi {
     local: LocalMember,
     transport: Transport,
-    inbox: Arc<dyn Inbox>,
     arrivals: Arrivals,
 }
 
@@ -45,9 +44,8 @@ impl PeerApi {
         events: mpsc::UnboundedSender<Event>,
         stores: PathBuf,
     ) -> Self {
-        let arrivals =
-            Arrivals::new(Target { local: local.clone(), inbox: inbox.clone(), events, stores });
-        Self { local, transport, inbox, arrivals }
+        let arrivals = Arrivals::new(Target { local: local.clone(), inbox, events, stores });
+        Self { local, transport, arrivals }
     }
 
     fn same_cluster(&self, cluster_id: u64) -> Result<(), Status> {
@@ -70,7 +68,7 @@ impl Peer for PeerApi {
         &self,
         request: Request<Streaming<wire::PeerBatch>>,
     ) -> Result<Response<Back>, Status> {
-        serve_exchange(&self.transport, &self.inbox, request).await
+        serve_exchange(&self.transport, request).await
     }
 
     async fn install_snapshot(
@@ -104,7 +102,7 @@ impl Peer for PeerApi {
     ) -> Result<Response<wire::DescribeResponse>, Status> {
         self.same_cluster(request.into_inner().cluster_id)?;
         let (reader, state) = (self.local.reader(), self.local.status());
-        let membership = reader.members();
+        let (membership, levels) = (reader.members(), Levels::of(&self.local));
         let members = membership.members().map(|member| wire::PeerMember {
             id: member.id.0,
             name: member.name.clone(),
@@ -121,6 +119,10 @@ impl Peer for PeerApi {
             version: ETCD_VERSION.to_owned(),
             cluster_version: membership.version().map(|v| v.to_string()).unwrap_or_default(),
             members: members.collect(),
+            cluster_level: membership.level().get(),
+            supported_level: levels.supported.get(),
+            store_level: levels.store.get(),
+            is_converting: levels.is_converting,
         }))
     }
 

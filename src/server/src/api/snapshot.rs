@@ -16,6 +16,7 @@ use mainstay_metrics::Transfer;
 use mainstay_proto::internal as wire;
 use mainstay_raft::Envelope;
 use mainstay_runtime::{Executor, Instant, timeout};
+use mainstay_store::cluster::level;
 use mainstay_store::codec::chunks::decode_chunk;
 use mainstay_store::machine::snapshot::{Chunk, ReceiveError};
 use tokio::sync::mpsc;
@@ -201,6 +202,13 @@ impl Arrival {
             let peer = local.metrics().known_peer(message.from);
             self.transfer = peer.map(|peer| Transfer::begin(&peer.snapshots_received));
             self.message = Some(message);
+        }
+        if let Chunk::Header(header) = &chunk
+            && let Err(error) =
+                level::check("cluster", header.level, local.limits().supported_level)
+        {
+            self.unreadable(&error);
+            return Err(Status::failed_precondition(error.to_string()));
         }
         self.has_trailer |= matches!(chunk, Chunk::Trailer(_));
         let mut incoming = match self.incoming.take() {

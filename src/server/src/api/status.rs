@@ -24,6 +24,9 @@ pub fn status(error: &ServeError) -> Status {
         ServeError::NoBackup(why) => {
             return Status::failed_precondition(format!("mainstay: {why}"));
         }
+        ServeError::NotUpgraded(..) => {
+            return Status::failed_precondition(format!("mainstay: {error}"));
+        }
         ServeError::NotDefragmented(why) => return Status::unknown(format!("mainstay: {why}")),
         ServeError::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
         ServeError::Timeout => (Code::Unavailable, "etcdserver: request timed out"),

@@ -4,7 +4,7 @@
 use mainstay_store::auth::jwt::JwtError;
 use mainstay_store::cluster::{DowngradeError, UnsafeChange};
 use mainstay_store::command::Rejection;
-use mainstay_types::Revision;
+use mainstay_types::{FormatLevel, Revision};
 
 /// The reason for not serving a request.
 ///
@@ -98,6 +98,11 @@ pub enum ServeError {
     /// The membership change would endanger the quorum.
     #[error("{0}")]
     UnsafeChange(UnsafeChange),
+    /// The cluster cannot be raised to this level. The string names the members that prevent it.
+    #[error(
+        "the cluster cannot be raised to format level {0}: {1}. Upgrade, start or remove such members, and try again"
+    )]
+    NotUpgraded(FormatLevel, String),
     /// The downgrade must not start.
     #[error("{0}")]
     DowngradeError(DowngradeError),

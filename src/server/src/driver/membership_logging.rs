@@ -9,6 +9,13 @@ use tracing::info;
 
 /// Logs the differences between two states of the membership, as the member `own` sees them.
 pub(crate) fn log_changes(before: &Membership, after: &Membership, own: NodeId) {
+    if before.level() != after.level() {
+        info!(
+            from = before.level().get(),
+            to = after.level().get(),
+            "raised the format level of the cluster"
+        );
+    }
     let (cluster, own) = (hex(after.cluster_id().0), hex(own.0));
     for member in before.members().filter(|member| after.member(member.id).is_none()) {
         info!(

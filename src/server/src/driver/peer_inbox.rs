@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstay_raft::Envelope;
 use mainstay_runtime::{LogLimit, Runtime};
 use mainstay_store::machine::Reader;
-use mainstay_types::{ClusterId, NodeId};
+use mainstay_types::{ClusterId, FormatLevel, NodeId};
 use tokio::sync::mpsc;
 use tracing::warn;
 
@@ -25,6 +25,7 @@ pub(crate) struct PeerInbox {
     events: mpsc::UnboundedSender<Event>,
     reader: Reader,
     rejections: LogLimit,
+    supported_level: FormatLevel,
 }
 
 impl PeerInbox {
@@ -35,9 +36,10 @@ impl PeerInbox {
         cluster_id: ClusterId,
         events: mpsc::UnboundedSender<Event>,
         reader: Reader,
+        supported_level: FormatLevel,
     ) -> Self {
         let rejections = LogLimit::new(runtime, REJECTION_INTERVAL);
-        Self { id, cluster_id, events, reader, rejections }
+        Self { id, cluster_id, events, reader, rejections, supported_level }
     }
 
     /// Returns the reason why a peer may not send messages to this member, if there is one.
@@ -75,6 +77,14 @@ impl Inbox for PeerInbox {
             _ => warn!(remote_peer_id, error, since, left_out, "rejected stream from remote peer"),
         });
         Err(error)
+    }
+
+    fn supported_level(&self) -> FormatLevel {
+        self.supported_level
+    }
+
+    fn cluster_level(&self) -> FormatLevel {
+        self.reader.members().level()
     }
 
     fn messages(&self, messages: Vec<Envelope>) {

@@ -11,11 +11,12 @@ use mainstay_store::cluster::{self, Change, DowngradeError, Member, Membership, 
 use mainstay_store::command::{Op, Rejection};
 use mainstay_store::machine::backup::FullHash;
 use mainstay_store::mvcc::HashKv;
-use mainstay_types::{NodeId, Origin};
+use mainstay_types::{FormatLevel, NodeId, Origin};
 
 use super::chunked::Chunked;
 use super::handle::{Caller, Handle};
 use super::local_member::LocalMember;
+use super::upgrade::UpgradeStatus;
 use crate::common::error::ServeError;
 
 /// The operations for one request of an administrator.
@@ -158,6 +159,22 @@ impl<'a> Admin<'a> {
             self.handle.propose(self.caller, Op::DowngradeSet { target }).await?;
         }
         members.version().ok_or(ServeError::DowngradeError(DowngradeError::NoVersion))
+    }
+
+    /// Raises the cluster to the highest format level that its members support. Returns the levels before and after.
+    ///
+    /// # Errors
+    /// When a member does not respond or does not support that level, or no leader responds in time.
+    pub async fn finalize_upgrade(&self) -> Result<(FormatLevel, FormatLevel), ServeError> {
+        // A member that lags may not know all members.
+        self.local.read_barrier().await?;
+        self.handle.auth(self.caller, Auth::permits_admin).await?;
+        let status = UpgradeStatus::ask(self.local).await;
+        let level = status.target()?;
+        if level > status.level {
+            self.handle.propose(self.caller, Op::FormatLevelSet { level }).await?;
+        }
+        Ok((status.level, level))
     }
 
     /// Cancels a downgrade, and returns the version that the cluster had until now.

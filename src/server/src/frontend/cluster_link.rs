@@ -13,7 +13,7 @@ use mainstay_runtime::{BoxFuture, Instant, Runtime};
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::{self, Change, Member, Membership, Reachable, UnsafeChange};
 use mainstay_store::command::Rejection;
-use mainstay_types::{Index, LeaseId, NodeId, Revision};
+use mainstay_types::{FormatLevel, Index, LeaseId, NodeId, Revision};
 
 use super::driver_link::DriverLink;
 use super::facts::Facts;
@@ -46,6 +46,17 @@ pub enum PeerHash {
     Behind,
 }
 
+/// The format levels of one member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Levels {
+    /// The highest level that it supports.
+    pub supported: FormatLevel,
+    /// The level of its store.
+    pub store: FormatLevel,
+    /// Whether the store still has data of a lower level.
+    pub is_converting: bool,
+}
+
 /// The calls that a member makes to other members.
 pub trait PeerCalls: Send + Sync {
     /// Renews a lease at the leader. Returns its TTL in seconds, or 0 if there is no such lease.
@@ -69,6 +80,8 @@ pub trait PeerCalls: Send + Sync {
         member: NodeId,
         of: HashOf,
     ) -> BoxFuture<'static, Result<PeerHash, String>>;
+    /// Asks another member for its format levels. The error is a message for the operator.
+    fn levels(&self, member: NodeId) -> BoxFuture<'static, Result<Levels, String>>;
     /// Promotes a learner at the leader.
     fn promote(
         &self,
@@ -209,6 +222,11 @@ impl ClusterLink {
         of: HashOf,
     ) -> BoxFuture<'static, Result<PeerHash, String>> {
         self.peers.keyspace_hash(member, of)
+    }
+
+    /// Asks another member for its format levels. The error is a message for the operator.
+    pub(super) fn levels(&self, member: NodeId) -> BoxFuture<'static, Result<Levels, String>> {
+        self.peers.levels(member)
     }
 
     /// Returns the peers that count towards the quorum after a membership change.

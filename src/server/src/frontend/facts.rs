@@ -7,7 +7,7 @@ use mainstay_budget::Budget;
 use mainstay_metrics::Metrics;
 use mainstay_runtime::latest;
 use mainstay_store::machine::Reader;
-use mainstay_types::{ClusterId, NodeId};
+use mainstay_types::{ClusterId, FormatLevel, NodeId};
 
 use crate::common::{DiskSpace, NodeStatus};
 
@@ -20,6 +20,8 @@ pub struct Limits {
     pub entry_bytes_max: usize,
     /// The most operations in a transaction.
     pub txn_ops_max: usize,
+    /// The highest format level that this member supports.
+    pub supported_level: FormatLevel,
     /// The maximum number of learners.
     pub learners_max: u32,
     /// True if membership changes that endanger the quorum are rejected.

@@ -28,6 +28,7 @@ use super::backup_stream::BackupStream;
 use super::chunked::Chunked;
 use super::facts::{Availability, Limits};
 use super::local_member::LocalMember;
+use super::upgrade::UpgradeStatus;
 use super::watch_stream::WatchStream;
 use crate::common::apply_metrics::count_read_only;
 use crate::common::authentication::{Authentication, Credentials};
@@ -333,6 +334,15 @@ impl Handle {
     /// See [`NodeStatus::is_ending`].
     pub fn is_ending(&self) -> bool {
         self.local.facts().status.borrow().is_ending()
+    }
+
+    /// Asks all members for their format levels.
+    ///
+    /// # Errors
+    /// When authentication is on and the caller has not authenticated.
+    pub async fn upgrade_status(&self, caller: &Caller) -> Result<UpgradeStatus, ServeError> {
+        self.anybody(caller)?;
+        Ok(UpgradeStatus::ask(&self.local).await)
     }
 
     /// Returns the state of this member and the size of its store.

@@ -31,7 +31,7 @@ use super::health::alarm_name;
 use crate::api::maintenance::SERVER_VERSION;
 use crate::common::NodeStatus;
 use crate::common::hex;
-use crate::frontend::LocalMember;
+use crate::frontend::{Levels, LocalMember};
 
 pub(super) async fn metrics(State(local): State<LocalMember>) -> Response {
     // The counts include this response.
@@ -63,6 +63,23 @@ pub(super) fn text(local: &LocalMember) -> String {
 fn diagnosis(page: &mut Page, local: &LocalMember) {
     let (metrics, runtime) = (local.metrics(), local.runtime());
     page.fact("mainstay_version", "The version of Mainstay.", "version", env!("CARGO_PKG_VERSION"));
+    let (cluster, levels) = (local.reader().members().level(), Levels::of(local));
+    page.gauge("mainstay_format_level_cluster", "The format level of the cluster.", cluster);
+    page.gauge(
+        "mainstay_format_level_store",
+        "The format level of this member's store.",
+        levels.store,
+    );
+    page.gauge(
+        "mainstay_format_level_supported",
+        "The highest format level that this member supports.",
+        levels.supported,
+    );
+    page.gauge(
+        "mainstay_store_converting",
+        "1 while the store has data of a lower format level.",
+        u8::from(levels.is_converting),
+    );
     page.gauge("mainstay_leases", "Leases.", local.reader().with_leases(|leases| leases.len()));
     let timeout = seconds(local.limits().election_timeout);
     page.gauge("mainstay_election_timeout_seconds", "The election timeout.", timeout);

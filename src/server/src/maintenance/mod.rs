@@ -3,12 +3,14 @@
 //! - [`auto_compaction`] and [`auto_defrag`] keep the store small.
 //! - [`disk_monitor`] checks the free disk space, and raises and clears the NOSPACE alarm.
 //! - [`corruption`] compares the keys of the members.
+//! - [`first_level`] raises a new cluster to the format level of its stores.
 //! - [`health_monitor`] logs why the member cannot do its work.
 
 pub(crate) mod auto_compaction;
 pub(crate) mod auto_defrag;
 pub(crate) mod corruption;
 pub(crate) mod disk_monitor;
+pub(crate) mod first_level;
 pub(crate) mod health_monitor;
 mod periodic;
 

@@ -54,8 +54,14 @@ pub(super) fn assemble(
     let (events, own_events) = mpsc::unbounded_channel();
     let (requests, requested) = mpsc::unbounded_channel();
     let reader = machine.reader();
-    let inbox: Arc<dyn Inbox> =
-        Arc::new(PeerInbox::new(runtime, id, cluster_id, events.clone(), reader.clone()));
+    let inbox: Arc<dyn Inbox> = Arc::new(PeerInbox::new(
+        runtime,
+        id,
+        cluster_id,
+        events.clone(),
+        reader.clone(),
+        config.format_level_max,
+    ));
     let own = Hello {
         cluster_id,
         member_id: id,
@@ -98,6 +104,7 @@ pub(super) fn assemble(
         request_bytes_max: config.max_request_bytes,
         entry_bytes_max,
         txn_ops_max: config.max_txn_ops,
+        supported_level: config.format_level_max,
         learners_max: u32::try_from(config.max_learners).unwrap_or(u32::MAX),
         strict_reconfig: config.strict_reconfig_check,
         quota_bytes: config.quota_backend_bytes,

@@ -51,7 +51,7 @@ use crate::frontend::LocalMember;
 use crate::http;
 use crate::maintenance::auto_compaction::{self, Retention};
 use crate::maintenance::corruption::{self, Check};
-use crate::maintenance::{Periodic, auto_defrag, disk_monitor, health_monitor};
+use crate::maintenance::{Periodic, auto_defrag, disk_monitor, first_level, health_monitor};
 
 mod addresses;
 mod assemble;
@@ -374,12 +374,17 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
                 corrupt_check(&runtime, &local, &tls).await?;
             }
             publish(&config, &local, store_id).await;
+            if local.reader().members().members().count() == 1 {
+                // Nobody has to be asked. After an error, the task below tries again.
+                let _ = first_level::attempt(&local).await;
+            }
             if origin == Origin::Rebuilt {
                 clear_alarm(&runtime, &paths, &local).await;
             }
             Ok::<(), StartError>(())
         } => checked?,
     }
+    drop(runtime.spawn(Executor::Serve, "first-level", first_level::run(Periodic::new(&local))));
     let rejections = LogLimit::new(&runtime, health_monitor::REPEAT_INTERVAL);
     let services = member.local.iter().map(|local| {
         let grpc = client_grpc(&config, local, tracer.clone(), rejections.clone());
@@ -661,6 +666,7 @@ async fn boot(
         Origin::New
     };
     let mut booted = datadir::boot(disk, paths, lock, log_options, runtime.random_u64())?;
+    booted.machine.support_only(config.format_level_max).map_err(BootError::from)?;
     log_members(&booted, origin);
     if origin != Origin::New && config.force_new_cluster {
         stand_alone(&mut booted)?;

@@ -33,11 +33,11 @@ use mainstay_net::fetch;
 use mainstay_net::tls::ClientTls;
 use mainstay_proto::internal::DescribeResponse;
 use mainstay_runtime::{Instant, Runtime, timeout};
-use mainstay_store::cluster::Member;
 use mainstay_store::cluster::identity::bootstrap_member_id;
+use mainstay_store::cluster::{Member, level};
 use mainstay_store::datadir::{self, NewMember};
 use mainstay_store::machine::bootstrap_entries;
-use mainstay_types::{ClusterId, NodeId};
+use mainstay_types::{ClusterId, FormatLevel, NodeId};
 use tracing::warn;
 
 use super::addresses::look_up;
@@ -65,6 +65,8 @@ struct PeerView {
     is_etcd: bool,
     cluster_id: ClusterId,
     applied_index: u64,
+    cluster_level: FormatLevel,
+    store_level: FormatLevel,
     members: Vec<Member>,
 }
 
@@ -106,8 +108,15 @@ pub(super) async fn new_member(
             // NB: With a discovery service, the flags do not name the others. So this member asks them only now.
             let check =
                 |found: &PeerView| may_bootstrap(own, &initial_members.voters, cluster_id, found);
-            wait_for_end(runtime, tls, &named, &own_urls, check).await?;
-            Ok(NewMember { id: own, cluster_id, entries })
+            let running = wait_for_end(runtime, tls, &named, &own_urls, check).await?;
+            // NB: The cluster may have begun with an older release. A higher store would end the time in which it can go back.
+            let level = running.map_or(FormatLevel::NEWEST, |found| found.store_level);
+            Ok(NewMember {
+                id: own,
+                cluster_id,
+                entries,
+                level: level.min(config.format_level_max),
+            })
         }
         ClusterState::Existing => {
             let all = initial_members.iter().map(|member| &member.peer_urls);
@@ -128,7 +137,10 @@ pub(super) async fn new_member(
             if found.is_etcd {
                 return Err(mixed(&found.url));
             }
-            Ok(NewMember { id, cluster_id: found.cluster_id, entries: Vec::new() })
+            let level = found.cluster_level;
+            level::check("cluster", level, config.format_level_max)
+                .map_err(|error| StartError::Bootstrap(error.to_string()))?;
+            Ok(NewMember { id, cluster_id: found.cluster_id, entries: Vec::new(), level })
         }
     }
 }
@@ -148,22 +160,23 @@ fn mixed(url: &str) -> StartError {
     ))
 }
 
-/// Waits as long as `check` finds that another cluster runs at the URLs of the initial members.
+/// Waits as long as `check` finds that another cluster runs at the URLs of the initial members. Returns the response of a
+/// member that runs already.
 async fn wait_for_end(
     runtime: &Runtime,
     tls: &Certificates,
     initial_members: &[(String, Vec<String>)],
     own: &[String],
     check: impl Fn(&PeerView) -> Result<Option<String>, StartError>,
-) -> Result<(), StartError> {
+) -> Result<Option<PeerView>, StartError> {
     let (mut seen, mut warned) = (None, None);
     loop {
         let all = initial_members.iter().map(|(_, urls)| urls);
         let found = ask_others(runtime, tls, all, own, false).await;
         let now = runtime.now();
         let is_due = |last: Option<Instant>, after| last.is_none_or(|last| now - last >= after);
-        match &found {
-            Some(found) => match check(found)? {
+        match found {
+            Some(found) => match check(&found)? {
                 Some(reason) => {
                     seen = Some(now);
                     if is_due(warned, WARN_INTERVAL) {
@@ -171,9 +184,9 @@ async fn wait_for_end(
                         warn!(reason, "waiting until another cluster has stopped");
                     }
                 }
-                None => return Ok(()),
+                None => return Ok(Some(found)),
             },
-            None if is_due(seen, SILENCE) => return Ok(()),
+            None if is_due(seen, SILENCE) => return Ok(None),
             None => {}
         }
         runtime.sleep(PAUSE).await;
@@ -291,6 +304,8 @@ fn peer_view(url: &str, found: DescribeResponse) -> PeerView {
         is_etcd: false,
         cluster_id: ClusterId(found.cluster_id),
         applied_index: found.applied_index,
+        cluster_level: FormatLevel::new(found.cluster_level),
+        store_level: FormatLevel::new(found.store_level),
         members: members.collect(),
     }
 }
@@ -318,6 +333,8 @@ fn read_etcd(url: &str, head: &str, body: &[u8]) -> Option<PeerView> {
         is_etcd: true,
         cluster_id: ClusterId(u64::from_str_radix(id, 16).ok()?),
         applied_index: 0,
+        cluster_level: FormatLevel::FIRST,
+        store_level: FormatLevel::FIRST,
         members: serde_json::from_slice(body).ok()?,
     })
 }

@@ -6,6 +6,7 @@ use mainstay_config::{Config, LogLevel};
 use mainstay_net::grpc::fast_path::FastPath;
 use mainstay_net::grpc::traces::Tracer;
 use mainstay_net::grpc::{Grpc, Split};
+use mainstay_proto::admin::upgrade_server::UpgradeServer;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_server::KvServer;
 use mainstay_proto::health::health_server::HealthServer;
@@ -30,7 +31,7 @@ const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 /// Clients may compress their requests with gzip, as with etcd. Members do not.
 const GZIP: CompressionEncoding = CompressionEncoding::Gzip;
 
-const CLIENT_SERVICES: [&str; 9] = [
+const CLIENT_SERVICES: [&str; 10] = [
     "etcdserverpb.KV",
     "etcdserverpb.Watch",
     "etcdserverpb.Lease",
@@ -40,6 +41,7 @@ const CLIENT_SERVICES: [&str; 9] = [
     "v3lockpb.Lock",
     "v3electionpb.Election",
     "grpc.health.v1.Health",
+    "mainstay.admin.Upgrade",
 ];
 
 /// Sets the options that all generated servers for clients have in common. They share no trait.
@@ -80,6 +82,7 @@ pub(super) fn client_grpc(
     let lock = for_clients!(LockServer::new(api.clone()), most);
     let election = for_clients!(ElectionServer::new(api.clone()), most);
     let health = for_clients!(HealthServer::new(api.clone()), most);
+    let upgrade = for_clients!(UpgradeServer::new(api.clone()), most);
     let routes = tonic::service::Routes::new(watch)
         .add_service(lease)
         .add_service(cluster)
@@ -88,6 +91,7 @@ pub(super) fn client_grpc(
         .add_service(lock)
         .add_service(election)
         .add_service(health)
+        .add_service(upgrade)
         .prepare()
         .into_axum_router();
     let routes =

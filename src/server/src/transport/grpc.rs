@@ -13,7 +13,7 @@
 //! - [`send`](Transport::send) never waits. If the queue is full, a proposal is rejected. Any other message is lost, and
 //!   the inbox is notified.
 //! - Before the hello of a stream was accepted ([`Inbox::admit`]), nothing else is read from the stream, in
-//!   either direction. The hello is checked again when the members have changed. Its version must fit too ([`protocol`]).
+//!   either direction. The hello is checked again when the members or the level have changed. Its version must fit too ([`protocol`]).
 //! - Both sides close a connection after a time without data from the other side ([`Silence`]). Otherwise, the
 //!   kernel could deliver a request long after its caller was told that it failed.
 //! - Each side reports a broken stream to its inbox once. Only the control lane suggests that the peer has crashed.
@@ -41,6 +41,7 @@ use mainstay_raft::{Envelope, Message, Rejection};
 use mainstay_runtime::{
     Address, BoxFuture, Executor, Instant, LogLimit, Runtime, TaskHandle, buggify, timeout,
 };
+use mainstay_store::cluster::level;
 use mainstay_store::codec::messages::{self, CodecError};
 use mainstay_types::{ClusterId, NodeId};
 use prost::Message as _;
@@ -154,19 +155,23 @@ impl Inner {
             to_member_id: to.0,
             name: own.name.clone(),
             peer_urls: own.peer_urls.clone(),
-            version: protocol::VERSION.to_owned(),
-            min_version: protocol::VERSION_MIN.to_owned(),
+            version: protocol::version(self.inbox.supported_level()),
+            min_version: protocol::version_min(self.inbox.cluster_level()),
             store_id: own.store_id,
             boot: own.boot,
             release: env!("CARGO_PKG_VERSION").to_owned(),
         }
     }
 
-    /// Decides whether the sender of a hello may send messages to this member, and notes its release.
-    fn admit(&self, wire: &wire::PeerHello) -> Result<Hello, Status> {
+    /// Decides whether the sender of a hello may send messages to this member, and notes its release. Returns its id.
+    fn admit(&self, wire: &wire::PeerHello) -> Result<NodeId, Status> {
         let hello = read_hello(wire);
         self.inbox.admit(&hello).map_err(Status::failed_precondition)?;
-        protocol::check(wire).map_err(|error| {
+        let supported = self.inbox.supported_level();
+        if let Err(error) = level::check("cluster", protocol::cluster_level(wire), supported) {
+            self.inbox.unreadable(error.to_string());
+        }
+        protocol::check(wire, supported, self.inbox.cluster_level()).map_err(|error| {
             let remote_peer_id = hex(hello.member_id);
             self.problems.log(&remote_peer_id, "version", |since, left_out| {
                 warn!(remote_peer_id, error, since, left_out, "rejected stream from remote peer");
@@ -174,7 +179,7 @@ impl Inner {
             Status::failed_precondition(error)
         })?;
         self.metrics.peer(hello.member_id).set_release(&wire.release);
-        Ok(hello)
+        Ok(hello.member_id)
     }
 
     /// Reports a broken stream.
@@ -779,7 +784,6 @@ pub(crate) type Back = Pin<Box<dyn Stream<Item = Result<wire::PeerBatch, Status>
 /// Handles an incoming stream. It checks the hello and then passes all messages to the inbox.
 pub(crate) async fn serve_exchange(
     transport: &Transport,
-    inbox: &Arc<dyn Inbox>,
     request: Request<Streaming<wire::PeerBatch>>,
 ) -> Result<Response<Back>, Status> {
     let named = request.metadata().get(LANE_HEADER);
@@ -788,15 +792,14 @@ pub(crate) async fn serve_exchange(
     let lane = lanes.first().copied().unwrap_or(Lane::Bulk);
     let mut batches = request.into_inner();
     let first = batches.message().await?;
-    let hello = first.as_ref().and_then(|batch| batch.hello.as_ref());
+    let hello = first.and_then(|batch| batch.hello);
     let hello =
         hello.ok_or_else(|| Status::invalid_argument("the stream begins without a hello"))?;
-    let hello = transport.inner.admit(hello)?;
-    let from = hello.member_id;
+    let from = transport.inner.admit(&hello)?;
     transport.introduce(from, hello.peer_urls.clone());
     let peer_metrics = transport.inner.metrics.peer(from);
     let (alive, back) = mpsc::channel(CONNECTION_BATCHES_MAX);
-    let (inbox, inner) = (inbox.clone(), transport.inner.clone());
+    let inner = transport.inner.clone();
     for lane in lanes {
         let link = BackLink { since: inner.runtime.now(), batches: alive.clone() };
         lock(&inner.backs).insert((from, lane), link);
@@ -831,7 +834,7 @@ pub(crate) async fn serve_exchange(
             // End this stream, because the member is only told about its removal when it dials again (scenario
             // removed-while-away).
             let now = inner.changes.load(Ordering::Relaxed);
-            if std::mem::replace(&mut changes, now) != now && inbox.admit(&hello).is_err() {
+            if std::mem::replace(&mut changes, now) != now && inner.admit(&hello).is_err() {
                 break;
             }
             inner.deliver(from, &peer_metrics, batch);

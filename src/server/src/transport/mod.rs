@@ -29,7 +29,7 @@ use std::time::Duration;
 
 pub(crate) use grpc::Transport;
 use mainstay_raft::Envelope;
-use mainstay_types::{ClusterId, NodeId};
+use mainstay_types::{ClusterId, FormatLevel, NodeId};
 
 /// A transfer of a whole state ends if no part has moved for this time. It needs an end, because the sender cannot delete
 /// compacted rows meanwhile.
@@ -80,6 +80,12 @@ pub trait Inbox: Send + Sync + 'static {
     /// The reason as a string. The peer gets this message.
     fn admit(&self, hello: &Hello) -> Result<(), &'static str>;
 
+    /// Returns the highest format level that this member supports.
+    fn supported_level(&self) -> FormatLevel;
+
+    /// Returns the format level of the cluster, as far as this member has applied the log.
+    fn cluster_level(&self) -> FormatLevel;
+
     /// Messages have arrived.
     fn messages(&self, messages: Vec<Envelope>);
 
@@ -89,7 +95,7 @@ pub trait Inbox: Send + Sync + 'static {
     /// A control connection from or to this peer has broken.
     fn connection_lost(&self, peer: NodeId);
 
-    /// A peer has sent an entry or a snapshot that this program does not understand. The member must stop.
+    /// A peer has sent an entry, a snapshot or a level that this program does not understand. The member must stop.
     fn unreadable(&self, what: String);
 
     /// A peer rejected this member's stream, because this member was removed from the cluster. This is

@@ -3,27 +3,47 @@
 //! Each hello has the version of the sender's protocol, and the oldest version that the sender accepts. A release raises the
 //! second number if an older peer would misunderstand its messages. The numbers began with etcd's, and they do not depend on
 //! the version of Mainstay or of the API.
+//!
+//! Version 3.7.N means that the sender supports format level N. In a cluster above the first level, a member accepts only
+//! peers that support that level.
 
 use mainstay_proto::internal::PeerHello;
+use mainstay_types::FormatLevel;
 
-/// The version of this member's protocol.
-pub(super) const VERSION: &str = "3.7.1";
+/// Returns the version of a member that supports this level.
+pub(super) fn version(supported: FormatLevel) -> String {
+    format!("3.7.{supported}")
+}
 
-/// The oldest version that this member accepts.
-pub(super) const VERSION_MIN: &str = "3.7.0";
+/// Returns the oldest version that the members accept in a cluster of this level.
+pub(super) fn version_min(cluster: FormatLevel) -> String {
+    if cluster == FormatLevel::FIRST { "3.7.0".to_owned() } else { version(cluster) }
+}
+
+/// Returns the level that the sender of a hello knows its cluster to have.
+pub(super) fn cluster_level(hello: &PeerHello) -> FormatLevel {
+    FormatLevel::new(
+        hello.min_version.strip_prefix("3.7.").and_then(|level| level.parse().ok()).unwrap_or(0),
+    )
+}
 
 /// Checks that each of the two members has the version that the other one needs.
 ///
 /// # Errors
 /// The reason, for the logs of both members.
-pub(super) fn check(hello: &PeerHello) -> Result<(), String> {
+pub(super) fn check(
+    hello: &PeerHello,
+    supported: FormatLevel,
+    cluster: FormatLevel,
+) -> Result<(), String> {
+    let (own, own_min) = (version(supported), version_min(cluster));
     let reaches = |version, least| parse(version).zip(parse(least)).is_some_and(|(a, b)| a >= b);
-    if reaches(&hello.version, VERSION_MIN) && reaches(VERSION, &hello.min_version) {
+    if reaches(&hello.version, &own_min) && reaches(&own, &hello.min_version) {
         return Ok(());
     }
     Err(format!(
         "incompatible releases of Mainstay: member {:x} has peer protocol {:?} and needs at least {:?}, and member {:x} \
-         has {VERSION:?} and needs at least {VERSION_MIN:?}. Upgrade the older member",
+         has {own:?} and needs at least {own_min:?}. Upgrade the older member",
         hello.member_id, hello.version, hello.min_version, hello.to_member_id
     ))
 }
@@ -39,18 +59,23 @@ mod tests {
 
     #[test]
     fn each_side_must_have_the_version_that_the_other_needs() {
-        for (version, least, works) in [
-            (VERSION, VERSION_MIN, true),
-            ("3.7.0", "3.7.0", true),
-            ("3.10.0", "3.7.1", true),
-            ("3.10.0", "3.10.0", false),
-            ("3.6.9", "3.6.0", false),
-            ("4", "3.7.0", false),
-            ("3.7.1", "", false),
+        for (version, least, supported, cluster, works) in [
+            ("3.7.1", "3.7.0", 1, 1, true),
+            ("3.7.0", "3.7.0", 2, 1, true),
+            ("3.7.1", "3.7.0", 2, 2, false),
+            ("3.7.2", "3.7.0", 2, 2, true),
+            ("3.7.2", "3.7.2", 2, 1, true),
+            ("3.7.2", "3.7.2", 1, 1, false),
+            ("3.10.0", "3.7.1", 1, 1, true),
+            ("3.10.0", "3.10.0", 1, 1, false),
+            ("3.6.9", "3.6.0", 1, 1, false),
+            ("4", "3.7.0", 1, 1, false),
+            ("3.7.1", "", 1, 1, false),
         ] {
             let (version, min_version) = (version.to_owned(), least.to_owned());
             let hello = PeerHello { version, min_version, ..PeerHello::default() };
-            assert_eq!(check(&hello).is_ok(), works, "{hello:?}");
+            let checked = check(&hello, FormatLevel::new(supported), FormatLevel::new(cluster));
+            assert_eq!(checked.is_ok(), works, "{hello:?}");
         }
     }
 }

@@ -75,6 +75,8 @@ const METHODS: &[(&str, Level, &str)] = &[
     ("Maintenance.Downgrade", Admin, r#"{"action":"VALIDATE"}"#),
     ("Maintenance.Downgrade", Admin, r#"{"action":"ENABLE"}"#),
     ("Maintenance.Downgrade", Admin, r#"{"action":"CANCEL"}"#),
+    ("Upgrade.UpgradeStatus", User, "{}"),
+    ("Upgrade.FinalizeUpgrade", Admin, "{}"),
     ("Auth.Authenticate", BadToken, r#"{"name":"root","password":"p"}"#),
     ("Auth.AuthStatus", Anonymous, "{}"),
     ("Auth.UserGet", Admin, r#"{"name":"root"}"#),

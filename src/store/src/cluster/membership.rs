@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mainstay_types::{ClusterId, NodeId};
+use mainstay_types::{ClusterId, FormatLevel, NodeId};
 
 use super::change::Change;
 use super::identity;
@@ -25,6 +25,7 @@ pub const LEARNERS_MAX_DEFAULT: u32 = 1;
 const ROW_CLUSTER_ID: &[u8] = b"clusterID";
 const ROW_VERSION: &[u8] = b"clusterVersion";
 const ROW_DOWNGRADE: &[u8] = b"downgrade";
+const ROW_LEVEL: &[u8] = b"formatLevel";
 const ROW_STORE: &[u8] = b"store/";
 const VALUE_REMOVED: &[u8] = b"removed";
 
@@ -37,6 +38,8 @@ pub struct Membership {
     version: Option<Version>,
     /// The target of a downgrade that has not been cancelled.
     downgrade: Option<Version>,
+    /// The first level has no row.
+    level: FormatLevel,
     /// The id of the data directory of each member. The votes of the member are in this directory.
     stores: BTreeMap<NodeId, u64>,
 }
@@ -110,6 +113,9 @@ impl Membership {
             }
             Table::Cluster if key == ROW_DOWNGRADE => {
                 self.downgrade = version::read_downgrade(value)?;
+            }
+            Table::Cluster if key == ROW_LEVEL => {
+                self.level = FormatLevel::new(u32::from_be_bytes(value.try_into().ok()?));
             }
             Table::Cluster if key.starts_with(ROW_STORE) => {
                 let id = read_hex(&key[ROW_STORE.len()..])?;
@@ -275,6 +281,20 @@ impl Membership {
             key: Bytes::from_static(ROW_VERSION),
             value: Some(Bytes::from(version.to_string())),
         });
+    }
+
+    /// Returns the format level of the cluster.
+    pub fn level(&self) -> FormatLevel {
+        self.level
+    }
+
+    /// Raises the format level of the cluster, unless it is that high already.
+    pub fn raise_level(&mut self, level: FormatLevel, writes: &mut Vec<Write>) {
+        if level > self.level {
+            self.level = level;
+            let value = Bytes::copy_from_slice(&level.get().to_be_bytes());
+            writes.push(Write::put(Table::Cluster, ROW_LEVEL, value));
+        }
     }
 
     /// Returns the target of the downgrade, if there is one.

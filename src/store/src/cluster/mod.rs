@@ -1,5 +1,5 @@
 //! The data that the members of a cluster have agreed on: the members with their addresses and roles, the ids
-//! of removed members, the version of the cluster, and the active alarms.
+//! of removed members, the version and the format [`level`] of the cluster, and the active alarms.
 //!
 //! All of this is replicated state. Only log entries change it, and it is equal on every member at every index.
 //! A member publishes its name and its client URLs with an ordinary command. Ids, peer URLs and roles change by
@@ -23,6 +23,7 @@
 pub mod alarms;
 pub mod change;
 pub mod identity;
+pub mod level;
 pub mod member;
 pub mod membership;
 pub mod reconfig;

@@ -6,7 +6,7 @@
 
 use mainstay_proto::internal as wire;
 use mainstay_raft::{Envelope, Message, SnapshotMeta};
-use mainstay_types::{ClusterId, NodeId, Revision};
+use mainstay_types::{ClusterId, FormatLevel, NodeId, Revision};
 use wire::snapshot_chunk::Part;
 
 use super::messages::{CodecError, decode, encode};
@@ -23,6 +23,7 @@ pub fn encode_chunk(chunk: Chunk, envelope: &Envelope) -> wire::SnapshotChunk {
             compact_revision: header.compact_revision.map_or(-1, |revision| revision.0),
             format_version: header.format,
             tables: Vec::new(),
+            format_level: header.level.get(),
             store_bytes: header.store_bytes,
         }),
         Chunk::Tables(rows) => Part::Tables(wire::SnapshotTables {
@@ -71,6 +72,7 @@ pub fn decode_chunk(chunk: wire::SnapshotChunk) -> Result<(Chunk, Option<Envelop
                 revision: Revision(header.revision),
                 compact_revision: (compact >= 0).then_some(Revision(compact)),
                 cluster_id: ClusterId(header.cluster_id),
+                level: FormatLevel::new(header.format_level),
                 store_bytes: header.store_bytes,
             };
             (Chunk::Header(decoded), Some(envelope))
@@ -121,6 +123,7 @@ mod tests {
                 compact_revision,
                 cluster_id: ClusterId(5),
                 store_bytes: 7,
+                level: FormatLevel::new(3),
             })
         };
         let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"v"));

@@ -17,7 +17,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use mainstay_proto::internal::{self, extension};
 use mainstay_proto::{authpb, etcdserverpb as pb, membershippb, unknown_field};
-use mainstay_types::{LeaseId, NodeId, Term};
+use mainstay_types::{FormatLevel, LeaseId, NodeId, Term};
 use prost::Message;
 
 use super::{
@@ -236,6 +236,7 @@ impl Op {
             | Self::LeaseCheckpoint { .. }
             | Self::MemberStoreSet { .. }
             | Self::StateOffer { .. }
+            | Self::FormatLevelSet { .. }
             | Self::StateWanted { .. } => {
                 let command = self.to_extension();
                 let command_number = command_number(&command);
@@ -283,6 +284,9 @@ impl Op {
             }
             Self::StateWanted { member } => {
                 Ours::StateWanted(internal::StateWanted { member: member.0 })
+            }
+            Self::FormatLevelSet { level } => {
+                Ours::FormatLevelSet(internal::FormatLevelSet { level: level.get() })
             }
             _ => unreachable!("etcd has this operation"),
         }
@@ -374,6 +378,9 @@ impl Op {
             Ours::MemberStoreSet(internal::MemberStoreSet { member, store_id }) => {
                 Self::MemberStoreSet { member: NodeId(member), store_id }
             }
+            Ours::FormatLevelSet(set) => {
+                Self::FormatLevelSet { level: FormatLevel::new(set.level) }
+            }
             Ours::StateOffer(offer) => Self::StateOffer { member: NodeId(offer.member) },
             Ours::StateWanted(wanted) => Self::StateWanted { member: NodeId(wanted.member) },
         }
@@ -390,6 +397,7 @@ fn command_number(command: &extension::Command) -> u32 {
         Ours::MemberStoreSet(_) => 14,
         Ours::StateOffer(_) => 15,
         Ours::StateWanted(_) => 16,
+        Ours::FormatLevelSet(_) => 17,
     }
 }
 

@@ -35,7 +35,7 @@ use bytes::Bytes;
 pub use codec::DecodeError;
 pub use etcd_compat::from_etcd;
 pub use long_range::{Later, LaterOf, LongRange, RangeChunk};
-use mainstay_types::{LeaseId, NodeId, Term};
+use mainstay_types::{FormatLevel, LeaseId, NodeId, Term};
 pub use outcome::{
     Event, KeyValue, OpOutcome, Outcome, RangeOutcome, Rejection, RowId, TxnOutcome,
 };
@@ -210,6 +210,11 @@ pub enum Op {
     StateWanted {
         /// The member that asks.
         member: NodeId,
+    },
+    /// Raises the format level of the cluster. It has no effect if the level is that high already.
+    FormatLevelSet {
+        /// The new level.
+        level: FormatLevel,
     },
     /// Changes users, roles, or whether authentication is on.
     Auth(AuthOp),

@@ -100,9 +100,10 @@ impl Op {
                 AuthOp::RoleGrantPermission { .. } => "AuthRoleGrantPermission",
                 AuthOp::RoleRevokePermission { .. } => "AuthRoleRevokePermission",
             },
-            Self::MemberStoreSet { .. } | Self::StateOffer { .. } | Self::StateWanted { .. } => {
-                "Unknown"
-            }
+            Self::MemberStoreSet { .. }
+            | Self::StateOffer { .. }
+            | Self::FormatLevelSet { .. }
+            | Self::StateWanted { .. } => "Unknown",
         }
     }
 
@@ -124,6 +125,7 @@ impl Op {
             Self::DowngradeSet { .. } => "downgrade_info_set".to_owned(),
             Self::MemberAttributes { .. } => "cluster_member_attr_set".to_owned(),
             Self::MemberStoreSet { .. } => "member_store_set".to_owned(),
+            Self::FormatLevelSet { level } => format!("format_level_set:<level:{level} >"),
             Self::Auth(_) => "auth".to_owned(),
             Self::StateOffer { .. } => "state_offer".to_owned(),
             Self::StateWanted { .. } => "state_wanted".to_owned(),

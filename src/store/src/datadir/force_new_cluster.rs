@@ -22,7 +22,7 @@ use crate::wal::WalBatch;
 /// Removes all other members. Does nothing if the member is alone already, or if it is not a member itself.
 ///
 /// # Errors
-/// If the disk returns an error.
+/// If the disk returns an error, or if the log has an entry of a newer release.
 pub fn stand_alone(booted: &mut Booted) -> Result<(), BootError> {
     let own = booted.id;
     let restored = &mut booted.restored;
@@ -31,7 +31,9 @@ pub fn stand_alone(booted: &mut Booted) -> Result<(), BootError> {
     if is_alone && imported.is_none() {
         return Ok(());
     }
-    booted.machine.apply(&restored.entries);
+    for entry in &restored.entries {
+        booted.machine.try_apply(entry)?;
+    }
     let members = booted.machine.reader().members();
     let Some(member) = members.member(own) else { return Ok(()) };
     let promotes = member.learner.then_some(Change::Promote(own));

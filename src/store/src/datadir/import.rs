@@ -13,7 +13,7 @@
 use std::path::Path;
 
 use mainstay_runtime::{Disk, Lock, OpenMode};
-use mainstay_types::LogPosition;
+use mainstay_types::{FormatLevel, LogPosition};
 use serde_json::json;
 
 use super::takeover::{self, Barrier, EtcdState, Progress};
@@ -61,6 +61,7 @@ pub fn import(
     disk: &dyn Disk,
     paths: &DataDirPaths,
     log_options: WalOptions,
+    level: FormatLevel,
     random: impl FnMut() -> u64,
     crash_point: impl Fn(&'static str),
     log: &dyn Fn(&str, &serde_json::Value),
@@ -101,7 +102,7 @@ pub fn import(
     let mut revision = 0;
     let mut report = |rows: u64| log("importing", &json!({ "rows": rows }));
     let fill = |dir: &Path| -> Result<_, ImportError> {
-        let restored = backup::take_over(&image, dir, &member, &mut report)?;
+        let restored = backup::take_over(&image, dir, &member, level, &mut report)?;
         revision = restored.revision.0;
         Ok(restored.storage)
     };

@@ -75,12 +75,12 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use mainstay_raft::{self as raft, HardState, Restored};
 use mainstay_runtime::{Disk, Lock, OpenMode};
-use mainstay_types::{ClusterId, Index, LogPosition, NodeId};
+use mainstay_types::{ClusterId, FormatLevel, Index, LogPosition, NodeId};
 use tracing::{info, warn};
 
-use crate::cluster::{Member, Membership};
+use crate::cluster::{Member, Membership, level};
 use crate::codec::{messages, records};
-use crate::machine::{Machine, MachineError, MachineOptions};
+use crate::machine::{Machine, MachineError, MachineOptions, UnknownEntry};
 use crate::storage::{Storage, StorageError, StorageOptions, generations};
 use crate::wal::{self, Wal, WalBatch, WalError, WalOptions};
 
@@ -133,6 +133,9 @@ pub enum BootError {
     /// An entry of the log has an unknown format.
     #[error("log entry {0}: {1}")]
     Entry(Index, messages::CodecError),
+    /// The log has an entry of a newer release.
+    #[error(transparent)]
+    UnknownEntry(#[from] UnknownEntry),
     /// The log has lost entries that were durable in it.
     #[error(
         "the log ends at {log}, and the store has applied {store}: the log has lost its end, with \
@@ -225,6 +228,8 @@ pub struct NewMember {
     /// The first entries, which all initial members share. A joining member has none, because it gets the whole state
     /// from a snapshot.
     pub entries: Vec<raft::Entry>,
+    /// The format level of its first store.
+    pub level: FormatLevel,
 }
 
 /// A member read from its disk, ready to run.
@@ -303,7 +308,7 @@ pub fn create(
     crash_point: impl Fn(&'static str),
 ) -> Result<(), BootError> {
     write_store_id(disk, paths, random(), NO_MARK)?;
-    let empty = |dir: &Path| Ok(Storage::create(dir, StorageOptions::default())?);
+    let empty = |dir: &Path| Ok(Storage::create(dir, level::store_options(new_member.level))?);
     create_with(disk, paths, new_member, log_options, random, crash_point, empty)
 }
 
@@ -776,7 +781,12 @@ mod tests {
     fn restore_into(disk: &MemDisk, paths: &DataDirPaths) -> Result<(), BootError> {
         // LMDB needs real files.
         let real = tempfile::tempdir().expect("a directory");
-        let member = NewMember { id: NodeId(5), cluster_id: ClusterId(6), entries: Vec::new() };
+        let member = NewMember {
+            id: NodeId(5),
+            cluster_id: ClusterId(6),
+            entries: Vec::new(),
+            level: FormatLevel::FIRST,
+        };
         let log = WalOptions { segment_bytes: 64 << 10, unsynced: false };
         let fill =
             |_: &Path| Ok(Storage::create(&real.path().join("1"), StorageOptions::default())?);
@@ -855,7 +865,8 @@ mod tests {
             assert_eq!(error.loss(), Some(salvage::Loss::Promises));
             assert!(!is_restorable(&disk, &paths).expect("read"));
             let log = WalOptions { segment_bytes: 64 << 10, unsynced: false };
-            let imported = import::import(&disk, &paths, log, || 9, |_| (), &|_, _| ());
+            let imported =
+                import::import(&disk, &paths, log, FormatLevel::NEWEST, || 9, |_| (), &|_, _| ());
             assert!(matches!(imported, Err(import::ImportError::Boot(BootError::LogGone { .. }))));
         }
     }

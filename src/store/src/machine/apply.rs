@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use mainstay_raft::{ConfChange, Entry, Payload};
 use mainstay_runtime::buggify;
-use mainstay_types::{Index, LeaseId, LogPosition, Term};
+use mainstay_types::{FormatLevel, Index, LeaseId, LogPosition, Term};
 
 use super::reader::{lease_key_from, lease_keys, lease_keys_up_to, leased_keys};
 use super::{Applied, Changes, Machine, UnknownEntry, conf, tables};
 use crate::auth::{self, Auth, Identity};
-use crate::cluster::{self, Alarm, ChangeError, MembershipError, Version, alarms};
+use crate::cluster::{self, Alarm, ChangeError, MembershipError, Version, alarms, level};
 use crate::command::{
     AlarmAction, AuthOp, Command, DeleteRange, Event, KeyRange, KeyValue, LeaseMark,
     LeaseRemaining, Op, Outcome, Rejection, RequestId, Sender, Txn, TxnOp,
@@ -209,6 +209,12 @@ impl Step<'_> {
             }
             Payload::Command(bytes) => {
                 let command = Command::decode(bytes).map_err(|error| error.to_string())?;
+                if let Op::FormatLevelSet { level } = command.op
+                    && self.authorise(&command).is_ok()
+                {
+                    level::check("cluster", level, self.machine.supported_level)
+                        .map_err(|error| error.to_string())?;
+                }
                 let joins = may_join_group(&command.op);
                 if !joins {
                     self.commit_group();
@@ -287,6 +293,7 @@ impl Step<'_> {
             }
             Op::ClusterVersionSet { version } => self.set_version(version),
             Op::DowngradeSet { target } => self.set_downgrade(target.as_deref()),
+            Op::FormatLevelSet { level } => self.raise_level(*level),
             Op::MemberAttributes { member, name, client_urls } => {
                 let mut writes = Vec::new();
                 let mut state = self.machine.shared.write();
@@ -574,6 +581,15 @@ impl Step<'_> {
         }
         drop(state);
         self.out.membership_changed |= !writes.is_empty();
+        self.commit_tables(writes);
+        self.done()
+    }
+
+    fn raise_level(&mut self, to: FormatLevel) -> Outcome {
+        let mut writes = Vec::new();
+        Arc::make_mut(&mut self.machine.shared.write().membership).raise_level(to, &mut writes);
+        self.out.membership_changed |= !writes.is_empty();
+        level::raise_store(self.store.storage(), to);
         self.commit_tables(writes);
         self.done()
     }

@@ -59,10 +59,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 pub use conf::{bootstrap_entries, conf_change, conf_change_by};
 use mainstay_raft::{ConfChange, ConfState};
-use mainstay_types::{ClusterId, Index, LogPosition, NodeId, Revision};
+use mainstay_types::{ClusterId, FormatLevel, Index, LogPosition, NodeId, Revision};
 pub use reader::{LeaseInfo, Reader};
 use tables::LockedState;
 
+use crate::cluster::level::{self, UnsupportedLevel};
 use crate::cluster::membership::RowError;
 use crate::command::{Event, Outcome, Rejection, RequestId};
 use crate::mvcc::{LazyDeleted, StoreError};
@@ -86,6 +87,9 @@ pub enum MachineError {
     /// A row of a small table is damaged.
     #[error(transparent)]
     Row(#[from] RowError),
+    /// The data needs a newer release.
+    #[error(transparent)]
+    Level(#[from] UnsupportedLevel),
     /// The data belongs to another cluster.
     #[error("the data belongs to cluster {stored}, not to {asked}")]
     OtherCluster {
@@ -122,6 +126,8 @@ pub struct Machine {
     lazy_delete_keys_min: u64,
     /// The member and the start whose clients wait for outcomes here.
     responds_to: Option<(NodeId, u64)>,
+    /// The machine stops before an entry that raises the cluster above this level.
+    supported_level: FormatLevel,
 }
 
 /// With fewer keys, an ordinary deletion takes only some milliseconds.
@@ -149,7 +155,7 @@ pub struct Applied {
     pub auth: Vec<auth::Change>,
     /// The imported members that ask for the state of the cluster.
     pub states_wanted: Vec<NodeId>,
-    /// Whether the members, their addresses or the cluster's version have changed.
+    /// Whether the members, their addresses, or the cluster's version or level have changed.
     pub membership_changed: bool,
     /// Whether an alarm was raised or cleared.
     pub alarms_changed: bool,
@@ -211,7 +217,18 @@ impl Machine {
             name_due,
             lazy_delete_keys_min: LAZY_DELETE_KEYS_MIN,
             responds_to: None,
+            supported_level: FormatLevel::NEWEST,
         })
+    }
+
+    /// Makes the machine behave like that of a release whose newest level is `supported`.
+    ///
+    /// # Errors
+    /// If the cluster or the store is above that level already.
+    pub fn support_only(&mut self, supported: FormatLevel) -> Result<(), MachineError> {
+        self.supported_level = supported;
+        level::check("cluster", self.shared.read().membership.level(), supported)?;
+        Ok(level::check("store", level::of_store(&self.storage()), supported)?)
     }
 
     /// Names the start of this member. Only the outcomes of its own proposals contain keys, because nobody waits here for

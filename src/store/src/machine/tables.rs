@@ -7,13 +7,13 @@ use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 use mainstay_raft::ConfState;
-use mainstay_types::{ClusterId, NodeId};
+use mainstay_types::{ClusterId, FormatLevel, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::MachineError;
 use crate::auth::Auth;
 use crate::cluster::membership::RowError;
-use crate::cluster::{Alarms, Membership};
+use crate::cluster::{Alarms, Membership, level};
 use crate::lease::Leases;
 use crate::mvcc::{Store, StoreError};
 use crate::storage::{Storage, Table, View, Write};
@@ -98,6 +98,9 @@ impl State {
             }
         };
         drop(view);
+        level::check("cluster", membership.level(), FormatLevel::NEWEST)?;
+        // The store may come from a snapshot, or a crash may have come between the entry and the store's first commit at this level.
+        level::raise_store(store.storage(), membership.level());
         let (membership, auth) = (Arc::new(membership), Arc::new(auth));
         Ok(Self {
             store,

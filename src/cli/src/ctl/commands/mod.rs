@@ -18,6 +18,7 @@ mod replace_etcd;
 mod snapshot;
 mod top;
 mod txn;
+mod upgrade;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -66,6 +67,7 @@ pub(crate) fn all() -> Vec<Command> {
         top::definition(),
         txn::definition().alias("t"),
         history::undelete(),
+        upgrade::definition(),
         auth::user().alias("u"),
         basic::version(),
         watch::definition(),
@@ -138,6 +140,7 @@ pub(crate) async fn dispatch(
         ("make-mirror", _) => mirror::run(&shell, sub_matches).await?,
         ("move-leader", _) => cluster::run_move_leader(&shell, sub_matches).await?,
         ("downgrade", action) => cluster::run_downgrade(&shell, sub_matches, action).await?,
+        ("upgrade", action) => upgrade::run(&shell, action).await?,
         ("alarm", "list") => cluster::run_alarm_list(&shell).await?,
         ("alarm", "disarm") => cluster::run_alarm_disarm(&shell).await?,
         ("auth", "enable") => auth::run_enable(&shell, sub_matches).await?,

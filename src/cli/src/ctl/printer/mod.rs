@@ -15,6 +15,7 @@ pub(super) mod cluster;
 pub(super) mod endpoint;
 pub(super) mod kv;
 pub(super) mod lease;
+mod upgrade;
 pub(super) mod watch;
 
 use mainstay_proto::etcdserverpb::ResponseHeader;

@@ -121,6 +121,7 @@ serve_errors! {
     NotPrimaryLessor => Unknown, "not a primary lessor";
     UnsafeChange(UnsafeChange::Unhealthy) => Unavailable, "etcdserver: unhealthy cluster";
     NoSpaceForCopy(9, 8) => ResourceExhausted, "mainstay: a defragmentation needs 9 bytes of free disk space for a copy of the store and for the reserve, and 8 are free";
+    NotUpgraded(mainstay_types::FormatLevel::new(2), "why".to_owned()) => FailedPrecondition, "mainstay: the cluster cannot be raised to format level 2: why. Upgrade, start or remove such members, and try again";
     NotDefragmented("why".to_owned()) => Unknown, "mainstay: why";
     DowngradeError(DowngradeError::Target) => InvalidArgument, "etcdserver: invalid downgrade target version";
 }

@@ -118,7 +118,7 @@ mod tests {
         let reachable: BTreeSet<&str> = methods.values().map(MethodDescriptor::full_name).collect();
         let missing: Vec<String> = descriptors()
             .services()
-            .filter(|service| service.package_name() != "mainstay.internal")
+            .filter(|service| !service.package_name().starts_with("mainstay."))
             .flat_map(|service| service.methods().collect::<Vec<_>>())
             .map(|method| method.full_name().to_owned())
             .filter(|name| !reachable.contains(name.as_str()))

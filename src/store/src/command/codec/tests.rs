@@ -175,6 +175,9 @@ fn op() -> impl Strategy<Value = Op> {
         (any::<u64>(), any::<u64>())
             .prop_map(|(member, store_id)| Op::MemberStoreSet { member: NodeId(member), store_id }),
         any::<u64>().prop_map(|member| Op::StateOffer { member: NodeId(member) }),
+        any::<u32>().prop_map(|level| Op::FormatLevelSet {
+            level: mainstay_types::FormatLevel::new(level)
+        }),
         any::<u64>().prop_map(|member| Op::StateWanted { member: NodeId(member) }),
     ]
 }

@@ -5,9 +5,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use mainstay_proto::{etcdserverpb, leasepb};
-use mainstay_types::{Index, LeaseId, LogPosition, Revision};
+use mainstay_types::{FormatLevel, Index, LeaseId, LogPosition, Revision};
 use prost::Message;
 
+use crate::cluster::level;
 use crate::cluster::{Alarm, Alarms};
 use crate::command::RowId;
 use crate::etcdfile::rows::{self, Facts, RowKey};
@@ -15,7 +16,7 @@ use crate::etcdfile::{FileError, Image};
 use crate::lease::{self, Leases};
 use crate::machine::snapshot::count_keys;
 use crate::mvcc::{Corruption, EtcdRowError, GapCheck, RowImporter, etcd_facts};
-use crate::storage::{BulkLoader, Storage, StorageError, StorageOptions, Table, Write};
+use crate::storage::{BulkLoader, Storage, StorageError, Table, Write};
 
 /// Why a file cannot be restored. The caller must delete the directory.
 #[derive(Debug, thiserror::Error)]
@@ -44,12 +45,14 @@ pub enum RestoreError {
     Storage(#[from] StorageError),
 }
 
-/// Changes to the data.
+/// The options of [`restore`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RestoreOptions {
     /// Added to the revision. If it is not 0, all older revisions are compacted. So clients with old revisions learn that
     /// they must read everything again.
     pub bump_revision: u64,
+    /// The format level of the store.
+    pub level: FormatLevel,
 }
 
 /// The result of [`restore`].
@@ -72,7 +75,7 @@ pub fn restore(
     options: RestoreOptions,
 ) -> Result<Restored, RestoreError> {
     let facts = Facts::read(image)?;
-    let mut loader = BulkLoader::create(dir, StorageOptions::default())?;
+    let mut loader = BulkLoader::create(dir, level::store_options(options.level))?;
     let leases = take_leases(image, &mut loader, Index(0))?;
     let alarms = take_alarms(image, &mut loader)?;
     take_users(image, &mut loader)?;

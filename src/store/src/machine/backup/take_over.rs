@@ -4,20 +4,21 @@ use std::path::Path;
 
 use mainstay_proto::etcdserverpb;
 use mainstay_raft::ConfState;
-use mainstay_types::{ClusterId, LogPosition, NodeId};
+use mainstay_types::{ClusterId, FormatLevel, LogPosition, NodeId};
 use prost::Message;
 use serde_json::Value;
 
 use super::receive::{
     RestoreError, Restored, copy, take_alarms, take_leases, take_rows, take_users,
 };
+use crate::cluster::level;
 use crate::cluster::{Membership, Version, alarms};
 use crate::etcdfile::rows::{self, Facts};
 use crate::etcdfile::{FileError, Image, MemberLog};
 use crate::machine::snapshot::count_keys;
 use crate::machine::tables;
 use crate::mvcc::etcd_facts;
-use crate::storage::{BulkLoader, StorageOptions, Table, Write};
+use crate::storage::{BulkLoader, Table, Write};
 
 /// The versions of a cluster whose data was tried. Data of other versions may contain something that this program
 /// does not know.
@@ -187,10 +188,11 @@ pub fn take_over(
     image: &Image,
     dir: &Path,
     member: &EtcdMember,
+    level: FormatLevel,
     report: &mut dyn FnMut(u64),
 ) -> Result<Restored, RestoreError> {
     let facts = Facts::read(image)?;
-    let mut loader = BulkLoader::create(dir, StorageOptions::default())?;
+    let mut loader = BulkLoader::create(dir, level::store_options(level))?;
     let leases = take_leases(image, &mut loader, member.applied.index)?;
     let alarms = take_alarms(image, &mut loader)?;
     take_users(image, &mut loader)?;

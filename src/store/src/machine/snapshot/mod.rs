@@ -32,7 +32,7 @@ mod sender;
 
 use bytes::Bytes;
 use mainstay_raft::ConfState;
-use mainstay_types::{ClusterId, LogPosition, Revision};
+use mainstay_types::{ClusterId, FormatLevel, LogPosition, Revision};
 pub(super) use receiver::count_keys;
 pub use receiver::{ReceiveError, Receiver};
 pub use sender::Sender;
@@ -72,6 +72,8 @@ pub struct Header {
     pub cluster_id: ClusterId,
     /// The size of the sender's store, which is about the disk space that the receiver needs. 0 if it is unknown.
     pub store_bytes: u64,
+    /// The format level of the cluster after that entry.
+    pub level: FormatLevel,
 }
 
 /// A row of a small table.

@@ -65,6 +65,7 @@ impl Sender {
         let state = machine.shared.read();
         let store = state.store.clone();
         let (conf_state, cluster_id) = (state.conf_state.clone(), state.membership.cluster_id());
+        let level = state.membership.level();
         drop(state);
         // NB: Take the hold before the view. Otherwise, physical compaction could delete some rows of a compaction in
         // between.
@@ -77,6 +78,7 @@ impl Sender {
             compact_revision: store.compact_revision(),
             cluster_id,
             store_bytes: store.storage().used_bytes(),
+            level,
         };
         let view = store.storage().view();
         assert!(view.applied() == header.position, "entries are applied while a snapshot begins");

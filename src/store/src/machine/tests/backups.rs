@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mainstay_raft::Entry;
-use mainstay_types::{LeaseId, NodeId, Revision, Term};
+use mainstay_types::{FormatLevel, LeaseId, NodeId, Revision, Term};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
@@ -49,8 +49,12 @@ fn image(file: &[u8]) -> Image {
 
 pub(super) fn made_of(file: &[u8], bump_revision: u64) -> (Machine, TempDir) {
     let dir = TempDir::new().unwrap();
-    let restored =
-        restore(&image(file), &dir.path().join("1"), RestoreOptions { bump_revision }).unwrap();
+    let restored = restore(
+        &image(file),
+        &dir.path().join("1"),
+        RestoreOptions { bump_revision, level: FormatLevel::NEWEST },
+    )
+    .unwrap();
     let machine = Machine::open(restored.storage, MachineOptions { cluster_id: CLUSTER }).unwrap();
     assert_eq!(machine.reader().revision(), restored.revision);
     machine.check();
@@ -193,7 +197,7 @@ fn a_bumped_revision_leaves_the_newest_state_alone() {
     store.hash_kv(0).expect("no revision is missing");
 
     let dir = TempDir::new().unwrap();
-    let options = RestoreOptions { bump_revision: u64::MAX };
+    let options = RestoreOptions { bump_revision: u64::MAX, level: FormatLevel::NEWEST };
     let error = restore(&image(ETCD_3_7), &dir.path().join("1"), options).err();
     assert!(matches!(error, Some(RestoreError::TooFar(_))));
 }
@@ -249,7 +253,8 @@ fn a_member_of_etcd_goes_on_where_it_stood_after_the_cluster_has_chosen_its_stat
     assert!(!matches!(version, TakeoverError::File(_)), "{version}");
 
     let dir = TempDir::new().unwrap();
-    let taken = take_over(&image, &dir.path().join("1"), &member, &mut |_| ()).unwrap();
+    let taken = take_over(&image, &dir.path().join("1"), &member, FormatLevel::NEWEST, &mut |_| ())
+        .unwrap();
     let options = MachineOptions { cluster_id: CLUSTER };
     let mut machine = Machine::open(taken.storage, options).unwrap();
     machine.check();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mainstay_metrics::stats::units;
 
-use super::Severity::{Error, Warning};
+use super::Severity::{Error, Note, Warning};
 use super::{Check, Facts, Finding, Gap, quoted, runbook, variable};
 use crate::ctl::probe::{Probe, Seen, Silence};
 use crate::ctl::supervisor::Action;
@@ -401,6 +401,15 @@ pub(super) fn versions(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             finding.why("Mixed versions are only meant for the time of an upgrade.");
             upgrade(finding, &members.values().flatten().copied().collect::<Vec<_>>());
         }
+    }
+    let is_ahead = |seen: &&Seen| {
+        let level = |name| Facts::scrape(seen).ok()?.value(name);
+        level("mainstay_format_level_supported") > level("mainstay_format_level_cluster")
+    };
+    if members.len() == 1 && members.values().flatten().any(is_ahead) {
+        check.add(Note, runbook::UPGRADE, "An upgrade is not finalized.")
+        .why("The cluster keeps the formats of the older release, so that its members can go back.")
+        .step("When you no longer need a rollback, switch to the new formats", facts.command("upgrade finalize"));
     }
     for version in ["etcd 3.5.0", "etcd 3.5.1", "etcd 3.5.2"] {
         if let Some(members) = members.get(version) {

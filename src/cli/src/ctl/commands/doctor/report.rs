@@ -14,6 +14,8 @@ use crate::ctl::supervisor::{Action, Supervisor};
 /// How urgent a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {
+    /// Nothing is wrong, and the check passes. Only a verbose report has it.
+    Note,
     /// The cluster works, and somebody should act soon.
     Warning,
     /// The cluster, a member or a backup does not work.
@@ -25,8 +27,13 @@ impl Severity {
         if is_error { Self::Error } else { Self::Warning }
     }
 
+    fn name(self) -> &'static str {
+        if self == Self::Note { "note" } else { self.status().name() }
+    }
+
     fn status(self) -> Status {
         match self {
+            Self::Note => Status::Passed,
             Self::Warning => Status::Warning,
             Self::Error => Status::Error,
         }
@@ -228,7 +235,7 @@ impl Report {
         for (at, (check, Finding { severity, runbook, problem, why, steps })) in
             findings.iter().enumerate()
         {
-            text += &format!("{} [{check}] {problem}\n", severity.status().name().to_uppercase());
+            text += &format!("{} [{check}] {problem}\n", severity.name().to_uppercase());
             // Findings with the same advice share it.
             if findings
                 .get(at + 1)
@@ -250,7 +257,7 @@ impl Report {
         for (Gap { status, reason }, checks) in gaps.into_iter().rev() {
             text += &format!("{} [{}] {reason}\n", status.name().to_uppercase(), checks.join(", "));
         }
-        text + &self.summary(findings.len())
+        text + &self.summary(findings.iter().filter(|(_, it)| it.severity > Severity::Note).count())
     }
 
     fn summary(&self, problems: usize) -> String {
@@ -278,7 +285,7 @@ impl Report {
             });
             json!({
                 "check": check,
-                "severity": it.severity.status().name(),
+                "severity": it.severity.name(),
                 "problem": it.problem,
                 "why": it.why,
                 "steps": Vec::from_iter(steps),

@@ -33,6 +33,7 @@ runbooks! {
     NOSPACE = "nospace.md",
     SLOW_DISK = "unstable.md#a-disk-is-slow",
     SPLIT = "split-cluster.md",
+    UPGRADE = "setup.md#an-upgrade-is-not-finalized",
     VERSIONS = "setup.md#the-versions-differ",
 }
 

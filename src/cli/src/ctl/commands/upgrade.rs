@@ -1,0 +1,36 @@
+//! `upgrade status` and `upgrade finalize`.
+
+use std::time::Duration;
+
+use clap::Command;
+use mainstay_proto::admin::{FinalizeUpgradeRequest, UpgradeStatusRequest};
+
+use crate::ctl::Shell;
+use crate::ctl::cli::{command, group};
+use crate::ctl::failure::{Outcome, failed};
+
+/// The server waits this long for a silent member, and then names it.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) fn definition() -> Command {
+    group("upgrade", "Shows and ends a rolling upgrade")
+        .subcommand(command("finalize", "Switches to the newest formats. Afterwards, no member can go back to an older release"))
+        .subcommand(command("status", "Shows the release and the format levels of each member, and whether a rollback is possible"))
+}
+
+pub(super) async fn run(shell: &Shell, action: &str) -> Outcome {
+    let (client, limit) = (shell.client()?, shell.limit().map(|limit| limit + MEMBER_TIMEOUT));
+    let explain = |error: mainstay_client::Error| match error.code() {
+        tonic::Code::Unimplemented => failed(
+            "this member knows no format levels. Give --endpoints of a member with Mainstay 0.1.0 or later",
+        ),
+        _ => error.into(),
+    };
+    match action {
+        "finalize" => shell.print(
+            &client.finalize_upgrade(FinalizeUpgradeRequest {}, limit).await.map_err(explain)?,
+        ),
+        _ => shell
+            .print(&client.upgrade_status(UpgradeStatusRequest {}, limit).await.map_err(explain)?),
+    }
+}

@@ -1,0 +1,49 @@
+//! Raises a new cluster to the format level of its first stores.
+//!
+//! A new cluster creates its stores at the newest level, so that a large restore needs no conversion. Its log must still
+//! begin at the first level, because the initial members may run different releases. A member with such a store cannot go
+//! back to an older release anyway. So it proposes its level as soon as all members support it.
+
+use std::time::Duration;
+
+use mainstay_store::command::Op;
+use mainstay_types::FormatLevel;
+
+use super::Periodic;
+use crate::common::ServeError;
+use crate::frontend::{Levels, LocalMember, UpgradeStatus};
+
+/// The pause between two attempts: the first value, and the maximum.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
+
+/// Tries until the cluster has the level of this member's store.
+pub(crate) async fn run(mut member: Periodic) {
+    let mut pause = PAUSE.0;
+    while let Some(local) = member.after(pause).await
+        && due(&local).is_some()
+    {
+        // One entry is enough, so the leader comes first. But its store may have come from a snapshot.
+        if local.status().leader == Some(local.id()) || pause == PAUSE.1 {
+            // `upgrade status` shows what is in the way.
+            let _ = attempt(&local).await;
+        }
+        pause = (pause * 2).min(PAUSE.1);
+    }
+}
+
+/// Raises the cluster to the level of this member's store, if that is higher.
+pub(crate) async fn attempt(local: &LocalMember) -> Result<(), ServeError> {
+    let Some(level) = due(local) else { return Ok(()) };
+    // A member that lags may not know all members.
+    local.read_barrier().await?;
+    let status = UpgradeStatus::ask(local).await;
+    status.check(level)?;
+    if level > status.level {
+        local.propose(Op::FormatLevelSet { level }).await?;
+    }
+    Ok(())
+}
+
+fn due(local: &LocalMember) -> Option<FormatLevel> {
+    Some(Levels::of(local).store).filter(|store| *store > local.reader().members().level())
+}

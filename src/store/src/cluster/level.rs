@@ -1,0 +1,56 @@
+//! Format levels, which let the members of a cluster run different releases.
+//!
+//! The cluster's level is replicated state, and one kind of log entry raises it. Until then, a newer release stores and sends
+//! only what the releases of that level understand. So each member can go back to such a release.
+//!
+//! Invariants:
+//! - The cluster's level never falls.
+//! - A store is raised only after the entry is committed. The exception is the first store of a new cluster, which has no
+//!   earlier release to go back to.
+//! - A member applies no entry and installs no snapshot of a level that it does not support. It stops instead.
+//! - No backup and no hash depends on a level.
+//!
+//! This module translates between levels and the formats of [`Storage`].
+
+use mainstay_types::FormatLevel;
+
+use crate::storage::{Storage, StorageOptions};
+
+/// A member cannot work at a level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the {of} has format level {level}, and this member supports only level {supported}. Start it with a release of Mainstay \
+     that supports level {level}, and without a lower --format-level-max. Its data is intact"
+)]
+pub struct UnsupportedLevel {
+    of: &'static str,
+    level: FormatLevel,
+    supported: FormatLevel,
+}
+
+/// Checks that a member supports the level `of` something, such as the cluster.
+pub fn check(
+    of: &'static str,
+    level: FormatLevel,
+    supported: FormatLevel,
+) -> Result<(), UnsupportedLevel> {
+    if level <= supported { Ok(()) } else { Err(UnsupportedLevel { of, level, supported }) }
+}
+
+/// Returns the options for a new store of a level.
+pub fn store_options(_level: FormatLevel) -> StorageOptions {
+    StorageOptions::default()
+}
+
+/// Returns the level of a store.
+pub fn of_store(_storage: &Storage) -> FormatLevel {
+    FormatLevel::FIRST
+}
+
+/// Tells whether a store still has data of a lower level.
+pub fn is_converting(_storage: &Storage) -> bool {
+    false
+}
+
+/// Lets a store follow the cluster's level. It never lowers the store.
+pub(crate) fn raise_store(_storage: &Storage, _level: FormatLevel) {}
