@@ -1,6 +1,5 @@
 //! The last step from flags to a [`Config`]. A zero that means "the default" is replaced with that default here.
 
-use mainstay_types::FormatLevel;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -296,7 +295,7 @@ fn assemble(
         grpc_keepalive_timeout: keepalive[1],
         memory_mlock: raw.memory_mlock,
         serving_threads: raw.serving_threads,
-        format_level_max: FormatLevel::newest_up_to(raw.format_level_max),
+        format_level_max: raw.format_level_max,
         memory_budget_bytes: Some(size(raw.memory_budget_bytes)).filter(|bytes| *bytes > 0),
         socket_reuse_port: raw.socket_reuse_port,
         auto_compaction,

@@ -143,8 +143,8 @@ pub struct Config {
     pub memory_mlock: bool,
     /// The number of threads that serve clients. 0 means one for each CPU.
     pub serving_threads: u32,
-    /// The highest format level that this member supports.
-    pub format_level_max: FormatLevel,
+    /// Limits [`Config::supported_level`]. 0 means no limit.
+    pub format_level_max: u32,
     /// The memory budget in bytes, or `None` if it follows the cgroup or the machine.
     pub memory_budget_bytes: Option<usize>,
     /// Whether the listening sockets set SO_REUSEPORT.
@@ -323,6 +323,11 @@ pub enum TlsVersion {
 }
 
 impl Config {
+    /// Returns the highest format level that this member supports.
+    pub fn supported_level(&self) -> FormatLevel {
+        FormatLevel::newest_up_to(self.format_level_max)
+    }
+
     /// Returns the election timeout in ticks.
     pub fn election_ticks(&self) -> u32 {
         let ticks = self.election_timeout.as_millis() / self.heartbeat_interval.as_millis().max(1);

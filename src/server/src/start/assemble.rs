@@ -60,7 +60,7 @@ pub(super) fn assemble(
         cluster_id,
         events.clone(),
         reader.clone(),
-        config.format_level_max,
+        config.supported_level(),
     ));
     let own = Hello {
         cluster_id,
@@ -104,7 +104,7 @@ pub(super) fn assemble(
         request_bytes_max: config.max_request_bytes,
         entry_bytes_max,
         txn_ops_max: config.max_txn_ops,
-        supported_level: config.format_level_max,
+        supported_level: config.supported_level(),
         learners_max: u32::try_from(config.max_learners).unwrap_or(u32::MAX),
         strict_reconfig: config.strict_reconfig_check,
         quota_bytes: config.quota_backend_bytes,

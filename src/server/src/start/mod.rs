@@ -666,7 +666,7 @@ async fn boot(
         Origin::New
     };
     let mut booted = datadir::boot(disk, paths, lock, log_options, runtime.random_u64())?;
-    booted.machine.support_only(config.format_level_max).map_err(BootError::from)?;
+    booted.machine.support_only(config.supported_level()).map_err(BootError::from)?;
     log_members(&booted, origin);
     if origin != Origin::New && config.force_new_cluster {
         stand_alone(&mut booted)?;

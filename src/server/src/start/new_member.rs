@@ -115,7 +115,7 @@ pub(super) async fn new_member(
                 id: own,
                 cluster_id,
                 entries,
-                level: level.min(config.format_level_max),
+                level: level.min(config.supported_level()),
             })
         }
         ClusterState::Existing => {
@@ -138,7 +138,7 @@ pub(super) async fn new_member(
                 return Err(mixed(&found.url));
             }
             let level = found.cluster_level;
-            level::check("cluster", level, config.format_level_max)
+            level::check("cluster", level, config.supported_level())
                 .map_err(|error| StartError::Bootstrap(error.to_string()))?;
             Ok(NewMember { id, cluster_id: found.cluster_id, entries: Vec::new(), level })
         }

@@ -306,7 +306,9 @@ fn every_method_admits_exactly_its_callers() {
                     let mut responses = Vec::new();
                     if by_gateway {
                         let paths = gateway_paths(&methods()[*name]);
-                        let only_grpc = name.starts_with("Health.") || *name == "KV.RangeStream";
+                        let only_grpc = name.starts_with("Health.")
+                            || name.starts_with("Upgrade.")
+                            || *name == "KV.RangeStream";
                         assert_eq!(paths.is_empty(), only_grpc, "{name}");
                         for path in paths {
                             let line = format!("POST /v3/{path}");

@@ -266,7 +266,7 @@ impl Auth {
         self.permits_anybody(who)?;
         self.permits_credential(&who.user, credential)?;
         match op {
-            Op::DowngradeSet { .. } => self.permits_admin(who),
+            Op::DowngradeSet { .. } | Op::FormatLevelSet { .. } => self.permits_admin(who),
             _ => self.permits_op(who, op, lease_keys),
         }
     }
@@ -291,7 +291,7 @@ impl Auth {
                 self.permits_lease_end(who, *id, lease_keys)
             }
             Op::Auth(AuthOp::Authenticate { .. }) => Ok(()),
-            Op::Auth(_) | Op::FormatLevelSet { .. } => self.permits_admin(who),
+            Op::Auth(_) => self.permits_admin(who),
             // Without a user, such an entry counts as that of a member.
             Op::Compact { .. } | Op::Alarm { .. } if who.user.is_empty() => Ok(()),
             Op::Compact { .. } => self.permits_admin(who),
@@ -302,6 +302,7 @@ impl Auth {
             | Op::LeaseCheckpoint { .. }
             | Op::ClusterVersionSet { .. }
             | Op::DowngradeSet { .. }
+            | Op::FormatLevelSet { .. }
             | Op::MemberAttributes { .. }
             | Op::MemberStoreSet { .. }
             | Op::StateOffer { .. }

@@ -58,6 +58,7 @@ impl BootError {
                 let store = path.ends_with("member/store").then_some(Loss::CurrentStore);
                 path.ends_with(STORE_ID).then_some(Loss::Promises).or(store)
             }
+            Self::Machine(MachineError::Level(_)) => None,
             Self::Gap { .. } | Self::Storage(StorageError::Missing(_)) => Some(Loss::CurrentStore),
             Self::Storage(
                 StorageError::NotMainstay(_)

@@ -114,6 +114,20 @@ pub(super) fn bytes(text: &str) -> Bytes {
 }
 
 #[test]
+fn the_machine_stops_before_a_format_level_that_it_does_not_support() {
+    use mainstay_types::FormatLevel;
+    let mut world = World::new();
+    world.machine().support_only(FormatLevel::FIRST).unwrap();
+    let before = world.machine().applied();
+    let payload = world.command(Op::FormatLevelSet { level: FormatLevel::new(2) });
+    let entry = world.entry(payload);
+    let error = world.machine().try_apply(&entry).unwrap_err().to_string();
+    assert!(error.contains("supports only level 1"), "{error}");
+    assert_eq!(world.machine().applied(), before);
+    assert_eq!(world.machine().reader().members().level(), FormatLevel::FIRST);
+}
+
+#[test]
 fn only_the_member_with_the_client_reads_for_a_response_and_little_of_it_at_once() {
     use crate::command::{DeleteRange, KeyRange, Outcome, Put, Range, Txn, TxnOp};
     const VALUE: usize = 300_000;

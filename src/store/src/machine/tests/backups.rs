@@ -322,6 +322,23 @@ proptest! {
 }
 
 #[test]
+fn a_format_level_changes_no_backup_and_no_hash() {
+    let [low, high] = [FormatLevel::FIRST, FormatLevel::NEWEST].map(|level| {
+        let mut world = World::new();
+        world.apply_op(put("a", 0));
+        world.apply_op(Op::FormatLevelSet { level });
+        // A lower level has no effect.
+        world.apply_op(Op::FormatLevelSet { level: FormatLevel::FIRST });
+        world.flush();
+        world.crash();
+        assert_eq!(world.machine().reader().members().level(), level);
+        assert_eq!(crate::cluster::level::of_store(&world.machine().storage()), level);
+        (save(&mut world, |_| ()), full_hash(&world.machine().reader()))
+    });
+    assert!(low == high);
+}
+
+#[test]
 fn the_hash_of_the_store_is_that_of_its_backup_without_three_records() {
     use crate::etcdfile::rows;
     let mut world = World::new();

@@ -37,11 +37,12 @@ fn add_member(id: u64) -> Change {
     Change::Add { member, learners_max: None }
 }
 
-fn privileged() -> [Op; 3] {
+fn privileged() -> [Op; 4] {
     [
         Op::Compact { revision: 1, physical: false },
         Op::Alarm { action: AlarmAction::Deactivate, member: 1, alarm: 1 },
         Op::DowngradeSet { target: None },
+        Op::FormatLevelSet { level: mainstay_types::FormatLevel::FIRST },
     ]
 }
 
