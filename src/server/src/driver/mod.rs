@@ -385,6 +385,7 @@ impl Driver {
             .report(Pool::Tables, reader.lease_bytes() + reader.auth_bytes() + tokens);
         let store = reader.store();
         store.storage().fit_read_ahead(self.settings.cache_bytes);
+        store.storage().fit_caches(self.settings.budget.limit(Pool::Log));
         let damage = store.damage().map(ToString::to_string);
         if let Some(damage) = damage.or_else(|| store.storage().damage().map(str::to_owned)) {
             self.fail(&format!("the store is damaged: {damage}"));

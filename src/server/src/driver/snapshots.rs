@@ -313,7 +313,11 @@ impl Incoming {
             _ => Ok(()),
         });
         let dirty_bytes_max = runtime.memory().usable() / 16;
-        let options = StorageOptions { dirty_bytes_max, ..StorageOptions::default() };
+        let options = StorageOptions {
+            dirty_bytes_max,
+            cache_bytes: 2 * dirty_bytes_max,
+            ..StorageOptions::default()
+        };
         let begun = worker.ask(move || -> Result<_, IncomingError> {
             let dir = generations::fresh(&*disk, &stores)?;
             let directory = Directory::new(disk, dir.clone());

@@ -25,6 +25,7 @@ use mainstay_store::machine::{Machine, Reader};
 use mainstay_store::mvcc::{CompactionProgress, Corruption};
 use mainstay_store::storage::{FlushJob, Storage, StorageError, Unwritten};
 use mainstay_types::Index;
+use mainstay_types::Revision;
 use tokio::sync::mpsc;
 
 use super::Settings;
@@ -33,6 +34,9 @@ use super::event::Event;
 /// The default for the longest time before an applied entry reaches the store's file. etcd's default is 100 ms.
 /// Here, no request waits for the file. With a longer interval, fewer pages are written twice.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The same for a packed store. Its commits are rarer, because each one copies the change buffer.
+const PACKED_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A batch is closed when its entries or its changes have this size, even if the pool has room. That keeps commits and replays short.
 const FLUSH_BYTES: usize = 8 << 20;
@@ -50,6 +54,8 @@ pub(crate) struct StoreWriter {
     kept: Option<FlushJob>,
     /// The worker gets nothing to do before this time, because the disk was full.
     resume_at: Instant,
+    /// The operator's choice for the next field.
+    chosen_interval: Option<Duration>,
     flush_interval: Duration,
     compaction_rows: usize,
     compaction_pause: Duration,
@@ -65,6 +71,9 @@ pub(crate) struct StoreWriter {
     trim: Option<Index>,
     /// Whether the last job was a batch. Then a due compaction step comes next, so that constant writes cannot starve it.
     has_flushed: bool,
+    /// The compact revision after the last applied entry, and whether it is newer than the last closed batch.
+    compact_revision: Option<Revision>,
+    awaits_compaction: bool,
     budget: Budget,
     deferred_bytes_max: usize,
     /// The memory of the changes after the last applied entry or written batch.
@@ -82,6 +91,8 @@ pub(crate) struct CompactionStepDone {
     rows: u64,
     /// Whether it was the last step of a compaction.
     is_last: bool,
+    /// Whether old rows are left to convert.
+    is_converting: bool,
 }
 
 /// Returns the progress of the physical compaction. Corruption in the store stops the member, like a failed write.
@@ -93,6 +104,11 @@ fn compaction_outcome(
         Ok(Err(damage)) => Err(damage.to_string()),
         Err(error) => Err(error.to_string()),
     }
+}
+
+/// Tells whether there are rows to delete or to convert. Each step of a compaction also converts some.
+fn has_steps(reader: &Reader) -> bool {
+    reader.store().compaction_pending() || reader.store().storage().is_converting()
 }
 
 /// The result of a turn.
@@ -116,7 +132,8 @@ impl StoreWriter {
             is_full,
             kept: None,
             resume_at: Instant::default(),
-            flush_interval: settings.flush_interval.unwrap_or(FLUSH_INTERVAL),
+            chosen_interval: settings.flush_interval,
+            flush_interval: FLUSH_INTERVAL,
             compaction_rows: settings.compaction_rows,
             compaction_pause: settings.compaction_pause,
             metrics: settings.metrics.clone(),
@@ -127,6 +144,8 @@ impl StoreWriter {
             compacting_since: None,
             trim: None,
             has_flushed: false,
+            compact_revision: None,
+            awaits_compaction: false,
             budget: settings.budget.clone(),
             deferred_bytes_max: settings.entry_bytes_max,
             unwritten: Unwritten::default(),
@@ -157,9 +176,12 @@ impl StoreWriter {
     /// Notes that entries of this size were applied.
     pub(crate) fn applied(&mut self, reader: &Reader, entry_bytes: u64, now: Instant) {
         self.entry_bytes += entry_bytes;
+        let compact_revision = reader.store().compact_revision();
+        self.awaits_compaction |=
+            std::mem::replace(&mut self.compact_revision, compact_revision) != compact_revision;
         self.measure(reader.store().storage().unwritten());
         self.dirty_since.get_or_insert(now);
-        if self.compaction_at.is_none() && reader.store().compaction_pending() {
+        if self.compaction_at.is_none() && has_steps(reader) {
             self.compaction_at = Some(now);
         }
     }
@@ -202,7 +224,7 @@ impl StoreWriter {
     /// Notes that a compaction step is done. Returns whether it was the last one of a compaction.
     pub(crate) fn finished_compaction(&mut self, done: &CompactionStepDone, now: Instant) -> bool {
         self.end_job();
-        let more = done.progress != CompactionProgress::Idle;
+        let more = done.progress != CompactionProgress::Idle || done.is_converting;
         self.compaction_at = more.then_some(now + self.compaction_pause);
         let compactions = &self.metrics.compactions;
         compactions.rows.add(done.rows);
@@ -229,6 +251,13 @@ impl StoreWriter {
     /// Starts a batch or a compaction step if one is due.
     pub(crate) fn turn(&mut self, now: Instant, machine: &Machine) -> Turn {
         let storage = machine.storage();
+        // A compaction begins only when it is in the file.
+        let is_patient = storage.is_packed() && !self.awaits_compaction;
+        self.flush_interval = self.chosen_interval.unwrap_or(if is_patient {
+            PACKED_FLUSH_INTERVAL
+        } else {
+            FLUSH_INTERVAL
+        });
         let trimmed = self.trim.take().map(|_| storage.trim_floor());
         let is_free = !self.busy && now >= self.resume_at;
         let due = self.dirty_since.is_some_and(|since| now >= since + self.flush_interval)
@@ -237,7 +266,7 @@ impl StoreWriter {
         let compacts = is_free
             && std::mem::take(&mut self.has_flushed)
             && self.compaction_at.is_some_and(|at| now >= at)
-            && machine.reader().store().compaction_pending();
+            && has_steps(&machine.reader());
         let due = due && !compacts;
         if is_free && due && buggify!("store_flushes_late") {
             self.dirty_since = Some(now);
@@ -249,7 +278,8 @@ impl StoreWriter {
                 let (events, metrics) = (self.events.clone(), self.metrics.clone());
                 let (clock, is_full) = (self.clock.clone(), self.is_full.clone());
                 let (bytes, may_wait) = (storage.overlay_bytes(), !self.is_behind());
-                (self.entry_bytes, self.unwritten.next_batch) = (0, 0);
+                (self.entry_bytes, self.unwritten.next_batch, self.awaits_compaction) =
+                    (0, 0, false);
                 self.worker.run(move || {
                     if may_wait && is_full(bytes) {
                         let _ = events.send(Event::DiskFull(Some(job)));
@@ -265,10 +295,12 @@ impl StoreWriter {
         } else if is_free && self.compaction_at.is_some_and(|at| now >= at) {
             if buggify!("compaction_waits") {
                 self.compaction_at = Some(now + self.flush_interval);
-            } else if machine.reader().store().compaction_pending() {
+            } else if has_steps(&machine.reader()) {
                 self.busy = true;
                 self.compaction_at = None;
-                self.compacting_since.get_or_insert(now);
+                if machine.reader().store().compaction_pending() {
+                    self.compacting_since.get_or_insert(now);
+                }
                 let (storage, store) = (storage.clone(), machine.reader().store().clone());
                 let rows = buggify!("compaction_takes_one_row", 1, self.compaction_rows);
                 let (events, clock) = (self.events.clone(), self.clock.clone());
@@ -286,6 +318,7 @@ impl StoreWriter {
                         took: clock() - began,
                         rows: store.take_removed(),
                         is_last: store.finished_compaction() != before,
+                        is_converting: storage.is_converting(),
                     });
                     let _ = events.send(Event::CompactionStepDone(done));
                 });

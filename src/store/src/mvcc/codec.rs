@@ -627,4 +627,17 @@ mod tests {
             "[75261dcd020102000".to_owned() + "00a016b100218ac0220022a01763007]"
         );
     }
+
+    #[test]
+    fn storage_finds_the_user_key_of_a_row() {
+        let kv = KeyValue { key: "k".repeat(200).into(), value: "v".into(), ..KeyValue::default() };
+        let mut state = None;
+        for main in 1..600 {
+            let id = RowId::new(Revision(main), 300);
+            let (row, _, next) =
+                encode_next_row(id, state.as_ref(), false, &kv, &mut BytesMut::new());
+            assert_eq!(crate::storage::user_key(&row), Some(&kv.key[..]), "{id}");
+            state = Some(next);
+        }
+    }
 }

@@ -3,7 +3,7 @@
 //!
 //! A compaction takes effect when it is applied. From then on, reads below its revision are rejected. Physical compaction
 //! removes the rows later, one compaction after the other, in small steps on the storage worker. Each
-//! compaction has two phases:
+//! compaction has three phases:
 //!
 //! 1. *Hash*: compute and store the hash that etcd would remember for this compaction, while all rows still
 //!    exist (see `hash.rs`).
@@ -11,6 +11,7 @@
 //!    replaces, which is deleted. A tombstone is deleted too, together with its entry in `Keys`, unless the key
 //!    was written again. So the work depends on the number of rows between the two compactions, not on the size
 //!    of the store.
+//! 3. *Repack*: in a packed store, write the blocks anew that have lost many rows.
 //!
 //! Invariants
 //! - Only durable compactions are carried out physically. The compaction is read from LMDB itself, so all rows up to it are
@@ -38,7 +39,7 @@ use super::hash::{HashKv, Present, Remembered, Rows, step_weight};
 use super::read_view::{Corruption, decode_row};
 use super::store::{Inner, Store};
 use crate::command::RowId;
-use crate::storage::{Table, View, Write, WriteTxn};
+use crate::storage::{RowKey, Table, View, Write, WriteTxn};
 
 /// In `Meta`, followed by the revision of a compaction that is not physically complete. The value is the previous
 /// compact revision. The key is written when the compaction is applied, and physical compaction removes it.
@@ -52,6 +53,9 @@ const META_FINISHED_COMPACTION: &[u8] = b"mvcc/scrubbed";
 
 /// The number of compactions whose hashes are remembered. It is the same as in etcd.
 const HASHES_MAX: usize = 10;
+
+/// A step in a packed store reads this many times the rows.
+const PACKED_STEPS: usize = 16;
 
 /// The result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,6 +138,7 @@ pub(super) struct PhysicalCompaction {
 enum Work {
     Hash(Box<Rows>),
     Delete(RowId),
+    Repack(RowKey),
 }
 
 impl PhysicalCompaction {
@@ -323,9 +328,12 @@ impl Store {
             });
             (target, previous, work)
         };
+        // A step in a packed store changes few pages, and nearly the same ones whatever its size.
+        let rows_max = rows_max.saturating_mul(if txn.is_packed() { PACKED_STEPS } else { 1 });
         let stepped = match work {
             Work::Hash(rows) => self.step_hash(txn, rows, previous, rows_max),
             Work::Delete(next) => self.step_delete(txn, target, next, rows_max),
+            Work::Repack(from) => Ok(self.step_repack(txn, target, &from)),
         };
         stepped.inspect_err(|damage| {
             self.damaged(damage.clone());
@@ -385,10 +393,10 @@ impl Store {
         let from = codec::row_key(next);
         let to = codec::row_key(RowId::new(target.next(), 0));
         for (key, stored) in
-            txn.scan(Table::Rows, Bound::Included(&from), Bound::Excluded(&to)).take(rows_max)
+            txn.scan_rows(Bound::Included(&from), Bound::Excluded(&to)).take(rows_max)
         {
             let id = codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))?;
-            let row = decode_row(id, stored)?;
+            let row = decode_row(id, &stored)?;
             if let Some(prev) = row.prev
                 && prev.main < target
             {
@@ -400,17 +408,16 @@ impl Store {
                 rows.push(id);
             }
             next = RowId::new(id.main, id.sub + 1);
-            seen += step_weight(stored);
+            seen += step_weight(&stored);
             if seen >= rows_max {
                 break;
             }
         }
-        // Some of these rows are gone already, because two rows can name the same one. So count what is left.
-        let before = txn.rows(Table::Rows);
-        for row in rows {
-            txn.delete(Table::Rows, &codec::row_key(row));
-        }
-        let removed = before.saturating_sub(txn.rows(Table::Rows));
+        // Some of these rows are gone already, because two rows can name the same one.
+        rows.sort_unstable();
+        let removed =
+            rows.iter().filter(|row| txn.remove(Table::Rows, &codec::row_key(**row))).count()
+                as u64;
         for (key, id) in keys {
             let newest = match txn.get(Table::Keys, &key) {
                 None => continue,
@@ -428,6 +435,22 @@ impl Store {
         if seen >= rows_max {
             physical_compaction.work = Some(Work::Delete(next));
             return Ok(CompactionProgress::More);
+        }
+        drop(physical_compaction);
+        Ok(self.step_repack(txn, target, &RowKey::default()))
+    }
+
+    fn step_repack(
+        &self,
+        txn: &mut WriteTxn<'_>,
+        target: Revision,
+        from: &RowKey,
+    ) -> CompactionProgress {
+        let next = txn.repack(from, false);
+        let mut physical_compaction = self.inner.physical_compaction();
+        if let Some(next) = next {
+            physical_compaction.work = Some(Work::Repack(next));
+            return CompactionProgress::More;
         }
         txn.put(
             Table::Meta,
@@ -447,7 +470,7 @@ impl Store {
             "number-of-keys-compacted" = removed,
             "finished scheduled compaction"
         );
-        Ok(if is_last { CompactionProgress::Idle } else { CompactionProgress::More })
+        if is_last { CompactionProgress::Idle } else { CompactionProgress::More }
     }
 }
 

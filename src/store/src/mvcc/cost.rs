@@ -119,7 +119,7 @@ impl Store {
 
     /// Tells whether the compares and deletions would take too long. It reads about as much as they may.
     pub fn compares_too_much(&self, passes: &Passes) -> bool {
-        let all = usize::try_from(self.storage().used_bytes()).unwrap_or(usize::MAX);
+        let all = usize::try_from(self.storage().logical_bytes()).unwrap_or(usize::MAX);
         let most = COMPARED_BYTES_MAX.max(all.saturating_mul(2));
         let mut bytes = 0;
         passes.compared.iter().any(|range| {

@@ -241,21 +241,26 @@ impl<'v> ReadView<'v, '_> {
         found: &Found<'v>,
         copier: &mut Copier,
     ) -> Result<KeyValue, Corruption> {
-        let data = match found.row {
-            Some(data) => data,
-            None => self.row_data(found.id).ok_or(Corruption::MissingRow(found.id))?,
-        };
-        copier.key_value(found.id, data)
+        copier.key_value(found.id, self.row_of(found)?)
     }
 
-    /// Returns the value of a found key without a copy.
-    pub(super) fn value(&self, found: &Found<'v>) -> Result<&'v [u8], Corruption> {
-        let data = match found.row {
-            Some(data) => data,
-            None => self.row_data(found.id).ok_or(Corruption::MissingRow(found.id))?,
-        };
-        let row = decode_row(found.id, data.as_slice())?;
-        Ok(Body::parse(row.body).ok_or(Corruption::Row(found.id))?.value)
+    fn row_of(&self, found: &Found<'v>) -> Result<Data<'v>, Corruption> {
+        found
+            .row
+            .clone()
+            .or_else(|| self.row_data(found.id))
+            .ok_or(Corruption::MissingRow(found.id))
+    }
+
+    /// Passes the value of a found key to `read`, without a copy.
+    pub(super) fn with_value<R>(
+        &self,
+        found: &Found<'v>,
+        read: impl FnOnce(&[u8]) -> R,
+    ) -> Result<R, Corruption> {
+        let data = self.row_of(found)?;
+        let row = decode_row(found.id, &data)?;
+        Ok(read(Body::parse(row.body).ok_or(Corruption::Row(found.id))?.value))
     }
 
     /// Walks the entries of `Keys` between two bounds, including the transaction's own writes. It also visits
@@ -391,8 +396,8 @@ impl Copier {
     /// Makes the key-value pair of a stored row.
     pub(super) fn key_value(&mut self, id: RowId, data: Data<'_>) -> Result<KeyValue, Corruption> {
         let row = decode_row(id, data.as_slice())?;
-        let body = match data {
-            Data::Shared(stored) => {
+        let body = match &data {
+            &Data::Shared(stored) | Data::Owned(stored) => {
                 self.bytes += row.body.len();
                 stored.slice(row.body_at..)
             }

@@ -167,9 +167,14 @@ impl Scan {
     ) -> Result<(), Corruption> {
         if let Some(selection) = &mut self.selection {
             let order = selection.order();
-            let value = if order.needs_values() { read_view.value(found)? } else { &[] };
-            self.copier.bytes += value.len();
-            selection.see(order.place(self.matched, found, value), found.id);
+            let mut see = |value: &[u8]| {
+                self.copier.bytes += value.len();
+                selection.see(order.place(self.matched, found, value), found.id);
+            };
+            match order.needs_values() {
+                true => read_view.with_value(found, see)?,
+                false => see(&[]),
+            }
             return Ok(());
         }
         self.kvs.push(if request.keys_only {

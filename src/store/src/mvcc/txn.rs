@@ -151,7 +151,7 @@ fn holds_for(
             Operand::Value(value) => value.as_ref(),
             _ => &[],
         };
-        read_view.value(found)?.cmp(operand)
+        read_view.with_value(found, |value| value.cmp(operand))?
     } else {
         let properties = Properties {
             version: found.version,

@@ -14,10 +14,10 @@ use bytes::Bytes;
 use mainstay_types::LogPosition;
 
 use super::error::StorageError;
-use super::flush::{encode_positions, write_applied, write_batch};
+use super::flush::{encode_positions, write_applied};
 use super::overlay::{Memtable, Write, check_write};
 use super::schema::{META_LOADED, META_LOADING, Table};
-use super::{Data, Storage, StorageOptions};
+use super::{SentBlock, Storage, StorageOptions};
 
 /// A store that is being filled. If it is dropped before it is finished, the caller has to delete its
 /// directory.
@@ -25,6 +25,8 @@ pub struct BulkLoader {
     storage: Storage,
     /// The data that is not written yet.
     pub(super) batch: Memtable,
+    /// The blocks that follow the rows of the batch.
+    blocks: Vec<(Bytes, Bytes)>,
     batch_bytes_max: usize,
     /// See [`StorageOptions::dirty_bytes_max`].
     dirty_bytes_max: usize,
@@ -42,7 +44,7 @@ impl BulkLoader {
         let storage = Storage::create_with(dir, options, true)?;
         storage.shared.read().lmdb.sync_commits(false)?;
         let (batch, batch_bytes_max) = (Memtable::default(), BATCH_BYTES_MAX);
-        Ok(Self { storage, batch, batch_bytes_max, dirty_bytes_max, unsynced })
+        Ok(Self { storage, batch, blocks: Vec::new(), batch_bytes_max, dirty_bytes_max, unsynced })
     }
 
     /// Changes how many bytes are collected before they are written.
@@ -58,6 +60,9 @@ impl BulkLoader {
     /// The data comes from outside, so an invalid write is an error, not a panic.
     pub fn add(&mut self, write: Write) -> Result<(), StorageError> {
         check_write(&write).map_err(StorageError::BadWrite)?;
+        if write.table == Table::Rows && !self.blocks.is_empty() {
+            self.write(|_| ())?;
+        }
         self.batch.put(write.table, write.key, write.value);
         let is_dirty = self.batch.index_page_bytes() >= self.dirty_bytes_max
             && self.storage.index_bytes() >= self.dirty_bytes_max;
@@ -68,6 +73,23 @@ impl BulkLoader {
             self.write(|_| ())?;
         }
         Ok(())
+    }
+
+    /// Adds a block that [`SentBlock::parse`] has accepted. It must follow all rows.
+    pub fn add_block(&mut self, key: Bytes, value: Bytes) -> Result<(), StorageError> {
+        if !self.storage.is_packed() {
+            return Err(StorageError::BadWrite("a block for a plain store"));
+        }
+        self.blocks.push((key, value));
+        if self.blocks.iter().map(|it| it.1.len()).sum::<usize>() >= self.batch_bytes_max {
+            self.write(|_| ())?;
+        }
+        Ok(())
+    }
+
+    /// Makes the store a packed one.
+    pub fn pack(&self) {
+        self.storage.pack();
     }
 
     /// Adds a value. See [`BulkLoader::add`].
@@ -84,7 +106,7 @@ impl BulkLoader {
     pub fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
         match self.batch.get(table, key) {
             Some(value) => value.clone(),
-            None => self.storage.view().get(table, key).map(Data::to_bytes),
+            None => self.storage.view().get(table, key).map(|data| data.to_bytes()),
         }
     }
 
@@ -116,7 +138,7 @@ impl BulkLoader {
             if let Some(loaded) = loaded {
                 txn.put(Table::Meta, META_LOADED, &encode_positions(loaded, loaded));
             }
-            write_applied(txn, position, before);
+            write_applied(&mut txn.raw, position, before);
         })?;
         self.storage.stand_at(position, before, loaded, used);
         Ok(self.storage)
@@ -127,9 +149,13 @@ impl BulkLoader {
         &mut self,
         more: impl FnOnce(&mut super::WriteTxn<'_>),
     ) -> Result<u64, StorageError> {
-        let batch = std::mem::take(&mut self.batch);
+        let (batch, blocks) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.blocks));
         self.storage.maintenance(|txn| {
-            write_batch(txn, &batch);
+            txn.write_batch(&[&batch]);
+            for (key, value) in &blocks {
+                let block = SentBlock::parse(key, value).ok().flatten();
+                txn.append_block(&block.expect("it was verified"));
+            }
             more(txn);
         })?;
         if !self.unsynced {

@@ -39,10 +39,12 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use bytes::Bytes;
 use mainstay_runtime::Disk;
 
+use super::RowKey;
 use super::bulk::BulkLoader;
 use super::error::StorageError;
 use super::lmdb::{Closing, Lmdb, Order};
 use super::overlay::Memtable;
+use super::schema::{META_FORMAT, PACKED_VERSION, format_row};
 use super::schema::{RESERVED, Table};
 use super::{OpenStore, Storage, StorageOptions, generations};
 
@@ -78,6 +80,8 @@ impl Defrag {
 /// An unfinished copy.
 pub(super) struct StoreCopy {
     loader: BulkLoader,
+    /// The first block that may still have deleted rows. The copy begins when they are all gone.
+    repack_from: Option<RowKey>,
     /// The tables that are not copied completely. The first one is being copied.
     tables: &'static [Table],
     /// The last copied key of that table.
@@ -161,10 +165,19 @@ impl Storage {
         }
         let data_bytes = self.used_bytes();
         let opaque_rows = self.shared.read().lmdb.has_opaque_rows();
-        let loader =
-            BulkLoader::create(dir, StorageOptions { data_bytes, opaque_rows, ..options })?;
+        // The copy gets the trees as they are, so it must not pack anything itself.
+        let loader = BulkLoader::create(
+            dir,
+            StorageOptions { data_bytes, opaque_rows, is_packed: false, ..options },
+        )?;
         let (tables, last, changes) = (&Table::ALL[..], None, Vec::new());
-        *defrag = Defrag::Yes(Box::new(StoreCopy { loader, tables, last, changes }));
+        *defrag = Defrag::Yes(Box::new(StoreCopy {
+            loader,
+            repack_from: self.is_packed().then(RowKey::default),
+            tables,
+            last,
+            changes,
+        }));
         Ok(())
     }
 
@@ -172,6 +185,9 @@ impl Storage {
     /// any more.
     pub fn copy_piece(&self, bytes_max: usize) -> Result<Copied, StorageError> {
         self.shared.check_poison()?;
+        if self.repack_for_copy()? {
+            return Ok(Copied::Piece);
+        }
         let mut defrag = self.shared.defrag();
         let Some(mut copy) = defrag.take() else { return Ok(Copied::Ended) };
         let lmdb = self.shared.read().lmdb.clone();
@@ -190,6 +206,18 @@ impl Storage {
         let all = copy.tables.is_empty();
         *defrag = Defrag::Yes(copy);
         Ok(if all { Copied::All } else { Copied::Piece })
+    }
+
+    /// Does one step of removing deleted rows from blocks. Returns whether there was one.
+    fn repack_for_copy(&self) -> Result<bool, StorageError> {
+        let from =
+            if let Defrag::Yes(copy) = &*self.shared.defrag() { copy.repack_from } else { None };
+        let Some(from) = from else { return Ok(false) };
+        let next = self.maintenance(|txn| txn.repack(&from, true))?;
+        if let Defrag::Yes(copy) = &mut *self.shared.defrag() {
+            (copy.repack_from, copy.changes) = (next, Vec::new());
+        }
+        Ok(next.is_some())
     }
 
     /// Replaces the store with its complete copy. `prepare` and `switch` must make the directory of the copy the current
@@ -212,6 +240,13 @@ impl Storage {
             let state = self.shared.read();
             (state.lmdb.clone(), state.durable, state.before, state.loaded)
         };
+        if self.shared.read().packed.as_ref().is_some_and(|packed| packed.is_stored) {
+            copy.loader.batch.put(
+                Table::Meta,
+                META_FORMAT.into(),
+                Some(format_row(PACKED_VERSION).into()),
+            );
+        }
         let copy = copy.loader.finish_as(durable, before, loaded)?;
         let new = copy.shared.read().lmdb.clone();
         check_rows(&lmdb, &new).inspect_err(|error| self.shared.poison_if_damaged(error))?;

@@ -3,8 +3,6 @@
 use std::io;
 use std::path::PathBuf;
 
-use super::schema::FORMAT_VERSION;
-
 /// Why the store could not be opened, written or completed.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
@@ -43,8 +41,7 @@ pub enum StorageError {
     },
     /// The store has another format version.
     #[error(
-        "the store in {} has format version {found}; this program knows version {FORMAT_VERSION} only. Start the release that \
-         wrote it",
+        "the store in {} has format version {found}, which this program does not support. Start the release that wrote it",
         dir.display()
     )]
     Version {

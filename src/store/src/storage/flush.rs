@@ -4,16 +4,12 @@ use std::sync::Arc;
 
 use mainstay_types::{Index, LogPosition, Term};
 
-use super::OpenStore;
 use super::error::StorageError;
-use super::lmdb::{Lmdb, WriteTxn};
-use super::overlay::{Layers, Memtable};
+use super::lmdb::{Lmdb, RawTxn};
+use super::overlay::Layers;
 use super::schema::{META_APPLIED, Table};
 use super::view::outlive_views;
-use super::writeback::in_steps;
-
-/// The pages of a larger batch go to the disk in small steps.
-const LARGE_BYTES: usize = 16 << 20;
+use super::{Committed, OpenStore, WriteTxn};
 
 /// Writes one closed batch. Run it on the worker that owns all write transactions.
 ///
@@ -53,10 +49,10 @@ impl FlushJob {
         // This may take a while, and the transaction should not.
         self.batch.iter().for_each(|layer| layer.complete());
         match self.store(&lmdb, previous) {
-            Ok(used) => {
+            Ok(committed) => {
                 self.shared.crash_point("flush_committed");
-                self.batch.iter().for_each(|layer| self.shared.committed(layer));
-                self.shared.batch_is_durable(&self.batch, self.position, used);
+
+                self.shared.batch_is_durable(&self.batch, self.position, committed);
                 outlive_views(|| {
                     Arc::strong_count(&self.batch) > 1
                         || self.batch.iter().any(|layer| Arc::strong_count(layer) > 1)
@@ -70,32 +66,17 @@ impl FlushJob {
         }
     }
 
-    fn store(&self, lmdb: &Lmdb, previous: LogPosition) -> Result<u64, StorageError> {
+    fn store(&self, lmdb: &Lmdb, previous: LogPosition) -> Result<Committed, StorageError> {
         let mut txn = lmdb.writer()?;
-        self.batch.iter().for_each(|layer| write_batch(&mut txn, layer));
         write_applied(&mut txn, self.position, previous);
-        self.shared.crash_point("flush_before_commit");
-        let bytes = self.batch.iter().map(|layer| layer.bytes()).sum::<usize>();
-        if bytes > LARGE_BYTES {
-            in_steps(&super::data_file(lmdb.dir()), || txn.commit())?;
-        } else {
-            txn.commit()?;
-        }
-        lmdb.used_bytes()
-    }
-}
-
-/// Writes a batch table by table. Within a table, the keys are in ascending order.
-pub(super) fn write_batch(txn: &mut WriteTxn<'_>, batch: &Memtable) {
-    for table in Table::ALL {
-        if !batch.table(table).is_empty() {
-            txn.write_sorted(table, batch.table(table).iter());
-        }
+        let layers = Vec::from_iter(self.batch.iter().map(|layer| &**layer));
+        let work = |txn: &mut WriteTxn<'_>| txn.write_batch(&layers);
+        Ok(self.shared.commit(lmdb, txn, "flush_before_commit", work)?.1)
     }
 }
 
 /// Writes the position after this transaction and the position of the previous one.
-pub(super) fn write_applied(txn: &mut WriteTxn<'_>, now: LogPosition, previous: LogPosition) {
+pub(super) fn write_applied(txn: &mut RawTxn<'_>, now: LogPosition, previous: LogPosition) {
     txn.put(Table::Meta, META_APPLIED, &encode_positions(now, previous));
 }
 

@@ -65,9 +65,10 @@ use super::map_size::map_bytes;
 use super::neighbours::Tree;
 use super::overlay::INDEXES;
 use super::overlay::Memtable;
+use super::packed::RowCache;
 use super::schema::Table;
 use super::view::outlive_views;
-use super::writeback::writeback;
+use super::writeback::{in_steps, writeback};
 
 /// The longest logical key that is its own physical key. LMDB's longest physical key has one byte more.
 const PLAIN_KEY_MAX: usize = ROW_KEY_MAX - 1;
@@ -77,6 +78,9 @@ pub(super) const LAYERS: &str = "long_keys";
 
 /// How far a scan of the history reads ahead while the kernel does not.
 const READ_AHEAD_BYTES: usize = 128 << 10;
+
+/// The pages of a transaction that has written more go to the disk in small steps.
+const LARGE_BYTES: usize = 64 << 10;
 
 /// The most idle read transactions in the pool. Further ones are ended after use.
 const POOL_MAX: usize = 64;
@@ -98,6 +102,8 @@ pub(super) struct Lmdb {
     index_bytes: AtomicUsize,
     /// Whether the kernel's read-ahead is off. Then large values and scans of the history ask for their pages.
     is_random: AtomicBool,
+    /// It belongs to this environment, because another member's rows can have other links.
+    pub cache: RowCache,
 }
 
 /// The place of LMDB's file in memory.
@@ -290,6 +296,7 @@ impl Lmdb {
             begun: Arc::default(),
             index_bytes: AtomicUsize::new(0),
             is_random: AtomicBool::new(false),
+            cache: RowCache::new(0),
         })
     }
 
@@ -389,13 +396,24 @@ impl Lmdb {
                 strip_checksum(table, key, stored).map(Some)
             }
             Some(plain) => {
-                if plain.len() > READ_AHEAD_BYTES / 8 && self.is_random.load(Ordering::Relaxed) {
-                    self.map.read_ahead(plain, 0);
-                }
+                self.read_ahead(plain);
                 Ok(Some(plain))
             }
             None => self.tree(Some(table), txn)?.check_place(key).map(|()| None),
         }
+    }
+
+    /// Asks for all pages of a large value at once, if the kernel would read them one by one.
+    #[inline]
+    fn read_ahead(&self, value: &[u8]) {
+        if value.len() > READ_AHEAD_BYTES / 8 && self.is_random.load(Ordering::Relaxed) {
+            self.map.read_ahead(value, 0);
+        }
+    }
+
+    #[inline]
+    pub(super) fn physical<'t>(&'t self, txn: &'t ReadTxn) -> PhysicalRows<'t> {
+        PhysicalRows { lmdb: self, txn: &txn.txn }
     }
 
     /// Returns the content of a row of long keys.
@@ -443,18 +461,19 @@ impl Lmdb {
     }
 
     /// Begins a write transaction. There can be only one, so LMDB waits for the previous one.
-    pub(super) fn writer(&self) -> Result<WriteTxn<'_>, StorageError> {
+    pub(super) fn writer(&self) -> Result<RawTxn<'_>, StorageError> {
         if self.layers.get().is_none() {
             self.create_layers()?;
         }
         let (txn, failed) = (self.env.write_txn()?, OnceCell::new());
-        Ok(WriteTxn {
+        Ok(RawTxn {
             lmdb: self,
             txn,
             failed,
             checksummed: Vec::new(),
             changes: None,
             deleted_in: BTreeSet::new(),
+            written_bytes: 0,
         })
     }
 
@@ -557,6 +576,45 @@ impl Lmdb {
     }
 }
 
+/// The tree of [`Table::Rows`] in one transaction, with everything that a packed store keeps there.
+#[derive(Clone, Copy)]
+pub(super) struct PhysicalRows<'t> {
+    lmdb: &'t Lmdb,
+    txn: &'t RoTxn<'t>,
+}
+
+impl<'t> PhysicalRows<'t> {
+    #[inline]
+    pub fn get(self, key: &[u8]) -> Result<Option<&'t [u8]>, StorageError> {
+        self.lmdb.lookup(Table::Rows, self.txn, key)
+    }
+
+    /// Returns the first entry at or after a key. It verifies nothing.
+    #[inline]
+    pub fn seek(self, key: &[u8]) -> Result<Option<Entry<'t>>, StorageError> {
+        Ok(self.lmdb.db(Table::Rows).get_greater_than_or_equal_to(self.txn, key)?)
+    }
+
+    /// Verifies the entry of a key, or else those on both sides.
+    pub fn check_place(self, key: &[u8]) -> Result<(), StorageError> {
+        self.lmdb.tree(Some(Table::Rows), self.txn)?.check_place(key)
+    }
+
+    pub fn cursor(
+        self,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        order: Order,
+    ) -> Result<Cursor<'t>, StorageError> {
+        Cursor::new(self.lmdb, Table::Rows, self.txn, from, to, order)
+    }
+
+    #[inline]
+    pub fn read_ahead(self, value: &[u8]) {
+        self.lmdb.read_ahead(value);
+    }
+}
+
 impl Blank {
     /// Creates the tables and, in the same transaction, the first rows of [`Table::Meta`].
     pub(super) fn create_tables(self, meta: &[(&[u8], &[u8])]) -> Result<Lmdb, StorageError> {
@@ -604,32 +662,33 @@ impl Closing {
     }
 }
 
-/// A write transaction. It has no effect if it is dropped.
-///
-/// The transaction stores its first error. After an error, all writes do nothing, all reads find nothing, and
-/// the commit stores nothing and returns the error. So the caller does not have to check each step.
-pub struct WriteTxn<'e> {
+/// A write transaction on the trees as they are. It stores its first error, like [`WriteTxn`](super::WriteTxn).
+pub(super) struct RawTxn<'e> {
     lmdb: &'e Lmdb,
     txn: RwTxn<'e>,
     failed: OnceCell<StorageError>,
     /// A buffer for a value with its checksum.
     checksummed: Vec<u8>,
-    /// All changes through [`WriteTxn::put`] and [`WriteTxn::delete`], if somebody needs them.
+    /// All changes through its methods, if somebody needs them.
     changes: Option<Memtable>,
     /// The pages of the last commit from which rows were deleted.
     deleted_in: BTreeSet<u64>,
+    /// The size of the written keys and values.
+    written_bytes: usize,
 }
 
-impl WriteTxn<'_> {
+impl<'e> RawTxn<'e> {
     /// Looks up a key. This includes the writes of this transaction.
     pub fn get(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
         self.keep(self.lmdb.lookup(table, &self.txn, key))?
     }
 
-    /// Returns the number of rows of a table. Long keys with the same beginning share a row.
-    pub fn rows(&self, table: Table) -> u64 {
-        let rows = self.lmdb.db(table).len(&self.txn).map_err(StorageError::from);
-        self.keep(rows).unwrap_or(0)
+    pub fn physical(&self) -> PhysicalRows<'_> {
+        PhysicalRows { lmdb: self.lmdb, txn: &self.txn }
+    }
+
+    pub fn cache(&self) -> &RowCache {
+        &self.lmdb.cache
     }
 
     /// Scans a table in ascending order. This includes the writes of this transaction.
@@ -642,30 +701,20 @@ impl WriteTxn<'_> {
         self.walk(table, from, to, Order::Ascending)
     }
 
-    /// Scans a table in descending order. This includes the writes of this transaction.
-    pub fn scan_rev(
-        &self,
-        table: Table,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-    ) -> impl Iterator<Item = (&[u8], &[u8])> {
-        self.walk(table, from, to, Order::Descending)
-    }
-
-    fn walk(
+    pub fn walk(
         &self,
         table: Table,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
         order: Order,
-    ) -> impl Iterator<Item = Entry<'_>> {
+    ) -> impl Iterator<Item = Entry<'_>> + use<'_, 'e> {
         let cursor = Cursor::new(self.lmdb, table, &self.txn, from, to, order);
         let mut cursor = self.keep(cursor);
         std::iter::from_fn(move || self.keep(cursor.as_mut()?.next())?)
     }
 
     /// Returns the result, unless this transaction has failed.
-    fn keep<T>(&self, result: Result<T, StorageError>) -> Option<T> {
+    pub fn keep<T>(&self, result: Result<T, StorageError>) -> Option<T> {
         match result {
             Ok(value) if self.failed.get().is_none() => Some(value),
             Ok(_) => None,
@@ -682,10 +731,14 @@ impl WriteTxn<'_> {
         self.attempt(|txn| txn.set(table, key, Some(value)));
     }
 
-    /// Removes a key. Does nothing if the key does not exist.
-    pub fn delete(&mut self, table: Table, key: &[u8]) {
-        self.remember(table, key, None);
-        self.attempt(|txn| txn.set(table, key, None));
+    /// Removes a key. Returns whether it has existed.
+    pub fn delete(&mut self, table: Table, key: &[u8]) -> bool {
+        let exists = self.get(table, key).is_some();
+        if exists {
+            self.remember(table, key, None);
+            self.attempt(|txn| txn.set(table, key, None));
+        }
+        exists
     }
 
     /// Begins to remember all changes.
@@ -699,6 +752,7 @@ impl WriteTxn<'_> {
     }
 
     fn remember(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
+        self.written_bytes += key.len() + value.map_or(0, <[u8]>::len);
         if let Some(changes) = &mut self.changes {
             changes.put(table, Bytes::copy_from_slice(key), value.map(Bytes::copy_from_slice));
         }
@@ -708,14 +762,18 @@ impl WriteTxn<'_> {
     pub(super) fn write_sorted<'a>(
         &mut self,
         table: Table,
-        entries: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
+        entries: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone,
     ) {
+        entries.clone().for_each(|(key, value)| self.remember(table, key, value));
         self.attempt(|txn| txn.set_sorted(table, entries));
     }
 
     /// Stores and syncs everything. If this or any earlier step failed, it stores nothing.
     pub(super) fn commit(self) -> Result<(), StorageError> {
         match self.failed.into_inner() {
+            None if self.written_bytes > LARGE_BYTES => {
+                Ok(in_steps(&super::data_file(self.lmdb.dir()), || self.txn.commit())?)
+            }
             None => Ok(self.txn.commit()?),
             Some(error) => Err(error),
         }
@@ -761,12 +819,12 @@ impl WriteTxn<'_> {
     fn set_sorted<'a>(
         &mut self,
         table: Table,
-        entries: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
+        entries: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
     ) -> Result<(), StorageError> {
         // Append the keys after the last existing one. This needs no search and leaves full pages instead of
         // half-full ones.
         let last = self.lmdb.tree(Some(table), &self.txn)?.last()?.map(|(key, _)| key.to_vec());
-        let appends = |(key, value): &(&Bytes, &Option<Bytes>)| {
+        let appends = |(key, value): &(&[u8], Option<&[u8]>)| {
             value.is_some()
                 && key.len() <= PLAIN_KEY_MAX
                 && last.as_ref().is_none_or(|last| key[..] > last[..])
@@ -774,13 +832,12 @@ impl WriteTxn<'_> {
         let mut entries = entries.peekable();
         while entries.peek().is_some() {
             while let Some((key, value)) = entries.next_if(|entry| !appends(entry)) {
-                self.set(table, key, value.as_deref())?;
+                self.set(table, key, value)?;
             }
             let mut cursor = self.lmdb.db(table).iter_mut(&mut self.txn)?;
             while let Some((key, Some(value))) = entries.next_if(appends) {
                 let value = stored(table, key, value, &mut self.checksummed);
-                // SAFETY: key and value are in the overlay or in `checksummed`, so they are not borrowed from this
-                // environment.
+                // SAFETY: key and value are in memory of their own, because this transaction is borrowed mutably.
                 unsafe { cursor.put_current_with_options::<Raw>(PutFlags::APPEND, key, value)? };
             }
         }
@@ -795,7 +852,7 @@ fn stored<'b>(table: Table, key: &[u8], value: &'b [u8], buf: &'b mut Vec<u8>) -
 
 /// The rows of long keys of one table in a write transaction.
 struct LongRows<'w, 'e> {
-    txn: &'w mut WriteTxn<'e>,
+    txn: &'w mut RawTxn<'e>,
     table: Table,
 }
 
@@ -806,7 +863,7 @@ impl long_keys::Rows for LongRows<'_, '_> {
 
     fn put(&mut self, place: &Place, value: &[u8]) -> Result<(), StorageError> {
         let db = self.txn.checked(place.table(self.table), &place.key)?;
-        let WriteTxn { txn, checksummed, .. } = &mut *self.txn;
+        let RawTxn { txn, checksummed, .. } = &mut *self.txn;
         Ok(db.put(txn, &place.key, add_checksum(self.table, &place.key, value, checksummed))?)
     }
 

@@ -11,6 +11,8 @@
 //!   view()  reads        overlay      over        frozen        over        LMDB
 //! ```
 //!
+//! A store is *plain* or *packed*. `packed/mod.rs` describes how the latter compresses rows and writes its indexes late.
+//!
 //! **Vocabulary.**
 //! - *Applied* is the position of the newest change set. *Durable* is the position of the last commit.
 //! - A *generation* of the overlay is a merged run of change sets. The oldest ones are *frozen* while they are written.
@@ -24,8 +26,8 @@
 //! - A generation leaves the overlay only under the write lock, after its commit is visible.
 //! - After a failed write, sync or read of LMDB, nothing more is written ([`StorageError::Poisoned`]). Views
 //!   continue to work with the existing data. Only a restart can find out what is on disk.
-//! - Opening a store reads only the small tables ([`Table::SMALL`]) and the structure of the trees (`pages.rs`). Damage in
-//!   these is an error.
+//! - Opening a store reads only the small tables ([`Table::SMALL`]), the structure of the trees (`pages.rs`) and the
+//!   journal. Damage in these is an error.
 //!
 //! **Threads.** [`Storage`] is a handle that can be shared. One thread must make all calls of `apply` and
 //! `begin_flush`. One worker must run all calls of [`FlushJob::run`] and [`Storage::maintenance`]. Views can be
@@ -49,6 +51,7 @@ mod long_keys;
 mod map_size;
 mod neighbours;
 mod overlay;
+mod packed;
 pub(crate) mod pages;
 pub mod schema;
 mod view;
@@ -64,6 +67,7 @@ use std::io::{self, Write as _};
 use std::ops::Bound;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 pub use bulk::BulkLoader;
@@ -74,14 +78,21 @@ use defrag::Defrag;
 pub use error::StorageError;
 use file_length::check_length;
 pub use flush::FlushJob;
-pub use lmdb::{Closing, WriteTxn, closing};
-use lmdb::{Found, Lmdb, Order};
+pub use lmdb::{Closing, closing};
+use lmdb::{Found, Lmdb, Order, RawTxn};
 use mainstay_runtime::buggify;
 use mainstay_types::{Index, LogPosition};
 pub use overlay::{ChangeSet, Unwritten, Write};
 use overlay::{Layers, Memtable, Overlay};
+#[cfg(test)]
+pub(crate) use packed::user_key;
+use packed::{Packed, Sizes};
+pub use packed::{RowKey, SentBlock, WriteTxn};
 pub use schema::Table;
-use schema::{FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING};
+use schema::{
+    FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING,
+    PACKED_VERSION, format_row,
+};
 pub(crate) use view::is_crossed;
 pub use view::{Data, KeptView, View};
 pub use writeback::before_sync;
@@ -97,6 +108,14 @@ pub struct StorageOptions {
     pub data_bytes: u64,
     /// A bulk load ends a transaction before it changes more than this size of index pages, which it keeps in memory.
     pub dirty_bytes_max: usize,
+    /// Whether a new store is packed. An existing one keeps its format.
+    pub is_packed: bool,
+    /// Whether this program may open a packed store.
+    pub may_be_packed: bool,
+    /// The usual size of a block, from which the other sizes of the packed format follow. Only tests change it.
+    pub block_bytes: usize,
+    /// The memory of a packed store for decompressed rows and for its change buffer. Each gets half.
+    pub cache_bytes: usize,
     /// The most views that may be held at the same time by all threads.
     pub max_readers: u32,
     /// Whether the kernel decides when a commit reaches the disk. A power loss may then destroy the store.
@@ -115,6 +134,10 @@ impl Default for StorageOptions {
             map_bytes: 1 << 40,
             data_bytes: 0,
             dirty_bytes_max: usize::MAX,
+            is_packed: false,
+            may_be_packed: true,
+            block_bytes: 64 << 10,
+            cache_bytes: 128 << 20,
             max_readers: 1024,
             unsynced: false,
             opaque_rows: false,
@@ -141,6 +164,14 @@ struct OpenStore {
     /// NB: Never take this lock while you hold the one of the state.
     defrag: Mutex<Defrag>,
     unfinished: Unfinished,
+    block_bytes: usize,
+    cache_bytes: AtomicUsize,
+}
+
+/// The result of a commit, which views must get at one moment.
+struct Committed {
+    used_bytes: u64,
+    packed: Option<Packed>,
 }
 
 /// The state that views read. A view takes the lock only while it is opened.
@@ -154,12 +185,22 @@ struct State {
     /// The position at which a bulk load completed this store, if there was one.
     loaded: Option<LogPosition>,
     used_bytes: u64,
+    /// `None` in a plain store. It is set before the first packed commit, because a view may see a commit early.
+    packed: Option<Packed>,
     lmdb: Arc<Lmdb>,
     /// NB: Declared after `lmdb`, so that the environment is closed before the lock is released.
     keep: Option<Box<dyn Any + Send + Sync>>,
 }
 
 impl State {
+    /// Lets the next views see a commit. Returns the old change buffer, which takes a while to free.
+    fn announce(&mut self, committed: Committed) -> Option<Packed> {
+        self.used_bytes = committed.used_bytes;
+        self.lmdb.forget_old_readers();
+        // The store may have begun to be packed during a plain commit.
+        committed.packed.and_then(|packed| self.packed.replace(packed))
+    }
+
     /// Asserts that a change set follows the applied position.
     fn check_next(&self, now: LogPosition) {
         let was = self.applied;
@@ -224,13 +265,19 @@ impl Storage {
         let Found::Empty(blank) = Lmdb::open(dir, &options)? else {
             return Err(StorageError::Exists(dir.to_owned()));
         };
-        let format = [FORMAT_MAGIC, &FORMAT_VERSION.to_be_bytes()].concat();
+        let format = format_row(FORMAT_VERSION);
         let mut meta = vec![(META_FORMAT, &format[..])];
         if loading {
             meta.push((META_LOADING, b"1"));
         }
         let lmdb = blank.create_tables(&meta)?;
-        Self::from_tables(dir, lmdb, options, loading)
+        let is_packed = options.is_packed;
+        let storage = Self::from_tables(dir, lmdb, options, loading)?;
+        if is_packed {
+            storage.pack();
+            storage.maintenance(|_| ())?;
+        }
+        Ok(storage)
     }
 
     fn from_tables(
@@ -240,16 +287,36 @@ impl Storage {
         loading: bool,
     ) -> Result<Self, StorageError> {
         let reader = lmdb.reader()?;
-        match lmdb.get_verified(&reader, Table::Meta, META_FORMAT)?.map(version_of).transpose()? {
-            Some(Some(FORMAT_VERSION)) => {}
+        let packed = match lmdb
+            .get_verified(&reader, Table::Meta, META_FORMAT)?
+            .map(version_of)
+            .transpose()?
+        {
+            Some(Some(FORMAT_VERSION)) => None,
+            Some(Some(PACKED_VERSION)) if options.may_be_packed => {
+                Some(Packed::load(lmdb.physical(&reader), options.block_bytes)?)
+            }
             Some(Some(found)) => return Err(StorageError::Version { dir: dir.to_owned(), found }),
             _ => return Err(StorageError::NotMainstay(dir.to_owned())),
-        }
+        };
         for table in Table::SMALL {
             lmdb.verify(&reader, table)?;
         }
         // A start reads the newest row through a view, which would panic.
-        lmdb.cursor(&reader, Table::Rows, Bound::Unbounded, Bound::Unbounded, Order::Descending)?;
+        match packed {
+            Some(_) => drop(
+                lmdb.physical(&reader)
+                    .scan(Bound::Unbounded, Bound::Unbounded, Order::Descending)?
+                    .next()?,
+            ),
+            None => drop(lmdb.cursor(
+                &reader,
+                Table::Rows,
+                Bound::Unbounded,
+                Bound::Unbounded,
+                Order::Descending,
+            )?),
+        }
         let meta = |key| lmdb.get(&reader, Table::Meta, key);
         if meta(META_LOADING)?.is_some() && !loading {
             return Err(StorageError::Incomplete(dir.to_owned()));
@@ -269,6 +336,7 @@ impl Storage {
             before,
             loaded,
             used_bytes: lmdb.used_bytes()?,
+            packed,
             lmdb: Arc::new(lmdb),
             keep: options.keep,
         };
@@ -279,8 +347,48 @@ impl Storage {
             crash_point: options.crash_point,
             defrag: Mutex::default(),
             unfinished: Unfinished::default(),
+            block_bytes: options.block_bytes,
+            cache_bytes: AtomicUsize::default(),
         };
-        Ok(Self { shared: Arc::new(shared) })
+        let storage = Self { shared: Arc::new(shared) };
+        storage.fit_caches(options.cache_bytes);
+        Ok(storage)
+    }
+
+    /// Makes the store a packed one with its next commit. From then on, each commit converts some old rows. There is no way back.
+    pub fn pack(&self) {
+        if self.shared.read().packed.is_none() {
+            self.shared.write().packed.get_or_insert_with(Packed::wanted);
+        }
+    }
+
+    /// Tells whether the store is packed, or will be with its next commit.
+    pub fn is_packed(&self) -> bool {
+        self.shared.read().packed.is_some()
+    }
+
+    /// Tells whether old rows wait to be packed. Any call of [`Storage::maintenance`] packs some.
+    pub fn is_converting(&self) -> bool {
+        self.shared.read().packed.as_ref().is_some_and(|packed| packed.is_converting)
+    }
+
+    /// Estimates the size of the committed data without compression. A backup has about this size.
+    pub fn logical_bytes(&self) -> u64 {
+        let state = self.shared.read();
+        state.packed.as_ref().map_or(0, |packed| packed.row_bytes).max(state.used_bytes)
+    }
+
+    /// Sets [`StorageOptions::cache_bytes`]. Call it regularly, because a defragmentation replaces the caches.
+    pub fn fit_caches(&self, bytes: usize) {
+        self.shared.cache_bytes.store(bytes, Ordering::Relaxed);
+        let lmdb = self.shared.read().lmdb.clone();
+        lmdb.cache.resize(bytes / 2);
+    }
+
+    /// Returns the memory of the decompressed rows and of the change buffer.
+    pub fn cache_bytes(&self) -> u64 {
+        let state = self.shared.read();
+        state.lmdb.cache.bytes() + state.packed.as_ref().map_or(0, |it| it.buffer.memory() as u64)
     }
 
     /// Returns the position of the newest change set, including those in the overlay.
@@ -418,7 +526,8 @@ impl Storage {
 
     /// Returns the size of the tables that find keys and leases, as of the last commit.
     pub fn index_bytes(&self) -> usize {
-        self.shared.read().lmdb.index_bytes()
+        let state = self.shared.read();
+        state.lmdb.index_bytes() + state.packed.as_ref().map_or(0, |it| it.buffer.memory())
     }
 
     /// Turns the kernel's read-ahead off if the data does not fit into a page cache of this size. Call it regularly, because
@@ -449,25 +558,15 @@ impl Storage {
     ) -> Result<R, StorageError> {
         self.shared.check_poison()?;
         let lmdb = self.shared.read().lmdb.clone();
-        let work = || {
-            let mut txn = lmdb.writer()?;
-            if self.shared.is_copied() {
-                txn.remember_changes();
-            }
-            let result = f(&mut txn);
-            let changes = txn.changes();
-            self.shared.crash_point("maintenance_before_commit");
-            txn.commit()?;
-            changes.iter().for_each(|changes| self.shared.committed(changes));
-            Ok((result, lmdb.used_bytes()?))
-        };
-        match work() {
-            Ok((result, used)) => {
+        let committed = lmdb
+            .writer()
+            .and_then(|txn| self.shared.commit(&lmdb, txn, "maintenance_before_commit", f));
+        match committed {
+            Ok((result, committed)) => {
                 let mut state = self.shared.write();
-                if Arc::ptr_eq(&state.lmdb, &lmdb) {
-                    state.used_bytes = used;
-                }
-                lmdb.forget_old_readers();
+                let old = Arc::ptr_eq(&state.lmdb, &lmdb).then(|| state.announce(committed));
+                drop(state);
+                drop(old);
                 Ok(result)
             }
             Err(error) => {
@@ -620,8 +719,33 @@ impl OpenStore {
         }
     }
 
+    /// Does some work in a transaction, and commits it. The caller announces the commit.
+    fn commit<R>(
+        &self,
+        lmdb: &Lmdb,
+        mut txn: RawTxn<'_>,
+        crash_point: &'static str,
+        work: impl FnOnce(&mut WriteTxn<'_>) -> R,
+    ) -> Result<(R, Committed), StorageError> {
+        if self.is_copied() {
+            txn.remember_changes();
+        }
+        let (block_bytes, cache_bytes) =
+            (self.block_bytes, self.cache_bytes.load(Ordering::Relaxed));
+        let sizes = Sizes { block_bytes, cache_bytes, index_bytes: lmdb.index_bytes() };
+        let packed = self.read().packed.clone();
+        let mut txn = WriteTxn::new(txn, packed, sizes);
+        let result = work(&mut txn);
+        let (mut txn, packed) = txn.finish();
+        let changes = txn.changes();
+        self.crash_point(crash_point);
+        txn.commit()?;
+        changes.iter().for_each(|changes| self.committed(changes));
+        Ok((result, Committed { used_bytes: lmdb.used_bytes()?, packed }))
+    }
+
     /// Removes the frozen part of the overlay. Every view that is opened from now on sees its commit.
-    fn batch_is_durable(&self, batch: &Layers, position: LogPosition, used_bytes: u64) {
+    fn batch_is_durable(&self, batch: &Layers, position: LogPosition, committed: Committed) {
         let mut state = self.write();
         assert!(
             state.overlay.is_frozen(batch),
@@ -630,8 +754,9 @@ impl OpenStore {
         state.overlay.remove_frozen();
         state.before = state.durable;
         state.durable = position;
-        state.used_bytes = used_bytes;
-        state.lmdb.forget_old_readers();
+        let old = state.announce(committed);
+        drop(state);
+        drop(old);
     }
 }
 

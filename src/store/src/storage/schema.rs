@@ -137,8 +137,16 @@ pub(crate) const META_LOADED: &[u8] = b"\0loaded";
 /// The beginning of the value of [`META_FORMAT`]. The version follows as a big-endian u32.
 pub(crate) const FORMAT_MAGIC: &[u8] = b"mainstay-store";
 
-/// The format version that this program writes. It opens no other one.
+/// The format version of a plain store, which is that of format level 1.
 pub const FORMAT_VERSION: u32 = 2;
+
+/// The format version of a packed store, which is that of format level 2.
+pub const PACKED_VERSION: u32 = 3;
+
+/// Returns the value of [`META_FORMAT`].
+pub(crate) fn format_row(version: u32) -> Vec<u8> {
+    [FORMAT_MAGIC, &version.to_be_bytes()].concat()
+}
 
 #[cfg(test)]
 mod tests {

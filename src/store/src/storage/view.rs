@@ -23,33 +23,38 @@ use super::OpenStore;
 use super::error::StorageError;
 use super::lmdb::{Cursor, Lmdb, Order, ReadTxn};
 use super::overlay::{Entries, Layers};
+use super::packed::{ChangeBuffer, Changes, RowScan};
 use super::schema::Table;
 
 /// The bytes of a key or value. They are valid as long as the view exists.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub enum Data<'v> {
     /// The bytes are in the overlay. A clone shares them.
     Shared(&'v Bytes),
-    /// The bytes are in LMDB's map. They have to be copied to keep them.
+    /// The bytes are in LMDB's map or in the change buffer. They have to be copied to keep them.
     Mapped(&'v [u8]),
+    /// The bytes were decompressed. A clone shares them.
+    Owned(Bytes),
 }
 
-impl<'v> Data<'v> {
-    /// Returns the bytes, borrowed for as long as the view lives.
+impl Data<'_> {
+    /// Returns the bytes.
     #[inline]
-    pub fn as_slice(self) -> &'v [u8] {
+    pub fn as_slice(&self) -> &[u8] {
         match self {
             Self::Shared(bytes) => bytes,
             Self::Mapped(bytes) => bytes,
+            Self::Owned(bytes) => bytes,
         }
     }
 
-    /// Returns the bytes as an owned value. Bytes from the overlay are shared, and bytes from LMDB are copied.
+    /// Returns the bytes as an owned value. Only mapped bytes are copied.
     #[inline]
-    pub fn to_bytes(self) -> Bytes {
+    pub fn to_bytes(&self) -> Bytes {
         match self {
-            Self::Shared(bytes) => bytes.clone(),
+            Self::Shared(bytes) => (*bytes).clone(),
             Self::Mapped(bytes) => Bytes::copy_from_slice(bytes),
+            Self::Owned(bytes) => bytes.clone(),
         }
     }
 }
@@ -85,6 +90,8 @@ impl<T: AsRef<[u8]> + ?Sized> PartialEq<T> for Data<'_> {
 pub struct View<'s> {
     shared: &'s OpenStore,
     layers: Layers,
+    /// `None` in a plain store.
+    buffer: Option<Arc<ChangeBuffer>>,
     lmdb: Arc<Lmdb>,
     applied: LogPosition,
     /// `None` only while being dropped.
@@ -95,8 +102,8 @@ pub struct View<'s> {
 
 impl<'s> View<'s> {
     pub(super) fn new(shared: &'s OpenStore) -> Self {
-        let (layers, lmdb, applied, txn) = shared.now();
-        Self { shared, layers, lmdb, applied, txn: Some(txn), _local: PhantomData }
+        let (layers, buffer, lmdb, applied, txn) = shared.now();
+        Self { shared, layers, buffer, lmdb, applied, txn: Some(txn), _local: PhantomData }
     }
 
     fn txn(&self) -> &ReadTxn {
@@ -108,13 +115,26 @@ impl<'s> View<'s> {
         self.applied
     }
 
-    /// Looks up a key.
+    /// Looks up a key. In a packed store, it may still find a row that [`Storage::maintenance`](super::Storage) or a batch has deleted.
     #[inline]
     pub fn get(&self, table: Table, key: &[u8]) -> Option<Data<'_>> {
         for layer in self.layers.iter().rev() {
             if let Some(said) = layer.get(table, key) {
                 return said.as_ref().map(Data::Shared);
             }
+        }
+        match &self.buffer {
+            Some(_) if table == Table::Rows => {
+                return self
+                    .shared
+                    .must_read(self.lmdb.physical(self.txn()).row(key, &self.lmdb.cache));
+            }
+            Some(buffer) if !buffer.is_empty() => {
+                if let Some(change) = buffer.get(table, key) {
+                    return change.map(Data::Mapped);
+                }
+            }
+            _ => {}
         }
         let found = self.lmdb.get(self.txn(), table, key);
         self.shared.must_read(found).map(Data::Mapped)
@@ -128,6 +148,14 @@ impl<'s> View<'s> {
     /// Scans a table in descending order. The entries are the same as those of [`View::scan`].
     pub fn scan_rev(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Scan<'_> {
         Scan::new(self, table, from, to, Order::Descending)
+    }
+
+    /// Returns the key of the next block after the row `after`. It is one byte, followed by the key of the block's last row.
+    ///
+    /// If the block has only rows after `after` and up to `last`, it also returns the value that [`SentBlock`](super::SentBlock) reads.
+    pub fn block_after(&self, after: &[u8], last: &[u8]) -> Option<(Bytes, Option<Bytes>)> {
+        self.buffer.as_ref()?;
+        self.shared.must_read(self.lmdb.physical(self.txn()).export(after, last))
     }
 
     /// Returns all keys with a prefix in ascending order.
@@ -145,6 +173,7 @@ impl<'s> View<'s> {
 pub struct KeptView {
     shared: Weak<OpenStore>,
     layers: Layers,
+    buffer: Option<Arc<ChangeBuffer>>,
     lmdb: Arc<Lmdb>,
     applied: LogPosition,
     txn: ReadTxn,
@@ -152,8 +181,8 @@ pub struct KeptView {
 
 impl KeptView {
     pub(super) fn new(shared: &Arc<OpenStore>) -> Self {
-        let (layers, lmdb, applied, txn) = shared.now();
-        Self { shared: Arc::downgrade(shared), layers, lmdb, applied, txn }
+        let (layers, buffer, lmdb, applied, txn) = shared.now();
+        Self { shared: Arc::downgrade(shared), layers, buffer, lmdb, applied, txn }
     }
 
     /// Opens the view.
@@ -161,9 +190,17 @@ impl KeptView {
     /// # Panics
     /// If the store is closed.
     pub fn read<R>(self, read: impl FnOnce(&View<'_>) -> R) -> R {
-        let Self { shared, layers, lmdb, applied, txn } = self;
+        let Self { shared, layers, buffer, lmdb, applied, txn } = self;
         let shared = shared.upgrade().expect("a view is opened while the store is open");
-        read(&View { shared: &shared, layers, lmdb, applied, txn: Some(txn), _local: PhantomData })
+        read(&View {
+            shared: &shared,
+            layers,
+            buffer,
+            lmdb,
+            applied,
+            txn: Some(txn),
+            _local: PhantomData,
+        })
     }
 }
 
@@ -192,23 +229,43 @@ pub(super) fn outlive_views(is_shared: impl Fn() -> bool) {
 /// A scan of one table. It merges ordered sources, and the newest one wins.
 pub struct Scan<'v> {
     shared: &'v OpenStore,
-    /// The layers of the overlay that have entries, the newest first.
+    /// The sources above LMDB's tree that have further entries, the newest first.
     layers: Vec<Layer<'v>>,
     stored: Option<Cursor<'v>>,
     stored_head: Option<(&'v [u8], &'v [u8])>,
     order: Order,
 }
 
-/// One layer of the overlay in a scan, with its next entry.
+/// A key, with its value or with `None` for a deletion.
+type Head<'v> = (&'v [u8], Option<Data<'v>>);
+
+/// One source of a scan, with its next entry.
 struct Layer<'v> {
-    rest: Entries<'v>,
-    head: Option<(&'v Bytes, &'v Option<Bytes>)>,
+    rest: Source<'v>,
+    head: Head<'v>,
 }
 
-fn step<'v>(entries: &mut Entries<'v>, order: Order) -> Option<(&'v Bytes, &'v Option<Bytes>)> {
-    match order {
-        Order::Ascending => entries.next(),
-        Order::Descending => entries.next_back(),
+enum Source<'v> {
+    Memtable(Entries<'v>),
+    Buffer(Changes<'v>),
+    /// The stored rows of a packed store.
+    Rows(Box<RowScan<'v>>),
+}
+
+impl<'v> Source<'v> {
+    #[inline]
+    fn next(&mut self, order: Order, shared: &OpenStore) -> Option<Head<'v>> {
+        match self {
+            Self::Memtable(entries) => {
+                let (key, value) =
+                    if order == Order::Ascending { entries.next() } else { entries.next_back() }?;
+                Some((key, value.as_ref().map(Data::Shared)))
+            }
+            Self::Buffer(changes) => {
+                changes.next(order).map(|(_, key, value)| (key, value.map(Data::Mapped)))
+            }
+            Self::Rows(rows) => shared.must_read(rows.next()).map(|(key, row)| (key, Some(row))),
+        }
     }
 }
 
@@ -226,16 +283,27 @@ impl<'v> Scan<'v> {
             return scan;
         }
         for layer in view.layers.iter().rev() {
-            let mut rest = layer.range(table, from, to);
-            let head = step(&mut rest, order);
-            if head.is_some() {
-                scan.layers.push(Layer { rest, head });
+            scan.add(Source::Memtable(layer.range(table, from, to)));
+        }
+        match &view.buffer {
+            Some(_) if table == Table::Rows => {
+                let rows = view.lmdb.physical(view.txn()).scan(from, to, order);
+                scan.add(Source::Rows(Box::new(shared.must_read(rows))));
+                return scan;
             }
+            Some(buffer) => scan.add(Source::Buffer(buffer.range(table, from, to))),
+            None => {}
         }
         let cursor = view.lmdb.cursor(view.txn(), table, from, to, order);
         scan.stored = Some(view.shared.must_read(cursor));
         scan.advance_stored();
         scan
+    }
+
+    fn add(&mut self, mut rest: Source<'v>) {
+        if let Some(head) = rest.next(self.order, self.shared) {
+            self.layers.push(Layer { rest, head });
+        }
     }
 
     #[inline]
@@ -255,13 +323,11 @@ impl<'v> Scan<'v> {
         };
         loop {
             // The newest layer comes first, so it wins if several have the key.
-            let mut next: Option<(&'v Bytes, &'v Option<Bytes>)> = None;
-            for head in self.layers.iter().filter_map(|layer| layer.head) {
-                if next.is_none_or(|(key, _)| before(head.0, key)) {
-                    next = Some(head);
-                }
-            }
-            let Some((key, value)) = next else { return self.next_stored() };
+            let heads = self.layers.iter().map(|layer| layer.head.0);
+            let Some(key) = heads.reduce(|next, key| if before(key, next) { key } else { next })
+            else {
+                return self.next_stored();
+            };
             if self.stored_head.is_some_and(|(stored, _)| before(stored, key)) {
                 return self.next_stored();
             }
@@ -270,16 +336,19 @@ impl<'v> Scan<'v> {
                 self.shared.must_read(cursor.check_current());
             }
             // Skip the entries that older sources have for this key.
-            for layer in &mut self.layers {
-                if layer.head.is_some_and(|(k, _)| k == key) {
-                    layer.head = step(&mut layer.rest, order);
+            let mut newest = None;
+            self.layers.retain_mut(|Layer { rest, head }| {
+                if head.0 != key {
+                    return true;
                 }
-            }
+                newest.get_or_insert(head.1.take());
+                rest.next(order, self.shared).map(|next| *head = next).is_some()
+            });
             if self.stored_head.is_some_and(|(k, _)| k == key) {
                 self.advance_stored();
             }
-            if let Some(value) = value {
-                return Some((Data::Shared(key), Data::Shared(value)));
+            if let Some(value) = newest.flatten() {
+                return Some((Data::Mapped(key), value));
             }
         }
     }
@@ -314,10 +383,16 @@ pub(crate) fn is_crossed(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
 
 impl OpenStore {
     /// Returns the newest state: the overlay, and a transaction that sees everything below it.
-    fn now(&self) -> (Layers, Arc<Lmdb>, LogPosition, ReadTxn) {
+    fn now(&self) -> (Layers, Option<Arc<ChangeBuffer>>, Arc<Lmdb>, LogPosition, ReadTxn) {
         let state = self.read();
         let txn = self.must_read(state.lmdb.reader());
-        (state.overlay.layers(), state.lmdb.clone(), state.applied, txn)
+        (
+            state.overlay.layers(),
+            state.packed.as_ref().map(|it| it.buffer.clone()),
+            state.lmdb.clone(),
+            state.applied,
+            txn,
+        )
     }
 
     /// Returns the result of a read. If the read failed, the store is poisoned, and this thread panics.

@@ -49,7 +49,8 @@ pub enum Chunk {
     Header(Header),
     /// Rows of small tables.
     Tables(Vec<TableRow>),
-    /// Rows of table `Rows`: key and value as stored, ascending.
+    /// Rows of table `Rows`: key and value as stored, ascending. From format level 2 on, a pair may be a compressed block of rows
+    /// ([`SentBlock`](crate::storage::SentBlock)), which the receiver stores as it is.
     Rows(Vec<(Bytes, Bytes)>),
     /// The last part.
     Trailer(Trailer),

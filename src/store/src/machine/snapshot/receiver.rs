@@ -5,12 +5,14 @@ use std::path::Path;
 
 use bytes::Bytes;
 use mainstay_types::ClusterId;
+use mainstay_types::FormatLevel;
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, Trailer, stays};
 use crate::lease;
 use crate::machine::MachineError;
 use crate::machine::tables::State;
 use crate::mvcc::{Corruption, CountsBuilder, GapCheck, ImportedRow};
+use crate::storage::SentBlock;
 use crate::storage::{BulkLoader, Storage, StorageError, StorageOptions, Table};
 
 /// The maximum number of keys that are read in one view while they are counted.
@@ -72,7 +74,7 @@ struct Begun {
     tally: Tally,
     stage: Stage,
     /// The key of the last row in the history.
-    last: Bytes,
+    last: Vec<u8>,
     gap_check: GapCheck,
 }
 
@@ -128,9 +130,12 @@ impl Receiver {
             if header.cluster_id != self.cluster_id {
                 return Err(ReceiveError::OtherCluster(header.cluster_id));
             }
+            if header.level > FormatLevel::FIRST {
+                loader.pack();
+            }
             let tally = Tally::begin(&header);
             let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
-            let (stage, last) = (Stage::Tables, Bytes::new());
+            let (stage, last) = (Stage::Tables, Vec::new());
             self.begun = Some(Begun { header, tally, stage, last, gap_check });
             return Ok(());
         };
@@ -171,29 +176,49 @@ impl Begun {
             return Err(ReceiveError::OutOfOrder("rows after the trailer"));
         }
         self.stage = Stage::Rows;
-        for (row_key, value) in rows {
-            if row_key <= self.last {
-                return Err(ReceiveError::OutOfOrder("rows that do not ascend"));
-            }
-            self.tally.add(&row_key, &value);
-            let row = ImportedRow::read(&row_key, &value)?;
-            self.gap_check.see(row.id())?;
-            let key = Bytes::copy_from_slice(row.key());
-            let before = loader.get(Table::Keys, &key);
-            let indexed = row.index(before.as_deref())?;
-            for write in lease::keys::moved(&key, indexed.lease_before, indexed.lease) {
-                loader.add(write)?;
-            }
-            loader.put(Table::Keys, key, indexed.entry)?;
-            self.last = row_key.clone();
+        for (key, value) in rows {
+            self.tally.add(&key, &value);
             // Slices would keep the buffers of the connection in the batch, and those are up to four times larger.
-            loader.put(
-                Table::Rows,
-                Bytes::copy_from_slice(&row_key),
-                Bytes::copy_from_slice(&value),
-            )?;
+            let (key, value) = (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value));
+            let Some(block) = SentBlock::parse(&key, &value)? else {
+                self.index(loader, &key, &value)?;
+                loader.put(Table::Rows, key, value)?;
+                continue;
+            };
+            let (first, last) = block.range();
+            if first <= &self.last[..] {
+                return Err(ReceiveError::OutOfOrder("blocks that overlap"));
+            }
+            for row in block.rows() {
+                let (row_key, row) = row?;
+                self.index(loader, row_key, &row)?;
+            }
+            self.last = last.to_vec();
+            loader.add_block(key, value)?;
         }
         Ok(())
+    }
+
+    /// Checks the next row, and adds it to the index and to the keys of its lease.
+    fn index(
+        &mut self,
+        loader: &mut BulkLoader,
+        row_key: &[u8],
+        value: &[u8],
+    ) -> Result<(), ReceiveError> {
+        if row_key <= &self.last[..] {
+            return Err(ReceiveError::OutOfOrder("rows that do not ascend"));
+        }
+        let row = ImportedRow::read(row_key, value)?;
+        self.gap_check.see(row.id())?;
+        let key = Bytes::copy_from_slice(row.key());
+        let before = loader.get(Table::Keys, &key);
+        let indexed = row.index(before.as_deref())?;
+        for write in lease::keys::moved(&key, indexed.lease_before, indexed.lease) {
+            loader.add(write)?;
+        }
+        row_key.clone_into(&mut self.last);
+        Ok(loader.put(Table::Keys, key, indexed.entry)?)
     }
 
     fn take_trailer(&mut self, sent: Trailer) -> Result<(), ReceiveError> {

@@ -5,10 +5,12 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use mainstay_runtime::buggify;
+use mainstay_types::FormatLevel;
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, stays};
 use crate::machine::Machine;
 use crate::mvcc::{self, CompactionGuard, Corruption, GapCheck, ImportedRow, Store};
+use crate::storage::SentBlock;
 use crate::storage::Table;
 
 /// The approximate size of a part in bytes. A part with one large row may be larger.
@@ -180,7 +182,42 @@ impl Sender {
         rows
     }
 
+    /// Returns the next rows, or nothing at the end. In a cluster with packed stores, a whole block takes the place of its rows.
     fn next_rows(&mut self) -> Result<Vec<(Bytes, Bytes)>, Corruption> {
+        loop {
+            let (blocks, last) = self.next_blocks()?;
+            let rows = if blocks.is_empty() { self.next_plain_rows(&last)? } else { blocks };
+            if !rows.is_empty() {
+                return Ok(rows);
+            } else if last == self.last {
+                return self.cursor.gap_check.end(self.header.revision).map(|()| rows);
+            }
+            self.cursor.next = Bound::Excluded(last);
+        }
+    }
+
+    /// Returns the next whole blocks. If there are none, it also returns the last row before the next chance.
+    fn next_blocks(&mut self) -> Result<(Vec<(Bytes, Bytes)>, Bytes), Corruption> {
+        let view = self.store.storage().view();
+        let (mut blocks, mut bytes) = (Vec::new(), 0);
+        while self.header.level > FormatLevel::FIRST && bytes < CHUNK_BYTES * 3 / 4 {
+            let after =
+                if let Bound::Excluded(after) = &self.cursor.next { &after[..] } else { &[] };
+            let Some((key, value)) = view.block_after(after, &self.last) else { break };
+            let Some(value) = value else {
+                return Ok((blocks, key.slice(1..).min(self.last.clone())));
+            };
+            let block =
+                SentBlock::parse(&key, &value).ok().flatten().ok_or(Corruption::Meta("block"))?;
+            block.keys().try_for_each(|key| self.cursor.gap_check.see(mvcc::row_id(key)?))?;
+            self.cursor.tally.add(&key, &value);
+            (self.cursor.next, bytes) = (Bound::Excluded(key.slice(1..)), bytes + value.len());
+            blocks.push((key, value));
+        }
+        Ok((blocks, self.last.clone()))
+    }
+
+    fn next_plain_rows(&mut self, last: &[u8]) -> Result<Vec<(Bytes, Bytes)>, Corruption> {
         let from = self.cursor.next.as_ref().map(|key| &key[..]);
         // Rows never change, so it does not matter that the view has later entries.
         let storage = self.store.storage();
@@ -188,7 +225,7 @@ impl Sender {
         let mut rows = Vec::new();
         let mut bytes = 0;
         let most = buggify!("snapshot_reads_each_row", 1, VIEW_ROWS_MAX);
-        for (key, value) in view.scan(Table::Rows, from, Bound::Included(&self.last)).take(most) {
+        for (key, value) in view.scan(Table::Rows, from, Bound::Included(last)).take(most) {
             self.cursor.gap_check.see(ImportedRow::read(&key, &value)?.id())?;
             let (key, value) = (Bytes::copy_from_slice(&key), value.to_bytes());
             bytes += key.len() + value.len() + ROW_OVERHEAD;
@@ -199,9 +236,8 @@ impl Sender {
             }
         }
         drop(view);
-        match rows.last() {
-            Some((key, _)) => self.cursor.next = Bound::Excluded(key.clone()),
-            None => self.cursor.gap_check.end(self.header.revision)?,
+        if let Some((key, _)) = rows.last() {
+            self.cursor.next = Bound::Excluded(key.clone());
         }
         Ok(rows)
     }

@@ -225,7 +225,7 @@ fn assert_never_misled(file: &[u8], at: usize, byte: u8, near: std::ops::Range<u
                 let mut writer = lmdb.writer().expect("a writer");
                 match value {
                     Some(value) => writer.put(table, &key, value),
-                    None => writer.delete(table, &key),
+                    None => _ = writer.delete(table, &key),
                 }
                 assert!(is_corruption(&writer.commit()), "write of {n}, byte {at}");
             }

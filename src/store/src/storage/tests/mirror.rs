@@ -185,7 +185,8 @@ fn run(steps: Vec<Step>) {
                 if writable(table, &key) {
                     assert_eq!(was.as_ref(), durable[table].get(&key));
                     // A key may only disappear from views if no generation of the overlay has it.
-                    let view_has = storage.view().get(TABLES[table], &key).map(Data::to_bytes);
+                    let view_has =
+                        storage.view().get(TABLES[table], &key).map(|data| data.to_bytes());
                     if view_has.is_none() {
                         mirror[table].remove(&key);
                     }
@@ -208,7 +209,7 @@ fn run(steps: Vec<Step>) {
             }
             Step::Read(table, key) => {
                 let view = storage.view();
-                let found = view.get(TABLES[table], &key).map(Data::to_bytes);
+                let found = view.get(TABLES[table], &key).map(|data| data.to_bytes());
                 if writable(table, &key) {
                     assert_eq!(found.as_ref(), mirror[table].get(&key));
                 }

@@ -4,6 +4,7 @@ mod corruption;
 mod defrag;
 pub(crate) mod disk;
 mod mirror;
+mod packed;
 mod script;
 mod store;
 

@@ -99,7 +99,7 @@ impl Interpreter for Script {
                 let (table, key) = place(words[1]);
                 match self.storage().view().get(table, &key) {
                     Some(Data::Shared(value)) => format!("{} (overlay)", show(value)),
-                    Some(Data::Mapped(value)) => format!("{} (stored)", show(value)),
+                    Some(value) => format!("{} (stored)", show(&value)),
                     None => "none".into(),
                 }
             }

@@ -61,12 +61,12 @@ fn opening_rejects_what_is_not_a_store_of_this_version() {
     assert!(matches!(open("foreign"), Err(StorageError::NotMainstay(_))));
 
     let storage = Storage::create(&path("newer"), options()).expect("created");
-    let version = [schema::FORMAT_MAGIC, &3u32.to_be_bytes()].concat();
+    let version = [schema::FORMAT_MAGIC, &4u32.to_be_bytes()].concat();
     storage.maintenance(|txn| txn.put(Table::Meta, schema::META_FORMAT, &version)).expect("put");
     storage.close().wait();
     let error = open("newer").expect_err("a newer version");
-    assert!(matches!(error, StorageError::Version { found: 3, .. }));
-    assert!(error.to_string().contains("has format version 3; this program knows version 2 only"));
+    assert!(matches!(error, StorageError::Version { found: 4, .. }));
+    assert!(error.to_string().contains("has format version 4, which this program does not"));
 
     // The rows of this version have no checksums, and this must not count as damage.
     std::fs::create_dir_all(path("older")).expect("made");
@@ -388,7 +388,7 @@ fn views_on_other_threads_see_whole_change_sets_while_batches_are_written() {
             assert!(index >= before, "time went back from {before} to {index}");
             before = index;
             for key in ["x", "y", "z"] {
-                let value = view.get(Table::Keys, key.as_bytes()).map(Data::to_bytes);
+                let value = view.get(Table::Keys, key.as_bytes()).map(|data| data.to_bytes());
                 let want = (index > 0).then(|| Bytes::from(index.to_string()));
                 assert_eq!(value, want, "the view at {index} is torn");
             }

@@ -1,0 +1,343 @@
+//! The *change buffer* has the committed changes of the indexes that their trees do not have yet.
+//!
+//! Clients choose the keys, so each write would change another page of a large index. Instead, a commit appends its changes to a
+//! *journal*, and merges them into this sorted buffer in memory. It also *sweeps*: it moves the next part of the buffer into the
+//! trees, in the order of the keys. So a page gets many changes when its turn comes, and each commit does a similar amount of work.
+//!
+//! ```text
+//!   commit ──→ journal: [ piece │ piece │ piece │ new ]      a piece is deleted when the buffer has nothing of it any more
+//!          ──→ buffer:  [ a … f │ swept now │ n … z ] ──→ trees
+//! ```
+//!
+//! Invariants:
+//! - The journal has all changes since its first piece, so a start can rebuild the buffer. That repeats some swept changes, which
+//!   does no harm.
+//! - A buffer never changes. A commit makes a new one, and views keep the old one.
+
+use std::ops::{Bound, Range};
+
+use super::super::error::StorageError;
+use super::super::lmdb::{Order, PhysicalRows, RawTxn};
+use super::super::schema::Table;
+use super::block::{compress, decompress};
+use super::{JOURNAL, physical, seal, unseal};
+
+/// A change begins with the lengths of its key and its value (u32, little-endian), and the number of its table.
+const HEADER_BYTES: usize = 9;
+
+/// The length that stands for a deletion.
+const DELETION: u32 = u32::MAX;
+
+/// A piece of the journal ends after this many bytes of changes.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// A piece counts as this much longer than its changes. That limits the number of small ones.
+const PIECE_OVERHEAD: u64 = 1024;
+
+/// A table, a key, and the new value if there is one.
+pub(in crate::storage) type Change<'a> = (Table, &'a [u8], Option<&'a [u8]>);
+
+#[derive(Clone, Copy)]
+struct Slot {
+    /// The offset of the change.
+    at: u32,
+    hash: u32,
+    /// The position in the journal of the piece that has it.
+    piece: u64,
+}
+
+/// See the module docs.
+#[derive(Default)]
+pub(in crate::storage) struct ChangeBuffer {
+    /// The changes, in the order of tables and keys.
+    bytes: Vec<u8>,
+    slots: Vec<Slot>,
+    /// A Bloom filter with one hash. Most lookups need nothing else.
+    filter: Vec<u64>,
+}
+
+/// Returns the length of a change in the journal.
+pub(super) fn weight((_, key, value): &Change<'_>) -> usize {
+    HEADER_BYTES + key.len() + value.map_or(0, <[u8]>::len)
+}
+
+/// Decodes the first change.
+#[inline]
+fn parse(bytes: &[u8]) -> Option<Change<'_>> {
+    let (&[a, b, c, d, e, f, g, h, table], rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
+    let (key, rest) = rest.split_at_checked(u32::from_le_bytes([a, b, c, d]) as usize)?;
+    let value = match u32::from_le_bytes([e, f, g, h]) {
+        DELETION => None,
+        len => Some(rest.get(..len as usize)?),
+    };
+    Some((Table::from_number(table)?, key, value))
+}
+
+fn offset(len: usize) -> u32 {
+    u32::try_from(len).expect("large changes pass the buffer by")
+}
+
+impl ChangeBuffer {
+    pub fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+
+    pub fn memory(&self) -> usize {
+        self.bytes.capacity() + size_of_val(&self.slots[..]) + size_of_val(&self.filter[..])
+    }
+
+    #[inline]
+    fn change(&self, slot: &Slot) -> Change<'_> {
+        parse(&self.bytes[slot.at as usize..]).expect("it was encoded here")
+    }
+
+    /// Returns the number of changes before a key. With `includes_key`, its own change counts too.
+    fn place(&self, within: Range<usize>, table: Table, key: &[u8], includes_key: bool) -> usize {
+        within.start
+            + self.slots[within].partition_point(|slot| {
+                let (own_table, own, _) = self.change(slot);
+                let order = (own_table, own).cmp(&(table, key));
+                order.is_lt() || (includes_key && order.is_eq())
+            })
+    }
+
+    /// Returns the word and the bit of the filter for a hash.
+    #[inline]
+    fn bit(&self, hash: u32) -> (usize, u64) {
+        ((hash >> 6) as usize & self.filter.len().wrapping_sub(1), 1 << (hash & 63))
+    }
+
+    /// Returns the change of a key. `Some(None)` means that it was deleted.
+    #[inline]
+    pub fn get(&self, table: Table, key: &[u8]) -> Option<Option<&[u8]>> {
+        let (word, bit) = self.bit(crc32c::crc32c(key));
+        self.filter.get(word).filter(|word| *word & bit != 0)?;
+        let (own_table, own, value) =
+            self.change(self.slots.get(self.place(0..self.slots.len(), table, key, false))?);
+        ((own_table, own) == (table, key)).then_some(value)
+    }
+
+    /// Returns the changes of a table between two bounds.
+    pub fn range(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Changes<'_> {
+        let all = self.slots.len();
+        let first = match from {
+            Bound::Included(key) => self.place(0..all, table, key, false),
+            Bound::Excluded(key) => self.place(0..all, table, key, true),
+            Bound::Unbounded => self.place(0..all, table, &[], false),
+        };
+        let end = match to {
+            Bound::Included(key) => self.place(first..all, table, key, true),
+            Bound::Excluded(key) => self.place(first..all, table, key, false),
+            Bound::Unbounded => self.slots.partition_point(|slot| self.change(slot).0 <= table),
+        };
+        Changes { buffer: self, left: first..end }
+    }
+
+    fn push(&mut self, (table, key, value): Change<'_>, piece: u64) {
+        self.slots.push(Slot { at: offset(self.bytes.len()), hash: crc32c::crc32c(key), piece });
+        self.bytes.extend_from_slice(&offset(key.len()).to_le_bytes());
+        self.bytes.extend_from_slice(&value.map_or(DELETION, |it| offset(it.len())).to_le_bytes());
+        self.bytes.push(table.number());
+        self.bytes.extend_from_slice(key);
+        self.bytes.extend_from_slice(value.unwrap_or_default());
+    }
+
+    /// Returns the offset of a change, or the end.
+    fn start(&self, at: usize) -> usize {
+        self.slots.get(at).map_or(self.bytes.len(), |slot| slot.at as usize)
+    }
+
+    /// Appends a run of another buffer's changes.
+    fn extend(&mut self, other: &Self, run: Range<usize>) {
+        if !run.is_empty() {
+            let (from, to) = (other.start(run.start), offset(self.bytes.len()));
+            self.bytes.extend_from_slice(&other.bytes[from..other.start(run.end)]);
+            self.slots.extend(
+                other.slots[run]
+                    .iter()
+                    .map(|slot| Slot { at: slot.at - offset(from) + to, ..*slot }),
+            );
+        }
+    }
+
+    fn with_filter(mut self) -> Self {
+        self.filter = vec![0; self.slots.len().div_ceil(4).next_power_of_two()];
+        for at in 0..self.slots.len() {
+            let (word, bit) = self.bit(self.slots[at].hash);
+            self.filter[word] |= bit;
+        }
+        self
+    }
+
+    /// Returns this buffer without the swept changes, and with the newer ones.
+    fn merged(&self, swept: &Range<usize>, newer: &Self) -> Self {
+        let (all, swept_bytes) =
+            (self.slots.len(), self.start(swept.end) - self.start(swept.start));
+        let mut merged = Self {
+            bytes: Vec::with_capacity(self.bytes.len() - swept_bytes + newer.bytes.len()),
+            slots: Vec::with_capacity(all - swept.len() + newer.slots.len()),
+            filter: Vec::new(),
+        };
+        let keep = |merged: &mut Self, run: Range<usize>| {
+            merged.extend(self, run.start..run.end.min(swept.start));
+            merged.extend(self, run.start.max(swept.end)..run.end);
+        };
+        let name =
+            |at: usize| self.slots.get(at).map(|slot| self.change(slot)).map(|it| (it.0, it.1));
+        let mut next = 0;
+        for (at, slot) in newer.slots.iter().enumerate() {
+            let (table, key, _) = newer.change(slot);
+            // The place is usually near, so the search doubles its reach.
+            let mut reach = 8;
+            while name(next + reach).is_some_and(|own| own < (table, key)) {
+                reach *= 2;
+            }
+            let place = self.place(next..all.min(next + reach), table, key, false);
+            keep(&mut merged, next..place);
+            merged.extend(newer, at..at + 1);
+            next = place + usize::from(name(place) == Some((table, key)));
+        }
+        keep(&mut merged, next..all);
+        merged.with_filter()
+    }
+
+    fn sweep(&self, txn: &mut RawTxn<'_>, run: Range<usize>) {
+        write_changes(txn, &Vec::from_iter(self.slots[run].iter().map(|slot| self.change(slot))));
+    }
+}
+
+/// Writes ascending changes into the trees.
+fn write_changes(txn: &mut RawTxn<'_>, changes: &[Change<'_>]) {
+    for changes in changes.chunk_by(|a, b| a.0 == b.0) {
+        txn.write_sorted(changes[0].0, changes.iter().map(|change| (change.1, change.2)));
+    }
+}
+
+/// The changes of a range.
+pub(in crate::storage) struct Changes<'b> {
+    buffer: &'b ChangeBuffer,
+    left: Range<usize>,
+}
+
+impl<'b> Changes<'b> {
+    #[inline]
+    pub fn next(&mut self, order: Order) -> Option<Change<'b>> {
+        let at = if order == Order::Ascending { self.left.next() } else { self.left.next_back() };
+        Some(self.buffer.change(&self.buffer.slots[at?]))
+    }
+}
+
+/// The state of the journal and the sweep.
+#[derive(Clone, Default)]
+pub(super) struct Journal {
+    /// The position of its first piece, and that of the next one. Each piece advances the position by its length.
+    pub positions: Range<u64>,
+    /// The place in the buffer where the sweep continues.
+    sweep_at: usize,
+}
+
+fn piece_key(position: u64) -> Vec<u8> {
+    physical(JOURNAL, &position.to_be_bytes())
+}
+
+impl Journal {
+    /// Reads the pieces between two positions.
+    pub fn load(
+        physical: PhysicalRows<'_>,
+        positions: Range<u64>,
+    ) -> Result<(Self, ChangeBuffer), StorageError> {
+        let damaged =
+            || StorageError::Corruption("the journal of the indexes lacks a piece".into());
+        let (mut pieces, mut position) = (Vec::new(), positions.start);
+        while position < positions.end {
+            let key = piece_key(position);
+            let stored = physical.get(&key)?.ok_or_else(damaged)?;
+            physical.read_ahead(stored);
+            let piece =
+                decompress(unseal(&key, stored)?, &[], u32::MAX.into()).ok_or_else(damaged)?;
+            let next = position + PIECE_OVERHEAD + piece.len() as u64;
+            pieces.push((std::mem::replace(&mut position, next), piece));
+        }
+        // Newest first, so that the stable sort leaves the right change of a key in front.
+        let mut changes = Vec::new();
+        for (position, piece) in pieces.iter().rev() {
+            let mut rest = &piece[..];
+            while !rest.is_empty() {
+                let change = parse(rest).ok_or_else(damaged)?;
+                changes.push((change, *position));
+                rest = &rest[weight(&change)..];
+            }
+        }
+        changes.sort_by_key(|((table, key, _), _)| (*table, *key));
+        changes.dedup_by_key(|((table, key, _), _)| (*table, *key));
+        let mut buffer = ChangeBuffer::default();
+        buffer.bytes.reserve_exact(changes.iter().map(|it| weight(&it.0)).sum());
+        changes.into_iter().for_each(|(change, position)| buffer.push(change, position));
+        Ok((Self { positions, sweep_at: 0 }, buffer.with_filter()))
+    }
+
+    /// Commits ascending changes, and returns the new buffer. One round of the sweep takes about `round_bytes` of changes.
+    pub fn commit(
+        &mut self,
+        txn: &mut RawTxn<'_>,
+        old: &ChangeBuffer,
+        changes: &[Change<'_>],
+        round_bytes: usize,
+    ) -> ChangeBuffer {
+        let (all, bytes) = (old.slots.len(), changes.iter().map(weight).sum::<usize>());
+        let buffer = if bytes >= round_bytes / 2 {
+            old.sweep(txn, 0..all);
+            write_changes(txn, changes);
+            ChangeBuffer::default()
+        } else {
+            let newer = self.append(txn, changes);
+            // Where the sweep arrives, the changes are twice as dense as on average. It hurries if the journal is too long.
+            let length = (self.positions.end - self.positions.start) as f64 / round_bytes as f64;
+            let share = 2.0 * (bytes as f64 + PIECE_OVERHEAD as f64) / round_bytes as f64
+                * length.max(1.0).powi(2);
+            let start = if self.sweep_at < all { self.sweep_at } else { 0 };
+            let swept = start..all.min(start.saturating_add((share * all as f64) as usize + 1));
+            old.sweep(txn, swept.clone());
+            let buffer = old.merged(&swept, &newer);
+            let next = old.slots.get(swept.end).map(|slot| old.change(slot));
+            self.sweep_at = next.map_or(0, |(table, key, _)| {
+                buffer.place(0..buffer.slots.len(), table, key, false)
+            });
+            buffer
+        };
+        self.trim(
+            txn,
+            buffer.slots.iter().map(|slot| slot.piece).min().unwrap_or(self.positions.end),
+        );
+        buffer
+    }
+
+    /// Writes changes as new pieces, and returns them as a buffer without a filter.
+    fn append(&mut self, txn: &mut RawTxn<'_>, changes: &[Change<'_>]) -> ChangeBuffer {
+        let (mut buffer, mut written, mut frame) = (ChangeBuffer::default(), 0, Vec::new());
+        for (at, change) in changes.iter().enumerate() {
+            buffer.push(*change, self.positions.end);
+            let piece = &buffer.bytes[written..];
+            if piece.len() >= PIECE_BYTES || at + 1 == changes.len() {
+                let key = piece_key(self.positions.end);
+                compress(piece, &[], &mut frame);
+                txn.put(Table::Rows, &key, &seal(&key, &[&frame]));
+                self.positions.end += PIECE_OVERHEAD + piece.len() as u64;
+                written = buffer.bytes.len();
+            }
+        }
+        buffer
+    }
+
+    /// Deletes the pieces before a position.
+    fn trim(&mut self, txn: &mut RawTxn<'_>, first: u64) {
+        if first > self.positions.start {
+            let (from, to) = (piece_key(self.positions.start), piece_key(first));
+            let old = txn.scan(Table::Rows, Bound::Included(&from), Bound::Excluded(&to));
+            for key in Vec::from_iter(old.map(|(key, _)| key.to_vec())) {
+                txn.delete(Table::Rows, &key);
+            }
+            self.positions.start = first;
+        }
+    }
+}

@@ -1,0 +1,563 @@
+//! The packed format (format level 2): how a store writes little, in order, and compressed.
+//!
+//! Readers and writers still see ordered tables. Below them, two things differ from the plain format:
+//! - Rows are packed into compressed blocks (`block.rs`).
+//! - Changes of the indexes reach their trees late and in order (`change_buffer.rs`).
+//!
+//! All of it is in the tree of [`Table::Rows`]. The first byte of a key tells what it holds:
+//!
+//! | key | value |
+//! |---|---|
+//! | the key of a row, which begins below `0x80` | a *plain* row, as in the plain format |
+//! | `0x80` ‖ the key of the last row | a block |
+//! | `0x81` ‖ the same key | a bitmap of the block's deleted rows |
+//! | `0x82` ‖ a position | a piece of the journal |
+//! | `0x83` | the summary: the size of the packed rows, and the ends of the journal |
+//!
+//! Each value begins with a CRC-32C of its key and the rest, like a row. So checks and copies of the tree need no special case.
+//!
+//! **Rows.** New rows stay plain until there are enough for good blocks. A commit then packs the oldest plain rows, so the same step
+//! converts a plain store. Deleting a packed row only marks it. [`WriteTxn::repack`] later rewrites the blocks that are worth it.
+//!
+//! Invariants:
+//! - Blocks do not overlap, and all plain rows come after them.
+//! - Every step is one transaction, so a crash leaves a valid store at any point of a conversion.
+//! - A scan never returns a deleted row. A lookup may still find one, because it does not read the bitmap.
+
+mod block;
+mod change_buffer;
+mod rows;
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mainstay_runtime::buggify;
+
+#[cfg(test)]
+pub(crate) use self::block::user_key;
+use self::block::{Block, Builder};
+use self::change_buffer::{Change, Journal};
+pub(super) use self::change_buffer::{ChangeBuffer, Changes};
+pub use self::rows::SentBlock;
+use self::rows::{OpenBlock, is_marked};
+pub(super) use self::rows::{RowCache, RowScan};
+use super::checksum::has_own_checksum;
+use super::error::StorageError;
+use super::lmdb::{Order, PhysicalRows, RawTxn};
+use super::overlay::Memtable;
+use super::schema::{META_FORMAT, PACKED_VERSION, Table, format_row};
+use super::view::Data;
+
+const BLOCKS: u8 = 0x80;
+const DELETED: u8 = 0x81;
+const JOURNAL: u8 = 0x82;
+const SUMMARY: &[u8] = &[0x83];
+
+/// The tables whose changes go through the change buffer, in ascending order.
+pub(super) const BUFFERED: [Table; 4] =
+    [Table::Keys, Table::Counts, Table::Leases, Table::LeaseKeys];
+
+/// Plain rows are packed when they would fill this many blocks without compression.
+const PLAIN_BLOCKS: usize = 8;
+
+/// An index with at most the size of this many blocks is written directly.
+const DIRECT_BLOCKS: usize = 16;
+
+/// One step of a conversion or of [`WriteTxn::repack`] reads rows with the size of this many blocks.
+const STEP_BLOCKS: usize = 64;
+
+/// The longest round of the sweep, in bytes of changes. A start reads about this much.
+const ROUND_BYTES_MAX: usize = 64 << 20;
+
+/// What a backup needs for a row in addition to the row's own size.
+const BACKUP_ROW_BYTES: u64 = 24;
+
+/// The key of a row: its revision and its place in that revision.
+pub type RowKey = [u8; 12];
+
+fn physical(kind: u8, name: &[u8]) -> Vec<u8> {
+    [&[kind], name].concat()
+}
+
+/// Joins the parts of a value, after their checksum.
+fn seal(key: &[u8], parts: &[&[u8]]) -> Vec<u8> {
+    let crc = parts.iter().fold(crc32c::crc32c(key), |crc, part| crc32c::crc32c_append(crc, part));
+    [&[&crc.to_le_bytes()[..]], parts].concat().concat()
+}
+
+fn unseal<'v>(key: &[u8], stored: &'v [u8]) -> Result<&'v [u8], StorageError> {
+    match has_own_checksum(key, stored) {
+        true => Ok(&stored[4..]),
+        false => Err(StorageError::Corruption(format!(
+            "row \"{}\" of table rows does not fit its checksum",
+            key.escape_ascii()
+        ))),
+    }
+}
+
+fn row_key(key: &[u8]) -> Result<RowKey, StorageError> {
+    let key = RowKey::try_from(key).ok().filter(|key| key[0] < BLOCKS);
+    key.ok_or_else(|| StorageError::Corruption("table rows has a key that is no revision".into()))
+}
+
+/// What a packed store keeps in memory. It belongs to one commit.
+#[derive(Clone, Default)]
+pub(super) struct Packed {
+    pub buffer: Arc<ChangeBuffer>,
+    journal: Journal,
+    /// The size of the packed rows that are not deleted, as in a backup.
+    pub row_bytes: u64,
+    /// Whether further plain rows wait to be packed.
+    pub is_converting: bool,
+    /// Whether the store has its new format version.
+    pub is_stored: bool,
+}
+
+impl Packed {
+    /// Returns the state of a plain store that its next commit makes a packed one.
+    pub fn wanted() -> Self {
+        Self { is_converting: true, ..Self::default() }
+    }
+
+    /// Reads the summary and the journal.
+    pub fn load(physical: PhysicalRows<'_>, block_bytes: usize) -> Result<Self, StorageError> {
+        let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
+        let summary = unseal(SUMMARY, physical.get(SUMMARY)?.ok_or_else(damaged)?)?;
+        let (&[row_bytes, first, next], []) = summary.as_chunks() else { return Err(damaged()) };
+        let (journal, buffer) =
+            Journal::load(physical, u64::from_le_bytes(first)..u64::from_le_bytes(next))?;
+        let enough = PLAIN_BLOCKS * block_bytes;
+        let is_converting = plain_bytes(physical, enough)?.0 >= enough;
+        Ok(Self {
+            buffer: Arc::new(buffer),
+            journal,
+            row_bytes: u64::from_le_bytes(row_bytes),
+            is_converting,
+            is_stored: true,
+        })
+    }
+
+    fn summary(&self) -> Vec<u8> {
+        let numbers = [self.row_bytes, self.journal.positions.start, self.journal.positions.end];
+        seal(SUMMARY, &[numbers.map(u64::to_le_bytes).as_flattened()])
+    }
+}
+
+/// Returns the size of the plain rows and the last one's key. It stops counting at `enough`.
+fn plain_bytes(physical: PhysicalRows<'_>, enough: usize) -> Result<(usize, &[u8]), StorageError> {
+    let mut rows = physical.plain(Bound::Unbounded, Bound::Unbounded, Order::Ascending)?;
+    let (mut bytes, mut last) = (0, &[][..]);
+    while bytes < enough
+        && let Some((key, row)) = rows.next()?
+    {
+        (bytes, last) = (bytes + row.len(), key);
+    }
+    Ok((bytes, last))
+}
+
+/// The sizes that a write transaction works with.
+#[derive(Clone, Copy)]
+pub(super) struct Sizes {
+    /// See [`StorageOptions::block_bytes`](super::StorageOptions).
+    pub block_bytes: usize,
+    /// See [`StorageOptions::cache_bytes`](super::StorageOptions).
+    pub cache_bytes: usize,
+    /// The size of the indexes' trees.
+    pub index_bytes: usize,
+}
+
+/// A write transaction. It has no effect if it is dropped.
+///
+/// The transaction stores its first error. After an error, all writes do nothing, all reads find nothing, and
+/// the commit stores nothing and returns the error. So the caller does not have to check each step.
+pub struct WriteTxn<'e> {
+    pub(super) raw: RawTxn<'e>,
+    /// `None` in a plain store.
+    packed: Option<Packed>,
+    sizes: Sizes,
+    /// The changes of [`BUFFERED`] tables that the journal does not have yet.
+    pending: Memtable,
+    has_packed: bool,
+}
+
+impl<'e> WriteTxn<'e> {
+    pub(super) fn new(raw: RawTxn<'e>, packed: Option<Packed>, mut sizes: Sizes) -> Self {
+        if packed.is_some() {
+            sizes.block_bytes = buggify!("store_packs_small_blocks", 64, sizes.block_bytes);
+        }
+        Self { raw, packed, sizes, pending: Memtable::default(), has_packed: false }
+    }
+
+    /// Tells whether the store has the packed format.
+    pub fn is_packed(&self) -> bool {
+        self.packed.is_some()
+    }
+
+    fn packed(&mut self) -> &mut Packed {
+        self.packed.as_mut().expect("the store is packed")
+    }
+
+    fn attempt<T: Default>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> Result<T, StorageError>,
+    ) -> T {
+        let result = work(self);
+        self.raw.keep(result).unwrap_or_default()
+    }
+
+    /// Looks up a key in any table but the packed rows. This includes the writes of this transaction.
+    pub fn get(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
+        let pending = self.pending.get(table, key).map(Option::as_deref);
+        let buffered = || self.packed.as_ref()?.buffer.get(table, key);
+        pending.or_else(buffered).unwrap_or_else(|| self.raw.get(table, key))
+    }
+
+    /// Scans the rows in ascending order. This includes the writes of this transaction.
+    pub fn scan_rows(
+        &self,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> Box<dyn Iterator<Item = (&[u8], Data<'_>)> + '_> {
+        if !self.is_packed() {
+            let rows = self.raw.walk(Table::Rows, from, to, Order::Ascending);
+            return Box::new(rows.map(|(key, row)| (key, Data::Mapped(row))));
+        }
+        let mut rows = self.raw.keep(self.raw.physical().scan(from, to, Order::Ascending));
+        Box::new(std::iter::from_fn(move || self.raw.keep(rows.as_mut()?.next())?))
+    }
+
+    /// Scans the tree of a plain store in ascending order.
+    #[cfg(test)]
+    pub fn scan(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> impl Iterator<Item = (&[u8], &[u8])> + use<'_, 'e> {
+        self.raw.walk(table, from, to, Order::Ascending)
+    }
+
+    /// Scans the tree of a plain store in descending order.
+    #[cfg(test)]
+    pub fn scan_rev(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> impl Iterator<Item = (&[u8], &[u8])> + use<'_, 'e> {
+        self.raw.walk(table, from, to, Order::Descending)
+    }
+
+    /// Writes a value.
+    pub fn put(&mut self, table: Table, key: &[u8], value: &[u8]) {
+        match (table, self.is_packed()) {
+            (Table::Rows, true) => self.attempt(|txn| txn.put_row(&row_key(key)?, value)),
+            (_, true) if BUFFERED.contains(&table) => {
+                self.pending.put(
+                    table,
+                    Bytes::copy_from_slice(key),
+                    Some(Bytes::copy_from_slice(value)),
+                );
+            }
+            _ => self.raw.put(table, key, value),
+        }
+    }
+
+    /// Removes a key. Does nothing if the key does not exist.
+    pub fn delete(&mut self, table: Table, key: &[u8]) {
+        self.remove(table, key);
+    }
+
+    /// Removes a key. Returns whether it has existed.
+    pub fn remove(&mut self, table: Table, key: &[u8]) -> bool {
+        match (table, self.is_packed()) {
+            (Table::Rows, true) => self.attempt(|txn| txn.delete_row(&row_key(key)?)),
+            (_, true) if BUFFERED.contains(&table) => {
+                let exists = self.get(table, key).is_some();
+                self.pending.put(table, Bytes::copy_from_slice(key), None);
+                exists
+            }
+            _ => self.raw.delete(table, key),
+        }
+    }
+
+    /// Writes memtables, the oldest one first.
+    pub(super) fn write_batch(&mut self, layers: &[&Memtable]) {
+        let entries = |table| {
+            let mut entries =
+                Vec::from_iter(layers.iter().rev().flat_map(|layer| layer.table(table)));
+            if layers.len() > 1 {
+                entries.sort_by_key(|entry| entry.0);
+                entries.dedup_by_key(|entry| entry.0);
+            }
+            entries
+        };
+        let mut changes = Vec::new();
+        for table in Table::ALL {
+            let entries = entries(table);
+            let slices = entries.iter().map(|&(key, value)| (&key[..], value.as_deref()));
+            match (table, self.is_packed()) {
+                (Table::Rows, true) => self.attempt(|txn| txn.write_rows(&entries)),
+                (_, true) if BUFFERED.contains(&table) => {
+                    changes.extend(slices.map(|it| (table, it.0, it.1)))
+                }
+                _ if entries.is_empty() => {}
+                _ => self.raw.write_sorted(table, slices),
+            }
+        }
+        self.write_changes(&changes);
+    }
+
+    fn write_changes(&mut self, changes: &[Change<'_>]) {
+        let Some(packed) = self.packed.as_mut().filter(|_| !changes.is_empty()) else { return };
+        let Sizes { block_bytes, cache_bytes, index_bytes } = self.sizes;
+        // Each round writes the whole index. So this costs about two bytes of pages for each byte of changes.
+        let round_bytes =
+            match index_bytes > DIRECT_BLOCKS * block_bytes || !packed.buffer.is_empty() {
+                true => (index_bytes / 2).min(cache_bytes / 2).clamp(16 << 10, ROUND_BYTES_MAX),
+                false => 0,
+            };
+        packed.buffer =
+            Arc::new(packed.journal.commit(&mut self.raw, &packed.buffer, changes, round_bytes));
+    }
+
+    /// Writes the remaining changes. Returns the transaction, and the state that belongs to its commit.
+    pub(super) fn finish(mut self) -> (RawTxn<'e>, Option<Packed>) {
+        if self.is_packed() {
+            let pending = std::mem::take(&mut self.pending);
+            let changes = BUFFERED.into_iter().flat_map(|table| {
+                pending
+                    .table(table)
+                    .iter()
+                    .map(move |(key, value)| (table, &key[..], value.as_deref()))
+            });
+            self.write_changes(&Vec::from_iter(changes));
+            if self.packed().is_converting && !self.has_packed {
+                self.attempt(|txn| txn.write_rows(&[]));
+            }
+            if !std::mem::replace(&mut self.packed().is_stored, true) {
+                self.raw.put(Table::Meta, META_FORMAT, &format_row(PACKED_VERSION));
+            }
+            let summary = self.packed().summary();
+            if self.raw.get(Table::Rows, SUMMARY) != Some(&summary) {
+                self.raw.put(Table::Rows, SUMMARY, &summary);
+            }
+        }
+        (self.raw, self.packed)
+    }
+
+    /// Writes ascending rows, and packs the oldest plain ones if there are enough.
+    fn write_rows(&mut self, entries: &[(&Bytes, &Option<Bytes>)]) -> Result<(), StorageError> {
+        let last_block =
+            self.raw.physical().blocks(&[], Bound::Unbounded, Order::Descending)?.next()?;
+        let last_packed = last_block.map(|(key, _)| key[1..].to_vec()).unwrap_or_default();
+        let mut new = Vec::new();
+        for (key, row) in entries {
+            match row {
+                Some(row) if **key > last_packed => new.push((row_key(key)?, row.clone())),
+                Some(row) => self.put_row(&row_key(key)?, row)?,
+                None => _ = self.delete_row(&row_key(key)?)?,
+            }
+        }
+        let (new_bytes, block_bytes) =
+            (new.iter().map(|it| it.1.len()).sum::<usize>(), self.sizes.block_bytes);
+        let step_bytes = STEP_BLOCKS * block_bytes;
+        let (old_bytes, last_plain) = plain_bytes(self.raw.physical(), step_bytes)?;
+        let is_enough = old_bytes + new_bytes >= PLAIN_BLOCKS * block_bytes;
+        if !is_enough
+            || old_bytes >= step_bytes
+            || new.first().is_some_and(|it| it.0[..] <= *last_plain)
+        {
+            self.write_plain(&std::mem::take(&mut new));
+        }
+        // A conversion must be faster than the writes.
+        self.packed().is_converting = is_enough && self.pack(step_bytes + new_bytes, new)?;
+        self.has_packed = true;
+        Ok(())
+    }
+
+    fn write_plain(&mut self, rows: &[(RowKey, Bytes)]) {
+        if !rows.is_empty() {
+            self.raw.write_sorted(
+                Table::Rows,
+                rows.iter().map(|(key, row)| (&key[..], Some(&row[..]))),
+            );
+        }
+    }
+
+    /// Packs about `bytes_max` of plain rows, and then rows that follow them all. Returns whether plain rows are left.
+    fn pack(&mut self, bytes_max: usize, new: Vec<(RowKey, Bytes)>) -> Result<bool, StorageError> {
+        let mut plain =
+            self.raw.physical().plain(Bound::Unbounded, Bound::Unbounded, Order::Ascending)?;
+        let (mut rows, mut bytes) = (Vec::new(), 0);
+        while bytes < bytes_max
+            && let Some((key, row)) = plain.next()?
+        {
+            plain.check_current()?;
+            rows.push((row_key(key)?, Bytes::copy_from_slice(row)));
+            bytes += row.len();
+        }
+        let is_left = plain.next()?.is_some();
+        drop(plain);
+        assert!(!is_left || new.is_empty(), "new rows are packed before plain ones");
+        rows.iter().for_each(|(key, _)| _ = self.raw.delete(Table::Rows, key));
+        let mut builder = Builder::new(self.sizes.block_bytes);
+        for (key, row) in rows.into_iter().chain(new) {
+            self.packed().row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
+            builder.add(&key, row);
+        }
+        self.replace_blocks(&[], builder);
+        Ok(is_left)
+    }
+
+    fn replace_blocks(&mut self, old: &[RowKey], new: Builder) {
+        for name in old {
+            self.raw.delete(Table::Rows, &physical(BLOCKS, name));
+            self.raw.delete(Table::Rows, &physical(DELETED, name));
+        }
+        for (key, block) in new.finish() {
+            self.raw.put(Table::Rows, &key, &block);
+        }
+    }
+
+    /// Returns the name and the remaining rows of the first block that ends at or after a row.
+    fn read_block(
+        &self,
+        from: &RowKey,
+    ) -> Result<Option<(RowKey, Vec<(RowKey, Bytes)>)>, StorageError> {
+        let physical = self.raw.physical();
+        let Some((key, stored)) = physical.block_from(from)? else { return Ok(None) };
+        unseal(key, stored)?;
+        let (block, mut rows) = (Block::parse(stored)?, Vec::new());
+        let mut open = OpenBlock::new(block, physical.deleted(&block)?);
+        while let Some((key, row)) = open.next(Order::Ascending)? {
+            rows.push((row_key(key)?, row.to_bytes()));
+        }
+        Ok(Some((*block.name(), rows)))
+    }
+
+    /// Writes one row. If it belongs into a block, that block is written anew.
+    fn put_row(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
+        self.delete_row(key)?;
+        self.raw.cache().forget(key);
+        let Some((name, mut rows)) = self.read_block(key)? else {
+            self.raw.put(Table::Rows, key, row);
+            return Ok(());
+        };
+        rows.insert(rows.partition_point(|it| it.0 < *key), (*key, Bytes::copy_from_slice(row)));
+        let mut builder = Builder::new(self.sizes.block_bytes);
+        rows.into_iter().for_each(|(key, row)| builder.add(&key, row));
+        self.replace_blocks(&[name], builder);
+        self.packed().row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
+        Ok(())
+    }
+
+    fn delete_row(&mut self, key: &RowKey) -> Result<bool, StorageError> {
+        let rows = self.raw.physical();
+        let Some((block, at)) = rows.locate(key)? else {
+            let is_deleted = self.raw.delete(Table::Rows, key);
+            return if is_deleted {
+                Ok(true)
+            } else {
+                self.raw.physical().check_absence(key).map(|()| false)
+            };
+        };
+        let (mut deleted, bytes) = (rows.deleted(&block)?.to_vec(), block.sizes(at)?.1);
+        if is_marked(&deleted, at) {
+            return Ok(false);
+        }
+        deleted.resize(block.rows().div_ceil(8), 0);
+        deleted[at / 8] |= 1 << (at % 8);
+        let name = physical(DELETED, block.name());
+        self.raw.put(Table::Rows, &name, &seal(&name, &[&deleted]));
+        self.raw.cache().forget(key);
+        let packed = self.packed();
+        packed.row_bytes = packed.row_bytes.saturating_sub(BACKUP_ROW_BYTES + bytes);
+        Ok(true)
+    }
+
+    /// Appends a block from another member. It must follow all rows.
+    pub(super) fn append_block(&mut self, sent: &SentBlock<'_>) {
+        self.attempt(|txn| {
+            txn.pack(usize::MAX, Vec::new())?;
+            let name = sent.block.name();
+            txn.raw.put(Table::Rows, &physical(BLOCKS, name), sent.stored);
+            if !sent.deleted.is_empty() {
+                let key = physical(DELETED, name);
+                txn.raw.put(Table::Rows, &key, &seal(&key, &[sent.deleted]));
+            }
+            for at in (0..sent.block.rows()).filter(|at| !is_marked(sent.deleted, *at)) {
+                txn.packed().row_bytes += BACKUP_ROW_BYTES + sent.block.sizes(at)?.1;
+            }
+            Ok(())
+        });
+    }
+
+    /// Frees the space of deleted rows, and joins small blocks. It does one step, which begins at the row `from`, and it returns
+    /// where the next one begins.
+    ///
+    /// A block is worth writing anew when a third of it is deleted. With `is_thorough`, one deleted row is enough.
+    pub fn repack(&mut self, from: &RowKey, is_thorough: bool) -> Option<RowKey> {
+        self.packed.as_ref()?;
+        self.attempt(|txn| {
+            let (found, next) = txn.survey(from, is_thorough)?;
+            for run in found.chunk_by(|a, b| a.1 != Worth::Nothing && b.1 != Worth::Nothing) {
+                if run.len() == 1 && run[0].1 != Worth::Rewriting {
+                    continue;
+                }
+                let mut builder = Builder::new(txn.sizes.block_bytes);
+                for (name, _) in run {
+                    let (_, rows) =
+                        txn.read_block(name)?.filter(|it| it.0 == *name).ok_or_else(|| {
+                            StorageError::Corruption("table rows is out of order".into())
+                        })?;
+                    rows.into_iter().for_each(|(key, row)| builder.add(&key, row));
+                }
+                txn.replace_blocks(&Vec::from_iter(run.iter().map(|it| it.0)), builder);
+            }
+            Ok(next)
+        })
+    }
+
+    /// Returns the names of the blocks of one step, and that of the next block.
+    fn survey(
+        &self,
+        from: &RowKey,
+        is_thorough: bool,
+    ) -> Result<(Vec<(RowKey, Worth)>, Option<RowKey>), StorageError> {
+        let (physical, block_bytes) = (self.raw.physical(), self.sizes.block_bytes);
+        let mut blocks = physical.blocks(from, Bound::Unbounded, Order::Ascending)?;
+        let (mut found, mut work) = (Vec::new(), 0);
+        while let Some((key, stored)) = blocks.next()? {
+            let name = row_key(&key[1..])?;
+            if work >= STEP_BLOCKS * block_bytes {
+                return Ok((found, Some(name)));
+            }
+            let block = Block::parse(stored)?;
+            let deleted = physical.deleted(&block)?;
+            let marked = (0..block.rows()).filter(|at| is_marked(deleted, *at));
+            let dead =
+                marked.map(|at| Ok(block.sizes(at)?.0)).sum::<Result<usize, StorageError>>()?;
+            let worth = match () {
+                () if dead > 0 && (is_thorough || dead >= block.bytes() / 3) => Worth::Rewriting,
+                () if block.is_small(block_bytes) => Worth::Joining,
+                () => Worth::Nothing,
+            };
+            // Compression takes about as long for a row as the disk takes for a quarter of it.
+            let read = usize::try_from(block.row_bytes / 4).unwrap_or(0).max(block.bytes());
+            work += if worth == Worth::Nothing { block_bytes / 16 } else { read };
+            found.push((name, worth));
+        }
+        Ok((found, None))
+    }
+}
+
+/// What a block is worth.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Worth {
+    Nothing,
+    /// Writing it anew together with a neighbour.
+    Joining,
+    Rewriting,
+}

@@ -1,0 +1,346 @@
+//! Reads the rows of a packed store: first the blocks, then the plain rows.
+
+use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::ops::{Bound, Range};
+
+use bytes::Bytes;
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use quick_cache::{OptionsBuilder, Weighter};
+
+use super::super::error::StorageError;
+use super::super::lmdb::{Cursor, Order, PhysicalRows};
+use super::super::view::Data;
+use super::block::{Block, Memo};
+use super::{BLOCKS, DELETED, RowKey, physical, unseal};
+
+/// The memory of a cached row in addition to its bytes.
+const CACHED_ROW_BYTES: u64 = 160;
+
+#[derive(Clone)]
+struct RowWeight;
+
+impl Weighter<RowKey, Bytes> for RowWeight {
+    fn weight(&self, _: &RowKey, row: &Bytes) -> u64 {
+        CACHED_ROW_BYTES + row.len() as u64
+    }
+}
+
+/// The decompressed rows that lookups have needed. A scan passes it by.
+pub(in crate::storage) struct RowCache(
+    Cache<RowKey, Bytes, RowWeight, BuildHasherDefault<DefaultHasher>>,
+);
+
+impl RowCache {
+    pub fn new(bytes: usize) -> Self {
+        // A fixed number of shards and a fixed hash keep simulations deterministic.
+        let mut options = OptionsBuilder::new();
+        let options = options
+            .shards(8)
+            .estimated_items_capacity(16_384)
+            .weight_capacity(bytes as u64)
+            .build();
+        let options = options.expect("the options are complete");
+        Self(Cache::with_options(
+            options,
+            RowWeight,
+            Default::default(),
+            DefaultLifecycle::default(),
+        ))
+    }
+
+    pub fn resize(&self, bytes: usize) {
+        if self.0.capacity().abs_diff(bytes as u64) > 1024 {
+            self.0.set_capacity(bytes as u64);
+        }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.0.weight()
+    }
+
+    pub(super) fn forget(&self, key: &RowKey) {
+        self.0.remove(key);
+    }
+}
+
+impl Memo for (&RowCache, Block<'_>) {
+    const KEEPS_LINKS: bool = false;
+
+    fn get(&self, at: usize) -> Option<Bytes> {
+        self.0.0.get(self.1.key(at))
+    }
+
+    fn keep(&mut self, at: usize, row: &Bytes) {
+        self.0.0.insert(*self.1.key(at), row.clone());
+    }
+}
+
+/// Tells whether a row is marked in the bitmap of a block's deleted rows.
+pub(super) fn is_marked(bitmap: &[u8], at: usize) -> bool {
+    bitmap.get(at / 8).is_some_and(|byte| byte >> (at % 8) & 1 == 1)
+}
+
+impl<'t> PhysicalRows<'t> {
+    /// Returns the key and the value of the first block that ends at or after a row. Nothing is verified.
+    #[inline]
+    pub(super) fn block_from(
+        self,
+        key: &RowKey,
+    ) -> Result<Option<(&'t [u8], &'t [u8])>, StorageError> {
+        let mut start = [BLOCKS; 13];
+        start[1..].copy_from_slice(key);
+        Ok(self.seek(&start)?.filter(|(name, _)| name.first() == Some(&BLOCKS)))
+    }
+
+    /// Returns the block with a row, and the row's place. The row may be marked as deleted.
+    #[inline]
+    pub(super) fn locate(self, key: &RowKey) -> Result<Option<(Block<'t>, usize)>, StorageError> {
+        let block = self.block_from(key)?.map(|(_, stored)| Block::parse(stored)).transpose()?;
+        Ok(block.and_then(|block| Some((block, block.find(key)?))))
+    }
+
+    /// Verifies that damage does not hide a packed row.
+    pub(super) fn check_absence(self, key: &RowKey) -> Result<(), StorageError> {
+        self.check_place(&physical(BLOCKS, key))
+    }
+
+    /// Looks up a row. It may find a deleted one that is still in its block. The caller verifies the row's checksum.
+    #[inline]
+    pub(in crate::storage) fn row(
+        self,
+        key: &[u8],
+        cache: &RowCache,
+    ) -> Result<Option<Data<'t>>, StorageError> {
+        let Ok(key) = <&RowKey>::try_from(key) else { return Ok(None) };
+        if let Some(row) = cache.0.get(key) {
+            return Ok(Some(Data::Owned(row)));
+        } else if let Some((block, at)) = self.locate(key)? {
+            let row = block.row(at, &mut (cache, block))?;
+            self.read_ahead(&row);
+            return Ok(Some(row));
+        }
+        match self.get(key)? {
+            None => self.check_absence(key).map(|()| None),
+            plain => Ok(plain.map(Data::Mapped)),
+        }
+    }
+
+    /// Returns the bitmap of a block's deleted rows. It is empty if there are none.
+    pub(super) fn deleted(self, block: &Block<'_>) -> Result<&'t [u8], StorageError> {
+        let key = physical(DELETED, block.name());
+        self.get(&key)?.map_or(Ok(&[]), |stored| unseal(&key, stored))
+    }
+
+    /// Scans the blocks from the one that ends at or after `from`.
+    pub(super) fn blocks(
+        self,
+        from: &[u8],
+        to: Bound<&[u8]>,
+        order: Order,
+    ) -> Result<Cursor<'t>, StorageError> {
+        let to = if to == Bound::Unbounded { Bound::Excluded(&[DELETED][..]) } else { to };
+        self.cursor(Bound::Included(&physical(BLOCKS, from)), to, order)
+    }
+
+    /// Scans the rows that are not packed.
+    pub(super) fn plain(
+        self,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        order: Order,
+    ) -> Result<Cursor<'t>, StorageError> {
+        let is_plain = bound_key(to).is_some_and(|to| to < &[BLOCKS][..]);
+        self.cursor(from, if is_plain { to } else { Bound::Excluded(&[BLOCKS]) }, order)
+    }
+
+    /// Scans the rows between two bounds.
+    pub(in crate::storage) fn scan(
+        self,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        order: Order,
+    ) -> Result<RowScan<'t>, StorageError> {
+        // An ascending scan ends at the first row beyond its bound, and a descending one must begin with that block.
+        let last = match bound_key(to)
+            .filter(|_| order == Order::Descending)
+            .map(|to| physical(BLOCKS, to))
+        {
+            Some(to) => self
+                .cursor(Bound::Included(&to), Bound::Excluded(&[DELETED]), Order::Ascending)?
+                .next()?,
+            None => None,
+        };
+        let last = last.map_or(Bound::Unbounded, |(name, _)| Bound::Included(name));
+        Ok(RowScan {
+            physical: self,
+            blocks: Some(self.blocks(bound_key(from).unwrap_or_default(), last, order)?),
+            open: None,
+            plain: self.plain(from, to, order)?,
+            bounds: (from.map(<[u8]>::to_vec), to.map(<[u8]>::to_vec)),
+            order,
+        })
+    }
+}
+
+fn bound_key(bound: Bound<&[u8]>) -> Option<&[u8]> {
+    match bound {
+        Bound::Included(key) | Bound::Excluded(key) => Some(key),
+        Bound::Unbounded => None,
+    }
+}
+
+/// The rows of one verified block that are not deleted.
+pub(super) struct OpenBlock<'t> {
+    block: Block<'t>,
+    deleted: &'t [u8],
+    left: Range<usize>,
+    memo: Vec<Option<Bytes>>,
+}
+
+/// The key and the value of a row.
+pub(in crate::storage) type Row<'t> = (&'t [u8], Data<'t>);
+
+impl<'t> OpenBlock<'t> {
+    pub fn new(block: Block<'t>, deleted: &'t [u8]) -> Self {
+        Self { block, deleted, left: 0..block.rows(), memo: Vec::new() }
+    }
+
+    pub fn next(&mut self, order: Order) -> Result<Option<Row<'t>>, StorageError> {
+        let is_present = |at: &usize| !is_marked(self.deleted, *at);
+        let at = match order {
+            Order::Ascending => self.left.find(is_present),
+            Order::Descending => self.left.rfind(is_present),
+        };
+        at.map(|at| Ok((&self.block.key(at)[..], self.block.row(at, &mut self.memo)?))).transpose()
+    }
+}
+
+/// A scan of the rows of a packed store.
+pub(in crate::storage) struct RowScan<'t> {
+    physical: PhysicalRows<'t>,
+    /// `None` when no further block has wanted rows.
+    blocks: Option<Cursor<'t>>,
+    open: Option<OpenBlock<'t>>,
+    plain: Cursor<'t>,
+    bounds: (Bound<Vec<u8>>, Bound<Vec<u8>>),
+    order: Order,
+}
+
+impl<'t> RowScan<'t> {
+    pub fn next(&mut self) -> Result<Option<Row<'t>>, StorageError> {
+        if self.order == Order::Ascending
+            && let Some(row) = self.next_packed()?
+        {
+            return Ok(Some(row));
+        }
+        match self.plain.next()? {
+            Some((key, row)) => Ok(Some((key, Data::Mapped(row)))),
+            None => self.next_packed(),
+        }
+    }
+
+    fn next_packed(&mut self) -> Result<Option<Row<'t>>, StorageError> {
+        loop {
+            if let Some(open) = &mut self.open
+                && let Some(row) = open.next(self.order)?
+            {
+                return Ok(Some(row));
+            }
+            let Some(blocks) = &mut self.blocks else { return Ok(None) };
+            let Some((_, stored)) = blocks.next()? else {
+                (self.blocks, self.open) = (None, None);
+                return Ok(None);
+            };
+            blocks.check_current()?;
+            let block = Block::parse(stored)?;
+            let first = match &self.bounds.0 {
+                Bound::Included(from) => block.place(from, false),
+                Bound::Excluded(from) => block.place(from, true),
+                Bound::Unbounded => 0,
+            };
+            let end = match &self.bounds.1 {
+                Bound::Included(to) => block.place(to, true),
+                Bound::Excluded(to) => block.place(to, false),
+                Bound::Unbounded => block.rows(),
+            };
+            if self.order == Order::Ascending && end < block.rows() {
+                self.blocks = None;
+            }
+            self.open = Some(OpenBlock {
+                left: first..end,
+                ..OpenBlock::new(block, self.physical.deleted(&block)?)
+            });
+        }
+    }
+}
+
+/// A block with the marks of its deleted rows, on its way to another member.
+pub struct SentBlock<'a> {
+    pub(super) block: Block<'a>,
+    pub(super) stored: &'a [u8],
+    pub(super) deleted: &'a [u8],
+}
+
+impl<'t> PhysicalRows<'t> {
+    /// See [`View::block_after`](crate::storage::View::block_after).
+    pub(in crate::storage) fn export(
+        self,
+        after: &[u8],
+        last: &[u8],
+    ) -> Result<Option<(Bytes, Option<Bytes>)>, StorageError> {
+        let start = physical(BLOCKS, after);
+        let mut blocks =
+            self.cursor(Bound::Excluded(&start), Bound::Excluded(&[DELETED]), Order::Ascending)?;
+        let Some((key, stored)) = blocks.next()? else { return Ok(None) };
+        blocks.check_current()?;
+        let block = Block::parse(stored)?;
+        if block.key(0)[..] <= *after || block.name()[..] > *last {
+            return Ok(Some((Bytes::copy_from_slice(key), None)));
+        }
+        let len = u32::try_from(stored.len()).expect("a block is far smaller").to_le_bytes();
+        Ok(Some((
+            Bytes::copy_from_slice(key),
+            Some([&len, stored, self.deleted(&block)?].concat().into()),
+        )))
+    }
+}
+
+impl<'a> SentBlock<'a> {
+    /// Verifies a block from [`View::block_after`](crate::storage::View::block_after). Returns `None` for the key of a plain row.
+    ///
+    /// # Errors
+    /// If the block is damaged.
+    pub fn parse(key: &[u8], value: &'a [u8]) -> Result<Option<Self>, StorageError> {
+        let Some((&BLOCKS, name)) = key.split_first() else { return Ok(None) };
+        let parts = value
+            .split_first_chunk()
+            .and_then(|(len, rest)| rest.split_at_checked(u32::from_le_bytes(*len) as usize));
+        let (stored, deleted) = parts.unwrap_or_default();
+        unseal(key, stored)?;
+        let block = Block::parse(stored)?;
+        match block.name() == name {
+            true => Ok(Some(Self { block, stored, deleted })),
+            false => Err(StorageError::Corruption("a block has the name of another one".into())),
+        }
+    }
+
+    /// Returns the keys of its first and its last row, which may be deleted.
+    pub fn range(&self) -> (&'a [u8], &'a [u8]) {
+        (self.block.key(0), self.block.name())
+    }
+
+    /// Returns the keys of its rows.
+    pub fn keys(&self) -> impl Iterator<Item = &'a RowKey> {
+        (0..self.block.rows())
+            .filter(|at| !is_marked(self.deleted, *at))
+            .map(|at| self.block.key(at))
+    }
+
+    /// Returns its rows.
+    pub fn rows(
+        &self,
+    ) -> impl Iterator<Item = Result<(&'a [u8], Data<'a>), StorageError>> + use<'a> {
+        let mut open = OpenBlock::new(self.block, self.deleted);
+        std::iter::from_fn(move || open.next(Order::Ascending).transpose())
+    }
+}

@@ -1,0 +1,291 @@
+//! Tests of the packed format. Small blocks let few rows reach every rule.
+
+use proptest::prelude::*;
+
+use super::*;
+
+const BLOCK_BYTES: usize = 256;
+
+fn open(dir: &Path) -> Storage {
+    Storage::open_or_create(dir, StorageOptions { block_bytes: BLOCK_BYTES, ..options() })
+        .expect("the store opens")
+}
+
+fn row_key(number: u64) -> Bytes {
+    [&number.to_be_bytes()[..], &[0; 4]].concat().into()
+}
+
+/// Returns a row that is short, compresses alone, repeats others, or does not compress.
+fn row(number: u64, kind: u8) -> Bytes {
+    let noise = |seed: u64, words: u64| {
+        (0..words).flat_map(move |at| {
+            crc32c::crc32c(&(seed << 16 | at).to_le_bytes()).wrapping_mul(0x9e37_79b1).to_le_bytes()
+        })
+    };
+    let rest: Vec<u8> = match kind % 4 {
+        0 => Vec::new(),
+        1 => vec![kind; 700],
+        2 => noise(u64::from(kind % 3), 60).collect(),
+        _ => noise(number, 50).collect(),
+    };
+    [&[0, 0, 0, 0, 0, 0, 0, 0x0a, 1, kind % 4][..], &number.to_le_bytes(), &rest].concat().into()
+}
+
+fn index_key(number: u16) -> (Table, Bytes) {
+    let table =
+        [Table::Keys, Table::Keys, Table::LeaseKeys, Table::Counts][usize::from(number % 4)];
+    (table, format!("{}{number:04}", "k".repeat(if number % 50 == 0 { 600 } else { 20 })).into())
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    /// Appends rows of these kinds, and changes these keys of the indexes.
+    Apply(Vec<u8>, Vec<(u16, Option<u8>)>),
+    Flush,
+    Pack,
+    Reopen,
+    /// Deletes every n-th row from a place on, and some keys.
+    Delete(usize, usize, Vec<u16>),
+    Overwrite(usize),
+    Repack(bool),
+    Defragment,
+    Scan(u64, u64, u16, u16),
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let changes = |most| {
+        prop::collection::vec((0..900u16, prop::option::weighted(0.8, any::<u8>())), 0..most)
+    };
+    let rows = |most| prop::collection::vec(any::<u8>(), 0..most);
+    prop_oneof![
+        10 => (rows(12), changes(30)).prop_map(|(rows, changes)| Step::Apply(rows, changes)),
+        2 => (rows(150), changes(400)).prop_map(|(rows, changes)| Step::Apply(rows, changes)),
+        10 => Just(Step::Flush),
+        3 => Just(Step::Pack),
+        2 => Just(Step::Reopen),
+        3 => (0..200usize, 1..6usize, prop::collection::vec(0..900u16, 0..8)).prop_map(|(at, n, keys)| Step::Delete(at, n, keys)),
+        1 => (0..200usize).prop_map(Step::Overwrite),
+        2 => any::<bool>().prop_map(Step::Repack),
+        1 => Just(Step::Defragment),
+        4 => (0..300u64, 0..300u64, 0..900u16, 0..900u16).prop_map(|(a, b, c, d)| Step::Scan(a, b, c, d)),
+    ]
+}
+
+type Mirror = BTreeMap<(Table, Bytes), Bytes>;
+
+fn compare(storage: &Storage, mirror: &Mirror, table: Table, bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
+    use std::ops::RangeBounds;
+    let inside = mirror.iter().filter(|((own, key), _)| {
+        *own == table && RangeBounds::<[u8]>::contains(&bounds, &key[..])
+    });
+    let mut expected = Vec::from_iter(inside.map(|((_, key), value)| (key.clone(), value.clone())));
+    let (view, owned) =
+        (storage.view(), |(key, value): (Data<'_>, Data<'_>)| (key.to_bytes(), value.to_bytes()));
+    assert_eq!(
+        Vec::from_iter(view.scan(table, bounds.0, bounds.1).map(owned)),
+        expected,
+        "{table:?}"
+    );
+    expected.reverse();
+    assert_eq!(
+        Vec::from_iter(view.scan_rev(table, bounds.0, bounds.1).map(owned)),
+        expected,
+        "{table:?}"
+    );
+    for (key, value) in expected {
+        assert_eq!(view.get(table, &key).map(|it| it.to_bytes()), Some(value));
+    }
+}
+
+fn repack(storage: &Storage, is_thorough: bool) {
+    let mut from = Some(RowKey::default());
+    while let Some(at) = from {
+        from = storage.maintenance(|txn| txn.repack(&at, is_thorough)).expect("written");
+    }
+}
+
+fn run(steps: Vec<Step>) {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let mut storage = open(&root.path().join("first"));
+    let (mut mirror, mut durable, mut rows) = (Mirror::new(), Mirror::new(), 0);
+    let row_keys =
+        |mirror: &Mirror| Vec::from_iter(mirror.keys().filter(|it| it.0 == Table::Rows).cloned());
+    for (number, step) in steps.into_iter().enumerate() {
+        if matches!(step, Step::Flush | Step::Delete(..) | Step::Overwrite(_) | Step::Defragment) {
+            flush(&storage);
+            durable = mirror.clone();
+        }
+        match step {
+            Step::Apply(kinds, changes) => {
+                let mut writes = Vec::new();
+                for kind in kinds {
+                    rows += 1;
+                    writes.push(Write::put(Table::Rows, row_key(rows), row(rows, kind)));
+                }
+                for ((table, key), value) in
+                    changes.into_iter().map(|(key, value)| (index_key(key), value))
+                {
+                    writes.push(Write { table, key, value: value.map(|it| vec![it; 12].into()) });
+                }
+                for Write { table, key, value } in writes.clone() {
+                    match value {
+                        Some(value) => mirror.insert((table, key), value),
+                        None => mirror.remove(&(table, key)),
+                    };
+                }
+                apply(&storage, writes);
+            }
+            Step::Flush => {}
+            Step::Pack => storage.pack(),
+            Step::Reopen => {
+                let dir = storage.dir();
+                storage.close().wait();
+                (storage, mirror) = (open(&dir), durable.clone());
+            }
+            Step::Delete(at, stride, keys) => {
+                let doomed = row_keys(&mirror).into_iter().skip(at).step_by(stride).take(60);
+                let delete = |txn: &mut WriteTxn<'_>| {
+                    for (table, key) in doomed.chain(keys.into_iter().map(index_key)) {
+                        assert_eq!(
+                            txn.remove(table, &key),
+                            mirror.remove(&(table, key.clone())).is_some()
+                        );
+                        assert!(!txn.remove(table, &key));
+                    }
+                };
+                storage.maintenance(delete).expect("written");
+                durable = mirror.clone();
+            }
+            Step::Overwrite(at) => {
+                if let Some(place) = row_keys(&mirror).into_iter().nth(at) {
+                    storage
+                        .maintenance(|txn| txn.put(Table::Rows, &place.1, &row(0, 1)))
+                        .expect("written");
+                    mirror.insert(place, row(0, 1));
+                    durable = mirror.clone();
+                }
+            }
+            Step::Repack(is_thorough) => repack(&storage, is_thorough),
+            Step::Defragment => {
+                storage
+                    .begin_copy(&root.path().join(number.to_string()), options())
+                    .expect("begun");
+                while storage.copy_piece(2000).expect("copied") == Copied::Piece {
+                    let (table, key) = index_key(rows as u16 % 900);
+                    rows += 1;
+                    let writes =
+                        [(table, key, row(rows, 0)), (Table::Rows, row_key(rows), row(rows, 3))];
+                    mirror.extend(writes.clone().map(|(table, key, value)| ((table, key), value)));
+                    apply(
+                        &storage,
+                        writes.map(|(table, key, value)| Write::put(table, key, value)).into(),
+                    );
+                    flush(&storage);
+                }
+                storage.finish_copy(|_| Ok(()), || Ok(())).expect("switched");
+                durable = mirror.clone();
+            }
+            Step::Scan(a, b, c, d) => {
+                let [a, b, c, d] = [row_key(a), row_key(b), index_key(c).1, index_key(d).1];
+                for (table, from, to) in [(Table::Rows, a, b), (Table::Keys, c, d)] {
+                    compare(
+                        &storage,
+                        &mirror,
+                        table,
+                        (Bound::Included(&from), Bound::Excluded(&to)),
+                    );
+                    compare(
+                        &storage,
+                        &mirror,
+                        table,
+                        (Bound::Excluded(&from), Bound::Included(&to)),
+                    );
+                }
+                for (table, key) in (0..900).map(index_key).filter(|it| !mirror.contains_key(it)) {
+                    assert!(storage.view().get(table, &key).is_none());
+                }
+            }
+        }
+        for table in [Table::Rows, Table::Keys, Table::Counts, Table::LeaseKeys] {
+            compare(&storage, &mirror, table, (Bound::Unbounded, Bound::Unbounded));
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 40, max_shrink_iters: 200, ..ProptestConfig::default() })]
+
+    #[test]
+    fn a_store_agrees_with_ordered_maps_before_during_and_after_its_conversion(steps in prop::collection::vec(step(), 1..70)) {
+        run(steps);
+    }
+}
+
+fn packed(dir: &Path) -> Storage {
+    Storage::create(dir, StorageOptions { is_packed: true, ..options() }).expect("it is created")
+}
+
+#[test]
+fn rows_take_little_space_and_give_it_back() {
+    for (kind, percent_max) in [(2, 25), (3, 118)] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let storage = packed(dir.path());
+        apply(
+            &storage,
+            (1..20_000).map(|at| Write::put(Table::Rows, row_key(at), row(at, kind))).collect(),
+        );
+        flush(&storage);
+        let (bytes, used) = (20_000 * row(0, kind).len() as u64, storage.used_bytes());
+        assert!(used < bytes * percent_max / 100, "{bytes} bytes take {used}");
+        assert!(
+            (bytes..bytes * 5 / 4).contains(&storage.logical_bytes()),
+            "{}",
+            storage.logical_bytes()
+        );
+        let delete = |txn: &mut WriteTxn<'_>| {
+            (1..20_000)
+                .filter(|at| at % 10 > 0)
+                .for_each(|at| txn.delete(Table::Rows, &row_key(at)))
+        };
+        storage.maintenance(delete).expect("written");
+        repack(&storage, false);
+        assert!(
+            storage.used_bytes() < used / 5,
+            "{} of {used} bytes are left",
+            storage.used_bytes()
+        );
+    }
+}
+
+#[test]
+fn the_change_buffer_and_its_journal_stay_small() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let storage = packed(dir.path());
+    storage.fit_caches(1 << 20);
+    let put =
+        |number: u32| Write::put(Table::Keys, format!("{:040}", number % 50_000), vec![7; 20]);
+    apply(&storage, (0..50_000).map(put).collect());
+    flush(&storage);
+    let (used, mut most) = (storage.used_bytes(), 0);
+    // Random keys, and then a few hot ones beside those that still wait.
+    for batch in 0..400u32 {
+        let number = |at: u32| {
+            crc32c::crc32c(&(batch << 16 | at).to_le_bytes())
+                % if batch < 200 { 50_000 } else { 100 }
+        };
+        apply(&storage, (0..200).map(number).map(put).collect());
+        flush(&storage);
+        most = most.max(storage.cache_bytes());
+        assert!(storage.used_bytes() < used + (1 << 20), "the journal grows in batch {batch}");
+    }
+    assert!((100_000..512 << 10).contains(&most), "the buffer had {most} bytes");
+    assert!(storage.cache_bytes() < 20_000, "old changes stay in the buffer");
+}
+
+#[test]
+fn a_program_without_the_packed_format_rejects_it() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    packed(dir.path()).close().wait();
+    let opened = Storage::open(dir.path(), StorageOptions { may_be_packed: false, ..options() });
+    assert!(matches!(opened, Err(StorageError::Version { found: 3, .. })), "{opened:?}");
+}
