@@ -1,0 +1,14 @@
+"""Turns the output of `etcdctl watch -w json` into a corpus, up to the put of the key /end. See record.sh for the format."""
+import base64
+import json
+import struct
+import sys
+
+for line in sys.stdin:
+    for event in json.loads(line)["Events"]:
+        key, value = (base64.b64decode(event["kv"].get(field, "")) for field in ("key", "value"))
+        if key == b"/end":
+            sys.exit()
+        length = 0xFFFFFFFF if event.get("type") else len(value)
+        sys.stdout.buffer.write(struct.pack("<I", len(key)) + key + struct.pack("<I", length) + value)
+sys.exit("the watch ended too early")
