@@ -4,9 +4,10 @@ import math
 import re
 import sys
 
-# The light client's rows repeat those of the gRPC client with higher ratios.
+# The light client's rows repeat those of the gRPC client with higher ratios. A fixed rate has no ratio to show.
 rows = [(name.replace(", gRPC client", ""), float(ratio))
-        for name, ratio in re.findall(r"^\| (.+?) \| \d+ \| \d+ \| \*\*([\d.]+)\*\* \|", sys.stdin.read(), re.M) if "light client" not in name]
+        for name, ratio in re.findall(r"^\| (.+?) \| \d+ \| \d+ \| \*\*([\d.]+)\*\* \|", sys.stdin.read(), re.M)
+        if "light client" not in name and "a second" not in name]
 bottom = 50 + 22 * len(rows)
 x = lambda ratio: round(490 + 125 * math.log10(ratio))
 print(f'<svg xmlns="http://www.w3.org/2000/svg" width="860" height="{bottom + 26}" font-family="sans-serif" font-size="13">',

@@ -16,9 +16,17 @@ pub fn cas_txn(key: Bytes, revision: i64, value: Option<Bytes>) -> pb::TxnReques
         target_union: Some(compare::TargetUnion::ModRevision(revision)),
         ..Default::default()
     };
-    let op = |request| vec![pb::RequestOp { request: Some(request) }];
     let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
-    let write = match value {
+    pb::TxnRequest {
+        compare: vec![compare],
+        success: vec![write_op(key, value)],
+        failure: vec![pb::RequestOp { request: Some(request_op::Request::RequestRange(get)) }],
+    }
+}
+
+/// Makes a put, or a deletion if there is no value.
+pub fn write_op(key: Bytes, value: Option<Bytes>) -> pb::RequestOp {
+    let request = match value {
         Some(value) => {
             request_op::Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })
         }
@@ -27,11 +35,7 @@ pub fn cas_txn(key: Bytes, revision: i64, value: Option<Bytes>) -> pb::TxnReques
             ..Default::default()
         }),
     };
-    pb::TxnRequest {
-        compare: vec![compare],
-        success: op(write),
-        failure: op(request_op::Request::RequestRange(get)),
-    }
+    pb::RequestOp { request: Some(request) }
 }
 
 /// The response to such a write.

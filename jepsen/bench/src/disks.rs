@@ -1,9 +1,9 @@
-//! Measures puts on a disk with the limits of a cloud volume, and a small client while one member's disk is slow or hangs.
+//! Measures a small client while one member's disk is slow or hangs.
 //!
 //! Each member has a file system of its own, in an image file. `FIFREEZE` stops all writes to it until `FITHAW`. A disk
 //! that freezes again and again is slow, and one that stays frozen hangs. This needs the permission to mount.
 //!
-//! The small client uses a member whose disk is healthy. The limits of the cloud volume need the `blkio` controller of cgroup v1.
+//! The small client uses a member whose disk is healthy.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -17,20 +17,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use super::load::closed_loop;
-use super::neighbours::beside;
-use super::subject::{Subject, list_key, put};
+use super::neighbours::{Noise, beside};
+use super::subject::Subject;
 use super::{Bench, NAMES};
 
 /// The common part of these cases' names, for `--only`.
 pub(super) const DISK_CASE: &str = "disk";
-
-/// The same for the cases with a cloud volume.
-pub(super) const CLOUD_CASE: &str = "cloud volume";
-
-/// The default limits of an AWS gp3 volume, by their files in the cgroup.
-const CLOUD_LIMITS: [(&str, u64); 2] =
-    [("write_iops_device", 3_000), ("write_bps_device", 125_000_000)];
 
 /// A write to a slow disk waits up to this long. A write to the healthy one takes less than a hundredth.
 const SLOW: Duration = Duration::from_millis(50);
@@ -43,19 +35,33 @@ const FIFREEZE: libc::Ioctl = 0xC004_5877u32 as libc::Ioctl;
 const FITHAW: libc::Ioctl = 0xC004_5878u32 as libc::Ioctl;
 
 /// A file system in an image file.
-struct Disk {
+pub(super) struct Disk {
+    /// The numbers of the block device, such as `7:0`.
+    pub(super) device: String,
     at: PathBuf,
     /// The open directory. Its file system can be frozen.
     root: File,
 }
 
 impl Disk {
-    fn mount(image: &Path, at: &Path) -> Result<Self> {
+    pub(super) fn mount(image: &Path, at: &Path, bytes: u64) -> Result<Self> {
         std::fs::create_dir_all(at)?;
-        File::create(image)?.set_len(2 << 30)?;
-        run(Command::new("mkfs.ext4").arg("-q").arg(image))?;
+        File::create(image)?.set_len(bytes)?;
+        // Otherwise, the kernel would initialise the file system during the measurement.
+        let eager = "-Elazy_itable_init=0,lazy_journal_init=0";
+        run(Command::new("mkfs.ext4").args(["-q", eager]).arg(image))?;
         run(Command::new("mount").args(["-o", "loop"]).args([image, at]))?;
-        Ok(Self { at: at.to_owned(), root: File::open(at)? })
+        let root = File::open(at)?;
+        let device = root.metadata()?.dev();
+        let device = format!("{}:{}", libc::major(device), libc::minor(device));
+        Ok(Self { device, at: at.to_owned(), root })
+    }
+
+    /// Returns the operations and the bytes that the block device has written.
+    pub(super) fn written(&self) -> Result<[u64; 2]> {
+        let text = std::fs::read_to_string(format!("/sys/dev/block/{}/stat", self.device))?;
+        let field = |place| text.split_whitespace().nth(place).context("too few statistics");
+        Ok([field(4)?.parse()?, field(6)?.parse::<u64>()? * 512])
     }
 
     fn control(root: &File, request: libc::Ioctl) {
@@ -66,15 +72,15 @@ impl Disk {
         }
     }
 
-    /// Makes the disk slow or lets it hang, until the result is dropped.
-    fn disturb(&self, hangs: bool) -> Result<Disturbance> {
+    /// Lets the disk take writes only after pauses of this length, until the result is dropped.
+    pub(super) fn disturb(&self, pause: Duration) -> Result<Disturbance> {
         let (stop, root) = (Arc::new(AtomicBool::new(false)), self.root.try_clone()?);
         let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 Self::control(&root, FIFREEZE);
                 let frozen = Instant::now();
-                while (hangs || frozen.elapsed() < SLOW) && !stopped.load(Ordering::Relaxed) {
+                while frozen.elapsed() < pause && !stopped.load(Ordering::Relaxed) {
                     std::thread::sleep(THAWED);
                 }
                 Self::control(&root, FITHAW);
@@ -92,7 +98,7 @@ impl Drop for Disk {
     }
 }
 
-struct Disturbance {
+pub(super) struct Disturbance {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -103,29 +109,6 @@ impl Drop for Disturbance {
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
-    }
-}
-
-/// A cgroup that limits the writes of its processes to one disk. Drop it after they have ended.
-struct Throttle(PathBuf);
-
-impl Throttle {
-    fn new(disk: &Disk, name: &str) -> Result<Self> {
-        let group =
-            Self(format!("/sys/fs/cgroup/blkio/bench-{}-{name}", std::process::id()).into());
-        std::fs::create_dir(&group.0).context("no cgroup can be created")?;
-        let device = disk.root.metadata()?.dev();
-        for (file, limit) in CLOUD_LIMITS {
-            let line = format!("{}:{} {limit}", libc::major(device), libc::minor(device));
-            std::fs::write(group.0.join(format!("blkio.throttle.{file}")), line)?;
-        }
-        Ok(group)
-    }
-}
-
-impl Drop for Throttle {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir(&self.0);
     }
 }
 
@@ -140,74 +123,26 @@ fn run(command: &mut Command) -> Result<()> {
 }
 
 impl Bench {
-    /// Measures random updates with values of 500 bytes, with each server on a cloud volume of its own.
-    pub(super) async fn cloud_volumes(&mut self, directory: &Path) -> Result<()> {
-        let update = |key| mainstay_proto::etcdserverpb::PutRequest {
-            value: vec![b'v'; 500].into(),
-            ..put(key)
-        };
-        for keys in [5_000, self.options.list_keys] {
-            let case = format!("updates of {keys} keys, {CLOUD_CASE}, 200 in flight");
-            if !self.wants(&case) {
-                continue;
-            }
-            let own = NAMES.map(|who| directory.join(format!("cloud-{keys}-{who}")));
-            let volume = |who: usize| {
-                let disk = Disk::mount(&own[who].join("disk.img"), &own[who].join("data"))?;
-                anyhow::Ok((Throttle::new(&disk, NAMES[who])?, disk))
-            };
-            let volumes = match volume(0).and_then(|first| Ok([first, volume(1)?])) {
-                Ok(volumes) => volumes,
-                Err(error) => {
-                    self.notes.push(format!("skipped: {case}, because {error:#}"));
-                    continue;
-                }
-            };
-            let both = [
-                Subject::single(&self.options.server, &own[0]).await?,
-                Subject::single(&self.options.reference, &own[1]).await?,
-            ];
-            for (subject, (throttle, _)) in both.iter().zip(&volumes) {
-                subject.fill("cloud", keys, update).await?;
-                std::fs::write(
-                    throttle.0.join("cgroup.procs"),
-                    subject.processes[0].id().to_string(),
-                )?;
-            }
-            // A server may absorb a short load in memory, and write it while the other server is measured.
-            let time = Duration::from_secs(5 * self.options.seconds);
-            self.measure(case, &both, |who| {
-                let kv = both[who].kv();
-                closed_loop(200, time, move |number| {
-                    let mut kv = kv.clone();
-                    async move { kv.put(update(list_key("cloud", number % keys))).await.map(drop) }
-                })
-            })
-            .await?;
-        }
-        Ok(())
-    }
-
     /// Measures the small client while one member's disk is slow or hangs, on both servers alternately.
     pub(super) async fn disks(&mut self, directory: &Path) -> Result<()> {
         for (role, place) in [("a follower", 1), ("the leader", 0)] {
-            for (what, hangs) in [("is slow", false), ("hangs", true)] {
+            for (what, pause) in [("is slow", SLOW), ("hangs", Duration::MAX)] {
                 let case = format!("{role} whose {DISK_CASE} {what}");
                 if !self.wants(&case) {
                     continue;
                 }
                 for (binary, who) in
-                    [&self.options.server, &self.options.reference].into_iter().zip(NAMES)
+                    [self.options.server.clone(), self.options.reference.clone()].iter().zip(NAMES)
                 {
                     let own = directory.join(format!("{case} {who}").replace(' ', "-"));
                     let mut disks = Vec::new();
                     for member in 0..3 {
                         let at = own.join(format!("m{member}/data"));
-                        let disk = Disk::mount(&own.join(format!("{member}.img")), &at);
+                        let disk = Disk::mount(&own.join(format!("{member}.img")), &at, 2 << 30);
                         match disk {
                             Ok(disk) => disks.push(disk),
                             Err(error) => {
-                                self.notes.push(format!("skipped: {case}, because {error}"));
+                                self.notes.push(format!("SKIPPED: {case}, because {error}"));
                                 return Ok(());
                             }
                         }
@@ -218,13 +153,12 @@ impl Bench {
                     let disk = disk.context("a member has no disk of its own")?;
                     let time = Duration::from_secs(self.options.disk_seconds);
                     let noise = async {
-                        let _disturbance = disk.disturb(hangs)?;
+                        let _disturbance = disk.disturb(pause)?;
                         tokio::time::sleep(time).await;
                         Ok(())
                     };
                     let noise = beside(&subject, 1 - place, noise, time, case.clone(), who).await?;
-                    println!("{}", noise.row());
-                    self.noises.push(noise);
+                    self.report(Noise::HEADING, noise.row());
                     drop(subject);
                 }
             }

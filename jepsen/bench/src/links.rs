@@ -14,6 +14,7 @@ use mainstay_proto::etcdserverpb::cluster_client::ClusterClient;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
+use super::corpus::random_bytes;
 use super::load::closed_loop;
 use super::relay::{Link, Relay};
 use super::subject::put;
@@ -62,8 +63,7 @@ impl Bench {
             }
             for ((what, ours), (_, theirs)) in both[0].iter().zip(&both[1]) {
                 let fact = Fact { what: format!("{name}: {what}"), values: [*ours, *theirs] };
-                println!("{}", fact.row());
-                self.facts.push(fact);
+                self.fact(fact);
             }
             self.notes.push(format!(
                 "{name}: Mainstay had {} elections, and etcd had {}.",
@@ -92,9 +92,7 @@ async fn status(plan: &Plan) -> Result<pb::StatusResponse> {
 
 /// Returns a put of bytes that cannot be compressed.
 fn large_put(key: String, bytes: usize) -> pb::PutRequest {
-    let mut value = vec![0; bytes];
-    rand::fill(&mut value[..]);
-    pb::PutRequest { value: value.into(), ..put(key) }
+    pb::PutRequest { value: random_bytes(bytes), ..put(key) }
 }
 
 /// Measures puts in a cluster of three. Also returns the number of elections.

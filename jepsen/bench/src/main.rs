@@ -10,31 +10,41 @@
 
 mod cas_txn;
 mod cases;
+mod cgroup;
+mod corpus;
 mod disks;
+mod large;
 mod links;
 mod load;
 mod neighbours;
 mod nodes;
 mod pauses;
 mod relay;
+mod space;
 mod store;
 mod subject;
+mod volumes;
 mod watchers;
 mod wire;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use disks::{CLOUD_CASE, DISK_CASE};
+use corpus::Corpus;
+use disks::DISK_CASE;
+use large::LARGE_CASE;
 use links::LINK_CASE;
 use load::{Done, has_light_client};
-use neighbours::{NEIGHBOUR_CASE, Noise};
-use nodes::{Capacity, NODE_CASE};
-use pauses::{PAUSE_CASE, Pauses};
+use neighbours::NEIGHBOUR_CASE;
+use nodes::NODE_CASE;
+use pauses::PAUSE_CASE;
+use space::SPACE_CASE;
 use subject::Subject;
+use volumes::{Profile, VOLUME_CASE, Values};
 
 /// Measures Mainstay and etcd on one machine, alternately.
 #[derive(Parser)]
@@ -53,7 +63,7 @@ struct Options {
     /// How often each case is measured on each server.
     #[arg(long, default_value_t = 2)]
     rounds: usize,
-    /// Keys for the lists and the cloud volume.
+    /// Keys for the lists.
     #[arg(long, default_value_t = 200_000)]
     list_keys: u64,
     /// Keys for memory and cold start.
@@ -71,7 +81,37 @@ struct Options {
     /// The most megabytes of objects for the Kubernetes nodes.
     #[arg(long, default_value_t = 1_000)]
     node_megabytes: u64,
-    /// Bytes of each value.
+    /// The kinds of disks for the volume cases. The Kubernetes nodes use the first.
+    #[arg(long, value_delimiter = ',', default_value = "3000,500,slow-syncs")]
+    profiles: Vec<Profile>,
+    /// The numbers of keys on a volume.
+    #[arg(long, value_delimiter = ',', default_value = "200000", value_parser = clap::value_parser!(u64).range(1..))]
+    volume_keys: Vec<u64>,
+    /// Seconds for each rate on a volume.
+    #[arg(long, default_value_t = 20)]
+    volume_seconds: u64,
+    /// Updates per second on a volume. 0 means as many as possible.
+    #[arg(long, value_delimiter = ',', default_value = "200,2000,0")]
+    rates: Vec<u32>,
+    /// The most updates in flight on a volume.
+    #[arg(long, default_value_t = 200)]
+    in_flight: usize,
+    /// The values on a volume.
+    #[arg(long, default_value = "random")]
+    values: Values,
+    /// The events.bin of jepsen/bench/corpus/record.sh. Without it, Kubernetes objects are generated.
+    #[arg(long)]
+    corpus: Option<PathBuf>,
+    /// Megabytes of objects in the large store.
+    #[arg(long, default_value_t = 1_000)]
+    large_megabytes: u64,
+    /// The memory limit of each Mainstay member with the large store.
+    #[arg(long, default_value_t = 1_000)]
+    large_memory_megabytes: u64,
+    /// Where the new member of the large store goes if --directory has no room for it.
+    #[arg(long)]
+    spare_directory: Option<PathBuf>,
+    /// Bytes of each value in the other cases.
     #[arg(long, default_value_t = 24)]
     value_bytes: usize,
     /// One short round with fewer keys.
@@ -130,17 +170,17 @@ async fn run(mut options: Options) -> Result<bool> {
         options.disk_seconds = options.disk_seconds.min(5);
         options.pause_megabytes = options.pause_megabytes.min(100);
         options.node_megabytes = options.node_megabytes.min(100);
+        options.large_megabytes = options.large_megabytes.min(100);
+        options.volume_seconds = options.volume_seconds.min(2);
+        options.volume_keys = vec![options.volume_keys[0].min(20_000)];
     }
     subject::set_value_bytes(options.value_bytes);
     std::fs::create_dir_all(&options.directory)?;
     let directory = tempfile::tempdir_in(&options.directory)?;
     let mut bench = Bench {
         light: has_light_client(),
-        lines: Vec::new(),
-        facts: Vec::new(),
-        noises: Vec::new(),
-        pauses: Vec::new(),
-        capacities: Vec::new(),
+        corpus: None,
+        rows: Vec::new(),
         notes: Vec::new(),
         options,
     };
@@ -162,11 +202,9 @@ const STORE_CASE: &str = "memory and cold start";
 struct Bench {
     options: Options,
     light: bool,
-    lines: Vec<Line>,
-    facts: Vec<Fact>,
-    noises: Vec<Noise>,
-    pauses: Vec<Pauses>,
-    capacities: Vec<Capacity>,
+    corpus: Option<Arc<Corpus>>,
+    /// The results, each with the heading of its table.
+    rows: Vec<(&'static str, String)>,
     notes: Vec<String>,
 }
 
@@ -179,8 +217,17 @@ impl Bench {
     async fn all(&mut self, directory: &Path) -> Result<()> {
         self.neighbours(directory).await?;
         self.disks(directory).await?;
-        let others =
-            [STORE_CASE, NEIGHBOUR_CASE, DISK_CASE, CLOUD_CASE, PAUSE_CASE, NODE_CASE, LINK_CASE];
+        let others = [
+            STORE_CASE,
+            NEIGHBOUR_CASE,
+            DISK_CASE,
+            VOLUME_CASE,
+            SPACE_CASE,
+            LARGE_CASE,
+            PAUSE_CASE,
+            NODE_CASE,
+            LINK_CASE,
+        ];
         if !self.is_only_of(&["3 members"]) && !self.is_only_of(&others) {
             let ours =
                 Subject::single(&self.options.server, &directory.join("single-server")).await?;
@@ -201,7 +248,9 @@ impl Bench {
                     .await?;
             self.puts(&[ours, theirs], "3 members").await?;
         }
-        self.cloud_volumes(directory).await?;
+        self.volumes(directory).await?;
+        self.space(directory).await?;
+        self.large(directory).await?;
         if self.wants(STORE_CASE) {
             self.store(directory).await?;
         }
@@ -210,13 +259,8 @@ impl Bench {
         }
         self.nodes(directory).await?;
         self.links(directory).await?;
-        let measured = !self.lines.is_empty()
-            || !self.facts.is_empty()
-            || !self.noises.is_empty()
-            || !self.pauses.is_empty()
-            || !self.capacities.is_empty();
         let only = self.options.only.as_deref().unwrap_or_default();
-        ensure!(measured, "no case's name contains {only:?}");
+        ensure!(!self.rows.is_empty(), "no case whose name contains {only:?} was measured");
         Ok(())
     }
 
@@ -255,10 +299,25 @@ impl Bench {
             }
         }
         cells.iter_mut().for_each(|cell| cell.done.latencies.sort_unstable());
-        let line = Line { case, cells };
-        println!("{}", line.row());
-        self.lines.push(line);
+        self.report(Line::HEADING, Line { case, cells }.row());
         Ok(())
+    }
+
+    /// Prints a result, and keeps it for its table.
+    fn report(&mut self, heading: &'static str, row: String) {
+        println!("{row}");
+        self.rows.push((heading, row));
+    }
+
+    fn fact(&mut self, fact: Fact) {
+        self.report("| store | ours | etcd | × |\n|---|--:|--:|--:|", fact.row());
+    }
+
+    /// Returns the Kubernetes objects, which the first call loads.
+    fn corpus(&mut self) -> Result<Arc<Corpus>> {
+        let load = || Corpus::new(self.options.corpus.as_deref()).map(Arc::new);
+        let corpus = self.corpus.take().map_or_else(load, Ok)?;
+        Ok(self.corpus.insert(corpus).clone())
     }
 
     fn heading(&self) {
@@ -273,30 +332,10 @@ impl Bench {
     }
 
     fn table(&self) {
-        if !self.lines.is_empty() {
-            println!(
-                "\n| case | rate ours | etcd | × | p50 µs ours | etcd | p99 µs ours | etcd | server µs/op ours | etcd | × |"
-            );
-            println!("|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|");
-            for line in &self.lines {
-                println!("{}", line.row());
-            }
-        }
-        if !self.facts.is_empty() {
-            println!("\n| store | ours | etcd | × |\n|---|--:|--:|--:|");
-            self.facts.iter().for_each(|fact| println!("{}", fact.row()));
-        }
-        if !self.noises.is_empty() {
-            println!("\n{}", Noise::HEADING);
-            self.noises.iter().for_each(|noise| println!("{}", noise.row()));
-        }
-        if !self.pauses.is_empty() {
-            println!("\n{}", Pauses::HEADING);
-            self.pauses.iter().for_each(|pauses| println!("{}", pauses.row()));
-        }
-        if !self.capacities.is_empty() {
-            println!("\n{}", Capacity::HEADING);
-            self.capacities.iter().for_each(|capacity| println!("{}", capacity.row()));
+        let mut rest: Vec<_> = self.rows.iter().collect();
+        while let Some(&(heading, _)) = rest.first() {
+            println!("\n{heading}");
+            rest.extract_if(.., |it| it.0 == *heading).for_each(|(_, row)| println!("{row}"));
         }
         println!(
             "\n× above 1: Mainstay is faster, smaller, or takes less CPU time for one operation."
@@ -324,6 +363,8 @@ impl Fact {
 }
 
 impl Line {
+    const HEADING: &'static str = "| case | rate ours | etcd | × | p50 µs ours | etcd | p99 µs ours | etcd | server µs/op ours | etcd | × |\n|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|";
+
     fn row(&self) -> String {
         let [ours, theirs] = &self.cells;
         format!(

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use harness::{Channel, Endpoint, set_priority};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -167,8 +167,7 @@ impl Bench {
                     let load = make_noise(subject, neighbour, seconds);
                     let noise = beside(subject, 0, load, seconds, case.clone(), server);
                     let noise = noise.await.with_context(|| format!("{case}, {server}"))?;
-                    println!("{}", noise.row());
-                    self.noises.push(noise);
+                    self.report(Noise::HEADING, noise.row());
                     // Waits, because the first server may still have work to do. That must not slow down the
                     // second one.
                     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -344,11 +343,7 @@ async fn make_noise(subject: &Subject, neighbour: Neighbour, time: Duration) -> 
             let delete = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
             let _ = client(connect(subject).await?).delete_range(delete).await;
         }
-        Neighbour::Compaction => {
-            let revision = subject.revision().await?;
-            let compaction = pb::CompactionRequest { revision, physical: true };
-            client(connect(subject).await?).compact(compaction).await?;
-        }
+        Neighbour::Compaction => subject.compact().await?,
         Neighbour::UnreadStreams(streams) => unread(subject, streams, time).await?,
         Neighbour::ClosedWatchers(count) => closed_watchers(subject, count).await?,
         Neighbour::Leases(count) => leases(subject, count).await?,
@@ -357,31 +352,10 @@ async fn make_noise(subject: &Subject, neighbour: Neighbour, time: Duration) -> 
             let mut parts = client.snapshot(pb::SnapshotRequest {}).await?.into_inner();
             while parts.message().await?.is_some() {}
         }
-        Neighbour::NewMember => new_member(subject).await?,
-    }
-    Ok(())
-}
-
-/// Adds a learner, and waits until it has the data. Then removes it again.
-async fn new_member(subject: &Subject) -> Result<()> {
-    let plan = subject.newcomer()?;
-    let mut cluster = pb::cluster_client::ClusterClient::new(connect(subject).await?);
-    let add = pb::MemberAddRequest { peer_urls: vec![plan.peer_url.clone()], is_learner: true };
-    let added = cluster.member_add(add).await?.into_inner().member.context("no member")?;
-    let revision = subject.revision().await?;
-    let _process = plan.start()?;
-    let until = Instant::now() + Duration::from_secs(120);
-    loop {
-        ensure!(Instant::now() < until, "the new member has no data after 120 s");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-        let Ok(channel) = plan.endpoint.connect(Duration::from_secs(1)).await else { continue };
-        let mut client = MaintenanceClient::new(channel);
-        let Ok(status) = client.status(pb::StatusRequest {}).await else { continue };
-        if status.into_inner().header.is_some_and(|header| header.revision >= revision) {
-            break;
+        Neighbour::NewMember => {
+            subject.add_learner(&subject.directory.join("newcomer"), &[]).await?;
         }
     }
-    cluster.member_remove(pb::MemberRemoveRequest { id: added.id }).await?;
     Ok(())
 }
 

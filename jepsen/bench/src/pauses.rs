@@ -141,7 +141,7 @@ impl Bench {
                 }
             }
         }
-        self.pauses = lines;
+        self.rows.extend(lines.iter().map(|line| (Pauses::HEADING, line.row())));
         Ok(())
     }
 }

@@ -72,8 +72,7 @@ impl Bench {
         let mut fact = |what: &str, of: fn(&Seen) -> f64| {
             let fact =
                 Fact { what: format!("{what}, {keys} keys"), values: [of(&seen[0]), of(&seen[1])] };
-            println!("{}", fact.row());
-            self.facts.push(fact);
+            self.fact(fact);
         };
         fact("start to first linearizable response, median, ms", |seen| {
             seen.starts[seen.starts.len() / 2].as_secs_f64() * 1e3

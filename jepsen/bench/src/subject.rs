@@ -1,16 +1,20 @@
 //! The measured server or cluster of three, with a connection to it and its data.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use harness::{Channel, Plan, Process, flags};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
+use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use tokio::task::JoinSet;
 
-use super::load::each;
+use super::cas_txn::write_op;
+use super::corpus::Write;
 
 /// One server, or a cluster of them, that is being measured.
 pub struct Subject {
@@ -26,27 +30,33 @@ pub struct Subject {
 impl Subject {
     /// Starts one server.
     pub async fn single(binary: &Path, directory: &Path) -> Result<Self> {
-        let plan = Plan::single(binary, directory, &quota())?;
-        let (process, _) = plan.start_and_wait(Duration::from_secs(30)).await?;
-        let channel = plan.endpoint.connect(Duration::from_secs(5)).await?;
-        Ok(Self {
-            processes: vec![process],
-            directory: plan.log.with_file_name(""),
-            plans: vec![plan],
-            channel,
-        })
+        Self::start(binary, directory, 1, &[]).await
     }
 
-    /// Starts three members. The channel, the first plan and the first process are the leader's.
+    /// Starts three members.
     pub async fn cluster(binary: &Path, directory: &Path) -> Result<Self> {
-        let mut plans = Plan::cluster(binary, directory, &quota())?;
+        Self::start(binary, directory, 3, &[]).await
+    }
+
+    /// Starts one member or three, through a launcher. The channel, the first plan and the first process are the leader's.
+    pub async fn start(
+        binary: &Path,
+        directory: &Path,
+        members: usize,
+        launcher: &[String],
+    ) -> Result<Self> {
+        let mut plans = match members {
+            1 => vec![Plan::single(binary, directory, &quota())?],
+            _ => Plan::cluster(binary, directory, &quota())?,
+        };
+        plans.iter_mut().for_each(|plan| plan.launcher = launcher.to_vec());
         let mut processes = plans.iter().map(Plan::start).collect::<Result<Vec<_>>>()?;
         let deadline = Instant::now() + Duration::from_secs(30);
         plans[0].wait_until_ready(&mut processes[0], deadline, Duration::from_millis(50)).await?;
         let mut leader = 0;
         for (place, plan) in plans.iter().enumerate() {
             let channel = plan.endpoint.connect(Duration::from_secs(5)).await?;
-            let mut client = pb::maintenance_client::MaintenanceClient::new(channel);
+            let mut client = MaintenanceClient::new(channel);
             let status = client.status(pb::StatusRequest {}).await?.into_inner();
             if status.header.is_some_and(|header| header.member_id == status.leader) {
                 leader = place;
@@ -59,13 +69,40 @@ impl Subject {
         Ok(Self { processes, plans, channel, directory: directory.to_owned() })
     }
 
-    /// Returns the plan of a further member, which must be added to the cluster before it starts.
-    pub fn newcomer(&self) -> Result<Plan> {
-        let own = self.directory.join("newcomer");
-        let mut plan = Plan::local("newcomer", &self.plans[0].binary, &own, &quota())?;
+    /// Starts the first member again, after it has ended or was told to. Returns the time until it is ready.
+    pub async fn restart(&mut self, limit: Duration) -> Result<Duration> {
+        self.processes[0].kill();
+        let (process, took) = self.plans[0].start_and_wait(limit).await?;
+        self.processes[0] = process;
+        self.channel = self.plans[0].endpoint.connect(Duration::from_secs(5)).await?;
+        Ok(took)
+    }
+
+    /// Adds a learner, and returns the time until it has the data. Then removes it again.
+    pub async fn add_learner(&self, directory: &Path, launcher: &[String]) -> Result<Duration> {
+        let mut plan = Plan::local("newcomer", &self.plans[0].binary, directory, &quota())?;
         let entries: Vec<_> = self.plans.iter().chain([&plan]).map(Plan::cluster_entry).collect();
         plan.set_initial_cluster(&entries, "existing");
-        Ok(plan)
+        plan.launcher = launcher.to_vec();
+        let mut cluster = pb::cluster_client::ClusterClient::new(self.channel.clone());
+        let add = pb::MemberAddRequest { peer_urls: vec![plan.peer_url.clone()], is_learner: true };
+        let added = cluster.member_add(add).await?.into_inner().member.context("no member")?;
+        let (revision, begun) = (self.revision().await?, Instant::now());
+        let mut process = plan.start()?;
+        loop {
+            let may_succeed = process.runs() && begun.elapsed() < LEARNER_LIMIT;
+            ensure!(may_succeed, "the new member did not get the data\n{}", process.log_tail());
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            let Ok(channel) = plan.endpoint.connect(Duration::from_secs(1)).await else { continue };
+            let mut client = MaintenanceClient::new(channel);
+            let Ok(status) = client.status(pb::StatusRequest {}).await else { continue };
+            if status.into_inner().header.is_some_and(|header| header.revision >= revision) {
+                break;
+            }
+        }
+        let took = begun.elapsed();
+        cluster.member_remove(pb::MemberRemoveRequest { id: added.id }).await?;
+        Ok(took)
     }
 
     /// Returns the CPU time of all its processes so far.
@@ -89,32 +126,91 @@ impl Subject {
         Ok(response.header.map_or(0, |header| header.revision))
     }
 
-    /// Writes `count` keys in txns of 100. `make` turns each key into its put.
+    /// Returns a client for maintenance on the one connection.
+    pub fn maintenance(&self) -> MaintenanceClient<Channel> {
+        MaintenanceClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Returns the status of the member that gets the load.
+    pub async fn status(&self) -> Result<pb::StatusResponse> {
+        Ok(self.maintenance().status(pb::StatusRequest {}).await?.into_inner())
+    }
+
+    /// Compacts the whole history, and waits until it is removed.
+    pub async fn compact(&self) -> Result<()> {
+        let revision = self.revision().await?;
+        self.kv().compact(pb::CompactionRequest { revision, physical: true }).await?;
+        Ok(())
+    }
+
+    /// Writes `count` keys. `make` turns each key into its put.
     pub async fn fill(
         &self,
-        prefix: &'static str,
+        prefix: &str,
         count: u64,
         make: fn(String) -> pb::PutRequest,
     ) -> Result<()> {
-        let kv = self.kv();
-        each(count / 100, 16, move |hundred| {
-            let mut kv = kv.clone();
-            let puts = (0..100).map(|place| pb::RequestOp {
-                request: Some(pb::request_op::Request::RequestPut(make(list_key(
-                    prefix,
-                    hundred * 100 + place,
-                )))),
-            });
-            let txn = pb::TxnRequest { success: puts.collect(), ..Default::default() };
-            async move { kv.txn(txn).await.map(drop) }
-        })
-        .await
+        let puts = (0..count).map(|number| make(list_key(prefix, number)));
+        self.load(puts.map(|put| (put.key, Some(put.value)))).await
     }
+
+    /// Writes quickly, in txns of up to 100 writes.
+    pub async fn load(&self, writes: impl Iterator<Item = Write>) -> Result<()> {
+        self.replay(writes, 100).await
+    }
+
+    /// Writes in txns of up to `per_txn` writes. Several are in flight, but the writes of each key keep their order.
+    pub async fn replay(&self, writes: impl Iterator<Item = Write>, per_txn: usize) -> Result<()> {
+        let (mut writes, mut open, mut keys) = (writes.peekable(), JoinSet::new(), HashSet::new());
+        while writes.peek().is_some() {
+            let (mut txn, mut bytes) = (pb::TxnRequest::default(), 0);
+            while txn.success.len() < per_txn
+                && bytes < TXN_BYTES
+                && let Some((key, value)) = writes.next_if(|(key, _)| keys.insert(key.clone()))
+            {
+                bytes += value.as_ref().map_or(0, Bytes::len);
+                txn.success.push(write_op(key, value));
+            }
+            // An empty txn means that the next key may still be in flight.
+            let must_drain = txn.success.is_empty() || keys.len() > 50_000;
+            if !txn.success.is_empty() {
+                let mut kv = self.kv();
+                open.spawn(async move { kv.txn(txn).await.map(drop) });
+            }
+            while (must_drain || open.len() >= 16)
+                && let Some(done) = open.join_next().await
+            {
+                done??;
+            }
+            if must_drain {
+                keys.clear();
+            }
+        }
+        Ok(open.join_all().await.into_iter().collect::<Result<_, _>>()?)
+    }
+}
+
+/// The longest wait for a new member.
+const LEARNER_LIMIT: Duration = Duration::from_secs(900);
+
+/// A txn ends after this many bytes of values. etcd keeps thousands of txns in its log and in memory.
+const TXN_BYTES: usize = 64_000;
+
+/// Returns a reading once it has not changed for a second. After two minutes, it returns the latest one.
+pub async fn until_steady<T: PartialEq>(read: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let mut last = read().await?;
+    for _ in 0..120 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        if std::mem::replace(&mut last, read().await?) == last {
+            break;
+        }
+    }
+    Ok(last)
 }
 
 /// Both servers get enough space for everything that is written here.
 fn quota() -> Vec<String> {
-    flags(&[("quota-backend-bytes", "8589934592")])
+    flags(&[("quota-backend-bytes", &(32_u64 << 30).to_string())])
 }
 
 /// A read of one key.

@@ -11,6 +11,9 @@
 //! The writes come from [`kubernetes_objects`]. They have the rates of the steady state, so a step needs no pods that live for
 //! an hour. If all objects would be too large, only a part of the nodes has a status and pods. These change more often.
 //!
+//! Each member has a disk with the first of the [profiles](super::volumes::Profile). The limits are off while objects are created
+//! between two steps.
+//!
 //! In production, the apiservers have CPUs of their own. So the kernel prefers the client to the servers, if it
 //! permits that.
 
@@ -29,6 +32,7 @@ use self::watcher::{Arrivals, LAST, is_watched, watch};
 use self::writer::{Load, Seen, Writer};
 use super::neighbours::{SMALL_NICE, each_thread};
 use super::subject::Subject;
+use super::volumes::Volumes;
 use super::wire::within;
 use super::{Bench, NAMES};
 
@@ -162,33 +166,40 @@ fn millis(time: Duration) -> String {
 impl Bench {
     /// Searches the largest number of nodes for each server, with one member and with three.
     pub(super) async fn nodes(&mut self, directory: &Path) -> Result<()> {
-        for members in ["1 member", "3 members"] {
-            let case = format!("{NODE_CASE}, {members}");
+        let profile = self.options.profiles[0];
+        for (members, name) in [(1, "1 member"), (3, "3 members")] {
+            let case = format!("{NODE_CASE}, {name}");
             if !self.wants(&case) {
                 continue;
             }
             for (binary, server) in
-                [&self.options.server, &self.options.reference].iter().zip(NAMES)
+                [self.options.server.clone(), self.options.reference.clone()].iter().zip(NAMES)
             {
                 let own = directory.join(format!("{case}-{server}").replace([' ', ','], "-"));
-                let subject = if members == "1 member" {
-                    Subject::single(binary, &own).await?
-                } else {
-                    Subject::cluster(binary, &own).await?
-                };
+                let bytes = (4 << 30) + self.options.node_megabytes * 2_000_000;
+                let volumes = Volumes::new(profile, &own, members, bytes)
+                    .inspect_err(|error| {
+                        self.notes
+                            .push(format!("SKIPPED: the disk limits of {case}, because {error:#}"))
+                    })
+                    .ok();
+                let case = format!(
+                    "{case}, {}",
+                    volumes.as_ref().map_or("no disk limits", |_| profile.name())
+                );
+                let launcher = volumes.as_ref().map(Volumes::launcher).unwrap_or_default();
+                let subject = Subject::start(binary, &own, members, &launcher).await?;
                 // The servers have started, so they do not inherit this.
                 each_thread(SMALL_NICE)?;
                 let mut cluster = Cluster::new(
                     subject,
+                    volumes,
                     Duration::from_secs(self.options.seconds * 3),
                     self.options.node_megabytes * 1_000_000,
                 )
                 .await?;
                 match cluster.search(case.clone(), server).await {
-                    Ok(capacity) => {
-                        println!("{}", capacity.row());
-                        self.capacities.push(capacity);
-                    }
+                    Ok(capacity) => self.report(Capacity::HEADING, capacity.row()),
                     // The other servers can still be measured.
                     Err(error) => self.notes.push(format!("{case}, {server}: {error:#}")),
                 }
@@ -204,6 +215,7 @@ impl Bench {
 /// The servers with their apiservers.
 struct Cluster {
     subject: Subject,
+    volumes: Option<Volumes>,
     writers: Vec<Writer>,
     time: Duration,
     object_bytes_max: u64,
@@ -211,14 +223,19 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn new(subject: Subject, time: Duration, object_bytes_max: u64) -> Result<Self> {
+    async fn new(
+        subject: Subject,
+        volumes: Option<Volumes>,
+        time: Duration,
+        object_bytes_max: u64,
+    ) -> Result<Self> {
         let mut writers = Vec::new();
         for place in 0..APISERVERS {
             // With three members, each apiserver uses its own, as on the usual control plane.
             let plan = &subject.plans[place as usize % subject.plans.len()];
             writers.push(Writer::connect(&plan.endpoint, place).await?);
         }
-        Ok(Self { subject, writers, time, object_bytes_max, complete_nodes: 0 })
+        Ok(Self { subject, volumes, writers, time, object_bytes_max, complete_nodes: 0 })
     }
 
     /// Searches the largest number of nodes.
@@ -254,6 +271,9 @@ impl Cluster {
         let complete =
             nodes.min(self.object_bytes_max / BYTES_PER_NODE as u64).max(self.complete_nodes);
         self.complete_nodes = complete;
+        if let Some(volumes) = &mut self.volumes {
+            volumes.limit(false)?;
+        }
         let mut tasks = Vec::new();
         for mut writer in self.writers.drain(..) {
             tasks.push(tokio::spawn(async move {
@@ -263,6 +283,10 @@ impl Cluster {
         }
         for task in tasks {
             self.writers.push(task.await??);
+        }
+        if let Some(volumes) = &mut self.volumes {
+            volumes.written().await?;
+            volumes.limit(true)?;
         }
         Ok(complete)
     }

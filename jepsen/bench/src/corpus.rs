@@ -1,0 +1,196 @@
+//! The writes of a Kubernetes cluster, and any number of different copies of them.
+//!
+//! `jepsen/bench/corpus/record.sh` records the writes of a real control plane. Without such a file, they come from
+//! [`kubernetes_objects`].
+//!
+//! Plain copies would compress far better than the objects of a large cluster. So each copy has its own IDs, digests and
+//! timestamps, and its own words in the names of namespaces and pods. Within a copy, equal names stay equal.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use bytes::{Buf, Bytes};
+
+/// A key and its new value. A deletion has none.
+pub type Write = (Bytes, Option<Bytes>);
+
+/// The shortest run of hexadecimal digits and dashes that is an ID.
+const ID_BYTES_MIN: usize = 16;
+
+pub struct Corpus {
+    /// Where the writes come from.
+    pub name: &'static str,
+    /// All writes, in their order.
+    pub writes: Vec<Write>,
+    /// The objects that exist at the end. Each is the places of its versions in `writes`.
+    pub objects: Vec<Vec<usize>>,
+    /// For each write, the parts of the value that differ between copies.
+    parts: Vec<Vec<(Part, Range<usize>)>>,
+}
+
+#[derive(Clone, Copy)]
+enum Part {
+    Id,
+    Word,
+    Time,
+}
+
+impl Corpus {
+    /// Reads a recording, or generates the writes.
+    pub fn new(file: Option<&Path>) -> Result<Self> {
+        if let Some(file) = file {
+            let read = || parse(std::fs::read(file)?.into());
+            let writes = read().with_context(|| format!("{} is no corpus", file.display()))?;
+            return Ok(Self::of("recorded objects", writes));
+        }
+        let mut cluster = kubernetes_objects::Cluster::new(1);
+        let mut writes: Vec<_> = std::iter::from_fn(|| cluster.grow(200, 200)).collect();
+        writes.extend((0..25_000).map(|_| cluster.write()));
+        let writes = writes.into_iter().map(|it| (it.key.into(), it.value.map(Bytes::from)));
+        Ok(Self::of("generated objects", writes.collect()))
+    }
+
+    fn of(name: &'static str, writes: Vec<Write>) -> Self {
+        let mut versions = HashMap::<_, Vec<_>>::new();
+        for (place, (key, value)) in writes.iter().enumerate() {
+            match value {
+                Some(_) => versions.entry(key).or_default().push(place),
+                None => drop(versions.remove(key)),
+            }
+        }
+        let mut objects: Vec<_> = versions.into_values().collect();
+        objects.sort_unstable_by_key(|versions| versions.last().copied());
+        let pods = writes.iter().filter_map(|(key, _)| key.strip_prefix(b"/registry/pods/"));
+        let words = pods.flat_map(|name| name.split(|byte| !is_letter(byte)));
+        let words: HashSet<_> = words.filter(|word| word.len() > 3).collect();
+        let values = writes.iter().map(|(_, value)| value.as_deref().unwrap_or_default());
+        let parts = values.map(|value| parts(value, &words)).collect();
+        Self { name, writes, objects, parts }
+    }
+
+    /// Returns a write as it is in one copy. `time` selects the timestamps.
+    pub fn copy(&self, place: usize, copy: u64, time: u64) -> Write {
+        let (key, value) = &self.writes[place];
+        // The number of the copy goes before the namespace.
+        let slashes = runs(key, |byte| *byte == b'/');
+        let (kind, name) = key.split_at(slashes.take(3).last().map_or(0, |slash| slash.end));
+        let key = [kind, format!("{copy}-").as_bytes(), name].concat();
+        let value = value.as_ref().map(|value| {
+            let mut value = value.to_vec();
+            for (part, range) in &self.parts[place] {
+                part.replace(&mut value[range.clone()], copy, time);
+            }
+            value.into()
+        });
+        (key.into(), value)
+    }
+}
+
+impl Part {
+    fn replace(self, bytes: &mut [u8], copy: u64, time: u64) {
+        let alphabet: &[u8] = match self {
+            Self::Id => b"0123456789abcdef",
+            Self::Word => b"bcdfghjklmnpqrstvwxz2456789",
+            Self::Time => {
+                let masks = mix(time).to_le_bytes();
+                return bytes.iter_mut().zip(masks).for_each(|(byte, mask)| *byte ^= mask & 127);
+            }
+        };
+        // Only the beginning counts, because the byte after an ID may look like a digit.
+        let mut state =
+            bytes.iter().take(12).fold(mix(copy), |state, byte| mix(state ^ u64::from(*byte)));
+        for byte in bytes.iter_mut().filter(|byte| **byte != b'-') {
+            state = mix(state);
+            *byte = alphabet[(state % alphabet.len() as u64) as usize];
+        }
+    }
+}
+
+/// Returns a number that looks random. This is a step of SplitMix64.
+pub fn mix(number: u64) -> u64 {
+    let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let number = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let number = (number ^ number >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    number ^ number >> 31
+}
+
+/// Returns bytes that cannot be compressed.
+pub fn random_bytes(count: usize) -> Bytes {
+    let mut bytes = vec![0; count];
+    rand::fill(&mut bytes[..]);
+    bytes.into()
+}
+
+fn is_letter(byte: &u8) -> bool {
+    byte.is_ascii_lowercase() || byte.is_ascii_digit()
+}
+
+/// Returns the longest ranges whose bytes all pass a test.
+fn runs(bytes: &[u8], test: fn(&u8) -> bool) -> impl Iterator<Item = Range<usize>> {
+    let mut next = 0;
+    bytes.split(move |byte| !test(byte)).filter_map(move |run| {
+        let range = next..next + run.len();
+        next = range.end + 1;
+        (!run.is_empty()).then_some(range)
+    })
+}
+
+fn parts(value: &[u8], words: &HashSet<&[u8]>) -> Vec<(Part, Range<usize>)> {
+    let ids = runs(value, |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'));
+    let ids = ids.filter(|run| run.len() >= ID_BYTES_MIN).map(|run| (Part::Id, run));
+    let words =
+        runs(value, is_letter).filter(|run| run.len() > 3 && words.contains(&value[run.clone()]));
+    // A time is field 1 with the seconds in five bytes, and then field 2. The first three bytes span 24 days.
+    let is_time =
+        |it: &[u8]| matches!(it, [8, 128..=255, 128..=255, 128..=255, 128..=255, 6 | 7, 16]);
+    let times = value.windows(7).enumerate().filter(|(_, it)| is_time(it));
+    let times = times.map(|(at, _)| (Part::Time, at + 1..at + 4));
+    ids.chain(words.map(|run| (Part::Word, run))).chain(times).collect()
+}
+
+/// Reads the format that `record.sh` describes.
+fn parse(mut bytes: Bytes) -> Result<Vec<Write>> {
+    fn field(bytes: &mut Bytes) -> Result<Option<Bytes>> {
+        let length = bytes.try_get_u32_le()?;
+        ensure!(length == u32::MAX || length as usize <= bytes.len(), "it ends too early");
+        Ok((length != u32::MAX).then(|| bytes.split_to(length as usize)))
+    }
+    let mut writes = Vec::new();
+    while writes.is_empty() || !bytes.is_empty() {
+        writes.push((field(&mut bytes)?.context("a key is missing")?, field(&mut bytes)?));
+    }
+    Ok(writes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recording_has_puts_and_deletions() {
+        let bytes = Bytes::from_static(b"\x01\0\0\0a\x02\0\0\0bc\x01\0\0\0a\xff\xff\xff\xff");
+        let writes = parse(bytes.clone()).expect("it is complete");
+        assert_eq!(writes, [("a".into(), Some("bc".into())), ("a".into(), None)]);
+        assert!(Corpus::of("", writes).objects.is_empty());
+        assert!([0, 3, 10].iter().all(|end| parse(bytes.slice(..end)).is_err()));
+    }
+
+    #[test]
+    fn copies_differ_in_names_ids_and_times_but_are_consistent() {
+        let value = b"shop kind shop 0c5f1a2b-77aa-4c1d-9e00-5d2f \x08\x81\x82\x83\x84\x06\x10";
+        let write = ("/registry/pods/shop/web".into(), Some(value[..].into()));
+        let corpus = Corpus::of("", vec![write]);
+        assert_eq!(corpus.copy(0, 7, 0).0, "/registry/pods/7-shop/web");
+        let fields = |copy, time| -> Vec<Vec<u8>> {
+            let value = corpus.copy(0, copy, time).1.expect("a put");
+            value.split(|byte| *byte == b' ').map(Vec::from).collect()
+        };
+        let equal =
+            |one: Vec<_>, two| one.into_iter().zip(two).map(|(a, b)| a == b).collect::<Vec<_>>();
+        assert_eq!(equal(fields(1, 1), fields(2, 2)), [false, true, false, false, false]);
+        assert_eq!(equal(fields(1, 1), fields(1, 2)), [true, true, true, true, false]);
+        assert_eq!(fields(1, 1)[0], fields(1, 1)[2]);
+    }
+}

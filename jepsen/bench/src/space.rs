@@ -1,0 +1,92 @@
+//! The size of the store: with its history, after a compaction, and after a defragmentation.
+//!
+//! Both servers get the same writes, each in a revision of its own. The sizes are those that `Status` reports.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use mainstay_proto::etcdserverpb as pb;
+
+use super::corpus::{Write, mix, random_bytes};
+use super::subject::{Subject, put, until_steady};
+use super::{Bench, NAMES};
+
+/// The common part of these cases' names, for `--only`.
+pub(super) const SPACE_CASE: &str = "space";
+
+const HEADING: &str = "| data | state | MB in use ours | etcd | × | MB in the file ours | etcd | × |\n|---|---|--:|--:|--:|--:|--:|--:|";
+
+/// The sizes of random values. Some are a little more than a page or half a page.
+const SIZES: [usize; 9] = [16, 100, 500, 1_000, 2_100, 4_200, 17_000, 100_000, 1_000_000];
+
+impl Bench {
+    pub(super) async fn space(&mut self, directory: &Path) -> Result<()> {
+        let case = format!("{SPACE_CASE} for objects");
+        if self.wants(&case) {
+            let corpus = self.corpus()?;
+            self.sizes(corpus.name, &corpus.writes, directory).await?;
+        }
+        let bytes = if self.options.quick { 4_000_000 } else { 40_000_000 };
+        for size in SIZES {
+            let name = format!("random values of {size} bytes");
+            if self.wants(&format!("{SPACE_CASE} for {name}")) {
+                // Each key gets two versions.
+                let keys = (bytes / size.max(1_000)) as u64;
+                let writes =
+                    (0..2 * keys).map(|it| (key(it % keys).into(), Some(random_bytes(size))));
+                self.sizes(&format!("{keys} {name}"), &writes.collect::<Vec<_>>(), directory)
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn sizes(&mut self, name: &str, writes: &[Write], directory: &Path) -> Result<()> {
+        let (own, mut both) = (directory.join(SPACE_CASE), Vec::new());
+        for (binary, who) in [&self.options.server, &self.options.reference].into_iter().zip(NAMES)
+        {
+            both.push(
+                states(binary, &own, writes).await.with_context(|| format!("{name}, {who}"))?,
+            );
+            std::fs::remove_dir_all(&own)?;
+        }
+        for (place, state) in ["with history", "compacted", "defragmented"].iter().enumerate() {
+            let [used, file] = [0, 1].map(|what| {
+                let [ours, theirs] = [0, 1].map(|who| both[who][place][what] as f64 / 1e6);
+                format!("{ours:.2} | {theirs:.2} | **{:.2}**", theirs / ours)
+            });
+            self.report(HEADING, format!("| {name} | {state} | {used} | {file} |"));
+        }
+        Ok(())
+    }
+}
+
+/// Returns a key like that of an encrypted secret. The keys are not written in their own order.
+fn key(number: u64) -> String {
+    let (application, suffix) = (mix(number) % 500, mix(!number) >> 24);
+    format!(
+        "/registry/secrets/team-{}/service-{:08x}-{suffix:010x}",
+        application % 20,
+        mix(application) >> 32
+    )
+}
+
+/// Returns the bytes in use and those of the file, for each of the three states.
+async fn states(binary: &Path, directory: &Path, writes: &[Write]) -> Result<[[i64; 2]; 3]> {
+    let subject = Subject::single(binary, directory).await?;
+    let sizes = async || {
+        // Both servers count a page as free only after later commits.
+        for _ in 0..3 {
+            subject.kv().put(put("compact_rev_key".into())).await?;
+            tokio::time::sleep(std::time::Duration::from_millis(250)).await;
+        }
+        until_steady(async || subject.status().await.map(|it| [it.db_size_in_use, it.db_size]))
+            .await
+    };
+    subject.replay(writes.iter().cloned(), 1).await?;
+    let history = sizes().await?;
+    subject.compact().await?;
+    let compacted = sizes().await?;
+    subject.maintenance().defragment(pb::DefragmentRequest {}).await?;
+    Ok([history, compacted, sizes().await?])
+}
