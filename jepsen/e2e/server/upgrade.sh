@@ -1,18 +1,95 @@
 #!/usr/bin/env bash
-# Format levels: what the tools and the metrics report.
+# A rolling upgrade, a rollback, and the end of the upgrade. --format-level-max=1 stands for the older release.
+# scripts/upgrade-check does the same with the real programs of that release.
+set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
+old=--format-level-max=1
 
 metric() { curl -s "${clients[$1]}/metrics" | awk -v name="$2" '$1 == name { print $2 }'; }
+# levels: prints the cluster's level, and then each member's supported level and that of its store.
+levels() {
+    c upgrade status -w json |
+        jq -r '[.cluster_level, (.members | sort_by(.name)[] | "\(.supported_level)/\(.store_level)\(if .is_converting then "+" else "" end)")] | join(" ")'
+}
+restart() { stop "$1"; start "$@"; c put "through-$1" "$RANDOM" >/dev/null; }
+hashes() { c endpoint hashkv --cluster --rev "$1" | cut -d, -f2 | xargs; }
 
-cluster 3 --format-level-max=1
-soon "the status has all members" '(m[123] [^?]* 1 +1.*){3}format level 1' c upgrade status
-like "there is no higher level" 'nothing to finalize' "$(c upgrade finalize)"
-for name in mainstay_format_level_cluster mainstay_format_level_store mainstay_format_level_supported; do
-    same "$name" 1 "$(metric 1 $name)"
-done
-same "nothing is converted" 0 "$(metric 1 mainstay_store_converting)"
-c snapshot save backup.db >/dev/null 2>&1
-"$mainstayutl" snapshot restore backup.db --format-level-max=1 --data-dir restored.etcd 2>/dev/null
-same "a restore for an older release" 0 $?
-verdict
+an_upgrade() {
+    local id revision before
+    initial_cluster 1 2 3
+    for id in 1 2 3; do launch $id $old; done
+    await 1 2 3
+    for id in {1..20}; do c put "key-$id" "value-$id" >/dev/null; done
+    revision=$(c get key-1 -w json | jq .header.revision)
+    soon "the hashes before" '^([0-9]+) \1 \1$' hashes "$revision"
+    before=$got
+    like "old members" 'nothing to finalize' "$(c upgrade finalize)"
+
+    restart 1; restart 2
+    soon "mixed releases" '^1 2/1 2/1 1/1$' levels
+    like "the status offers a rollback" 'Rollback is possible' "$(c upgrade status)"
+    like "an old member is named" 'member "m3" \([0-9a-f]+\) supports only level 1' "$(c upgrade finalize 2>&1)"
+    restart 2 $old
+    soon "a rollback" '^1 2/1 1/1 1/1$' levels
+    restart 2; restart 3
+    soon "all are upgraded" '^1 2/1 2/1 2/1$' levels
+    same "the metrics before" "1 1 2" "$(metric 3 mainstay_format_level_cluster) $(metric 3 mainstay_format_level_store) $(metric 3 mainstay_format_level_supported)"
+    like "the doctor notes it" 'NOTE \[versions\] An upgrade is not finalized' "$(c doctor --verbose)"
+    same "the doctor's check passes" ok "$(c doctor -w json | jq -r .checks.versions)"
+
+    reserve 4
+    soon "a learner is added" 'Member .* added' c member add m4 --learner --peer-urls "${peers[4]}"
+    like "a silent learner is in the way" 'has not responded' "$(c upgrade finalize 2>&1)"
+    c member remove "$(c member list | awk -F, '/unstarted/ { print $1 }')" >/dev/null
+    soon "finalize" 'has format level 2' c upgrade finalize
+    soon "all stores are converted" '^2 2/2 2/2 2/2$' levels
+    same "the metrics after" "2 2 0" "$(metric 1 mainstay_format_level_cluster) $(metric 1 mainstay_format_level_store) $(metric 1 mainstay_store_converting)"
+    same "the hashes after" "$before" "$(hashes "$revision")"
+
+    stop 3; launch 3 $old; ended 3
+    like "the old release rejects the directory" 'has format level 2, and this member supports only level 1' "$(cat m3.log)"
+    same "it suggests no repair" "" "$(grep -o 'mainstayutl [a-z]*' m3.log)"
+    start 3
+    soon "a member is added" 'Member .* added' c member add m4 --learner --peer-urls "${peers[4]}"
+    initial_cluster 1 2 3 4
+    launch 4 --initial-cluster-state existing $old; ended 4
+    like "the old release cannot join" 'the cluster has format level 2' "$(cat m4.log)"
+    start 4 --initial-cluster-state existing
+    soon "the new release joins" '^2 2/2 2/2 2/2 2/2$' levels
+}
+
+a_new_cluster() {
+    cluster 3
+    soon "it needs no finalize" '^2 2/2 2/2 2/2$' levels
+    stop 1 2 3
+    start 1 --force-new-cluster
+    same "--force-new-cluster keeps the level" "2 2/2" "$(levels)"
+}
+
+# A member that starts late must not end the time in which the others can go back.
+a_late_member() {
+    initial_cluster 1 2 3
+    launch 1 $old; launch 2 $old
+    await 1 2
+    start 3
+    soon "it has the level of the others" '^1 1/1 1/1 2/1$' levels
+}
+
+a_restore() {
+    start 1
+    c put greeting hello >/dev/null
+    c snapshot save backup.db >/dev/null 2>&1
+    stop 1
+    restore() {
+        rm -rf m1.etcd
+        "$mainstayutl" snapshot restore backup.db --name m1 --data-dir m1.etcd --initial-cluster "m1=$peer" \
+            --initial-advertise-peer-urls "$peer" "$@" 2>restore.log
+    }
+    restore; launch 1 $old; ended 1
+    like "a restore has the newest level" 'the store has format level 2' "$(cat m1.log)"
+    restore --format-level-max=1; start 1 $old
+    same "a backup goes back to the old release" hello "$(c get greeting --print-value-only)"
+}
+
+cases an_upgrade a_new_cluster a_late_member a_restore

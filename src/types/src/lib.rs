@@ -100,11 +100,11 @@ impl FormatLevel {
     pub const FIRST: Self = Self(1);
 
     /// The highest level that this release supports.
-    pub const NEWEST: Self = Self(1);
+    pub const NEWEST: Self = Self(2);
 
     /// Makes a level. 0 is the first level, because that is what a message without a level means.
-    pub fn new(number: u32) -> Self {
-        Self(number).max(Self::FIRST)
+    pub const fn new(number: u32) -> Self {
+        if number == 0 { Self::FIRST } else { Self(number) }
     }
 
     /// Returns the highest level that this release supports under a limit. 0 means no limit.

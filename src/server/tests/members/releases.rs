@@ -60,6 +60,18 @@ fn a_peer_that_needs_a_newer_protocol_is_rejected() {
 }
 
 #[test]
+fn a_member_stops_when_it_learns_that_its_cluster_has_a_higher_level() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let mut server = alone(&rt, dir.path()).await.expect("started");
+        let message = Kind::NewerTerm(wire::NewerTerm {});
+        exchange(&server, dir.path(), "3.7.99", message).await.expect_err("the member is too old");
+        let reason = server.stopped().await.to_string();
+        assert!(reason.contains("the cluster has format level 99"), "{reason}");
+    });
+}
+
+#[test]
 fn a_member_stops_at_an_unknown_entry() {
     // A put with field 15, and an entry of an unknown type.
     let data = Some(Bytes::from_static(b"\x22\x05\x0a\x01k\x78\x01"));

@@ -11,10 +11,18 @@
 //! - No backup and no hash depends on a level.
 //!
 //! This module translates between levels and the formats of [`Storage`].
+//!
+//! | level | first release | change |
+//! |---|---|---|
+//! | 1 | 0.1.0 | |
+//! | 2 | 0.2.0 | the store is packed |
 
 use mainstay_types::FormatLevel;
 
 use crate::storage::{Storage, StorageOptions};
+
+/// The first level with a packed store.
+pub const PACKED: FormatLevel = FormatLevel::new(2);
 
 /// A member cannot work at a level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,19 +46,23 @@ pub fn check(
 }
 
 /// Returns the options for a new store of a level.
-pub fn store_options(_level: FormatLevel) -> StorageOptions {
-    StorageOptions::default()
+pub fn store_options(level: FormatLevel) -> StorageOptions {
+    StorageOptions { is_packed: level >= PACKED, ..StorageOptions::default() }
 }
 
 /// Returns the level of a store.
-pub fn of_store(_storage: &Storage) -> FormatLevel {
-    FormatLevel::FIRST
+pub fn of_store(storage: &Storage) -> FormatLevel {
+    if storage.is_packed() { PACKED } else { FormatLevel::FIRST }
 }
 
 /// Tells whether a store still has data of a lower level.
-pub fn is_converting(_storage: &Storage) -> bool {
-    false
+pub fn is_converting(storage: &Storage) -> bool {
+    storage.is_converting()
 }
 
 /// Lets a store follow the cluster's level. It never lowers the store.
-pub(crate) fn raise_store(_storage: &Storage, _level: FormatLevel) {}
+pub(crate) fn raise_store(storage: &Storage, level: FormatLevel) {
+    if level >= PACKED {
+        storage.pack();
+    }
+}
