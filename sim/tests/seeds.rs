@@ -85,9 +85,14 @@ fn the_fixed_seeds_hold() {
         let counts = reports.iter().flat_map(|report| report.ambient.iter());
         counts.filter(|(other, _)| *other == name).map(|(_, times)| times).sum::<u64>()
     };
-    for situation in
-        ["other-cluster-calls", "failed-log-sync", "late-snapshot", "settled-permissions"]
-    {
+    for situation in [
+        "other-cluster-calls",
+        "failed-log-sync",
+        "late-snapshot",
+        "settled-permissions",
+        "rollback",
+        "finalized-upgrade",
+    ] {
         assert!(happened(situation) > 0, "{situation} came about in no seed");
     }
     let over_mtls = share(|report| report.mtls);

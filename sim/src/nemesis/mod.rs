@@ -16,6 +16,7 @@ mod machines;
 mod membership;
 mod outside;
 mod rare;
+mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -161,6 +162,11 @@ impl Nemesis {
             let rng = Rng::new(plan.seed, "failed sync");
             let injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
             injections.push(madsim::task::spawn_local(injection.failed_log_sync()));
+        }
+        if plan.rare.upgrade {
+            let rng = Rng::new(plan.seed, "upgrade");
+            let injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
+            injections.push(madsim::task::spawn_local(injection.upgrade()));
         }
         for fault in plan.rare.faults(plan.members) {
             injections.push(madsim::task::spawn_local(self.clone().inject_once(fault)));

@@ -33,6 +33,10 @@ pub struct Rare {
     pub undialled: bool,
     /// Leadership moves again and again in a cluster without faults.
     pub restless: bool,
+    /// The members begin with a release that supports only the first format level.
+    pub old_release: bool,
+    /// These members are upgraded and rolled back, and at some time the upgrade is finalized.
+    pub upgrade: bool,
 }
 
 impl Rare {
@@ -64,11 +68,13 @@ impl Rare {
             rare.token_ttl = Rng::new(seed, "life of tokens").between(2, 4);
         }
         rare.undialled = fault_level == FaultLevel::Fair && one_in(4, "undialled at first");
+        rare.old_release = one_in(3, "old release");
+        rare.upgrade = rare.old_release && !one_in(4, "no upgrade");
         rare
     }
 
     /// Returns the name of each situation, whether the run has it, and its description.
-    fn situations(&self) -> [(&'static str, bool, &'static str); 10] {
+    fn situations(&self) -> [(&'static str, bool, &'static str); 12] {
         [
             ("foreign-cluster", self.foreign_cluster, "another cluster calls"),
             ("returning", self.returning, "a removed member returns"),
@@ -79,6 +85,8 @@ impl Rare {
             ("late-snapshot", self.late_snapshot, "a snapshot comes late"),
             ("undialled", self.undialled, "at first, nobody can connect to one member"),
             ("restless", self.restless, "leadership moves without a reason"),
+            ("old-release", self.old_release, "the members begin at the first format level"),
+            ("upgrade", self.upgrade, "they are upgraded"),
             ("users", self.users, "users and permissions change"),
         ]
     }

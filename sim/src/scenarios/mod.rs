@@ -21,6 +21,7 @@ mod renewal_behind_slow_write;
 mod slow_links;
 mod slow_snapshot;
 mod snapshot;
+mod upgrade;
 mod watch_during_transfer;
 
 use std::sync::Arc;
@@ -78,6 +79,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("locks", locks::run),
     ("replaced-while-one-lags", membership::replaced::run),
     ("from-etcd", from_etcd::run),
+    ("upgrade", upgrade::run),
     ("lost-writes", lost_writes::run),
     ("disk-full-of-free-pages", disks::full_disk::free_pages),
     ("maintenance", disks::maintenance::morning),

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::{admin, etcdserverpb as pb};
 use tonic::Status;
 
 use crate::runtime::time::within;
@@ -42,6 +42,19 @@ impl Admin {
     pub async fn status(&mut self, member: &str) -> Outcome<pb::StatusResponse> {
         let mut client = self.endpoint.maintenance(member);
         flat(within(self.timeout, client.status(pb::StatusRequest {})).await)
+    }
+
+    /// Asks a member for the format levels of all members.
+    pub async fn upgrade_status(&mut self, member: &str) -> Outcome<admin::UpgradeStatusResponse> {
+        let mut client = self.endpoint.upgrade(member);
+        flat(within(self.timeout, client.upgrade_status(admin::UpgradeStatusRequest {})).await)
+    }
+
+    /// Finalizes an upgrade, and returns the level of the cluster.
+    pub async fn finalize_upgrade(&mut self, member: &str) -> Outcome<u32> {
+        let mut client = self.endpoint.upgrade(member);
+        flat(within(self.timeout, client.finalize_upgrade(admin::FinalizeUpgradeRequest {})).await)
+            .map(|reply| reply.cluster_level)
     }
 
     /// Asks a member for the hash of its keys at a revision.

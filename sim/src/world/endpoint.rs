@@ -10,6 +10,7 @@ use checker::op::{Operation, Reply};
 use checker::wire;
 use mainstay_net::tls::{ClientTls, ClientTlsOptions, Platform};
 use mainstay_net::{Channel, ChannelOptions};
+use mainstay_proto::admin::upgrade_client::UpgradeClient;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::v3lockpb::lock_client::LockClient;
 use mainstay_runtime::{Address, Runtime};
@@ -204,6 +205,11 @@ impl Endpoint {
     /// Returns the maintenance client for a member.
     pub fn maintenance(&mut self, member: &str) -> MaintenanceClient<Line> {
         MaintenanceClient::new(self.channel(member))
+    }
+
+    /// Returns a client for a member's upgrade service.
+    pub fn upgrade(&mut self, member: &str) -> UpgradeClient<Line> {
+        UpgradeClient::new(self.channel(member))
     }
 
     /// Asks for a path over HTTP/1.1, and returns the response's status and body.

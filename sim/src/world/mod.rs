@@ -28,6 +28,7 @@ use madsim::time::TimeHandle;
 use mainstay_config as config;
 use mainstay_runtime::{Executor, Runtime};
 use mainstay_server::{LocalMember, StopReason};
+use mainstay_types::FormatLevel;
 use tokio::sync::oneshot;
 
 use self::endpoint::{CLIENT_PORT, Endpoint, PROBE_PORT, RootToken};
@@ -96,6 +97,10 @@ struct State {
     /// The cluster in the next process's command line.
     initial_cluster: String,
     initial_state: &'static str,
+    /// The highest format level of the release that the next process runs.
+    installed: FormatLevel,
+    /// The same for the last process that was started.
+    running: FormatLevel,
     stop: Option<oneshot::Sender<()>>,
     /// The fate of unsynced data in a scheduled crash. `None` means that only the process is killed.
     crash_model: Option<Persistence>,
@@ -161,6 +166,7 @@ impl World {
         let urls: Vec<String> = (1..=plan.members)
             .map(|i| format!("m{i}={}", peer_url(&plan, &format!("m{i}"))))
             .collect();
+        let release = if plan.rare.old_release { FormatLevel::FIRST } else { FormatLevel::NEWEST };
         let mut slots = Vec::new();
         for i in 1..=plan.members + spares {
             let name = format!("m{i}");
@@ -187,6 +193,8 @@ impl World {
                 initial_cluster: urls.join(","),
                 initial_state: "new",
                 stop: None,
+                installed: release,
+                running: release,
                 crash_model: None,
                 paused: false,
             }));
@@ -350,6 +358,16 @@ impl World {
         state.initial_state = "existing";
     }
 
+    /// Lets the next process in a slot be one of a release whose newest format level is `level`.
+    pub fn install(&self, i: usize, level: FormatLevel) {
+        lock(&self.slots[i].state).installed = level;
+    }
+
+    /// Returns the newest format level of the last process that was started in a slot.
+    pub fn release(&self, i: usize) -> FormatLevel {
+        lock(&self.slots[i].state).running
+    }
+
     /// Starts a process in a slot, if none runs there.
     pub async fn start(&self, i: usize) {
         let _turn = self.slots[i].turn.lock().await;
@@ -484,6 +502,7 @@ impl World {
         let (starts, initial_cluster, initial_state, stopped) = {
             let mut state = lock(&slot.state);
             state.starts += 1;
+            state.running = state.installed;
             state.phase = Phase::Starting;
             state.crash_model = None;
             let (stop, stopped) = oneshot::channel();
@@ -576,6 +595,7 @@ impl World {
             ("quota-backend-bytes", tuning.quota.to_string()),
             ("pre-vote", tuning.pre_vote.to_string()),
             ("strict-reconfig-check", "true".to_owned()),
+            ("format-level-max", lock(&slot.state).running.to_string()),
         ];
         let mut args = vec!["mainstay".to_owned()];
         args.extend(flags.map(|(flag, value)| format!("--{flag}={value}")));
