@@ -358,6 +358,16 @@ fn store(page: &mut Page, local: &LocalMember) {
         store.storage().used_bytes(),
     );
     page.gauge(
+        "mainstay_store_logical_bytes",
+        "Size of the store without compression, which is about that of a backup.",
+        store.storage().logical_bytes(),
+    );
+    page.gauge(
+        "mainstay_store_cache_bytes",
+        "Memory of the store's decompressed rows and of its change buffer.",
+        store.storage().cache_bytes(),
+    );
+    page.gauge(
         "etcd_mvcc_db_open_read_transactions",
         "Read transactions of the store's file that are in use.",
         store.storage().open_reads(),

@@ -35,7 +35,7 @@ pub(crate) async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 
     let member = Watched { member: local.downgrade(), clears };
     drop(local);
     let worker = runtime.worker("disk-space");
-    let mut blind = false;
+    let (mut blind, mut has_warned) = (false, false);
     loop {
         match ask(&worker, runtime.disk(), dirs.clone()).await {
             Some(Ok(free)) => {
@@ -53,6 +53,7 @@ pub(crate) async fn watch(runtime: Runtime, local: LocalMember, dirs: [PathBuf; 
             Some(Err(_)) => {}
             None => return,
         }
+        has_warned = has_warned || member.warn_of_backups();
         let pause = runtime.sleep(INTERVAL);
         tokio::select! {
             biased;
@@ -89,6 +90,23 @@ impl Watched {
         let Some(member) = self.member.upgrade() else { return 0 };
         let store = member.reader().store();
         store.storage().file_bytes().saturating_sub(store.storage().quota_bytes())
+    }
+
+    /// Warns if the data fits the quota only because it is compressed. Returns whether it has.
+    fn warn_of_backups(&self) -> bool {
+        let Some(local) = self.member.upgrade() else { return false };
+        let (store, quota) = (local.reader().store(), quota(local.facts()));
+        let storage = store.storage();
+        let bytes = storage.logical_bytes();
+        let is_larger = bytes > quota && storage.used_bytes() < quota;
+        if is_larger {
+            warn!(
+                bytes,
+                quota,
+                "a backup is larger than the quota; etcd would need a higher --quota-backend-bytes to restore it"
+            );
+        }
+        is_larger
     }
 
     /// Raises or clears alarms, depending on the free space. Returns `None` once the member is gone.

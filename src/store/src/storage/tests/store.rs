@@ -73,7 +73,7 @@ fn opening_rejects_what_is_not_a_store_of_this_version() {
     std::fs::copy(fixture("store_v1.mdb"), path("older").join("data.mdb")).expect("copied");
     let error = open("older").expect_err("an older version");
     assert!(matches!(error, StorageError::Version { found: 1, .. }), "{error}");
-    assert!(error.to_string().contains("has format version 1; this program knows version 2 only"));
+    assert!(error.to_string().contains("has format version 1, which this program does not"));
 
     let loader = BulkLoader::create(&path("loading"), options()).expect("created");
     drop(loader);

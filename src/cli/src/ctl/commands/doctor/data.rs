@@ -2,7 +2,7 @@
 
 use mainstay_metrics::stats::{Verdict, units};
 
-use super::Severity::{Error, Warning};
+use super::Severity::{Error, Note, Warning};
 use super::{Check, Facts, Finding, Gap, runbook};
 use crate::ctl::probe::Seen;
 use crate::ctl::supervisor::Action;
@@ -130,7 +130,12 @@ pub(super) fn quota(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             .stats(seen)
             .store
             .ok_or_else(|| Facts::unreported(seen, "the size of its store"))?;
-        if !store.is_nearly_full() {
+        let backup_bytes = seen.metric("mainstay_store_logical_bytes").filter(|bytes| store.quota_bytes.is_some_and(|quota| *bytes > quota));
+if let Some(bytes) = backup_bytes {
+    let problem = format!("A backup of {} has about {}, which is more than its quota.", seen.name(), units::bytes(bytes));
+    check.add(Note, runbook::BACKUP, problem).why("The store is compressed. To restore such a backup, etcd needs a higher --quota-backend-bytes.");
+}
+if !store.is_nearly_full() {
             return Ok(());
         }
         let (size, quota) = (units::bytes(store.counted_bytes), units::bytes(store.quota_bytes));
