@@ -322,8 +322,10 @@ impl Driver {
             self.consensus.ask_for_read(id);
         }
         self.pump();
-        let leads = self.consensus.node().role() == Role::Leader;
-        if self.release_at().is_some_and(|at| now >= at || !leads) {
+        // Stepping down is not enough, because the candidate may still need this member's vote.
+        let follows =
+            self.consensus.node().leader().is_some_and(|leader| leader != self.settings.id);
+        if self.release_at().is_some_and(|at| now >= at || follows) {
             self.pending_requests.release_responses();
         }
         if !buggify!("driver_polls_leases_later") {
