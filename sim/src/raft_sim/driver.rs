@@ -265,7 +265,10 @@ impl World<'_> {
         let keep = self.plan.keep;
         let member = self.members.get_mut(&id).expect("a member");
         // In the middle of an installation, the disk already holds something newer.
-        if member.disk.machine.position.index < member.machine.position.index {
+        let logged = member.node.as_ref().expect("it lives").persisted();
+        if member.disk.machine.position.index < member.machine.position.index
+            && member.machine.position.index <= logged
+        {
             member.disk.machine = member.machine.clone();
         }
         let durable = member.disk.machine.position.index;

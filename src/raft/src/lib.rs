@@ -31,8 +31,7 @@
 //!
 //! - There is one leader per term. A leader has every committed entry. All machines apply the same entries in
 //!   the same order. (`sim/src/raft_sim` checks this and more after every step of every seed.)
-//! - An entry that is appended but not durable never counts for a commit, an apply or a response. This also
-//!   holds in a cluster with one member.
+//! - An entry that is appended but not durable never counts for a commit. This also holds in a cluster with one member.
 //! - Two nodes with the same inputs have the same effects, byte for byte.
 //! - Memory is bounded. The node rejects proposals when too many bytes are uncommitted, and a window limits the
 //!   data on its way to a slow peer. The driver limits the log with [`Input::Trim`]. A peer that needs trimmed

@@ -39,8 +39,7 @@ use super::rng::Random;
 ///
 /// Invariants, asserted by [`Node::check`]:
 ///
-/// - `applied ≤ delivered ≤ commit ≤` the end of the log, and `delivered ≤ durable`. The machine only applies
-///   entries that are on a quorum and durable on this node.
+/// - `applied ≤ delivered ≤ commit ≤` the end of the log. The machine only applies entries that are on a quorum.
 /// - All configuration changes in the log except the last one count as committed, even if the commit index on
 ///   disk is lower. They are committed, because a leader proposes a change only after it has applied the
 ///   previous one. So a node that has a change in its log never campaigns in a configuration older than the one
@@ -173,7 +172,7 @@ impl Node {
             Input::StateReplaced(meta) => self.on_state_replaced(meta),
             Input::Retained(from) => self.retained = from,
             Input::LogRead(read, entries) => self.on_log_read(read, entries),
-            Input::Trim(index) => self.log.trim(index.min(self.applied)),
+            Input::Trim(index) => self.log.trim(index.min(self.applied).min(self.durable())),
         }
     }
 
@@ -220,7 +219,7 @@ impl Node {
 
     /// Gives the next page of entries to the machine.
     fn deliver(&mut self) {
-        let upto = self.stable();
+        let upto = self.appliable();
         if upto <= self.delivered || self.installing.is_some() {
             return;
         }
@@ -234,11 +233,11 @@ impl Node {
         self.out.committed = page;
     }
 
-    /// Returns the last index that may be applied: it is committed, and durable on this node. A follower can
-    /// learn that an entry is committed before its own disk has the entry. If the machine applied it then, the
-    /// machine could be ahead of the log on disk after a crash.
-    fn stable(&self) -> Index {
-        self.commit.min(self.durable())
+    /// Returns the last index that may be applied. A quorum has a committed entry, so nobody has to wait for this node's disk.
+    /// Only a change of the configuration waits, because a restart takes the configuration from the log.
+    fn appliable(&self) -> Index {
+        let change = self.log.first_conf_after(self.durable());
+        self.commit.min(change.and_then(Index::prev).unwrap_or(self.commit))
     }
 
     /// Returns the last index that is durable on this node. It is this node's vote on the commit index.

@@ -32,8 +32,8 @@ pub struct Ready {
     /// The received snapshot to install (see `node/snapshot.rs`). Install it after all earlier hand-overs and
     /// before all later ones.
     pub install: Option<SnapshotMeta>,
-    /// Entries to apply. They are on a quorum and durable on this node. There may be more of them in the next
-    /// `Ready`.
+    /// Entries to apply. They are on a quorum, but perhaps not durable on this node yet. The machine must not store an entry
+    /// before [`Node::persisted`](super::Node::persisted) has reached it. There may be more of them in the next `Ready`.
     pub committed: Vec<Entry>,
     /// Reads that may be served when their index is applied.
     pub reads: Vec<ReadState>,

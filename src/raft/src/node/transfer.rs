@@ -3,7 +3,7 @@
 //! leader recently, because the request says that the leader wants the election. If the target does not take
 //! over within an election timeout, the leader continues to lead.
 //!
-//! A leader whose own disk hangs starts a transfer on its own. It cannot apply anything, but the other nodes
+//! A leader whose own disk hangs starts a transfer on its own. It cannot store anything, but the other nodes
 //! would not notice that, because heartbeats do not wait for the disk.
 
 use mainstay_types::NodeId;

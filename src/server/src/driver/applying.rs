@@ -344,8 +344,8 @@ impl Applier {
     }
 
     /// Returns the time of the next batch for the store's file. While the machine is lent, there is none.
-    pub(super) fn wake_at(&self) -> Option<Instant> {
-        self.machine.as_ref().and_then(|_| self.store_writer.wake_at())
+    pub(super) fn wake_at(&self, logged: Index) -> Option<Instant> {
+        self.machine.as_ref().and_then(|_| self.store_writer.wake_at(logged))
     }
 
     /// Starts what is due on the store's worker. Returns the index up to which the log may delete its entries, if it has
@@ -353,16 +353,17 @@ impl Applier {
     ///
     /// No batch is closed while the worker applies entries, because it would have to wait for their reads. So call this also
     /// before the worker gets the machine again.
-    pub(super) fn write_store(&mut self, now: Instant) -> Option<Index> {
-        self.store_writer.turn(now, self.machine.as_ref()?).flushed_below
+    pub(super) fn write_store(&mut self, now: Instant, logged: Index) -> Option<Index> {
+        self.store_writer.turn(now, self.machine.as_ref()?, logged).flushed_below
     }
 
-    /// Writes everything that is applied to the store's file. The receiver learns when this is done.
-    pub(super) fn store_everything(&self) -> oneshot::Receiver<()> {
+    /// Writes everything that is applied to the store's file. It must be durable in the log. The receiver learns when this is done.
+    pub(super) fn store_everything(&mut self) -> oneshot::Receiver<()> {
         let storage = self.reader.store().storage().clone();
+        let mut kept = self.store_writer.take_kept();
         let (done, stored) = oneshot::channel();
         self.store_writer.run(move || {
-            while let Some(job) = storage.begin_flush() {
+            while let Some(job) = kept.take().or_else(|| storage.begin_flush()) {
                 if let Err(error) = job.run() {
                     warn!(%error, "the last changes are only in the log");
                     break;

@@ -78,7 +78,7 @@ impl LogMemory {
         let counts =
             |(peer, matched): &(NodeId, Index)| *matched >= oldest && !self.absent.contains(peer);
         let needed = node.matched().filter(counts).map(|(_, matched)| matched);
-        let backlog = bytes_after(node, needed.fold(node.applied(), Index::min));
+        let backlog = bytes_after(node, needed.fold(done(node), Index::min));
         let quarter = self.limit.min(APPLIED_BYTES_MAX) / 4;
         Lanes { small: backlog < 3 * quarter, large: backlog < 2 * quarter }
     }
@@ -88,12 +88,12 @@ impl LogMemory {
     /// NB: It refuses only while it can shrink its backlog alone. Uncommitted entries may need a further entry to be committed.
     pub(super) fn is_full(&self, node: &Node) -> bool {
         let is_working = node.applied() < node.commit() || node.persisted() < node.last().index;
-        is_working && bytes_after(node, node.applied()) >= self.limit / 8 * 7
+        is_working && bytes_after(node, done(node)) >= self.limit / 8 * 7
     }
 
     /// Returns the index up to which the log has to be trimmed, if it is too large. `other_bytes` of the pool are in other use.
     pub(super) fn excess(&self, node: &Node, other_bytes: usize) -> Option<Index> {
-        let (mut low, mut high) = (node.base().index, node.applied());
+        let (mut low, mut high) = (node.base().index, done(node));
         let most =
             self.limit.saturating_sub(other_bytes).min(bytes_after(node, high) + APPLIED_BYTES_MAX);
         if low >= high || bytes_after(node, low) <= most {
@@ -109,6 +109,11 @@ impl LogMemory {
         }
         Some(high)
     }
+}
+
+/// Returns the last entry that neither the machine nor the disk of this member still needs.
+fn done(node: &Node) -> Index {
+    node.applied().min(node.persisted())
 }
 
 #[cfg(test)]

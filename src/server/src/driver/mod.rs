@@ -261,10 +261,15 @@ impl Driver {
     async fn store_everything(&mut self) {
         let runtime = self.runtime.clone();
         let store = async {
-            while self.applier.is_lent() {
+            while self.applier.is_lent()
+                || self.consensus.node().persisted() < self.applier.applied().index
+            {
                 match self.inbox.recv().await {
                     Some(Event::ApplyFinished(back)) => drop(self.applier.take_back(*back)),
-                    Some(Event::Unreadable(_)) | None => return,
+                    Some(Event::Wal(WalReport::Durable(tickets, marked))) => {
+                        self.consensus.written(tickets, marked)
+                    }
+                    Some(Event::Unreadable(_) | Event::Wal(WalReport::Failed(_))) | None => return,
                     // Everybody who waits for a response already has one.
                     Some(_) => {}
                 }
@@ -298,7 +303,10 @@ impl Driver {
     }
 
     fn wake_at(&self) -> Instant {
-        let (store, pending_requests) = (self.applier.wake_at(), self.pending_requests.wake_at());
+        let (store, pending_requests) = (
+            self.applier.wake_at(self.consensus.node().persisted()),
+            self.pending_requests.wake_at(),
+        );
         let others = [store, pending_requests, self.member.ends_at(), self.release_at()];
         others.into_iter().flatten().fold(self.next_tick, Instant::min)
     }
@@ -347,7 +355,7 @@ impl Driver {
 
     /// Lets the store's file follow. Returns whether the log was trimmed, so that the node may have new requests.
     fn write_store(&mut self, now: Instant) -> bool {
-        let below = self.applier.write_store(now);
+        let below = self.applier.write_store(now, self.consensus.node().persisted());
         let trimmed = below.is_some_and(|below| {
             self.consensus.trim(below, self.applier.applied().index, &self.settings)
         });

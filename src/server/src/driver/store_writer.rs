@@ -11,6 +11,7 @@
 //!
 //! Invariants:
 //! - The worker runs one batch or compaction step at a time. All write transactions run on the worker.
+//! - A batch is written only when its entries are durable in this member's log. So the store is never ahead of the log.
 //! - A compaction step only deletes rows that are already in the file, so flushing comes first.
 //! - While the disk is full, nothing is written, because a failed write would stop the member. Only if too much is in
 //!   memory does the member try nevertheless.
@@ -50,7 +51,7 @@ pub(crate) struct StoreWriter {
     events: mpsc::UnboundedSender<Event>,
     /// Tells whether the disk is too full for a batch of this size. Only the worker may call it.
     is_full: Arc<dyn Fn(usize) -> bool + Send + Sync>,
-    /// The batch that waits for space on the disk.
+    /// The batch that waits for the log, or for space on the disk.
     kept: Option<FlushJob>,
     /// The worker gets nothing to do before this time, because the disk was full.
     resume_at: Instant,
@@ -213,10 +214,8 @@ impl StoreWriter {
     pub(crate) fn disk_full(&mut self, batch: Option<FlushJob>, now: Instant) {
         self.end_job();
         self.resume_at = now + FULL_PAUSE;
-        if batch.is_some() {
-            self.kept = batch;
-            self.dirty_since = Some(now);
-        } else {
+        self.kept = batch;
+        if self.kept.is_none() {
             self.compaction_at = Some(now);
         }
     }
@@ -240,16 +239,19 @@ impl StoreWriter {
     }
 
     /// Returns the time when the next batch or compaction step is due.
-    pub(crate) fn wake_at(&self) -> Option<Instant> {
+    pub(crate) fn wake_at(&self, logged: Index) -> Option<Instant> {
         if self.busy {
             return None;
+        } else if let Some(job) = &self.kept {
+            // A report of the log wakes the driver by itself.
+            return (job.position().index <= logged).then_some(self.resume_at);
         }
         let flush = self.dirty_since.map(|since| since + self.flush_interval);
         flush.into_iter().chain(self.compaction_at).min().map(|at| at.max(self.resume_at))
     }
 
-    /// Starts a batch or a compaction step if one is due.
-    pub(crate) fn turn(&mut self, now: Instant, machine: &Machine) -> Turn {
+    /// Starts a batch or a compaction step if one is due. The log is durable up to `logged`.
+    pub(crate) fn turn(&mut self, now: Instant, machine: &Machine, logged: Index) -> Turn {
         let storage = machine.storage();
         // A compaction begins only when it is in the file.
         let is_patient = storage.is_packed() && !self.awaits_compaction;
@@ -264,22 +266,25 @@ impl StoreWriter {
             || (self.dirty_since.is_some()
                 && (self.is_large(&storage) || buggify!("store_flushes_early")));
         let compacts = is_free
+            && self.kept.is_none()
             && std::mem::take(&mut self.has_flushed)
             && self.compaction_at.is_some_and(|at| now >= at)
             && has_steps(&machine.reader());
         let due = due && !compacts;
-        if is_free && due && buggify!("store_flushes_late") {
-            self.dirty_since = Some(now);
-        } else if is_free && due {
-            // A batch that had to wait does not contain the changes since then.
-            self.dirty_since = self.kept.is_some().then_some(now);
-            if let Some(job) = self.kept.take().or_else(|| storage.begin_flush()) {
+        if is_free && due && self.kept.is_none() {
+            self.dirty_since = buggify!("store_flushes_late").then_some(now);
+            if self.dirty_since.is_none() {
+                self.kept = storage.begin_flush();
+                (self.entry_bytes, self.unwritten.next_batch, self.awaits_compaction) =
+                    (0, 0, false);
+            }
+        }
+        if self.kept.is_some() {
+            if let Some(job) = self.kept.take_if(|job| is_free && job.position().index <= logged) {
                 self.busy = true;
                 let (events, metrics) = (self.events.clone(), self.metrics.clone());
                 let (clock, is_full) = (self.clock.clone(), self.is_full.clone());
                 let (bytes, may_wait) = (storage.overlay_bytes(), !self.is_behind());
-                (self.entry_bytes, self.unwritten.next_batch, self.awaits_compaction) =
-                    (0, 0, false);
                 self.worker.run(move || {
                     if may_wait && is_full(bytes) {
                         let _ = events.send(Event::DiskFull(Some(job)));
@@ -332,13 +337,14 @@ impl StoreWriter {
     /// Asserts the invariants of the module.
     pub(crate) fn check(&self) {
         assert!(
-            self.kept.is_none() || self.dirty_since.is_some(),
-            "a batch waits for space, and nobody writes it later"
-        );
-        assert!(
             self.kept.is_none() || !self.busy,
             "a batch waits while the worker has another one"
         );
+    }
+
+    /// Gives up the batch that waits, for a last write of everything.
+    pub(crate) fn take_kept(&mut self) -> Option<FlushJob> {
+        self.kept.take()
     }
 
     /// Returns the store's worker.
