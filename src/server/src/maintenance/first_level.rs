@@ -1,8 +1,8 @@
 //! Raises a new cluster to the format level of its first stores.
 //!
 //! A new cluster creates its stores at the newest level, so that a large restore needs no conversion. Its log must still
-//! begin at the first level, because the initial members may run different releases. A member with such a store cannot go
-//! back to an older release anyway. So it proposes its level as soon as all members support it.
+//! begin at the first level, because the initial members may run different releases. If most members have such a store, the
+//! cluster cannot go back to an older release anyway. So they propose its level as soon as all members support it.
 
 use std::time::Duration;
 
@@ -38,12 +38,46 @@ pub(crate) async fn attempt(local: &LocalMember) -> Result<(), ServeError> {
     local.read_barrier().await?;
     let status = UpgradeStatus::ask(local).await;
     status.check(level)?;
-    if level > status.level {
+    if is_new(&status, level) {
         local.propose(Op::FormatLevelSet { level }).await?;
     }
     Ok(())
 }
 
+/// Tells whether most stores are ahead of the cluster. One may belong to a founder that came late to an older cluster.
+fn is_new(status: &UpgradeStatus, level: FormatLevel) -> bool {
+    let ahead =
+        status.members.iter().filter(|it| it.levels.as_ref().is_ok_and(|it| it.store >= level));
+    level > status.level && ahead.count() > status.members.len() / 2
+}
+
 fn due(local: &LocalMember) -> Option<FormatLevel> {
     Some(Levels::of(local).store).filter(|store| *store > local.reader().members().level())
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_types::NodeId;
+
+    use super::*;
+    use crate::frontend::MemberLevels;
+
+    #[test]
+    fn a_late_founder_does_not_finalize_an_upgrade() {
+        let member = |store| MemberLevels {
+            id: NodeId(1),
+            name: String::new(),
+            release: None,
+            levels: Ok(Levels {
+                supported: FormatLevel::NEWEST,
+                store: FormatLevel::new(store),
+                is_converting: false,
+            }),
+        };
+        for (stores, expected) in [([1, 1, 2], false), ([1, 2, 2], true)] {
+            let status =
+                UpgradeStatus { level: FormatLevel::FIRST, members: stores.map(member).into() };
+            assert_eq!(is_new(&status, FormatLevel::new(2)), expected, "{stores:?}");
+        }
+    }
 }

@@ -22,7 +22,7 @@ pub(super) async fn run(shell: &Shell, action: &str) -> Outcome {
     let (client, limit) = (shell.client()?, shell.limit().map(|limit| limit + MEMBER_TIMEOUT));
     let explain = |error: mainstay_client::Error| match error.code() {
         tonic::Code::Unimplemented => failed(
-            "this member knows no format levels. Give --endpoints of a member with Mainstay 0.1.0 or later",
+            "this member knows no format levels. Give --endpoints of a member that runs a release of Mainstay",
         ),
         _ => error.into(),
     };
