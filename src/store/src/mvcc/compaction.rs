@@ -54,6 +54,9 @@ const META_FINISHED_COMPACTION: &[u8] = b"mvcc/scrubbed";
 /// The number of compactions whose hashes are remembered. It is the same as in etcd.
 const HASHES_MAX: usize = 10;
 
+/// A step ends when it has copied this many bytes of deleted keys.
+const KEY_BYTES_MAX: usize = 1 << 20;
+
 /// A step in a packed store reads this many times the rows.
 const PACKED_STEPS: usize = 16;
 
@@ -389,7 +392,7 @@ impl Store {
         drop(physical_compaction);
         let mut rows = Vec::new();
         let mut keys = Vec::new();
-        let mut seen = 0;
+        let (mut seen, mut key_bytes) = (0, 0);
         let from = codec::row_key(next);
         let to = codec::row_key(RowId::new(target.next(), 0));
         for (key, stored) in
@@ -406,9 +409,10 @@ impl Store {
                 let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
                 keys.push((Bytes::copy_from_slice(body.key), id));
                 rows.push(id);
+                key_bytes += body.key.len();
             }
             next = RowId::new(id.main, id.sub + 1);
-            seen += step_weight(&stored);
+            seen = if key_bytes < KEY_BYTES_MAX { seen + step_weight(&stored) } else { rows_max };
             if seen >= rows_max {
                 break;
             }

@@ -89,6 +89,23 @@ fn hashes_are_those_of_a_real_etcd() {
 /// Issue: right after a compaction, HashKV returned the hash of a state that never existed. Physical compaction counted
 /// as complete before its transaction was committed, so rows that still existed were hashed.
 #[test]
+fn a_step_of_a_compaction_keeps_few_long_keys_in_memory() {
+    let (mut member, key) = (Member::new(), "k".repeat(300_000));
+    member.store().storage().pack();
+    for _ in 0..12 {
+        member.apply(Op::Put(put(&key, "v")));
+        member.apply(Op::DeleteRange(delete(&key)));
+    }
+    member.apply(Op::Compact { revision: member.store().revision().0, physical: false });
+    member.flush();
+    let store = member.store();
+    while store.compaction_pending() {
+        store.storage().maintenance(|txn| store.compaction_step(txn, 1000)).unwrap().unwrap();
+        assert!(store.take_removed() <= 8);
+    }
+}
+
+#[test]
 fn the_hash_is_the_same_at_every_moment_of_the_compaction() {
     let mut member = Member::new();
     for round in 0..4 {
