@@ -32,7 +32,7 @@ pub(super) fn definition() -> Command {
                     "Makes the data directory of a new cluster's member from a backup.\n\n\
                      FILE can also be the data directory of a member that does not start, or its data.mdb. The command \
                      then salvages the store and the usable part of the log, and does not change them. It needs about \
-                     twice the size of the store in $TMPDIR.",
+                     twice the size of the uncompressed data in $TMPDIR.",
                 )
                 .arg(file())
                 .arg(text("source-wal-dir", "the --wal-dir of the data directory to salvage"))

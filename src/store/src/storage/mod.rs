@@ -94,7 +94,7 @@ use schema::{
     PACKED_VERSION, format_row,
 };
 pub(crate) use view::is_crossed;
-pub use view::{Data, KeptView, View};
+pub use view::{Data, KeptView, UNREADABLE, View};
 pub use writeback::before_sync;
 
 /// A function that is called with a name between two effects. See the crash points of the runtime.
@@ -110,10 +110,6 @@ pub struct StorageOptions {
     pub dirty_bytes_max: usize,
     /// Whether a new store is packed. An existing one keeps its format.
     pub is_packed: bool,
-    /// Whether this program may open a packed store.
-    pub may_be_packed: bool,
-    /// The usual size of a block, from which the other sizes of the packed format follow. Only tests change it.
-    pub block_bytes: usize,
     /// The memory of a packed store for decompressed rows and for its change buffer. Each gets half.
     pub cache_bytes: usize,
     /// The most views that may be held at the same time by all threads.
@@ -135,8 +131,6 @@ impl Default for StorageOptions {
             data_bytes: 0,
             dirty_bytes_max: usize::MAX,
             is_packed: false,
-            may_be_packed: true,
-            block_bytes: 64 << 10,
             cache_bytes: 128 << 20,
             max_readers: 1024,
             unsynced: false,
@@ -164,7 +158,7 @@ struct OpenStore {
     /// NB: Never take this lock while you hold the one of the state.
     defrag: Mutex<Defrag>,
     unfinished: Unfinished,
-    block_bytes: usize,
+    block_bytes: AtomicUsize,
     cache_bytes: AtomicUsize,
 }
 
@@ -293,9 +287,7 @@ impl Storage {
             .transpose()?
         {
             Some(Some(FORMAT_VERSION)) => None,
-            Some(Some(PACKED_VERSION)) if options.may_be_packed => {
-                Some(Packed::load(lmdb.physical(&reader), options.block_bytes)?)
-            }
+            Some(Some(PACKED_VERSION)) => Some(Packed::load(lmdb.physical(&reader))?),
             Some(Some(found)) => return Err(StorageError::Version { dir: dir.to_owned(), found }),
             _ => return Err(StorageError::NotMainstay(dir.to_owned())),
         };
@@ -347,7 +339,7 @@ impl Storage {
             crash_point: options.crash_point,
             defrag: Mutex::default(),
             unfinished: Unfinished::default(),
-            block_bytes: options.block_bytes,
+            block_bytes: AtomicUsize::new(packed::BLOCK_BYTES),
             cache_bytes: AtomicUsize::default(),
         };
         let storage = Self { shared: Arc::new(shared) };
@@ -360,6 +352,13 @@ impl Storage {
         if self.shared.read().packed.is_none() {
             self.shared.write().packed.get_or_insert_with(Packed::wanted);
         }
+    }
+
+    /// Sets the usual size of new blocks, from which the other sizes of the packed format follow. With small ones, a test needs
+    /// few rows. The size is not stored.
+    pub fn set_block_bytes(&self, bytes: usize) {
+        self.shared.block_bytes.store(bytes, Ordering::Relaxed);
+        self.shared.write().packed.iter_mut().for_each(|packed| packed.is_converting = true);
     }
 
     /// Tells whether the store is packed, or will be with its next commit.
@@ -731,7 +730,7 @@ impl OpenStore {
             txn.remember_changes();
         }
         let (block_bytes, cache_bytes) =
-            (self.block_bytes, self.cache_bytes.load(Ordering::Relaxed));
+            (self.block_bytes.load(Ordering::Relaxed), self.cache_bytes.load(Ordering::Relaxed));
         let sizes = Sizes { block_bytes, cache_bytes, index_bytes: lmdb.index_bytes() };
         let packed = self.read().packed.clone();
         let mut txn = WriteTxn::new(txn, packed, sizes);

@@ -169,6 +169,9 @@ impl<'s> View<'s> {
     }
 }
 
+/// The beginning of the message with which a view panics on damage.
+pub const UNREADABLE: &str = "cannot read the store: ";
+
 /// The state at one moment, for a later view on any thread. It does not keep the store open.
 pub struct KeptView {
     shared: Weak<OpenStore>,
@@ -402,7 +405,7 @@ impl OpenStore {
             Ok(value) => value,
             Err(error) => {
                 self.poison(&error);
-                panic!("cannot read the store: {error}");
+                panic!("{UNREADABLE}{error}");
             }
         }
     }
