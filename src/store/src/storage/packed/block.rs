@@ -12,6 +12,7 @@
 //! Numbers are little-endian. `crc` is the CRC-32C of the block's key in LMDB and of all that follows the crc.
 
 use std::cell::RefCell;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -32,6 +33,9 @@ const ALONE: u16 = u16::MAX - 1;
 
 /// The most rows that a lookup decompresses before the wanted one.
 const DEPTH_MAX: u8 = 5;
+
+/// A search of a row becomes a binary one after this many guesses.
+const GUESSES_MAX: usize = 6;
 
 const ROWS_MAX: usize = 2048;
 
@@ -163,20 +167,31 @@ impl<'t> Block<'t> {
             .partition_point(|entry| entry[..12] < *key || (includes_key && entry[..12] == *key))
     }
 
+    /// Returns the place of a row. The caller passes the block's `name`, which saves a cache miss.
     #[inline]
-    pub fn find(&self, key: &RowKey) -> Option<usize> {
-        let number = |key: &[u8]| {
-            let (main, sub) = key.split_first_chunk().expect("a key has 12 bytes");
-            (
-                u64::from_be_bytes(*main),
-                u32::from_be_bytes(*sub.first_chunk().expect("a key has 12 bytes")),
-            )
+    pub fn find(&self, key: &RowKey, name: &RowKey) -> Option<usize> {
+        let number = |&[main @ .., a, b, c, d]: &RowKey| {
+            (u64::from_be_bytes(main), u32::from_be_bytes([a, b, c, d]))
         };
-        // Until a compaction, most rows have the next revision. A good guess saves the cache misses of a search.
-        let wanted = number(key);
-        let guess = usize::try_from(wanted.0.wrapping_sub(number(&self.entries[0]).0)).ok();
-        let guess = guess.filter(|at| *at < self.rows() && self.key(*at) == key);
-        guess.or_else(|| self.entries.binary_search_by_key(&wanted, |entry| number(entry)).ok())
+        // Rows are spread evenly over the revisions, so interpolation has fewer cache misses than a binary search.
+        let (wanted, first, end) = (number(key), number(self.key(0)), number(name));
+        let between = self.rows() as f64 - 1.0 - (f64::from(end.1) - f64::from(first.1));
+        let density = between / (end.0 as f64 - first.0 as f64).max(1.0);
+        let (mut left, mut at) = (0..self.rows(), 0);
+        for probe in 0.. {
+            let found = number(self.key(at));
+            match found.cmp(&wanted) {
+                Ordering::Equal => break,
+                Ordering::Less => left.start = at + 1,
+                Ordering::Greater => left.end = at,
+            }
+            let last = left.clone().next_back()?;
+            let distance = (wanted.0 as f64 - found.0 as f64) * density + f64::from(wanted.1)
+                - f64::from(found.1);
+            let guess = ((at as f64 + distance + 0.5) as usize).clamp(left.start, last);
+            at = if probe < GUESSES_MAX { guess } else { left.start.midpoint(last) };
+        }
+        Some(at)
     }
 
     /// Returns the payload and the base of a row.

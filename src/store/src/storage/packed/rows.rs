@@ -11,7 +11,7 @@ use super::super::error::StorageError;
 use super::super::lmdb::{Cursor, Order, PhysicalRows};
 use super::super::view::Data;
 use super::block::{Block, Memo};
-use super::{BLOCKS, DELETED, RowKey, physical, unseal};
+use super::{BLOCKS, DELETED, RowKey, physical, row_key, unseal};
 
 /// The memory of a cached row in addition to its bytes.
 const CACHED_ROW_BYTES: u64 = 160;
@@ -95,8 +95,9 @@ impl<'t> PhysicalRows<'t> {
     /// Returns the block with a row, and the row's place. The row may be marked as deleted.
     #[inline]
     pub(super) fn locate(self, key: &RowKey) -> Result<Option<(Block<'t>, usize)>, StorageError> {
-        let block = self.block_from(key)?.map(|(_, stored)| Block::parse(stored)).transpose()?;
-        Ok(block.and_then(|block| Some((block, block.find(key)?))))
+        let Some((name, stored)) = self.block_from(key)? else { return Ok(None) };
+        let (block, name) = (Block::parse(stored)?, row_key(&name[1..])?);
+        Ok(block.find(key, &name).map(|at| (block, at)))
     }
 
     /// Verifies that damage does not hide a packed row.
