@@ -22,8 +22,10 @@ fn flipped_bits_are_found_or_harmless() {
     assert!(logs.len() > 4 && logs.iter().map(|sweep| sweep.flips).sum::<u64>() > 150);
     // LMDB has no checksums of pages, but every row carries its own, and what is missing is missed: see
     // the docs of `storage/lmdb.rs` for what is not.
-    let [store] = stores[..] else { panic!("one store: {sweeps:?}") };
-    let wrong = count(store, Verdict::Wrong) + count(store, Verdict::WrongLater);
-    assert_eq!(wrong, 0, "{:#?}", store.places);
-    assert!(count(store, Verdict::Rejected) + count(store, Verdict::Noticed) > 100, "{store:?}");
+    assert_eq!(stores.len(), 2, "one store for each level: {sweeps:?}");
+    for store in stores {
+        let wrong = count(store, Verdict::Wrong) + count(store, Verdict::WrongLater);
+        assert_eq!(wrong, 0, "{:#?}", store.places);
+        assert!(count(store, Verdict::Rejected) + count(store, Verdict::Noticed) > 50, "{store:?}");
+    }
 }

@@ -126,11 +126,11 @@ fn flips(step: u64) -> bool {
     };
     println!("\none flipped bit in every {step}-th byte, one at a time\n");
     let sweeps = bit_rot::sweep(&program, step);
-    print!("{:<46} {:>8} {:>8}", "file", "bytes", "flips");
+    print!("{:<56} {:>8} {:>8}", "file", "bytes", "flips");
     Verdict::ALL.iter().for_each(|verdict| print!(" {:>13}", verdict.name()));
     println!();
     for Sweep { file, bytes, flips, verdicts, .. } in &sweeps {
-        print!("{file:<46} {bytes:>8} {flips:>8}");
+        print!("{file:<56} {bytes:>8} {flips:>8}");
         for verdict in Verdict::ALL {
             print!(" {:>13}", verdicts.get(&verdict).copied().unwrap_or(0));
         }

@@ -19,8 +19,9 @@ use std::time::Duration;
 use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::machine::Machine;
 use mainstay_store::mvcc::CompactionProgress;
+use mainstay_types::FormatLevel;
 
-use super::member::{LOG, Reference, Stage, close, image};
+use super::member::{BLOCK_BYTES, LOG, Reference, Stage, close, image};
 use super::{Machine as Computer, operations};
 
 /// The result of one flipped bit.
@@ -76,7 +77,7 @@ impl Verdict {
 /// The counts for one file.
 #[derive(Clone, Debug, Default)]
 pub struct Sweep {
-    /// The file, relative to the data directory.
+    /// The format level, and the file relative to the data directory.
     pub file: String,
     /// Its length.
     pub bytes: u64,
@@ -92,19 +93,33 @@ pub struct Sweep {
 /// this program, whose hidden command runs [`probe`].
 pub fn sweep(program: &Path, step: u64) -> Vec<Sweep> {
     let dir = crate::temporary_dir();
-    let template = dir.path().join("template");
-    std::fs::create_dir(&template).expect("the directory is new");
-    prepare(&template);
-    files(&template).into_iter().map(|file| sweep_file(program, &template, &file, step)).collect()
+    let mut sweeps = Vec::new();
+    for level in [FormatLevel::NEWEST, FormatLevel::FIRST] {
+        let template = dir.path().join(format!("level-{level}"));
+        std::fs::create_dir(&template).expect("the directory is new");
+        prepare(&template, level);
+        // Only the store differs between the levels.
+        let files = files(&template)
+            .into_iter()
+            .filter(|file| level == FormatLevel::NEWEST || file.ends_with("data.mdb"));
+        sweeps.extend(files.map(|file| Sweep {
+            file: format!("level {level}: {file}"),
+            ..sweep_file(program, &template, &file, step)
+        }));
+    }
+    sweeps
 }
 
 /// Creates the member to be damaged. The store holds most of the history, the log holds all of it, and the member
 /// was closed in an orderly way.
-fn prepare(root: &Path) {
+fn prepare(root: &Path, level: FormatLevel) {
     super::in_simulation(|| {
         let reference = Reference::new();
         let computer = Computer::new(None);
-        operations::mostly_stored(&mut Stage::new(&computer.host, &reference));
+        let mut stage = Stage::new(&computer.host, &reference);
+        stage.level = level;
+        operations::mostly_stored(&mut stage);
+        drop(stage);
         super::copy(&computer.root(), root);
     });
 }
@@ -250,6 +265,7 @@ fn look(computer: &Computer, reference: &Reference, goes_on: bool) -> std::threa
         };
         drop(booted.log);
         let mut machine = booted.machine;
+        machine.storage().set_block_bytes(BLOCK_BYTES);
         let seen = asked(&machine, reference);
         let seen = match seen {
             Seen::Right if goes_on => go_on(&mut machine, reference),

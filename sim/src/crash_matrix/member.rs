@@ -22,6 +22,9 @@ use crate::runtime::disk::{HostDisk, SimDisk};
 /// The segments are small, so that the log soon begins another one.
 pub(super) const LOG: WalOptions = WalOptions { segment_bytes: 3_072, unsynced: false };
 
+/// The blocks are small, so that the history fills many, and its conversion takes several steps.
+pub(super) const BLOCK_BYTES: usize = 48;
+
 /// The history: all entries, and the state that clients must see after each of them.
 pub(super) struct Reference {
     pub(super) cluster: ClusterId,
@@ -187,6 +190,8 @@ pub(super) struct Stage<'a> {
     pub(super) machine: Option<Machine>,
     lock: Option<Lock>,
     pub(super) promise: Promise,
+    /// The format level at which a new member begins.
+    pub(super) level: FormatLevel,
 }
 
 pub(super) type Act = Result<(), String>;
@@ -211,6 +216,7 @@ impl<'a> Stage<'a> {
             machine: None,
             lock: None,
             promise: Promise::default(),
+            level: FormatLevel::NEWEST,
         }
     }
 
@@ -227,6 +233,7 @@ impl<'a> Stage<'a> {
             hard: booted.restored.hard_state,
             entries: booted.restored.entries,
         };
+        booted.machine.storage().set_block_bytes(BLOCK_BYTES);
         let stored = booted.machine.applied().index;
         self.promise = Promise {
             bootstrapped: true,
@@ -251,7 +258,7 @@ impl<'a> Stage<'a> {
         let content = Content { mark: last, hard, entries: Vec::new() };
         (self.promise.synced, self.promise.next) = (content.clone(), content);
         (self.promise.stored, self.promise.stored_next) = (last.index, last.index);
-        let new_member = NewMember { id, cluster_id, entries, level: FormatLevel::NEWEST };
+        let new_member = NewMember { id, cluster_id, entries, level: self.level };
         said(datadir::create(&self.disk, &self.paths, &new_member, LOG, || 0x5eed, |_| ()))?;
         self.promise.bootstrapped = true;
         Ok(())
@@ -452,10 +459,20 @@ fn judge(
         .filter(|entry| reference.entries.get(place(entry.index)).is_some_and(|e| e == *entry))
         .cloned()
         .collect();
+    machine.storage().set_block_bytes(BLOCK_BYTES);
+    convert(&machine.storage())?;
     machine.apply(&entries);
     let end = machine.applied().index;
     machine.check();
     compare(reference, end, machine)
+}
+
+/// Finishes the conversion of a store, if it has begun.
+pub(super) fn convert(storage: &Storage) -> Act {
+    while storage.is_converting() {
+        said(storage.maintenance(|_| ()))?;
+    }
+    Ok(())
 }
 
 fn place(index: Index) -> usize {

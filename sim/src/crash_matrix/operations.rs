@@ -9,9 +9,9 @@ use mainstay_store::machine::snapshot::{Receiver, Sender};
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_store::mvcc::CompactionProgress;
 use mainstay_store::storage::{Copied, Storage, StorageOptions, generations};
-use mainstay_types::{Index, NodeId, Term};
+use mainstay_types::{FormatLevel, Index, NodeId, Term};
 
-use super::member::{Act, INITIAL_MEMBERS, Stage, close, said};
+use super::member::{Act, INITIAL_MEMBERS, Stage, close, convert, said};
 
 /// One row of the matrix.
 pub struct Operation {
@@ -39,6 +39,24 @@ pub const ALL: &[Operation] = &[
     Operation { name: "snapshot receive", begins_fresh: false, prepare: behind, act: receive },
     Operation { name: "snapshot install", begins_fresh: false, prepare: behind, act: install },
     Operation { name: "defragment", begins_fresh: false, prepare: mostly_stored, act: defragment },
+    Operation {
+        name: "level 1 flush",
+        begins_fresh: false,
+        prepare: all_logged_at_level_1,
+        act: flush,
+    },
+    Operation {
+        name: "level 1 compaction",
+        begins_fresh: false,
+        prepare: all_logged_at_level_1,
+        act: compact,
+    },
+    Operation {
+        name: "conversion",
+        begins_fresh: false,
+        prepare: mostly_stored_at_level_1,
+        act: raise_level,
+    },
 ];
 
 const TERM: Term = Term(2);
@@ -187,6 +205,27 @@ pub(super) fn mostly_stored(stage: &mut Stage<'_>) {
         stage.flush().expect("nothing fails");
     }
     shut(stage);
+}
+
+fn all_logged_at_level_1(stage: &mut Stage<'_>) {
+    stage.level = FormatLevel::FIRST;
+    all_logged(stage);
+}
+
+fn mostly_stored_at_level_1(stage: &mut Stage<'_>) {
+    stage.level = FormatLevel::FIRST;
+    mostly_stored(stage);
+}
+
+/// Converts the store to the packed format. It writes its last entries meanwhile.
+fn raise_level(stage: &mut Stage<'_>) -> Act {
+    let storage = stage.machine().storage();
+    storage.pack();
+    said(storage.maintenance(|_| ()))?;
+    stage.apply(u64::try_from(stage.reference.entries.len()).expect("few"));
+    stage.flush()?;
+    assert!(storage.is_converting(), "the steps are too large for the history");
+    convert(&storage)
 }
 
 /// Three batches. One contains a membership change.

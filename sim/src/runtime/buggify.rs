@@ -268,6 +268,7 @@ pub const SITES: &[&str] = &[
     "store_flushes_late",
     "store_forgets_to_trim",
     "store_merges_before",
+    "store_packs_small_blocks",
     "transport_dials_late",
     "transport_hangs_up",
     "transport_loses_a_batch",

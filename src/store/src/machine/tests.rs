@@ -101,8 +101,13 @@ impl World {
 
 pub(super) fn open_storage(dir: &std::path::Path) -> Storage {
     let options = StorageOptions { map_bytes: 1 << 30, ..StorageOptions::default() };
-    Storage::open_or_create(dir, options).unwrap()
+    let storage = Storage::open_or_create(dir, options).unwrap();
+    storage.set_block_bytes(64);
+    storage
 }
+
+/// The operation that begins the conversion to a packed store.
+pub(super) const PACK: Op = Op::FormatLevelSet { level: crate::cluster::level::PACKED };
 
 pub(super) fn command(id: u64, op: Op) -> Payload {
     let command = Command::unmarked(RequestId::anonymous(id), op);

@@ -4,16 +4,14 @@ use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
-use mainstay_types::ClusterId;
-use mainstay_types::FormatLevel;
+use mainstay_types::{ClusterId, FormatLevel};
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, Trailer, stays};
 use crate::lease;
 use crate::machine::MachineError;
 use crate::machine::tables::State;
 use crate::mvcc::{Corruption, CountsBuilder, GapCheck, ImportedRow};
-use crate::storage::SentBlock;
-use crate::storage::{BulkLoader, Storage, StorageError, StorageOptions, Table};
+use crate::storage::{BulkLoader, SentBlock, Storage, StorageError, StorageOptions, Table};
 
 /// The maximum number of keys that are read in one view while they are counted.
 const VIEW_KEYS_MAX: usize = 1000;

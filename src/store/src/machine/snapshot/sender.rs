@@ -79,7 +79,11 @@ impl Sender {
             revision: store.revision(),
             compact_revision: store.compact_revision(),
             cluster_id,
-            store_bytes: store.storage().used_bytes(),
+            store_bytes: if level > FormatLevel::FIRST {
+                store.storage().used_bytes()
+            } else {
+                store.storage().logical_bytes()
+            },
             level,
         };
         let view = store.storage().view();

@@ -4,6 +4,8 @@
 //! these may fail, but none may succeed with a wrong result. A flip in a leaf happens after the start for every second seed,
 //! because a start reads the leaves of small tables only.
 //!
+//! Half of the stores are packed.
+//!
 //! LMDB may crash on a damaged page, so the flips run in a child process. This command runs a thousand:
 //!
 //! ```text
@@ -38,12 +40,15 @@ use crate::storage::{Copied, Storage};
 
 /// The number of different keys, and of the seeds that share a store.
 const KEYS: u32 = 600;
-const SEEDS_PER_STORE: u64 = 100;
+const SEEDS_PER_STORE: u64 = 40;
+
+/// With this size, the index of a packed store is large enough for a journal.
+const BLOCK_BYTES: usize = 512;
 
 #[test]
 fn random_flips_cause_no_wrong_result_and_do_not_spread() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
-    let count = number("FLIPS").unwrap_or(40);
+    let count = number("FLIPS").unwrap_or(80);
     if let Some(first) = number("FLIPS_CHILD_FROM") {
         return run(first..count);
     }
@@ -106,6 +111,11 @@ struct Sample {
 impl Sample {
     fn new(seed: u64) -> Self {
         let (mut rng, mut world) = (StdRng::seed_from_u64(seed), World::new());
+        let is_packed = seed % 2 == 1;
+        if is_packed {
+            world.machine().storage().set_block_bytes(BLOCK_BYTES);
+            world.apply_op(super::PACK);
+        }
         for n in 1..=8 {
             let (user, role) = (format!("user{n}"), format!("role{n}"));
             let password = Secret(bytes("secret"));
@@ -154,6 +164,7 @@ impl Sample {
         std::fs::write(&path, &self.file).unwrap();
         before(&path);
         let machine = attempt(|| open(Storage::open(dir.path(), options()).ok()?));
+        machine.iter().for_each(|machine| machine.storage().set_block_bytes(BLOCK_BYTES));
         after(&path);
         (dir, machine)
     }
@@ -214,7 +225,8 @@ fn random_op(rng: &mut StdRng) -> Op {
         return Op::DeleteRange(DeleteRange { range, prev_kv: true });
     }
     let lease = LeaseId(rng.random_range(-8..=8).max(0));
-    let value = bytes(&rng.random::<u16>().to_string());
+    // Some values are long enough to be compressed.
+    let value = bytes(&rng.random::<u16>().to_string().repeat(if n % 3 == 0 { 30 } else { 1 }));
     Op::Put(Put { key: key(n), value, lease, prev_kv: true, ..Put::default() })
 }
 

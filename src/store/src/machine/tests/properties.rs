@@ -287,7 +287,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 10))]
 
     /// One machine applies entry by entry and keeps everything in memory. The other one applies batches,
-    /// flushes and compacts physically, and is restarted at any time. Their results must be equal.
+    /// flushes, compacts physically, converts its store, and is restarted at any time. Their results must be equal.
     #[test]
     fn machines_that_differ_in_everything_local_agree(
         log in any_log(60),
@@ -325,6 +325,7 @@ proptest! {
                     let applied = usize::try_from(applied.0).unwrap();
                     busy.machine().apply(&log[..applied]);
                 }
+                4 => busy.machine().storage().pack(),
                 _ => {}
             }
         }

@@ -93,6 +93,26 @@ fn a_snapshot_arrives_whole_and_goes_on_from_there() {
 }
 
 #[test]
+fn a_snapshot_of_packed_rows_has_their_blocks() {
+    let mut world = sample();
+    world.machine().storage().set_block_bytes(1024);
+    world.apply_op(super::PACK);
+    // This removes too few rows of the first block for a new one.
+    world.apply_op(Op::Compact { revision: 153, physical: false });
+    world.flush();
+    (0..20).for_each(|_| physical_compaction(&mut world, 100));
+    let (dir, sent) = (TempDir::new().unwrap(), chunks(&mut Sender::new(world.machine())));
+    let storage = receive(dir.path(), sent).unwrap();
+    let keys = |storage: &Storage| {
+        let view = storage.view();
+        let rows = view.scan(Table::Rows, Bound::Unbounded, Bound::Unbounded);
+        (view.block_after(&[], &[0xff]), Vec::from_iter(rows.map(|(key, _)| key.to_bytes())))
+    };
+    assert!(keys(&storage).0.is_some());
+    assert_eq!(keys(&storage), keys(&world.machine().storage()));
+}
+
+#[test]
 fn the_number_of_commits_does_not_grow_with_the_keys() {
     let commits = |keys: usize| {
         let mut world = World::new();
@@ -340,11 +360,15 @@ proptest! {
     /// state, and the rest of the log must lead to the same result.
     #[test]
     fn a_snapshot_of_any_state_is_that_state(
-        log in any_log(60),
+        mut log in any_log(60),
+        is_packed in any::<bool>(),
         at in any::<prop::sample::Index>(),
         compaction_steps in 0..6usize,
         compaction_rows in 1..20usize,
     ) {
+        if is_packed {
+            log[0].payload = super::command(1, super::PACK);
+        }
         let mut world = World::new();
         let (before, after) = log.split_at(at.index(log.len() + 1));
         prop_assume!(!before.is_empty());

@@ -58,6 +58,9 @@ const SUMMARY: &[u8] = &[0x83];
 pub(super) const BUFFERED: [Table; 4] =
     [Table::Keys, Table::Counts, Table::Leases, Table::LeaseKeys];
 
+/// The usual size of a block.
+pub(super) const BLOCK_BYTES: usize = 64 << 10;
+
 /// Plain rows are packed when they would fill this many blocks without compression.
 const PLAIN_BLOCKS: usize = 8;
 
@@ -121,13 +124,13 @@ impl Packed {
     }
 
     /// Reads the summary and the journal.
-    pub fn load(physical: PhysicalRows<'_>, block_bytes: usize) -> Result<Self, StorageError> {
+    pub fn load(physical: PhysicalRows<'_>) -> Result<Self, StorageError> {
         let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
         let summary = unseal(SUMMARY, physical.get(SUMMARY)?.ok_or_else(damaged)?)?;
         let (&[row_bytes, first, next], []) = summary.as_chunks() else { return Err(damaged()) };
         let (journal, buffer) =
             Journal::load(physical, u64::from_le_bytes(first)..u64::from_le_bytes(next))?;
-        let enough = PLAIN_BLOCKS * block_bytes;
+        let enough = PLAIN_BLOCKS * BLOCK_BYTES;
         let is_converting = plain_bytes(physical, enough)?.0 >= enough;
         Ok(Self {
             buffer: Arc::new(buffer),
@@ -159,7 +162,7 @@ fn plain_bytes(physical: PhysicalRows<'_>, enough: usize) -> Result<(usize, &[u8
 /// The sizes that a write transaction works with.
 #[derive(Clone, Copy)]
 pub(super) struct Sizes {
-    /// See [`StorageOptions::block_bytes`](super::StorageOptions).
+    /// See [`Storage::set_block_bytes`](super::Storage::set_block_bytes).
     pub block_bytes: usize,
     /// See [`StorageOptions::cache_bytes`](super::StorageOptions).
     pub cache_bytes: usize,

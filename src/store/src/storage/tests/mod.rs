@@ -31,6 +31,10 @@ fn options() -> StorageOptions {
     }
 }
 
+fn fixture(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("src/storage/fixtures").join(name)
+}
+
 fn at(index: u64) -> LogPosition {
     LogPosition::new(Index(index), Term(1))
 }

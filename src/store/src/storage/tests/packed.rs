@@ -7,8 +7,9 @@ use super::*;
 const BLOCK_BYTES: usize = 256;
 
 fn open(dir: &Path) -> Storage {
-    Storage::open_or_create(dir, StorageOptions { block_bytes: BLOCK_BYTES, ..options() })
-        .expect("the store opens")
+    let storage = super::open(dir);
+    storage.set_block_bytes(BLOCK_BYTES);
+    storage
 }
 
 fn row_key(number: u64) -> Bytes {
@@ -283,9 +284,96 @@ fn the_change_buffer_and_its_journal_stay_small() {
 }
 
 #[test]
-fn a_program_without_the_packed_format_rejects_it() {
+fn damage_of_a_block_is_not_written_anew() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    packed(dir.path()).close().wait();
-    let opened = Storage::open(dir.path(), StorageOptions { may_be_packed: false, ..options() });
-    assert!(matches!(opened, Err(StorageError::Version { found: 3, .. })), "{opened:?}");
+    let storage = open(dir.path());
+    storage.pack();
+    apply(&storage, (1..100).map(|at| Write::put(Table::Rows, row_key(at), row(at, 3))).collect());
+    flush(&storage);
+    storage.maintenance(|txn| txn.delete(Table::Rows, &row_key(1))).expect("written");
+    storage.close().wait();
+    let path = dir.path().join("data.mdb");
+    let (mut file, row) = (std::fs::read(&path).expect("a store"), row(2, 3));
+    let at = file.windows(row.len()).position(|it| it == row).expect("the row is not compressed");
+    file[at + 50] ^= 1;
+    std::fs::write(&path, file).expect("written");
+    let repacked = open(dir.path()).maintenance(|txn| txn.repack(&RowKey::default(), true));
+    assert!(matches!(repacked, Err(StorageError::Corruption(_))), "{repacked:?}");
+}
+
+/// Returns a directory with a copy of a compressed store.
+fn old_store(name: &str) -> tempfile::TempDir {
+    let (dir, file) =
+        (tempfile::tempdir().expect("a directory"), std::fs::File::open(fixture(name)));
+    let data = zstd::decode_all(file.expect("the fixture is there")).expect("it is compressed");
+    std::fs::write(dir.path().join("data.mdb"), data).expect("copied");
+    dir
+}
+
+#[test]
+fn a_store_of_release_0_1_0_keeps_its_hash_when_it_is_converted() {
+    let dir = old_store("release_0.1.0.mdb.zst");
+    let open = || {
+        Storage::open(dir.path(), StorageOptions { opaque_rows: false, ..options() })
+            .expect("it opens")
+    };
+    let hash = |storage: &Storage| {
+        crate::mvcc::Store::open(storage.clone()).expect("sound").hash_kv(0).expect("a hash").hash
+    };
+    // That release has reported this hash.
+    let (mut storage, expected) = (open(), 2_742_129_470);
+    assert_eq!(hash(&storage), expected);
+    let plain_bytes = storage.used_bytes();
+    storage.pack();
+    for _ in 0..8 {
+        storage.set_block_bytes(100);
+        storage.maintenance(|_| ()).expect("written");
+        storage.close().wait();
+        storage = open();
+        assert_eq!(hash(&storage), expected);
+    }
+    assert!(
+        storage.is_packed() && storage.used_bytes() < plain_bytes,
+        "{} of {plain_bytes}",
+        storage.used_bytes()
+    );
+}
+
+/// The store has blocks with all kinds of rows, deleted rows, plain rows and a journal.
+#[test]
+fn an_old_store_of_format_version_3_still_opens() {
+    let name = "store_v3.mdb.zst";
+    let write = |number: u64| {
+        let (table, key) = index_key(number as u16);
+        [
+            (Table::Rows, row_key(number), row(number, (number / 3) as u8)),
+            (table, key, row(number, 0)),
+        ]
+    };
+    if std::env::var_os("UPDATE_GOLDENFILES").is_some() && !fixture(name).exists() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let storage = open(dir.path());
+        storage.pack();
+        for number in 1..=100 {
+            apply(
+                &storage,
+                write(number).map(|(table, key, value)| Write::put(table, key, value)).into(),
+            );
+            flush(&storage);
+        }
+        storage.maintenance(|txn| txn.delete(Table::Rows, &row_key(7))).expect("written");
+        let file = std::fs::File::open(dir.path().join("data.mdb")).expect("a store");
+        std::fs::write(fixture(name), zstd::encode_all(file, 19).expect("compressed"))
+            .expect("saved");
+    }
+    let dir = old_store(name);
+    let storage = open(dir.path());
+    assert!(storage.cache_bytes() > 100, "the journal is empty");
+    let mut mirror = Mirror::from_iter(
+        (1..=100).flat_map(write).map(|(table, key, value)| ((table, key), value)),
+    );
+    mirror.remove(&(Table::Rows, row_key(7)));
+    for table in [Table::Rows, Table::Keys, Table::Counts, Table::LeaseKeys] {
+        compare(&storage, &mirror, table, (Bound::Unbounded, Bound::Unbounded));
+    }
 }

@@ -332,10 +332,6 @@ fn an_idle_reader_pins_nothing() {
     assert!(size < 16 * storage.used_bytes().max(100_000), "{size} bytes for the same 500 keys");
 }
 
-fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("src/storage/fixtures").join(name)
-}
-
 #[test]
 fn an_old_store_of_format_version_2_still_opens() {
     let fixture = fixture("store_v2.mdb");
