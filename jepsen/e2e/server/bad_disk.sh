@@ -11,11 +11,11 @@ mkdir -p "$small"
 
 # fill PREFIX N: puts up to N values of 1 MB under PREFIX until one is rejected; $filled is the number of
 # acknowledged puts, and $out the message of the rejection.
-head -c 1000000 /dev/zero | tr '\0' x >"$dir/value"
+value() { head -c 1000000 /dev/urandom; }
 fill() {
     filled=0 out=
     while [ "$filled" -lt "$2" ]; do
-        out=$(e put "$1$(printf %04d $filled)" <"$dir/value" 2>&1) || return 0
+        out=$(value | e put "$1$(printf %04d $filled)" 2>&1) || return 0
         filled=$((filled + 1))
     done
 }
@@ -111,7 +111,7 @@ like "the alarm is on" 'alarm:NOSPACE' "$(e alarm list)"
 like "the log says so" 'message exceeded backend quota; raising alarm' "$(cat "$dir/quota.log")"
 index() { e endpoint status -w json | sed 's/.*"raftIndex":\([0-9]*\).*/\1/'; }
 before=$(index)
-for n in 1 2 3; do e put more <"$dir/value" >/dev/null 2>&1; done
+for n in 1 2 3; do value | e put more >/dev/null 2>&1; done
 same "rejected writes write nothing into the log" "$before" "$(index)"
 same "everything acknowledged can be read" "$filled" "$(holds q/)"
 same "deletes go through" "$filled" "$(e del --prefix q/)"

@@ -30,4 +30,9 @@ crash 1; rm -r "$dir/m1.etcd"
     --initial-advertise-peer-urls "${peers[1]}" >/dev/null 2>&1
 start 1 $quota
 same "a restore fits the same quota" "$expected OK" "$(hash) $(c put after all)"
+
+stop 1
+python3 -c 'import sys; data = open(sys.argv[1], "r+b"); old = data.read(); data.seek(0); data.write(old.replace(b"\x28\xb5\x2f\xfd", b"lost"))' \
+    "$dir"/m1.etcd/member/store/*/data.mdb
+like "a tool names damage, without a panic" '^Error: [^$]*(checksum|decoded)' "$("$mainstayutl" hashkv "$dir/m1.etcd" 2>&1)"
 verdict

@@ -26,7 +26,7 @@ like "--max-learners: 3 of 2" 'too many learner members in cluster' "$(e member 
 stop
 
 start full --quota-backend-bytes $((16 << 20))
-for n in {1..40}; do head -c 1000000 /dev/zero | tr '\0' x | e put "full/$n" >/dev/null 2>&1 || break; done
+for n in {1..40}; do head -c 1000000 /dev/urandom | e put "full/$n" >/dev/null 2>&1 || break; done
 like "--quota-backend-bytes" '^1[0-9]$' "$n"
 stop
 

@@ -237,7 +237,7 @@ two_voters() {
 
 # -- Space
 
-fill() { head -c 200000 /dev/zero | tr '\0' v | c put "$1" >/dev/null 2>&1; }
+fill() { head -c 200000 /dev/urandom | c put "$1" >/dev/null 2>&1; }
 in_use() { c endpoint status -w json | jq '.[0].Status.dbSizeInUse'; }
 
 nearly_full_quota() {

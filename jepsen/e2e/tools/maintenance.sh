@@ -9,7 +9,7 @@ size() { metric etcd_mvcc_db_total_size_in_bytes; }
 hashed() { e endpoint hashkv -w json | sed -E 's/.*"hash":([0-9]+).*/\1/'; }
 
 start one
-for i in {1..150}; do head -c 60000 /dev/zero | tr '\0' "$((i % 10))" | e put "big$i" >/dev/null; done
+for i in {1..150}; do head -c 60000 /dev/urandom | e put "big$i" >/dev/null; done
 e del --prefix big >/dev/null
 e put left over >/dev/null
 revision=$(e get left -w json | sed -E 's/.*"revision":([0-9]+).*/\1/')

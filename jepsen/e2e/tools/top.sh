@@ -50,7 +50,7 @@ one_member() {
     soon "sorted by bytes" 'by bytes.*configmaps/large/.*pods/wild/' screen 80
     soon "one view of one prefix" 'pods/wild/' c top --once --prefix=/registry/pods/
     same "other prefixes are left out" 0 "$(grep -c configmaps <<<"$got")"
-    for _ in {1..100}; do head -c 1000000 /dev/zero | tr '\0' v | c put /blobs/b >/dev/null 2>&1 || break; done
+    for _ in {1..100}; do head -c 1000000 /dev/urandom | c put /blobs/b >/dev/null 2>&1 || break; done
     shows alarm 'ALARM +NOSPACE at m1.*QUOTA' 'Alarm NOSPACE at m1'
     t resize-window -t w80 -x 5 -y 3; sleep 0.5; t resize-window -t w80 -x 80 -y 24
     t send-keys -t w80 q

@@ -37,6 +37,12 @@ impl Rng {
         result
     }
 
+    /// Draws text of this many bytes, which does not shrink enough to be stored compressed.
+    pub fn text(&mut self, bytes: usize) -> String {
+        let words = std::iter::repeat_with(|| self.next_u64().to_le_bytes()).flatten();
+        words.take(bytes).map(|byte| char::from(byte & 0x7f)).collect()
+    }
+
     /// Draws a number below `bound`; 0 if the bound is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { self.next_u64() % bound }

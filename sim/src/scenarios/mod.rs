@@ -36,6 +36,7 @@ use crate::invariants::{Found, Violation};
 use crate::plan::{Plan, calm};
 use crate::run::{self, Base, Failure, Options, Outcome, Report};
 use crate::runtime::disk::Persistence;
+use crate::runtime::rng::Rng;
 use crate::runtime::time::sleep;
 use crate::workload::history::History;
 use crate::workload::number;
@@ -109,6 +110,11 @@ struct Scene {
 
 /// The result of one step of a scenario.
 type Act = Result<(), Violation>;
+
+/// Returns the incompressible padding of the put with this number.
+fn padding(put: u64, bytes: usize) -> String {
+    Rng::new(put, "padding").text(bytes)
+}
 
 fn must(holds: bool, what: impl Into<String>) -> Act {
     if holds { Ok(()) } else { Err(Violation::new("scenario", what)) }
@@ -226,11 +232,11 @@ impl Scene {
         self.put_padded(name, key, 0).await.is_ok()
     }
 
-    /// Puts a fresh value with this many zeros before it through a member once. The error says why the put was not
+    /// Puts a fresh value with this many random bytes before it through a member once. The error says why the put was not
     /// acknowledged.
     async fn put_padded(&mut self, name: &str, key: &str, bytes: usize) -> Result<(), String> {
         self.puts += 1;
-        let value = format!("{}v{}", "0".repeat(bytes), self.puts);
+        let value = format!("{}v{}", padding(self.puts, bytes), self.puts);
         let node = number(name);
         let put = Put { key: key.into(), value: value.clone().into(), ..Put::default() };
         self.history.record(1, node, What::Invoke(Operation::Put(put)));

@@ -348,9 +348,10 @@ impl Responses {
     }
 }
 
-/// Returns a put of a value with this size.
+/// Returns a put of an incompressible value with this size.
 pub(crate) fn put(key: String, size: usize) -> pb::PutRequest {
-    pb::PutRequest { key: key.into(), value: vec![b'v'; size].into(), ..Default::default() }
+    let value = Rng::new(0, &key).text(size).into();
+    pb::PutRequest { key: key.into(), value, ..Default::default() }
 }
 
 /// Returns a transaction with these requests. It nests them, to stay within `--max-txn-ops`.

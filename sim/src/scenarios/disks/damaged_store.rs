@@ -7,14 +7,14 @@ use std::time::Duration;
 use crate::invariants::Violation;
 use crate::run::Options;
 use crate::runtime::time::sleep;
-use crate::scenarios::{Act, Held, Scene, calm, must, play};
+use crate::scenarios::{Act, Held, Scene, calm, must, padding, play};
 use crate::world::{End, Phase};
 
 pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 12), options, async |scene| bit_rot(scene).await)
 }
 
-/// No other place in a store has so many equal bytes.
+/// The length of the value's padding.
 const RUN: usize = 200;
 
 async fn bit_rot(scene: &mut Scene) -> Act {
@@ -54,7 +54,8 @@ async fn bit_rot(scene: &mut Scene) -> Act {
 fn flip(scene: &Scene, i: usize) -> Result<usize, Violation> {
     let fails = |error: std::io::Error| Violation::new("scenario", format!("the store: {error}"));
     let stores = scene.world.slots[i].disk.root().join("data/member/store");
-    let mut copies = 0;
+    // It was the second put.
+    let (padding, mut copies) = (padding(2, RUN), 0);
     for dir in std::fs::read_dir(stores).map_err(fails)? {
         let path = dir.map_err(fails)?.path().join("data.mdb");
         if !path.exists() {
@@ -63,8 +64,10 @@ fn flip(scene: &Scene, i: usize) -> Result<usize, Violation> {
         let file = std::fs::File::options().read(true).write(true).open(&path).map_err(fails)?;
         let bytes = std::fs::read(&path).map_err(fails)?;
         let mut at = 0;
-        while let Some(found) = bytes[at..].windows(RUN).position(|window| window == [b'0'; RUN]) {
-            file.write_all_at(&[b'0' ^ 1], (at + found) as u64).map_err(fails)?;
+        while let Some(found) =
+            bytes[at..].windows(RUN).position(|window| window == padding.as_bytes())
+        {
+            file.write_all_at(&[bytes[at + found] ^ 1], (at + found) as u64).map_err(fails)?;
             copies += 1;
             at += found + RUN;
         }

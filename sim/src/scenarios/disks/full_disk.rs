@@ -7,6 +7,7 @@ use checker::op::{DeleteRange, Operation};
 use checker::wire;
 
 use crate::run::Options;
+use crate::runtime::rng::Rng;
 use crate::runtime::time::sleep;
 use crate::scenarios::{Act, Held, Scene, calm, must, play};
 use crate::workload::number;
@@ -136,9 +137,9 @@ pub(crate) fn free_pages(options: &Options) -> Held {
         scene.raise().await?;
         let only = scene.names[0].clone();
         let disk = scene.world.slots[scene.at(&only)].disk.clone();
-        let (value, mut revision) = ("v".repeat(VALUE), 0);
+        let (mut rng, mut revision) = (Rng::new(0, "values"), 0);
         disk.set_room(Some(90 << 20));
-        while let Ok(put) = scene.admin.put(&only, "k", &value).await {
+        while let Ok(put) = scene.admin.put(&only, "k", &rng.text(VALUE)).await {
             revision = put.header.map_or(0, |header| header.revision);
             must(revision < 2000, "the disk does not fill")?;
             sleep(Duration::from_millis(20)).await;
@@ -149,7 +150,7 @@ pub(crate) fn free_pages(options: &Options) -> Held {
         scene.put_until_done(&only, "k", Duration::from_secs(10)).await?;
         // The member uses the pages, and rejects writes again before one fails.
         let mut puts = 0;
-        while puts < 2000 && scene.admin.put(&only, "k", &value).await.is_ok() {
+        while puts < 2000 && scene.admin.put(&only, "k", &rng.text(VALUE)).await.is_ok() {
             puts += 1;
             sleep(Duration::from_millis(20)).await;
         }

@@ -9,6 +9,7 @@ use super::full_disk::NO_SPACE;
 use crate::invariants::Violation;
 use crate::plan::Tuning;
 use crate::run::Options;
+use crate::runtime::rng::Rng;
 use crate::runtime::time::sleep;
 use crate::scenarios::{Act, Held, Scene, calm, must, play};
 
@@ -55,9 +56,9 @@ fn run(options: &Options, members: u32, days: u32, minutes: u64) -> Held {
 impl Scene {
     async fn day(&mut self, day: u32, minutes: u64) -> Act {
         let leader = self.leader().await?;
-        let large = "r".repeat(512 << 10);
+        let mut rng = Rng::new(day.into(), "values");
         for _ in 0..200 {
-            if self.admin.put(&leader, "runaway", &large).await.is_err() {
+            if self.admin.put(&leader, "runaway", &rng.text(512 << 10)).await.is_err() {
                 break;
             }
             sleep(Duration::from_millis(200)).await;

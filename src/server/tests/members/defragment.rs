@@ -1,5 +1,6 @@
 //! Defragmentation and orderly stops of members in this process.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::Path;
 
 use mainstay_client::Client;
@@ -10,9 +11,14 @@ use mainstay_store::storage::{Storage, StorageOptions, generations};
 
 use super::*;
 
+fn incompressible(seed: usize, bytes: usize) -> Vec<u8> {
+    let word = |at: usize| BuildHasherDefault::<DefaultHasher>::default().hash_one((seed, at));
+    (0..bytes / 8).flat_map(|at| word(at).to_le_bytes()).collect()
+}
+
 async fn fill(client: &Client, keys: std::ops::Range<usize>) {
     for n in keys {
-        let (key, value) = (format!("k{n:04}").into(), vec![b'v'; 9_000].into());
+        let (key, value) = (format!("k{n:04}").into(), incompressible(n, 9_000).into());
         let put = pb::PutRequest { key, value, ..Default::default() };
         client.put(put, None).await.expect("put");
     }
