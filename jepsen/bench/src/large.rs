@@ -55,8 +55,8 @@ impl Bench {
             let mut results = results.with_context(|| {
                 format!("{LARGE_CASE}, {who}\n{}", subject.processes[0].log_tail())
             })?;
-            results.push(("new member, s", self.newcomer(&subject, &second, who).await?));
             eprintln!("{LARGE_CASE}, {who}: {results:.2?}");
+            results.push(("new member, s", self.newcomer(&subject, &second, who).await?));
             both.push(results);
             drop(subject);
             std::fs::remove_dir_all(&own)?;

@@ -93,9 +93,15 @@ impl Subject {
             let may_succeed = process.runs() && begun.elapsed() < LEARNER_LIMIT;
             ensure!(may_succeed, "the new member did not get the data\n{}", process.log_tail());
             tokio::time::sleep(Duration::from_millis(50)).await;
+            // After a large snapshot, etcd rejects its own first proposal until it has applied another entry.
+            self.kv().put(put("compact_rev_key".into())).await?;
             let Ok(channel) = plan.endpoint.connect(Duration::from_secs(1)).await else { continue };
             let mut client = MaintenanceClient::new(channel);
-            let Ok(status) = client.status(pb::StatusRequest {}).await else { continue };
+            let status = tokio::time::timeout(
+                Duration::from_millis(200),
+                client.status(pb::StatusRequest {}),
+            );
+            let Ok(Ok(status)) = status.await else { continue };
             if status.into_inner().header.is_some_and(|header| header.revision >= revision) {
                 break;
             }
