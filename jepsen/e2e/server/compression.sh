@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# A store that fits its quota only because it is compressed: its warning, a crash, a new member, and its backup.
+# A store that fits its quota only because it is compressed: its warning, a crash, its backup, and damage.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 is_mainstay || { skip "compression" "etcd does not compress"; verdict; exit; }
 
 quota=--quota-backend-bytes=12000000
-metric() { curl -s "${clients[$at]}/metrics" | awk -v name="$1" '$1 == name { printf "%d", $2 }'; }
+metric() { curl -s "$client/metrics" | awk -v name="$1" '$1 == name { printf "%d", $2 }'; }
 hash() { c endpoint hashkv -w json | jq '.[0].HashKV.hash'; }
 
 cluster 1 $quota
-object=$(head -c 60000 /dev/urandom | base64 -w0)
-for i in {1..250}; do c put "/objects/$((i % 20))" "$i $object" >/dev/null || die "put $i"; done
+object=$(head -c 75000 /dev/urandom | base64 -w0)
+for i in {1..200}; do c put "/objects/$((i % 20))" "$i $object" >/dev/null || die "put $i"; done
 soon "the data is larger than the quota" '^[12][0-9]{7}$' metric mainstay_store_logical_bytes
 soon "the member warns" 'a backup is larger than the quota' cat "$dir/m1.log"
 like "so does the doctor" 'NOTE .quota. A backup of m1' "$(c doctor --verbose)"
@@ -24,10 +24,12 @@ same "an old revision" "7 $object" "$(c get /objects/7 --rev 20 --print-value-on
 like "its row is cached" '^[0-9]{5,}$' "$(metric mainstay_store_cache_bytes)"
 
 c snapshot save "$dir/backup.db" >/dev/null 2>&1
-same "etcd's tool reads the backup" "$expected" "$("$etcdutl" hashkv "$dir/backup.db" -w json 2>/dev/null | jq .hash)"
+# etcdutl writes to the file.
+cp "$dir/backup.db" "$dir/copy.db"
+same "etcd's tool reads the backup" "$expected" "$("$etcdutl" hashkv "$dir/copy.db" -w json 2>/dev/null | jq .hash)"
 crash 1; rm -r "$dir/m1.etcd"
 "$mainstayutl" snapshot restore "$dir/backup.db" --name m1 --data-dir "$dir/m1.etcd" --initial-cluster "$initial" \
-    --initial-advertise-peer-urls "${peers[1]}" >/dev/null 2>&1
+    --initial-advertise-peer-urls "${peers[1]}" >"$dir/restore.log" 2>&1 || die "restore: $(cat "$dir/restore.log")"
 start 1 $quota
 same "a restore fits the same quota" "$expected OK" "$(hash) $(c put after all)"
 
