@@ -1,0 +1,24 @@
+#!/usr/bin/env bash
+# The writes to one member's log hang. The member still serves current reads, and its store does not get ahead of its log.
+set -uo pipefail
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
+is_mainstay || { skip "a log that hangs" "etcd waits for its own log"; verdict; exit; }
+strace -o /dev/null true 2>/dev/null || { skip "a log that hangs" "strace does not work here"; verdict; exit; }
+
+cluster 3 --backend-batch-interval=100ms
+soon "a put before" OK c put key old
+# This lets the last entries of the start pass.
+sleep 1
+strace -f -p "${pids[3]}" -P "$dir"/m3.etcd/member/log/*1.raft -o /dev/null -e trace=pwrite64 -e inject=pwrite64:delay_enter=600s 2>"$dir/strace" &
+tracer=$!
+soon "strace is attached" attached cat "$dir/strace"
+soon "a put meanwhile" OK c put key new
+use 3
+soon "a linearizable read does not wait for the log" '^new$' c get key --print-value-only
+sleep 1
+kill -KILL "${pids[3]}" $tracer
+ended 3
+start 3
+same "the member starts, and has the write" new "$(c get key --print-value-only)"
+verdict
