@@ -1,7 +1,7 @@
 //! A store with gigabytes of Kubernetes objects: the times for a start, a compaction, a backup and a new member.
 //!
-//! Each Mainstay member has a memory limit, which includes its page cache. etcd gets all the memory that it wants. The servers take
-//! turns, and the backup is dropped as it arrives, so the disk needs room for only one server and its new member.
+//! Each Mainstay member has a memory limit, which includes its page cache. etcd gets all the memory that it wants. The servers run
+//! one after the other, and the backup is dropped as it arrives, so the disk needs room for only one server and its new member.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,6 +1,6 @@
 //! Random updates on disks with the limits of cloud volumes: the rate, the latency, and what the disks had to write.
 //!
-//! Each member has a [`Disk`] of its own. The servers take turns. Each gets its keys without limits, and then the loads one after
+//! Each member has a [`Disk`] of its own. The servers run one after the other. Each gets its keys without limits, and then the loads one after
 //! the other. Meanwhile, the store is compacted as an apiserver does it, but more often. The writes of a load count until the disk
 //! is quiet again.
 //!

@@ -51,7 +51,7 @@ const COMPRESSED_BYTES_MIN: usize = 96;
 /// While rows do not compress, only one in this many is tried.
 const RETRY_ROWS: u32 = 16;
 
-/// What LMDB adds to a value with pages of its own.
+/// The size of the header that LMDB puts before a value in overflow pages.
 const PAGE_HEADER_BYTES: usize = 16;
 
 const ZSTD_LEVEL: i32 = 1;

@@ -73,7 +73,7 @@ const STEP_BLOCKS: usize = 64;
 /// The longest round of the sweep, in bytes of changes. A start reads about this much.
 const ROUND_BYTES_MAX: usize = 64 << 20;
 
-/// What a backup needs for a row in addition to the row's own size.
+/// A backup needs this many additional bytes for each row.
 const BACKUP_ROW_BYTES: u64 = 24;
 
 /// The key of a row: its revision and its place in that revision.
@@ -104,7 +104,7 @@ fn row_key(key: &[u8]) -> Result<RowKey, StorageError> {
     key.ok_or_else(|| StorageError::Corruption("table rows has a key that is no revision".into()))
 }
 
-/// What a packed store keeps in memory. It belongs to one commit.
+/// The in-memory state of a packed store. It belongs to one commit.
 #[derive(Clone, Default)]
 pub(super) struct Packed {
     pub buffer: Arc<ChangeBuffer>,
@@ -556,7 +556,7 @@ impl<'e> WriteTxn<'e> {
     }
 }
 
-/// What a block is worth.
+/// The work that a repack does on a block.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Worth {
     Nothing,
