@@ -281,6 +281,7 @@ pub const SITES: &[&str] = &[
     "wal_checks_itself",
     "wal_is_not_sealed",
     "wal_keeps_no_buffer",
+    "wal_pauses",
     "wal_prepares_no_segment",
     "wal_reads_each_batch",
     "wal_syncs_each_hand_over",

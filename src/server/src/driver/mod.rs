@@ -55,6 +55,7 @@ mod retention;
 mod settings;
 mod snapshots;
 mod store_writer;
+mod sync_pacer;
 mod transfer;
 mod wal_writer;
 

@@ -1,8 +1,8 @@
 //! Group commit: the queue in front of the Raft log.
 //!
 //! The driver queues the writes that Raft requests, and continues. Each queued set of writes is called a
-//! hand-over. During a sync, more hand-overs arrive. The next job writes all of them and syncs once. The writer
-//! never waits for a batch to fill.
+//! hand-over. During a sync, more hand-overs arrive. The next job writes all of them and syncs once. It waits for
+//! a batch to fill only on a disk that limits its operations (`sync_pacer.rs`).
 //!
 //! Invariants:
 //! - Hand-overs are written in the order in which they were queued.
@@ -11,14 +11,16 @@
 //!   the driver stops the member.
 
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use mainstay_metrics::Metrics;
 use mainstay_raft::{Entry, HardState, LogRead, Ticket};
-use mainstay_runtime::{Runtime, Worker, buggify};
+use mainstay_runtime::{Executor, Runtime, Worker, buggify};
 use mainstay_store::codec::records;
 use mainstay_store::wal::{Mark, Wal, WalBatch, WalError, WalRecord};
 use mainstay_types::Index;
 
+use super::sync_pacer::SyncPacer;
 use crate::common::disk_space::DiskSpace;
 
 /// One set of writes.
@@ -64,7 +66,13 @@ impl QueuedWal {
 #[derive(Default)]
 struct Queue {
     waiting: Vec<HandOver>,
+    /// The number of their entries.
+    entries: usize,
+    pacer: SyncPacer,
+    /// Whether a job will look at the waiting hand-overs.
     scheduled: bool,
+    /// Whether a timer will schedule a job.
+    has_timer: bool,
     broken: bool,
 }
 
@@ -104,12 +112,9 @@ impl WalWriter {
     /// Queues a hand-over.
     pub(crate) fn submit(&self, hand_over: HandOver) {
         let mut queue = lock(&self.shared.queue);
+        queue.entries += hand_over.entries.len();
         queue.waiting.push(hand_over);
-        if !std::mem::replace(&mut queue.scheduled, true) {
-            drop(queue);
-            let shared = self.shared.clone();
-            self.worker.run(move || shared.timed(|| write_queue(&shared)));
-        }
+        schedule(&self.shared, &self.worker, queue);
     }
 
     /// Deletes the WAL's entries up to `index`. They must be durable in the store. Those from `retained` onwards stay
@@ -196,11 +201,38 @@ fn fail(shared: &QueuedWal, error: WalError) {
     (shared.report)(WalReport::Failed(error));
 }
 
-fn write_queue(shared: &Arc<QueuedWal>) {
+/// Lets the worker write the waiting hand-overs.
+fn schedule(shared: &Arc<QueuedWal>, worker: &Worker, mut queue: MutexGuard<'_, Queue>) {
+    if !queue.waiting.is_empty() && !std::mem::replace(&mut queue.scheduled, true) {
+        drop(queue);
+        let (shared, same) = (shared.clone(), worker.clone());
+        worker.run(move || shared.timed(|| write_queue(&shared, same)));
+    }
+}
+
+fn write_queue(shared: &Arc<QueuedWal>, worker: Worker) {
     let batch = {
         let mut queue = lock(&shared.queue);
         let is_only = std::mem::take(&mut queue.scheduled);
         assert!(is_only, "two jobs write the same hand-overs");
+        let pause = queue.pacer.pause(shared.runtime.now(), queue.entries);
+        let pause = buggify!("wal_pauses", Some(Duration::from_millis(3)), pause);
+        // A trim must not overtake a mark.
+        if let Some(pause) = pause.filter(|_| queue.waiting.iter().all(|it| it.mark.is_none())) {
+            if !std::mem::replace(&mut queue.has_timer, true) {
+                // NB: The timer must not keep the WAL, because its lock file has to be free when the member has stopped.
+                let (weak, runtime) = (Arc::downgrade(shared), shared.runtime.clone());
+                shared.runtime.spawn(Executor::Engine, "pace the log", async move {
+                    runtime.sleep(pause).await;
+                    let Some(shared) = weak.upgrade() else { return };
+                    let mut queue = lock(&shared.queue);
+                    queue.has_timer = false;
+                    schedule(&shared, &worker, queue);
+                });
+            }
+            return;
+        }
+        queue.entries = 0;
         std::mem::take(&mut queue.waiting)
     };
     if buggify!("wal_syncs_each_hand_over") {
@@ -249,8 +281,13 @@ fn write_all(shared: &QueuedWal, batch: &[HandOver]) -> Result<usize, WalError> 
     }
     let written = shared.runtime.now();
     wal.sync()?;
+    let synced = shared.runtime.now();
+    let mut queue = lock(&shared.queue);
+    let writers = queue.entries + batch.iter().map(|it| it.entries.len()).sum::<usize>();
+    queue.pacer.synced(synced, synced - written, writers);
+    drop(queue);
     shared.metrics.log_write.observe(written - began);
-    shared.metrics.log_sync.observe(shared.runtime.now() - written);
+    shared.metrics.log_sync.observe(synced - written);
     shared.metrics.log_bytes.add_len(bytes);
     Ok(bytes)
 }
