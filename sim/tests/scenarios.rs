@@ -49,6 +49,7 @@ scenarios! {
     a_large_write_on_a_slow_link_causes_no_election = "large-write-on-slow-link",
     a_long_snapshot_continues_after_broken_connections = "interrupted-snapshot",
     an_entry_that_takes_long_causes_no_election = "long-entry",
+    a_hanging_log_delays_no_read_and_holds_back_the_store = "hanging-log",
     a_slow_write_delays_no_renewal = "renewal-behind-slow-write",
     a_watch_begins_after_what_its_client_has_read = "read-then-watch",
     a_read_of_the_current_revision_pushes_progress = "consistent-list",

@@ -93,7 +93,11 @@ impl Injection {
         let Some(i) = self.any() else { return false };
         let machine = self.world().slots[i].machine.clone();
         if fault == Fault::StallDisk {
-            lock(&machine).disk.stalled_until = self.world().time.elapsed() + self.length;
+            let (disk, until) =
+                (&mut lock(&machine).disk, self.world().time.elapsed() + self.length);
+            let is_only_log = self.rng.chance(400_000);
+            *(if is_only_log { &mut disk.log_stalled_until } else { &mut disk.stalled_until }) =
+                until;
             return true;
         }
         let before = lock(&machine).disk.job;

@@ -277,7 +277,7 @@ kinds! {
         PowerLossInCall = "power-loss-in-call",
         /// A disk is slow.
         SlowDisk = "slow-disk",
-        /// A disk does nothing for a while.
+        /// A disk, or only the log on it, does nothing for a while.
         StallDisk = "stall-disk",
         /// A disk is full for a while.
         FullDisk = "full-disk",

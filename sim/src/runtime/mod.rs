@@ -73,6 +73,8 @@ pub struct DiskParams {
     pub job: (Duration, Duration),
     /// Until this moment, in the simulation's time, no job ends.
     pub stalled_until: Duration,
+    /// The same for the jobs of the log alone, which may have a disk of its own.
+    pub log_stalled_until: Duration,
     /// The time of each write and sync. No later job of any worker ends before it has passed.
     pub operation: Duration,
 }
@@ -80,7 +82,12 @@ pub struct DiskParams {
 impl Default for DiskParams {
     fn default() -> Self {
         let job = (Duration::from_micros(200), Duration::from_millis(3));
-        Self { job, stalled_until: Duration::ZERO, operation: Duration::ZERO }
+        Self {
+            job,
+            stalled_until: Duration::ZERO,
+            log_stalled_until: Duration::ZERO,
+            operation: Duration::ZERO,
+        }
     }
 }
 
@@ -244,7 +251,7 @@ impl System for SimRuntime {
         (0..count).map(runtime).collect()
     }
 
-    fn worker(&self, _name: &'static str) -> Worker {
+    fn worker(&self, name: &'static str) -> Worker {
         let (queue, mut jobs) = mpsc::unbounded_channel::<mainstay_runtime::Job>();
         let runtime = self.clone();
         drop(self.spawn_on(
@@ -255,7 +262,10 @@ impl System for SimRuntime {
                     let delay = lock(&runtime.rng).duration(low, high);
                     Sleep::new(&runtime.time, delay).await;
                     loop {
-                        let stalled_until = lock(&runtime.machine).disk.stalled_until;
+                        let disk = lock(&runtime.machine).disk;
+                        let own =
+                            if name == "log" { disk.log_stalled_until } else { Duration::ZERO };
+                        let stalled_until = disk.stalled_until.max(own);
                         let now = runtime.time.elapsed();
                         if stalled_until <= now {
                             break;

@@ -9,6 +9,7 @@ mod changing_lease;
 mod consistent_list;
 mod disks;
 pub mod from_etcd;
+mod hanging_log;
 mod lagging_authority;
 mod leader_kill;
 mod locks;
@@ -67,6 +68,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("large-write-on-slow-link", slow_links::large_write),
     ("interrupted-snapshot", slow_links::interrupted_snapshot),
     ("long-entry", long_entry::run),
+    ("hanging-log", hanging_log::run),
     ("renewal-behind-slow-write", renewal_behind_slow_write::run),
     ("read-then-watch", read_then_watch::run),
     ("consistent-list", consistent_list::run),
