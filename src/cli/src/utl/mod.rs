@@ -34,8 +34,7 @@ use std::path::Path;
 use clap::{ArgMatches, ColorChoice, Command};
 use mainstay_config::ETCD_VERSION;
 use mainstay_runtime::{Disk, Runtime};
-use mainstay_store::storage::UNREADABLE;
-use mainstay_store::storage::{Storage, StorageOptions, generations};
+use mainstay_store::storage::{Storage, StorageOptions, UNREADABLE, generations};
 
 use crate::ctl::cli::{self, Args, duration, text};
 use crate::ctl::completion;

@@ -25,8 +25,7 @@ use mainstay_runtime::{Instant, Worker, buggify};
 use mainstay_store::machine::{Machine, Reader};
 use mainstay_store::mvcc::{CompactionProgress, Corruption};
 use mainstay_store::storage::{FlushJob, Storage, StorageError, Unwritten};
-use mainstay_types::Index;
-use mainstay_types::Revision;
+use mainstay_types::{Index, Revision};
 use tokio::sync::mpsc;
 
 use super::Settings;
@@ -55,9 +54,9 @@ pub(crate) struct StoreWriter {
     kept: Option<FlushJob>,
     /// The worker gets nothing to do before this time, because the disk was full.
     resume_at: Instant,
-    /// The operator's choice for the next field.
+    /// The operator's choice for [`Self::flush_interval`].
     chosen_interval: Option<Duration>,
-    flush_interval: Duration,
+    is_packed: bool,
     compaction_rows: usize,
     compaction_pause: Duration,
     metrics: Arc<Metrics>,
@@ -134,7 +133,7 @@ impl StoreWriter {
             kept: None,
             resume_at: Instant::default(),
             chosen_interval: settings.flush_interval,
-            flush_interval: FLUSH_INTERVAL,
+            is_packed: false,
             compaction_rows: settings.compaction_rows,
             compaction_pause: settings.compaction_pause,
             metrics: settings.metrics.clone(),
@@ -158,6 +157,17 @@ impl StoreWriter {
     pub(crate) fn is_behind(&self) -> bool {
         self.unwritten.total >= self.budget.limit(Pool::Store)
             || self.unwritten.deferred > self.deferred_bytes_max
+    }
+
+    /// Returns the longest time before an applied entry is in a closed batch.
+    fn flush_interval(&self) -> Duration {
+        // A compaction begins only when it is in the file.
+        let is_patient = self.is_packed && !self.awaits_compaction;
+        self.chosen_interval.unwrap_or(if is_patient {
+            PACKED_FLUSH_INTERVAL
+        } else {
+            FLUSH_INTERVAL
+        })
     }
 
     /// Tells whether the next batch should not wait for its time.
@@ -246,23 +256,17 @@ impl StoreWriter {
             // A report of the log wakes the driver by itself.
             return (job.position().index <= logged).then_some(self.resume_at);
         }
-        let flush = self.dirty_since.map(|since| since + self.flush_interval);
+        let flush = self.dirty_since.map(|since| since + self.flush_interval());
         flush.into_iter().chain(self.compaction_at).min().map(|at| at.max(self.resume_at))
     }
 
     /// Starts a batch or a compaction step if one is due. The log is durable up to `logged`.
     pub(crate) fn turn(&mut self, now: Instant, machine: &Machine, logged: Index) -> Turn {
         let storage = machine.storage();
-        // A compaction begins only when it is in the file.
-        let is_patient = storage.is_packed() && !self.awaits_compaction;
-        self.flush_interval = self.chosen_interval.unwrap_or(if is_patient {
-            PACKED_FLUSH_INTERVAL
-        } else {
-            FLUSH_INTERVAL
-        });
+        self.is_packed = storage.is_packed();
         let trimmed = self.trim.take().map(|_| storage.trim_floor());
         let is_free = !self.busy && now >= self.resume_at;
-        let due = self.dirty_since.is_some_and(|since| now >= since + self.flush_interval)
+        let due = self.dirty_since.is_some_and(|since| now >= since + self.flush_interval())
             || (self.dirty_since.is_some()
                 && (self.is_large(&storage) || buggify!("store_flushes_early")));
         let compacts = is_free
@@ -281,57 +285,63 @@ impl StoreWriter {
         }
         if self.kept.is_some() {
             if let Some(job) = self.kept.take_if(|job| is_free && job.position().index <= logged) {
-                self.busy = true;
-                let (events, metrics) = (self.events.clone(), self.metrics.clone());
-                let (clock, is_full) = (self.clock.clone(), self.is_full.clone());
-                let (bytes, may_wait) = (storage.overlay_bytes(), !self.is_behind());
-                self.worker.run(move || {
-                    if may_wait && is_full(bytes) {
-                        let _ = events.send(Event::DiskFull(Some(job)));
-                        return;
-                    }
-                    let began = clock();
-                    let flushed = metrics.store_waits.during(|| clock().0, || job.run());
-                    metrics.store_commit.observe(clock() - began);
-                    // An error means that the driver has ended, so nobody needs the report.
-                    let _ = events.send(Event::Flushed(flushed));
-                });
+                self.write(job, storage.overlay_bytes());
             }
         } else if is_free && self.compaction_at.is_some_and(|at| now >= at) {
-            if buggify!("compaction_waits") {
-                self.compaction_at = Some(now + self.flush_interval);
-            } else if has_steps(&machine.reader()) {
-                self.busy = true;
-                self.compaction_at = None;
-                if machine.reader().store().compaction_pending() {
-                    self.compacting_since.get_or_insert(now);
-                }
-                let (storage, store) = (storage.clone(), machine.reader().store().clone());
-                let rows = buggify!("compaction_takes_one_row", 1, self.compaction_rows);
-                let (events, clock) = (self.events.clone(), self.clock.clone());
-                let (is_full, metrics) = (self.is_full.clone(), self.metrics.clone());
-                self.worker.run(move || {
-                    if is_full(0) {
-                        let _ = events.send(Event::DiskFull(None));
-                        return;
-                    }
-                    let (began, before) = (clock(), store.finished_compaction());
-                    let step = || storage.maintenance(|txn| store.compaction_step(txn, rows));
-                    let done = metrics.store_waits.during(|| clock().0, step);
-                    let done = compaction_outcome(done).map(|progress| CompactionStepDone {
-                        progress,
-                        took: clock() - began,
-                        rows: store.take_removed(),
-                        is_last: store.finished_compaction() != before,
-                        is_converting: storage.is_converting(),
-                    });
-                    let _ = events.send(Event::CompactionStepDone(done));
-                });
-            } else {
-                self.compaction_at = None;
+            self.compaction_at = buggify!("compaction_waits").then(|| now + self.flush_interval());
+            if self.compaction_at.is_none() && has_steps(&machine.reader()) {
+                self.compact(&machine.reader(), now);
             }
         }
         Turn { flushed_below: trimmed }
+    }
+
+    /// Lets the worker write a batch of about this size.
+    fn write(&mut self, job: FlushJob, bytes: usize) {
+        self.busy = true;
+        let (events, metrics) = (self.events.clone(), self.metrics.clone());
+        let (clock, is_full, may_wait) =
+            (self.clock.clone(), self.is_full.clone(), !self.is_behind());
+        self.worker.run(move || {
+            if may_wait && is_full(bytes) {
+                let _ = events.send(Event::DiskFull(Some(job)));
+                return;
+            }
+            let began = clock();
+            let flushed = metrics.store_waits.during(|| clock().0, || job.run());
+            metrics.store_commit.observe(clock() - began);
+            // An error means that the driver has ended, so nobody needs the report.
+            let _ = events.send(Event::Flushed(flushed));
+        });
+    }
+
+    /// Lets the worker do a step of the compaction and the conversion.
+    fn compact(&mut self, reader: &Reader, now: Instant) {
+        self.busy = true;
+        let store = reader.store();
+        if store.compaction_pending() {
+            self.compacting_since.get_or_insert(now);
+        }
+        let rows = buggify!("compaction_takes_one_row", 1, self.compaction_rows);
+        let (events, clock) = (self.events.clone(), self.clock.clone());
+        let (is_full, metrics) = (self.is_full.clone(), self.metrics.clone());
+        self.worker.run(move || {
+            if is_full(0) {
+                let _ = events.send(Event::DiskFull(None));
+                return;
+            }
+            let (began, before, storage) = (clock(), store.finished_compaction(), store.storage());
+            let step = || storage.maintenance(|txn| store.compaction_step(txn, rows));
+            let done = metrics.store_waits.during(|| clock().0, step);
+            let done = compaction_outcome(done).map(|progress| CompactionStepDone {
+                progress,
+                took: clock() - began,
+                rows: store.take_removed(),
+                is_last: store.finished_compaction() != before,
+                is_converting: storage.is_converting(),
+            });
+            let _ = events.send(Event::CompactionStepDone(done));
+        });
     }
 
     /// Asserts the invariants of the module.
