@@ -29,7 +29,7 @@ use std::time::Duration;
 use mainstay_metrics::{Metrics, Transfer};
 use mainstay_raft::{Envelope, Message, SnapshotMeta, SnapshotRequest};
 use mainstay_runtime::{Disk, Executor, LogLimit, Runtime, Worker, buggify};
-use mainstay_store::machine::snapshot::{Chunk, ReceiveError, Receiver, Sender};
+use mainstay_store::machine::snapshot::{Chunk, Decoded, ReceiveError, Receiver, Sender};
 use mainstay_store::storage::{Storage, StorageOptions, generations};
 use mainstay_types::{ClusterId, Index, NodeId};
 use tokio::sync::{mpsc, oneshot};
@@ -229,9 +229,12 @@ impl Snapshots {
 /// disk, because repeated failures would fill it.
 pub(crate) struct Incoming {
     worker: Worker,
+    /// Decodes the next piece while `worker` writes the previous one.
+    decoder: Worker,
     /// Returns an error if the disk has no space for this number of further bytes.
     check_space: Arc<dyn Fn(u64) -> Result<(), IncomingError> + Send + Sync>,
-    receiver: Option<Receiver>,
+    /// The receiver, when the worker has written the previous piece.
+    receiver: Option<oneshot::Receiver<Result<Receiver, IncomingError>>>,
     events: mpsc::UnboundedSender<Event>,
     directory: Directory,
 }
@@ -325,21 +328,31 @@ impl Incoming {
             Ok((receiver, directory))
         });
         let (receiver, directory) = begun.await.ok_or(IncomingError::Stopped)??;
-        Ok(Self { worker, check_space, receiver: Some(receiver), events, directory })
+        let (decoder, (done, ready)) = (runtime.worker("decode snapshot"), oneshot::channel());
+        drop(done.send(Ok(receiver)));
+        Ok(Self { worker, decoder, check_space, receiver: Some(ready), events, directory })
     }
 
-    /// Writes the next piece.
+    /// Waits until the previous piece is written.
+    async fn written(&mut self) -> Result<Receiver, IncomingError> {
+        let written = self.receiver.as_mut().ok_or(IncomingError::Stopped)?.await;
+        self.receiver = None;
+        written.map_err(|_| IncomingError::Stopped)?
+    }
+
+    /// Begins to write the next piece. If that fails, the next call returns the error.
     pub(crate) async fn take(&mut self, chunk: Chunk) -> Result<(), IncomingError> {
-        let mut receiver = self.receiver.take().ok_or(IncomingError::Stopped)?;
-        let check_space = self.check_space.clone();
         let bytes = if let Chunk::Header(header) = &chunk { header.store_bytes } else { 0 };
-        let taken = self.worker.ask(move || {
-            let result = check_space(bytes).and_then(|()| Ok(receiver.take(chunk)?));
-            (receiver, result)
+        let decoded = self.decoder.ask(move || Decoded::from(chunk)).await;
+        let (decoded, mut receiver) =
+            (decoded.ok_or(IncomingError::Stopped)?, self.written().await?);
+        let (check_space, (done, written)) = (self.check_space.clone(), oneshot::channel());
+        self.receiver = Some(written);
+        self.worker.run(move || {
+            let taken = check_space(bytes).and_then(|()| Ok(receiver.take(decoded)?));
+            drop(done.send(taken.map(|()| receiver)));
         });
-        let (receiver, result) = taken.await.ok_or(IncomingError::Stopped)?;
-        self.receiver = Some(receiver);
-        result
+        Ok(())
     }
 
     /// Completes the snapshot and passes it to the driver. Returns once it is staged.
@@ -348,7 +361,7 @@ impl Incoming {
             return Err(IncomingError::NoMessage);
         };
         let meta = meta.clone();
-        let receiver = self.receiver.take().ok_or(IncomingError::Stopped)?;
+        let receiver = self.written().await?;
         let storage = self.worker.ask(move || receiver.finish()).await;
         let storage = storage.ok_or(IncomingError::Stopped)??;
         let (staged, is_staged) = oneshot::channel();

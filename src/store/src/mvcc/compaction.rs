@@ -398,7 +398,7 @@ impl Store {
         for (key, stored) in
             txn.scan_rows(Bound::Included(&from), Bound::Excluded(&to)).take(rows_max)
         {
-            let id = codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))?;
+            let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
             let row = decode_row(id, &stored)?;
             if let Some(prev) = row.prev
                 && prev.main < target

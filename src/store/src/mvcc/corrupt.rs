@@ -18,7 +18,7 @@ pub fn alter_value(storage: &Storage) -> Result<Option<RowId>, StorageError> {
     storage.maintenance(|txn| {
         let mut newest = None;
         for (key, stored) in txn.scan_rows(Bound::Unbounded, Bound::Unbounded) {
-            let Some(id) = codec::parse_row_key(key) else { continue };
+            let Some(id) = codec::parse_row_key(&key) else { continue };
             let Ok(row) = decode_row(id, &stored) else { continue };
             let body = Bytes::copy_from_slice(row.body);
             let kv = Body::parse(&body).map(|parsed| parsed.to_key_value(&body));

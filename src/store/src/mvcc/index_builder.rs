@@ -10,9 +10,9 @@
 //! The bytes are not trusted. Invalid bytes are [`Corruption`], and the caller has to reject them.
 
 use bytes::{Bytes, BytesMut};
-use mainstay_types::LeaseId;
+use mainstay_types::{LeaseId, Revision};
 
-use super::codec::{self, Body, Chain, KeyState, Row};
+use super::codec::{self, Body, Chain, KeyState};
 use super::read_view::{Corruption, decode_row};
 use crate::command::RowId;
 use crate::storage::{Table, Write};
@@ -25,12 +25,17 @@ pub fn row_id(key: &[u8]) -> Result<RowId, Corruption> {
     codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))
 }
 
-/// A row from outside with a valid checksum. It borrows its bytes.
+/// What the index needs of a row from outside, whose checksum is valid.
 #[derive(Debug)]
-pub struct ImportedRow<'a> {
+pub struct ImportedRow {
     id: RowId,
-    row: Row<'a>,
-    body: Body<'a>,
+    key: Bytes,
+    tombstone: bool,
+    prev: Option<RowId>,
+    depth: u64,
+    create: Revision,
+    version: i64,
+    lease: LeaseId,
 }
 
 /// The index data of a key after a row of it.
@@ -44,19 +49,27 @@ pub struct Indexed {
     pub lease: LeaseId,
 }
 
-impl<'a> ImportedRow<'a> {
+impl ImportedRow {
     /// Decodes a row of table `Rows`.
     ///
     /// # Errors
     /// If this program cannot have written the row.
-    pub fn read(key: &[u8], stored: &'a [u8]) -> Result<Self, Corruption> {
+    pub fn read(key: &[u8], stored: &[u8]) -> Result<Self, Corruption> {
         let id = row_id(key)?;
         let row = decode_row(id, stored)?;
-        let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
-        if body.key.is_empty() {
-            return Err(Corruption::Row(id));
-        }
-        Ok(Self { id, row, body })
+        let body = Body::parse(row.body).filter(|body| !body.key.is_empty());
+        let Body { key, create, version, lease, .. } = body.ok_or(Corruption::Row(id))?;
+        let (tombstone, prev, depth) = (row.tombstone, row.prev, row.chain.depth);
+        Ok(Self {
+            id,
+            key: Bytes::copy_from_slice(key),
+            tombstone,
+            prev,
+            depth,
+            create,
+            version,
+            lease,
+        })
     }
 
     /// Returns the revision of the row.
@@ -65,8 +78,8 @@ impl<'a> ImportedRow<'a> {
     }
 
     /// Returns the user key of the row.
-    pub fn key(&self) -> &'a [u8] {
-        self.body.key
+    pub fn key(&self) -> &Bytes {
+        &self.key
     }
 
     /// Makes the new index entry of the key. `before` is the entry after the previous rows.
@@ -74,7 +87,7 @@ impl<'a> ImportedRow<'a> {
     /// # Errors
     /// If `before` is damaged or newer than this row.
     pub fn index(&self, before: Option<&[u8]>) -> Result<Indexed, Corruption> {
-        let damaged = || Corruption::Key(Bytes::copy_from_slice(self.key()));
+        let damaged = || Corruption::Key(self.key.clone());
         let before = match before {
             Some(stored) => Some(KeyState::decode(self.key(), stored).ok_or_else(damaged)?),
             None => None,
@@ -86,20 +99,20 @@ impl<'a> ImportedRow<'a> {
         let lease_before = alive.map_or(LeaseId(0), |state| state.lease);
         let state = KeyState {
             id: self.id,
-            tombstone: self.row.tombstone,
-            create: self.body.create,
-            version: self.body.version,
-            lease: self.body.lease,
+            tombstone: self.tombstone,
+            create: self.create,
+            version: self.version,
+            lease: self.lease,
             chain: self.chain(before.as_ref()),
         };
-        let entry = state.encode(self.key(), &mut BytesMut::new());
+        let entry = state.encode(self.key(), &mut BytesMut::with_capacity(32));
         Ok(Indexed { entry, lease_before, lease: state.lease })
     }
 
     fn chain(&self, before: Option<&KeyState>) -> Chain {
-        let depth = self.row.chain.depth;
+        let depth = self.depth;
         let follows = before.filter(|state| {
-            self.row.prev == Some(state.id) && state.chain.depth.checked_add(1) == Some(depth)
+            self.prev == Some(state.id) && state.chain.depth.checked_add(1) == Some(depth)
         });
         match follows {
             Some(state) => state.link(self.id).1,

@@ -401,7 +401,7 @@ impl Copier {
                 self.bytes += row.body.len();
                 stored.slice(row.body_at..)
             }
-            Data::Mapped(_) => self.keep(row.body),
+            _ => self.keep(row.body),
         };
         let parsed = Body::parse(&body).ok_or(Corruption::Row(id))?;
         Ok(parsed.to_key_value(&body))

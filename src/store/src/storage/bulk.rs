@@ -5,8 +5,8 @@
 //! and writes the applied position.
 //!
 //! LMDB syncs only the last transaction, which covers all earlier ones. Nobody opens an unfinished store after a crash, so
-//! it may be damaged then. The pages of the earlier transactions are written to the disk in small steps. Otherwise, the
-//! disk gets many megabytes at once, and a log on the same disk waits for them: 9 to 18 ms instead of 2 to 5 ms.
+//! it may be damaged then. The disk writes the pages of each transaction while the next one is prepared. A busy log on the same
+//! disk would wait for them: 9 to 18 ms instead of 2 to 5 ms. So a load beside such a log writes them in small steps.
 
 use std::path::Path;
 
@@ -25,14 +25,23 @@ pub struct BulkLoader {
     storage: Storage,
     /// The data that is not written yet.
     pub(super) batch: Memtable,
-    /// The blocks that follow the rows of the batch.
-    blocks: Vec<(Bytes, Bytes)>,
+    /// The blocks that follow the rows of the batch, and their size.
+    blocks: Vec<SentBlock>,
+    block_bytes: usize,
     batch_bytes_max: usize,
     /// See [`StorageOptions::dirty_bytes_max`].
     dirty_bytes_max: usize,
     /// Whether even the last transaction is left to the kernel.
     unsynced: bool,
+    /// Whether clients wait for a log on the same disk.
+    pub(super) is_beside_log: bool,
+    /// A Bloom filter with one hash, for the keys that were added to [`Table::Keys`]. Most rows are the first of their key, and this
+    /// saves their lookups. It is empty before the first key.
+    seen: Vec<u64>,
 }
+
+/// The largest size of [`BulkLoader::seen`]. It is enough for about ten million keys.
+const SEEN_BYTES_MAX: usize = 8 << 20;
 
 /// Large enough to write each page only once or twice, and small enough to keep in memory.
 const BATCH_BYTES_MAX: usize = 8 << 20;
@@ -44,7 +53,23 @@ impl BulkLoader {
         let storage = Storage::create_with(dir, options, true)?;
         storage.shared.read().lmdb.sync_commits(false)?;
         let (batch, batch_bytes_max) = (Memtable::default(), BATCH_BYTES_MAX);
-        Ok(Self { storage, batch, blocks: Vec::new(), batch_bytes_max, dirty_bytes_max, unsynced })
+        Ok(Self {
+            storage,
+            batch,
+            blocks: Vec::new(),
+            block_bytes: 0,
+            batch_bytes_max,
+            dirty_bytes_max,
+            unsynced,
+            is_beside_log: false,
+            seen: Vec::new(),
+        })
+    }
+
+    /// Returns the word and the bit of a key in [`Self::seen`].
+    fn bit(&self, key: &[u8]) -> (usize, u64) {
+        let hash = crc32c::crc32c(key);
+        ((hash >> 6) as usize % self.seen.len().max(1), 1 << (hash & 63))
     }
 
     /// Changes how many bytes are collected before they are written.
@@ -63,6 +88,13 @@ impl BulkLoader {
         if write.table == Table::Rows && !self.blocks.is_empty() {
             self.write(|_| ())?;
         }
+        if write.table == Table::Keys {
+            if self.seen.is_empty() {
+                self.seen = vec![0; SEEN_BYTES_MAX.min(self.dirty_bytes_max / 8) / 8 + 1];
+            }
+            let (word, bit) = self.bit(&write.key);
+            self.seen[word] |= bit;
+        }
         self.batch.put(write.table, write.key, write.value);
         let is_dirty = self.batch.index_page_bytes() >= self.dirty_bytes_max
             && self.storage.index_bytes() >= self.dirty_bytes_max;
@@ -75,13 +107,14 @@ impl BulkLoader {
         Ok(())
     }
 
-    /// Adds a block that [`SentBlock::parse`] has accepted. It must follow all rows.
-    pub fn add_block(&mut self, key: Bytes, value: Bytes) -> Result<(), StorageError> {
+    /// Adds a block. It must follow all rows.
+    pub fn add_block(&mut self, block: SentBlock) -> Result<(), StorageError> {
         if !self.storage.is_packed() {
             return Err(StorageError::BadWrite("a block for a plain store"));
         }
-        self.blocks.push((key, value));
-        if self.blocks.iter().map(|it| it.1.len()).sum::<usize>() >= self.batch_bytes_max {
+        self.block_bytes += block.bytes();
+        self.blocks.push(block);
+        if self.block_bytes >= self.batch_bytes_max {
             self.write(|_| ())?;
         }
         Ok(())
@@ -104,6 +137,10 @@ impl BulkLoader {
 
     /// Returns the value that was added for a key, whether it is already written or not.
     pub fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
+        let (word, bit) = self.bit(key);
+        if table == Table::Keys && self.seen.get(word).is_none_or(|word| word & bit == 0) {
+            return None;
+        }
         match self.batch.get(table, key) {
             Some(value) => value.clone(),
             None => self.storage.view().get(table, key).map(|data| data.to_bytes()),
@@ -150,17 +187,15 @@ impl BulkLoader {
         more: impl FnOnce(&mut super::WriteTxn<'_>),
     ) -> Result<u64, StorageError> {
         let (batch, blocks) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.blocks));
+        self.block_bytes = 0;
         self.storage.maintenance(|txn| {
             txn.write_batch(&[&batch]);
-            for (key, value) in &blocks {
-                let block = SentBlock::parse(key, value).ok().flatten();
-                txn.append_block(&block.expect("it was verified"));
-            }
+            blocks.iter().for_each(|block| txn.append_block(block));
             more(txn);
         })?;
         if !self.unsynced {
             let lmdb = self.storage.shared.read().lmdb.clone();
-            lmdb.writeback();
+            lmdb.writeback(self.is_beside_log);
         }
         Ok(self.storage.used_bytes())
     }

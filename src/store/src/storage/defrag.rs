@@ -39,14 +39,12 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use bytes::Bytes;
 use mainstay_runtime::Disk;
 
-use super::RowKey;
 use super::bulk::BulkLoader;
 use super::error::StorageError;
 use super::lmdb::{Closing, Lmdb, Order};
 use super::overlay::Memtable;
-use super::schema::{META_FORMAT, PACKED_VERSION, format_row};
-use super::schema::{RESERVED, Table};
-use super::{OpenStore, Storage, StorageOptions, generations};
+use super::schema::{META_FORMAT, PACKED_VERSION, RESERVED, Table, format_row};
+use super::{OpenStore, RowKey, Storage, StorageOptions, generations};
 
 /// The size of a piece while nobody else uses the store.
 const ALONE_BYTES: usize = 16 << 20;
@@ -166,10 +164,11 @@ impl Storage {
         let data_bytes = self.used_bytes();
         let opaque_rows = self.shared.read().lmdb.has_opaque_rows();
         // The copy gets the trees as they are, so it must not pack anything itself.
-        let loader = BulkLoader::create(
+        let mut loader = BulkLoader::create(
             dir,
             StorageOptions { data_bytes, opaque_rows, is_packed: false, ..options },
         )?;
+        loader.is_beside_log = true;
         let (tables, last, changes) = (&Table::ALL[..], None, Vec::new());
         *defrag = Defrag::Yes(Box::new(StoreCopy {
             loader,

@@ -68,7 +68,7 @@ use super::overlay::Memtable;
 use super::packed::RowCache;
 use super::schema::Table;
 use super::view::outlive_views;
-use super::writeback::{in_steps, writeback};
+use super::writeback::{begin_writeback, in_steps, writeback};
 
 /// The longest logical key that is its own physical key. LMDB's longest physical key has one byte more.
 const PLAIN_KEY_MAX: usize = ROW_KEY_MAX - 1;
@@ -536,10 +536,10 @@ impl Lmdb {
         Ok(unsafe { self.env.set_flags(EnvFlags::NO_SYNC, mode) }?)
     }
 
-    /// Writes the changed pages to the disk, in small steps. See `writeback.rs`.
-    pub(super) fn writeback(&self) {
+    /// Writes the changed pages to the disk: in small steps, or else in the background. See `writeback.rs`.
+    pub(super) fn writeback(&self, is_stepwise: bool) {
         if let Ok(file) = std::fs::File::open(super::data_file(self.dir())) {
-            writeback(&file);
+            if is_stepwise { writeback(&file) } else { begin_writeback(&file) }
         }
     }
 
@@ -699,6 +699,16 @@ impl<'e> RawTxn<'e> {
         to: Bound<&[u8]>,
     ) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.walk(table, from, to, Order::Ascending)
+    }
+
+    /// Like [`Self::scan`], but the caller gets the errors.
+    pub fn cursor(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> Result<Cursor<'_>, StorageError> {
+        Cursor::new(self.lmdb, table, &self.txn, from, to, Order::Ascending)
     }
 
     pub fn walk(

@@ -91,7 +91,7 @@ pub use packed::{RowKey, SentBlock, WriteTxn};
 pub use schema::Table;
 use schema::{
     FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING,
-    PACKED_VERSION, format_row,
+    OLD_PACKED_VERSION, PACKED_VERSION, format_row,
 };
 pub(crate) use view::is_crossed;
 pub use view::{Data, KeptView, UNREADABLE, View};
@@ -287,7 +287,9 @@ impl Storage {
             .transpose()?
         {
             Some(Some(FORMAT_VERSION)) => None,
-            Some(Some(PACKED_VERSION)) => Some(Packed::load(lmdb.physical(&reader))?),
+            Some(Some(OLD_PACKED_VERSION | PACKED_VERSION)) => {
+                Some(Packed::load(lmdb.physical(&reader))?)
+            }
             Some(Some(found)) => return Err(StorageError::Version { dir: dir.to_owned(), found }),
             _ => return Err(StorageError::NotMainstay(dir.to_owned())),
         };
@@ -358,7 +360,7 @@ impl Storage {
     /// few rows. The size is not stored.
     pub fn set_block_bytes(&self, bytes: usize) {
         self.shared.block_bytes.store(bytes, Ordering::Relaxed);
-        self.shared.write().packed.iter_mut().for_each(|packed| packed.is_converting = true);
+        self.shared.write().packed.iter_mut().for_each(|packed| packed.has_plain_rows = true);
     }
 
     /// Tells whether the store is packed, or will be with its next commit.
@@ -366,9 +368,9 @@ impl Storage {
         self.shared.read().packed.is_some()
     }
 
-    /// Tells whether old rows wait to be packed. Any call of [`Storage::maintenance`] packs some.
+    /// Tells whether old rows or keys wait to be packed. Any call of [`Storage::maintenance`] packs some.
     pub fn is_converting(&self) -> bool {
-        self.shared.read().packed.as_ref().is_some_and(|packed| packed.is_converting)
+        self.shared.read().packed.as_ref().is_some_and(Packed::is_converting)
     }
 
     /// Estimates the size of the committed data without compression. A backup has about this size.
@@ -520,13 +522,15 @@ impl Storage {
     /// Estimates the memory that these changes need until they are durable.
     pub fn unwritten(&self) -> Unwritten {
         let state = self.shared.read();
-        state.overlay.unwritten(state.lmdb.index_bytes())
+        let key_bytes = state.packed.as_ref().map_or(0, |it| it.key_bytes.stored as usize);
+        state.overlay.unwritten(state.lmdb.index_bytes() + key_bytes)
     }
 
-    /// Returns the size of the tables that find keys and leases, as of the last commit.
+    /// Returns the size of the tables that find keys and leases without compression, as of the last commit.
     pub fn index_bytes(&self) -> usize {
         let state = self.shared.read();
-        state.lmdb.index_bytes() + state.packed.as_ref().map_or(0, |it| it.buffer.memory())
+        let packed = |it: &Packed| it.buffer.memory() + it.key_bytes.expanded as usize;
+        state.lmdb.index_bytes() + state.packed.as_ref().map_or(0, packed)
     }
 
     /// Turns the kernel's read-ahead off if the data does not fit into a page cache of this size. Call it regularly, because

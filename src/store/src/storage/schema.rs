@@ -141,7 +141,10 @@ pub(crate) const FORMAT_MAGIC: &[u8] = b"mainstay-store";
 pub const FORMAT_VERSION: u32 = 2;
 
 /// The format version of a packed store, which is that of format level 2.
-pub const PACKED_VERSION: u32 = 3;
+pub const PACKED_VERSION: u32 = 4;
+
+/// The format version of a packed store without key blocks. Its next commit raises it.
+pub(crate) const OLD_PACKED_VERSION: u32 = 3;
 
 /// Returns the value of [`META_FORMAT`].
 pub(crate) fn format_row(version: u32) -> Vec<u8> {

@@ -23,7 +23,7 @@ use super::OpenStore;
 use super::error::StorageError;
 use super::lmdb::{Cursor, Lmdb, Order, ReadTxn};
 use super::overlay::{Entries, Layers};
-use super::packed::{ChangeBuffer, Changes, RowScan};
+use super::packed::{ChangeBuffer, Changes, KeyScan, RowKey, RowScan};
 use super::schema::Table;
 
 /// The bytes of a key or value. They are valid as long as the view exists.
@@ -35,6 +35,8 @@ pub enum Data<'v> {
     Mapped(&'v [u8]),
     /// The bytes were decompressed. A clone shares them.
     Owned(Bytes),
+    /// The key of a packed row.
+    RowKey(RowKey),
 }
 
 impl Data<'_> {
@@ -45,16 +47,17 @@ impl Data<'_> {
             Self::Shared(bytes) => bytes,
             Self::Mapped(bytes) => bytes,
             Self::Owned(bytes) => bytes,
+            Self::RowKey(key) => key,
         }
     }
 
-    /// Returns the bytes as an owned value. Only mapped bytes are copied.
+    /// Returns the bytes as an owned value. Shared bytes are not copied.
     #[inline]
     pub fn to_bytes(&self) -> Bytes {
         match self {
             Self::Shared(bytes) => (*bytes).clone(),
-            Self::Mapped(bytes) => Bytes::copy_from_slice(bytes),
             Self::Owned(bytes) => bytes.clone(),
+            Self::Mapped(_) | Self::RowKey(_) => Bytes::copy_from_slice(self),
         }
     }
 }
@@ -123,18 +126,19 @@ impl<'s> View<'s> {
                 return said.as_ref().map(Data::Shared);
             }
         }
-        match &self.buffer {
-            Some(_) if table == Table::Rows => {
-                return self
-                    .shared
-                    .must_read(self.lmdb.physical(self.txn()).row(key, &self.lmdb.cache));
+        if let Some(buffer) = &self.buffer {
+            let physical = self.lmdb.physical(self.txn());
+            if table == Table::Rows {
+                return self.shared.must_read(physical.row(key, &self.lmdb.cache));
+            } else if !buffer.is_empty()
+                && let Some(change) = buffer.get(table, key)
+            {
+                return change.map(Data::Mapped);
+            } else if table == Table::Keys
+                && let Some(value) = self.shared.must_read(physical.key(key))
+            {
+                return Some(Data::Mapped(value));
             }
-            Some(buffer) if !buffer.is_empty() => {
-                if let Some(change) = buffer.get(table, key) {
-                    return change.map(Data::Mapped);
-                }
-            }
-            _ => {}
         }
         let found = self.lmdb.get(self.txn(), table, key);
         self.shared.must_read(found).map(Data::Mapped)
@@ -156,6 +160,13 @@ impl<'s> View<'s> {
     pub fn block_after(&self, after: &[u8], last: &[u8]) -> Option<(Bytes, Option<Bytes>)> {
         self.buffer.as_ref()?;
         self.shared.must_read(self.lmdb.physical(self.txn()).export(after, last))
+    }
+
+    /// Returns the keys and sizes of the rows after the row `after`, up to the end of a block. It decompresses nothing. The result is
+    /// empty if no further rows are packed.
+    pub fn packed_rows_after(&self, after: &[u8]) -> Vec<(RowKey, u64)> {
+        let sizes = self.buffer.as_ref().map(|_| self.lmdb.physical(self.txn()).row_sizes(after));
+        sizes.map(|sizes| self.shared.must_read(sizes)).unwrap_or_default()
     }
 
     /// Returns all keys with a prefix in ascending order.
@@ -240,7 +251,7 @@ pub struct Scan<'v> {
 }
 
 /// A key, with its value or with `None` for a deletion.
-type Head<'v> = (&'v [u8], Option<Data<'v>>);
+type Head<'v> = (Data<'v>, Option<Data<'v>>);
 
 /// One source of a scan, with its next entry.
 struct Layer<'v> {
@@ -253,6 +264,8 @@ enum Source<'v> {
     Buffer(Changes<'v>),
     /// The stored rows of a packed store.
     Rows(Box<RowScan<'v>>),
+    /// The key blocks of a packed store.
+    Keys(Box<KeyScan<'v>>),
 }
 
 impl<'v> Source<'v> {
@@ -262,12 +275,16 @@ impl<'v> Source<'v> {
             Self::Memtable(entries) => {
                 let (key, value) =
                     if order == Order::Ascending { entries.next() } else { entries.next_back() }?;
-                Some((key, value.as_ref().map(Data::Shared)))
+                Some((Data::Mapped(key), value.as_ref().map(Data::Shared)))
             }
-            Self::Buffer(changes) => {
-                changes.next(order).map(|(_, key, value)| (key, value.map(Data::Mapped)))
-            }
+            Self::Buffer(changes) => changes
+                .next(order)
+                .map(|(_, key, value)| (Data::Mapped(key), value.map(Data::Mapped))),
             Self::Rows(rows) => shared.must_read(rows.next()).map(|(key, row)| (key, Some(row))),
+            Self::Keys(keys) => {
+                let (key, value) = shared.must_read(keys.next())?;
+                Some((Data::Owned(key), Some(Data::Mapped(value))))
+            }
         }
     }
 }
@@ -294,7 +311,13 @@ impl<'v> Scan<'v> {
                 scan.add(Source::Rows(Box::new(shared.must_read(rows))));
                 return scan;
             }
-            Some(buffer) => scan.add(Source::Buffer(buffer.range(table, from, to))),
+            Some(buffer) => {
+                scan.add(Source::Buffer(buffer.range(table, from, to)));
+                if table == Table::Keys {
+                    let keys = view.lmdb.physical(view.txn()).scan_keys(from, to, order);
+                    scan.add(Source::Keys(Box::new(shared.must_read(keys))));
+                }
+            }
             None => {}
         }
         let cursor = view.lmdb.cursor(view.txn(), table, from, to, order);
@@ -306,6 +329,16 @@ impl<'v> Scan<'v> {
     fn add(&mut self, mut rest: Source<'v>) {
         if let Some(head) = rest.next(self.order, self.shared) {
             self.layers.push(Layer { rest, head });
+        }
+    }
+
+    /// Takes the head of a layer. It removes the layer after its last entry.
+    #[inline]
+    fn advance(&mut self, at: usize) -> Head<'v> {
+        let Layer { rest, head } = &mut self.layers[at];
+        match rest.next(self.order, self.shared) {
+            Some(next) => std::mem::replace(head, next),
+            None => self.layers.remove(at).head,
         }
     }
 
@@ -326,8 +359,9 @@ impl<'v> Scan<'v> {
         };
         loop {
             // The newest layer comes first, so it wins if several have the key.
-            let heads = self.layers.iter().map(|layer| layer.head.0);
-            let Some(key) = heads.reduce(|next, key| if before(key, next) { key } else { next })
+            let heads = self.layers.iter().map(|layer| &layer.head.0[..]).enumerate();
+            let Some((newest, key)) =
+                heads.reduce(|next, it| if before(it.1, next.1) { it } else { next })
             else {
                 return self.next_stored();
             };
@@ -339,19 +373,17 @@ impl<'v> Scan<'v> {
                 self.shared.must_read(cursor.check_current());
             }
             // Skip the entries that older sources have for this key.
-            let mut newest = None;
-            self.layers.retain_mut(|Layer { rest, head }| {
-                if head.0 != key {
-                    return true;
+            for older in (newest + 1..self.layers.len()).rev() {
+                if self.layers[older].head.0 == self.layers[newest].head.0 {
+                    self.advance(older);
                 }
-                newest.get_or_insert(head.1.take());
-                rest.next(order, self.shared).map(|next| *head = next).is_some()
-            });
-            if self.stored_head.is_some_and(|(k, _)| k == key) {
+            }
+            let (key, value) = self.advance(newest);
+            if self.stored_head.is_some_and(|(stored, _)| key == *stored) {
                 self.advance_stored();
             }
-            if let Some(value) = newest.flatten() {
-                return Some((Data::Mapped(key), value));
+            if let Some(value) = value {
+                return Some((key, value));
             }
         }
     }

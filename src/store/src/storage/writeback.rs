@@ -57,5 +57,18 @@ pub(super) fn writeback(file: &File) {
     }
 }
 
+/// Waits for the pages of the previous call, and lets the disk begin with those that have changed since.
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code)]
+pub(super) fn begin_writeback(file: &File) {
+    use std::os::fd::AsRawFd;
+    const FLAGS: libc::c_uint = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
+    // SAFETY: The call gets no pointers, and the file is open.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, FLAGS) };
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) use writeback as begin_writeback;
+
 #[cfg(not(target_os = "linux"))]
 pub(super) fn writeback(_: &File) {}

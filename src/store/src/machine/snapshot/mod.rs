@@ -34,7 +34,7 @@ use bytes::Bytes;
 use mainstay_raft::ConfState;
 use mainstay_types::{ClusterId, FormatLevel, LogPosition, Revision};
 pub(super) use receiver::count_keys;
-pub use receiver::{ReceiveError, Receiver};
+pub use receiver::{Decoded, ReceiveError, Receiver};
 pub use sender::Sender;
 
 use crate::storage::Table;

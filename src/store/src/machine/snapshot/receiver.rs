@@ -4,13 +4,15 @@ use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
-use mainstay_types::{ClusterId, FormatLevel};
+use mainstay_types::ClusterId;
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, Trailer, stays};
+use crate::cluster::level;
+use crate::command::RowId;
 use crate::lease;
 use crate::machine::MachineError;
 use crate::machine::tables::State;
-use crate::mvcc::{Corruption, CountsBuilder, GapCheck, ImportedRow};
+use crate::mvcc::{Corruption, CountsBuilder, GapCheck, ImportedRow, row_id};
 use crate::storage::{BulkLoader, SentBlock, Storage, StorageError, StorageOptions, Table};
 
 /// The maximum number of keys that are read in one view while they are counted.
@@ -59,6 +61,38 @@ pub enum ReceiveError {
     Rejected,
 }
 
+/// A part whose rows are decompressed and verified. That is half of the work and needs no [`Receiver`], so another thread can do it.
+pub struct Decoded {
+    chunk: Chunk,
+    /// The content of each pair of [`Chunk::Rows`].
+    contents: Result<Vec<Content>, ReceiveError>,
+}
+
+enum Content {
+    Row(ImportedRow),
+    Block(SentBlock, Vec<ImportedRow>),
+}
+
+impl From<Chunk> for Decoded {
+    fn from(mut chunk: Chunk) -> Self {
+        let decode = |(key, value): &mut (Bytes, Bytes)| {
+            // Slices would keep the buffers of the connection in the batch, and those are up to four times larger.
+            (*key, *value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+            let Some(block) = SentBlock::parse(key, value)? else {
+                return Ok(Content::Row(ImportedRow::read(key, value)?));
+            };
+            let mut rows = Vec::new();
+            for row in block.rows() {
+                let (key, row) = row?;
+                rows.push(ImportedRow::read(&key, &row)?);
+            }
+            Ok(Content::Block(block, rows))
+        };
+        let pairs = if let Chunk::Rows(pairs) = &mut chunk { &mut pairs[..] } else { &mut [] };
+        Self { contents: pairs.iter_mut().map(decode).collect(), chunk }
+    }
+}
+
 /// A snapshot that is being received.
 pub struct Receiver {
     /// `None` after a part was rejected.
@@ -71,8 +105,8 @@ struct Begun {
     header: Header,
     tally: Tally,
     stage: Stage,
-    /// The key of the last row in the history.
-    last: Vec<u8>,
+    /// The last row in the history.
+    last: Option<RowId>,
     gap_check: GapCheck,
 }
 
@@ -97,8 +131,8 @@ impl Receiver {
     /// Adds the next part. After an error, it rejects all further parts.
     ///
     /// This sometimes writes to the disk, so do not call it on a thread that must not wait.
-    pub fn take(&mut self, chunk: Chunk) -> Result<(), ReceiveError> {
-        let result = self.try_take(chunk);
+    pub fn take(&mut self, chunk: impl Into<Decoded>) -> Result<(), ReceiveError> {
+        let result = self.try_take(chunk.into());
         if result.is_err() {
             self.loader = None;
         }
@@ -116,7 +150,7 @@ impl Receiver {
         Ok(storage)
     }
 
-    fn try_take(&mut self, chunk: Chunk) -> Result<(), ReceiveError> {
+    fn try_take(&mut self, Decoded { chunk, contents }: Decoded) -> Result<(), ReceiveError> {
         let loader = self.loader.as_mut().ok_or(ReceiveError::Rejected)?;
         let Some(begun) = &mut self.begun else {
             let Chunk::Header(header) = chunk else {
@@ -128,19 +162,19 @@ impl Receiver {
             if header.cluster_id != self.cluster_id {
                 return Err(ReceiveError::OtherCluster(header.cluster_id));
             }
-            if header.level > FormatLevel::FIRST {
+            if header.level >= level::PACKED {
                 loader.pack();
             }
             let tally = Tally::begin(&header);
             let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
-            let (stage, last) = (Stage::Tables, Vec::new());
+            let (stage, last) = (Stage::Tables, None);
             self.begun = Some(Begun { header, tally, stage, last, gap_check });
             return Ok(());
         };
         match chunk {
             Chunk::Header(_) => Err(ReceiveError::OutOfOrder("a second header")),
             Chunk::Tables(rows) => begun.take_tables(loader, rows),
-            Chunk::Rows(rows) => begun.take_rows(loader, rows),
+            Chunk::Rows(rows) => begun.take_rows(loader, rows.into_iter().zip(contents?)),
             Chunk::Trailer(trailer) => begun.take_trailer(trailer),
         }
     }
@@ -168,54 +202,45 @@ impl Begun {
     fn take_rows(
         &mut self,
         loader: &mut BulkLoader,
-        rows: Vec<(Bytes, Bytes)>,
+        rows: impl Iterator<Item = ((Bytes, Bytes), Content)>,
     ) -> Result<(), ReceiveError> {
         if self.stage > Stage::Rows {
             return Err(ReceiveError::OutOfOrder("rows after the trailer"));
         }
         self.stage = Stage::Rows;
-        for (key, value) in rows {
+        for ((key, value), content) in rows {
             self.tally.add(&key, &value);
-            // Slices would keep the buffers of the connection in the batch, and those are up to four times larger.
-            let (key, value) = (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value));
-            let Some(block) = SentBlock::parse(&key, &value)? else {
-                self.index(loader, &key, &value)?;
-                loader.put(Table::Rows, key, value)?;
-                continue;
-            };
-            let (first, last) = block.range();
-            if first <= &self.last[..] {
-                return Err(ReceiveError::OutOfOrder("blocks that overlap"));
+            match content {
+                Content::Row(row) => {
+                    self.index(loader, &row)?;
+                    loader.put(Table::Rows, key, value)?;
+                }
+                Content::Block(block, rows) => {
+                    let (first, last) = block.range();
+                    if Some(row_id(&first)?) <= self.last {
+                        return Err(ReceiveError::OutOfOrder("blocks that overlap"));
+                    }
+                    rows.iter().try_for_each(|row| self.index(loader, row))?;
+                    self.last = Some(row_id(&last)?);
+                    loader.add_block(block)?;
+                }
             }
-            for row in block.rows() {
-                let (row_key, row) = row?;
-                self.index(loader, row_key, &row)?;
-            }
-            self.last = last.to_vec();
-            loader.add_block(key, value)?;
         }
         Ok(())
     }
 
     /// Checks the next row, and adds it to the index and to the keys of its lease.
-    fn index(
-        &mut self,
-        loader: &mut BulkLoader,
-        row_key: &[u8],
-        value: &[u8],
-    ) -> Result<(), ReceiveError> {
-        if row_key <= &self.last[..] {
+    fn index(&mut self, loader: &mut BulkLoader, row: &ImportedRow) -> Result<(), ReceiveError> {
+        if self.last.replace(row.id()) >= Some(row.id()) {
             return Err(ReceiveError::OutOfOrder("rows that do not ascend"));
         }
-        let row = ImportedRow::read(row_key, value)?;
         self.gap_check.see(row.id())?;
-        let key = Bytes::copy_from_slice(row.key());
+        let key = row.key().clone();
         let before = loader.get(Table::Keys, &key);
         let indexed = row.index(before.as_deref())?;
         for write in lease::keys::moved(&key, indexed.lease_before, indexed.lease) {
             loader.add(write)?;
         }
-        row_key.clone_into(&mut self.last);
         Ok(loader.put(Table::Keys, key, indexed.entry)?)
     }
 

@@ -5,16 +5,18 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use mainstay_runtime::buggify;
-use mainstay_types::FormatLevel;
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, stays};
+use crate::cluster::level::PACKED;
 use crate::machine::Machine;
 use crate::mvcc::{self, CompactionGuard, Corruption, GapCheck, ImportedRow, Store};
-use crate::storage::SentBlock;
-use crate::storage::Table;
+use crate::storage::{SentBlock, Table};
 
 /// The approximate size of a part in bytes. A part with one large row may be larger.
 const CHUNK_BYTES: usize = 256 << 10;
+
+/// The rows of a part are at most about this many times as large without compression. The receiver keeps their keys in memory.
+const GROWTH_MAX: usize = 16;
 
 /// The maximum number of rows that are read in one view.
 const VIEW_ROWS_MAX: usize = 1000;
@@ -79,7 +81,7 @@ impl Sender {
             revision: store.revision(),
             compact_revision: store.compact_revision(),
             cluster_id,
-            store_bytes: if level > FormatLevel::FIRST {
+            store_bytes: if level >= PACKED {
                 store.storage().used_bytes()
             } else {
                 store.storage().logical_bytes()
@@ -204,7 +206,7 @@ impl Sender {
     fn next_blocks(&mut self) -> Result<(Vec<(Bytes, Bytes)>, Bytes), Corruption> {
         let view = self.store.storage().view();
         let (mut blocks, mut bytes) = (Vec::new(), 0);
-        while self.header.level > FormatLevel::FIRST && bytes < CHUNK_BYTES * 3 / 4 {
+        while self.header.level >= PACKED && bytes < CHUNK_BYTES * 3 / 4 {
             let after =
                 if let Bound::Excluded(after) = &self.cursor.next { &after[..] } else { &[] };
             let Some((key, value)) = view.block_after(after, &self.last) else { break };
@@ -213,9 +215,10 @@ impl Sender {
             };
             let block =
                 SentBlock::parse(&key, &value).ok().flatten().ok_or(Corruption::Meta("block"))?;
-            block.keys().try_for_each(|key| self.cursor.gap_check.see(mvcc::row_id(key)?))?;
+            block.keys().try_for_each(|key| self.cursor.gap_check.see(mvcc::row_id(&key)?))?;
             self.cursor.tally.add(&key, &value);
-            (self.cursor.next, bytes) = (Bound::Excluded(key.slice(1..)), bytes + value.len());
+            self.cursor.next = Bound::Excluded(key.slice(1..));
+            bytes += value.len().max(block.row_bytes() as usize / GROWTH_MAX);
             blocks.push((key, value));
         }
         Ok((blocks, self.last.clone()))

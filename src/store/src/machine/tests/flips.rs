@@ -9,7 +9,7 @@
 //! LMDB may crash on a damaged page, so the flips run in a child process. This command runs a thousand:
 //!
 //! ```text
-//! FLIPS=1000 cargo test -p mainstay-core --lib random_flips -- --nocapture
+//! FLIPS=1000 cargo test -p mainstay-store --lib random_flips -- --nocapture
 //! ```
 
 use std::collections::BTreeMap;

@@ -95,6 +95,11 @@ impl<'t> Cursor<'t> {
         })
     }
 
+    /// Turns off reading ahead, for entries that are scattered over the file.
+    pub(in crate::storage) fn without_read_ahead(self) -> Self {
+        Self { ahead: None, ..self }
+    }
+
     /// Verifies the checksum of the latest entry. Call it if `mvcc` will not decode that entry.
     #[inline]
     pub(in crate::storage) fn check_current(&mut self) -> Result<(), StorageError> {

@@ -1,15 +1,19 @@
 //! A block: a run of rows in one value of LMDB. It never changes, and it needs nothing outside itself.
 //!
 //! ```text
-//!   block  crc │ number of rows u32 │ their size u64 │ an entry for each row │ the payloads
-//!   entry  key of the row (12 bytes) │ end of its payload u32 │ base u16
+//!   block  crc │ number of rows u16 │ widths u16 │ size of the rows u64 │ first revision u64 │ an entry for each row │ the payloads
+//!   entry  revision, less the first one │ place in that revision │ end of its payload │ base u16
 //! ```
 //!
 //! Each row is compressed on its own, so a lookup decompresses only what it needs. Its dictionary is its *base*: the earlier row of
 //! the block with the most similar user key. That is the key's previous version if the block has one, and otherwise usually an
-//! object of the same kind. A row that does not shrink stays as it is, and readers borrow it from LMDB's map.
+//! object of the same kind. A row that does not shrink stays *raw*, and readers borrow it from LMDB's map. If it is short, it may
+//! be *spliced* instead: it lacks the part of its user key that a raw base has too.
 //!
-//! Numbers are little-endian. `crc` is the CRC-32C of the block's key in LMDB and of all that follows the crc.
+//! `widths` has the bytes of an entry's first three numbers, in four bits each. In format version 3, it is 0 and the first revision
+//! is missing. The numbers then have 8, 4 and 4 bytes.
+//!
+//! The first two numbers of an entry are big-endian, and all others are little-endian. `crc` is the CRC-32C of the block's key in LMDB and of all that follows the crc.
 
 use std::cell::RefCell;
 use std::cmp::Ordering;
@@ -24,12 +28,21 @@ use super::super::error::StorageError;
 use super::super::view::Data;
 use super::{BLOCKS, RowKey, physical, seal};
 
-const HEADER_BYTES: usize = 16;
-const ENTRY_BYTES: usize = 18;
+const HEADER_BYTES: usize = 24;
 
 /// The values of `base` for a row that is not compressed, and for one without a dictionary.
 const RAW: u16 = u16::MAX;
 const ALONE: u16 = u16::MAX - 1;
+
+/// Marks the `base` of a spliced row. Its payload begins with three bytes: the offset of the missing part in the row, its offset in
+/// the base, and its length.
+const SPLICED: u16 = 1 << 14;
+
+/// A row is spliced only if that saves about this many bytes.
+const SPLICE_BYTES_MIN: usize = 8;
+
+/// A longer row is not spliced, because it would gain little and could not be borrowed.
+const SPLICED_ROW_BYTES_MAX: usize = 2048;
 
 /// The most rows that a lookup decompresses before the wanted one.
 const DEPTH_MAX: u8 = 5;
@@ -52,9 +65,14 @@ const COMPRESSED_BYTES_MIN: usize = 96;
 const RETRY_ROWS: u32 = 16;
 
 /// The size of the header that LMDB puts before a value in overflow pages.
-const PAGE_HEADER_BYTES: usize = 16;
+pub(super) const PAGE_HEADER_BYTES: usize = 16;
 
-const ZSTD_LEVEL: i32 = 1;
+/// The levels of zstd without and with a Huffman code for the bytes that repeat nothing.
+const FAST_LEVEL: i32 = -1;
+const HUFFMAN_LEVEL: i32 = 1;
+
+/// A shorter frame has no Huffman code. Its table would take longer to build than all the rest, for each write and each read.
+const HUFFMAN_BYTES_MIN: usize = 512;
 
 thread_local! {
     static DECOMPRESSOR: RefCell<DCtx<'static>> = RefCell::new(DCtx::create());
@@ -65,9 +83,14 @@ thread_local! {
 pub(super) fn compress(data: &[u8], dictionary: &[u8], out: &mut Vec<u8>) {
     out.clear();
     out.reserve(zstd_safe::compress_bound(data.len()));
-    let done =
-        COMPRESSOR.with_borrow_mut(|it| it.compress_using_dict(out, data, dictionary, ZSTD_LEVEL));
-    done.expect("the buffer is large enough");
+    let mut compress = |level| {
+        let done =
+            COMPRESSOR.with_borrow_mut(|it| it.compress_using_dict(out, data, dictionary, level));
+        done.expect("the buffer is large enough")
+    };
+    if dictionary.is_empty() || compress(FAST_LEVEL) >= HUFFMAN_BYTES_MIN {
+        compress(HUFFMAN_LEVEL);
+    }
 }
 
 /// Reverses [`compress`]. Returns `None` if the data is damaged, or would be longer than `bytes_max`.
@@ -96,6 +119,29 @@ pub(crate) fn user_key(row: &[u8]) -> Option<&[u8]> {
     rest.get(..len)
 }
 
+/// Returns the number of bytes with which both begin.
+#[inline]
+pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
+    a.iter().zip(b).take_while(|(a, b)| a == b).count()
+}
+
+/// Returns the revision of a row, and its place in that revision.
+#[inline]
+fn numbers(&[main @ .., a, b, c, d]: &RowKey) -> (u64, u32) {
+    (u64::from_be_bytes(main), u32::from_be_bytes([a, b, c, d]))
+}
+
+/// Returns the number of bytes that a number needs.
+fn width(number: u64) -> usize {
+    (u64::BITS - number.leading_zeros()).div_ceil(8) as usize
+}
+
+/// Decodes a big-endian number.
+#[inline]
+fn number<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u64 {
+    bytes.into_iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
 /// Keeps decompressed rows, by their places in one block.
 pub(super) trait Memo {
     /// Whether it also keeps the rows between a wanted one and the first of its chain of bases.
@@ -121,7 +167,11 @@ impl Memo for Vec<Option<Bytes>> {
 /// A stored block. Its checksum is not verified, because each row has one of its own.
 #[derive(Clone, Copy)]
 pub(super) struct Block<'t> {
-    entries: &'t [[u8; ENTRY_BYTES]],
+    rows: usize,
+    first_revision: u64,
+    /// The offsets of the fields in an entry, without the first one, which is 0. The last one is the length of an entry.
+    offsets: [usize; 4],
+    entries: &'t [u8],
     payloads: &'t [u8],
     /// The size of all rows without compression.
     pub row_bytes: u64,
@@ -135,51 +185,79 @@ fn damaged() -> StorageError {
 impl<'t> Block<'t> {
     pub fn parse(stored: &'t [u8]) -> Result<Self, StorageError> {
         let parse = || {
-            let (count, rest) = stored.get(4..)?.split_first_chunk()?;
+            let (&[a, b, c, d], rest) = stored.get(4..)?.split_first_chunk()?;
             let (row_bytes, rest) = rest.split_first_chunk()?;
-            let count = usize::try_from(u32::from_le_bytes(*count)).ok().filter(|it| *it > 0)?;
-            let (entries, payloads) = rest.split_at_checked(count.checked_mul(ENTRY_BYTES)?)?;
-            Some(Self {
-                entries: entries.as_chunks().0,
-                payloads,
-                row_bytes: u64::from_le_bytes(*row_bytes),
-            })
+            let ([main, sub, end], (first_revision, rest)) = match [c & 15, c >> 4, d] {
+                [0, 0, 0] => ([8, 4, 4], (&[0; 8], rest)),
+                widths @ [..=8, ..=4, 1..=4] => (widths, rest.split_first_chunk()?),
+                _ => return None,
+            };
+            let (main, sub, end) = (usize::from(main), usize::from(sub), usize::from(end));
+            let offsets = [main, main + sub, main + sub + end, main + sub + end + 2];
+            let rows = Some(usize::from(u16::from_le_bytes([a, b]))).filter(|it| *it > 0)?;
+            let (entries, payloads) = rest.split_at_checked(rows * offsets[3])?;
+            let (row_bytes, first_revision) =
+                (u64::from_le_bytes(*row_bytes), u64::from_le_bytes(*first_revision));
+            Some(Self { rows, first_revision, offsets, entries, payloads, row_bytes })
         };
         parse().ok_or_else(damaged)
     }
 
     pub fn rows(&self) -> usize {
-        self.entries.len()
+        self.rows
     }
 
-    pub fn key(&self, at: usize) -> &'t RowKey {
-        self.entries[at].first_chunk().expect("an entry begins with its key")
+    /// Returns the four fields of an entry.
+    #[inline]
+    fn fields(&self, at: usize) -> [&'t [u8]; 4] {
+        let [sub, end, base, len] = self.offsets;
+        let entry = &self.entries[at * len..][..len];
+        [&entry[..sub], &entry[sub..end], &entry[end..base], &entry[base..]]
+    }
+
+    #[inline]
+    fn numbers(&self, at: usize) -> (u64, u32) {
+        let [main, sub, ..] = self.fields(at);
+        (self.first_revision.wrapping_add(number(main)), number(sub) as u32)
+    }
+
+    #[inline]
+    pub fn key(&self, at: usize) -> RowKey {
+        let ((main, sub), mut key) = (self.numbers(at), RowKey::default());
+        key[..8].copy_from_slice(&main.to_be_bytes());
+        key[8..].copy_from_slice(&sub.to_be_bytes());
+        key
     }
 
     /// Returns the block's name, which is the key of its last row.
-    pub fn name(&self) -> &'t RowKey {
+    pub fn name(&self) -> RowKey {
         self.key(self.rows() - 1)
     }
 
     /// Returns the number of rows before a key. With `includes_key`, its own row counts too.
     pub fn place(&self, key: &[u8], includes_key: bool) -> usize {
-        self.entries
-            .partition_point(|entry| entry[..12] < *key || (includes_key && entry[..12] == *key))
+        let mut left = 0..self.rows();
+        while !left.is_empty() {
+            let at = left.start.midpoint(left.end);
+            match self.key(at)[..].cmp(key) {
+                Ordering::Less => left.start = at + 1,
+                Ordering::Equal => return at + usize::from(includes_key),
+                Ordering::Greater => left.end = at,
+            }
+        }
+        left.start
     }
 
     /// Returns the place of a row. The caller passes the block's `name`, which saves a cache miss.
     #[inline]
     pub fn find(&self, key: &RowKey, name: &RowKey) -> Option<usize> {
-        let number = |&[main @ .., a, b, c, d]: &RowKey| {
-            (u64::from_be_bytes(main), u32::from_be_bytes([a, b, c, d]))
-        };
         // Rows are spread evenly over the revisions, so interpolation has fewer cache misses than a binary search.
-        let (wanted, first, end) = (number(key), number(self.key(0)), number(name));
+        let (wanted, first, end) = (numbers(key), self.numbers(0), numbers(name));
         let between = self.rows() as f64 - 1.0 - (f64::from(end.1) - f64::from(first.1));
         let density = between / (end.0 as f64 - first.0 as f64).max(1.0);
         let (mut left, mut at) = (0..self.rows(), 0);
         for probe in 0.. {
-            let found = number(self.key(at));
+            let found = self.numbers(at);
             match found.cmp(&wanted) {
                 Ordering::Equal => break,
                 Ordering::Less => left.start = at + 1,
@@ -197,13 +275,9 @@ impl<'t> Block<'t> {
     /// Returns the payload and the base of a row.
     #[inline]
     fn entry(&self, at: usize) -> Result<(&'t [u8], u16), StorageError> {
-        let end = |at: usize| {
-            let [.., a, b, c, d, _, _] = self.entries[at];
-            u32::from_le_bytes([a, b, c, d]) as usize
-        };
-        let [.., a, b] = self.entries[at];
-        let payload = self.payloads.get(at.checked_sub(1).map_or(0, end)..end(at));
-        Ok((payload.ok_or_else(damaged)?, u16::from_le_bytes([a, b])))
+        let field = |at: usize, field: usize| number(self.fields(at)[field].iter().rev()) as usize;
+        let start = at.checked_sub(1).map_or(0, |before| field(before, 2));
+        Ok((self.payloads.get(start..field(at, 2)).ok_or_else(damaged)?, field(at, 3) as u16))
     }
 
     /// Returns the space that a row takes in the block, and its size without compression.
@@ -211,13 +285,16 @@ impl<'t> Block<'t> {
         let (payload, base) = self.entry(at)?;
         let bytes = match base {
             RAW => Some(payload.len() as u64),
+            _ if (SPLICED..ALONE).contains(&base) => {
+                payload.get(2).map(|len| payload.len() as u64 - 3 + u64::from(*len))
+            }
             _ => zstd_safe::get_frame_content_size(payload).ok().flatten(),
         };
-        Ok((ENTRY_BYTES + payload.len(), bytes.ok_or_else(damaged)?))
+        Ok((self.offsets[3] + payload.len(), bytes.ok_or_else(damaged)?))
     }
 
     pub fn bytes(&self) -> usize {
-        HEADER_BYTES + self.rows() * ENTRY_BYTES + self.payloads.len()
+        HEADER_BYTES + self.entries.len() + self.payloads.len()
     }
 
     /// Tells whether two such blocks would fit into one.
@@ -233,6 +310,16 @@ impl<'t> Block<'t> {
         self.row_within(at, memo, DEPTH_MAX)
     }
 
+    /// Completes a spliced row.
+    #[inline]
+    fn splice(&self, payload: &[u8], base: usize) -> Option<Bytes> {
+        let (&[at, from, len], rest) =
+            payload.split_first_chunk().filter(|_| base < self.rows())?;
+        let (at, from, len) = (usize::from(at), usize::from(from), usize::from(len));
+        let (before, after) = rest.split_at_checked(at)?;
+        Some([before, self.entry(base).ok()?.0.get(from..from + len)?, after].concat().into())
+    }
+
     fn row_within<M: Memo>(
         &self,
         at: usize,
@@ -242,6 +329,11 @@ impl<'t> Block<'t> {
         let (payload, base) = self.entry(at)?;
         if base == RAW {
             return Ok(Data::Mapped(payload));
+        } else if (SPLICED..ALONE).contains(&base) {
+            return self
+                .splice(payload, (base - SPLICED).into())
+                .map(Data::Owned)
+                .ok_or_else(damaged);
         } else if let Some(row) = memo.get(at) {
             return Ok(Data::Owned(row));
         }
@@ -265,10 +357,35 @@ impl<'t> Block<'t> {
 
 /// A row of the open block.
 struct Added {
+    key: RowKey,
     row: Bytes,
+    /// The end of its payload.
+    end: usize,
     base: u16,
     /// The number of rows that must be decompressed before this one.
     depth: u8,
+}
+
+impl Added {
+    fn is_compressed(&self) -> bool {
+        self.base < SPLICED || self.base == ALONE
+    }
+}
+
+/// The places of rows in the open block, by their user keys.
+type Bases = BTreeMap<Bytes, u16>;
+
+/// Returns the user key that has the longest common prefix with this one, and the place of its row.
+fn nearest<'b>(bases: &'b Bases, key: &[u8]) -> Option<(&'b Bytes, u16)> {
+    let before = bases.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
+    let after = bases.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
+    let (other, at) = after.into_iter().chain(before).max_by_key(|it| common_prefix(key, it.0))?;
+    Some((other, *at))
+}
+
+/// Returns the offset of a part in a row, if a spliced row can state it.
+fn offset_in(row: &[u8], part: &[u8]) -> Option<u8> {
+    u8::try_from(part.as_ptr().addr().wrapping_sub(row.as_ptr().addr())).ok()
 }
 
 /// Packs ascending rows into blocks.
@@ -277,12 +394,15 @@ pub(super) struct Builder {
     block_bytes: usize,
     /// The keys and values of the complete blocks.
     blocks: Vec<(Vec<u8>, Vec<u8>)>,
-    entries: Vec<u8>,
     payloads: Vec<u8>,
+    /// The highest place of a row in its revision.
+    sub_max: u32,
     row_bytes: usize,
     rows: Vec<Added>,
     /// The newest row of each user key that has a value.
-    bases: BTreeMap<Bytes, u16>,
+    bases: Bases,
+    /// The short raw rows.
+    raw: Bases,
     /// The number of rows since the last one that was compressed.
     misses: u32,
     frame: Vec<u8>,
@@ -293,20 +413,35 @@ impl Builder {
         Self { block_bytes, ..Self::default() }
     }
 
-    /// Returns the row whose user key has the longest common prefix with this one.
-    fn nearest(&self, key: &[u8]) -> Option<u16> {
-        let before =
-            self.bases.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
-        let after = self.bases.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
-        let common = |other: &[u8]| key.iter().zip(other).take_while(|(a, b)| a == b).count();
-        Some(*after.into_iter().chain(before).max_by_key(|(other, _)| common(other))?.1)
+    /// Splices a row into `frame`, and returns its base.
+    fn splice(&mut self, row: &[u8], key: &[u8]) -> Option<u16> {
+        let (other, base) = nearest(&self.raw, key)?;
+        let head = common_prefix(key, other);
+        let tail = key.iter().rev().zip(other.iter().rev()).take_while(|(a, b)| a == b).count();
+        let len = head.max(tail).min(u8::MAX.into());
+        // The first row of a new kind of keys stays raw, as a base for the next ones.
+        let previous = user_key(&self.rows.last()?.row).unwrap_or_default();
+        if len < SPLICE_BYTES_MIN
+            || common_prefix(key, previous).min(u8::MAX.into()) >= len + SPLICE_BYTES_MIN
+        {
+            return None;
+        }
+        let [own, other] =
+            [key, other].map(|key| if head >= tail { key } else { &key[key.len() - len..] });
+        let (at, from) =
+            (offset_in(row, own)?, offset_in(&self.rows[usize::from(base)].row, other)?);
+        self.frame.clear();
+        self.frame.extend_from_slice(&[at, from, len as u8]);
+        self.frame.extend_from_slice(&row[..at.into()]);
+        self.frame.extend_from_slice(&row[usize::from(at) + len..]);
+        Some(SPLICED + base)
     }
 
     /// Compresses a row into `frame`, and returns its base.
     fn compress(&mut self, row: &[u8], key: &[u8]) -> u16 {
-        let nearest = self.nearest(key);
-        let is_hopeless =
-            self.misses >= 2 && nearest.is_none_or(|at| self.rows[usize::from(at)].base == RAW);
+        let nearest = nearest(&self.bases, key).map(|it| it.1);
+        let is_hopeless = self.misses >= 2
+            && nearest.is_none_or(|at| !self.rows[usize::from(at)].is_compressed());
         self.misses += 1;
         if is_hopeless && !self.misses.is_multiple_of(RETRY_ROWS) {
             return RAW;
@@ -337,30 +472,27 @@ impl Builder {
     pub fn add(&mut self, key: &RowKey, row: Bytes) {
         let user_key = user_key(&row).unwrap_or_default();
         let is_tried = row.len() >= COMPRESSED_BYTES_MIN;
-        let base = if is_tried { self.compress(&row, user_key) } else { RAW };
+        let place = u16::try_from(self.rows.len()).expect("a block has few rows");
+        let mut base = if is_tried { self.compress(&row, user_key) } else { RAW };
+        if base == RAW && row.len() <= SPLICED_ROW_BYTES_MAX {
+            base = self.splice(&row, user_key).unwrap_or(RAW);
+            if base == RAW {
+                self.raw.insert(row.slice_ref(user_key), place);
+            }
+        }
         let payload = if base == RAW { &row[..] } else { &self.frame };
         self.payloads.extend_from_slice(payload);
-        self.entries.extend_from_slice(key);
-        self.entries.extend_from_slice(
-            &u32::try_from(self.payloads.len()).expect("a row is far smaller").to_le_bytes(),
-        );
-        self.entries.extend_from_slice(&base.to_le_bytes());
-        self.row_bytes += row.len();
         // The next row is probably as large, and it should not begin a further page.
-        let next_bytes = PAGE_HEADER_BYTES
-            + HEADER_BYTES
-            + self.entries.len()
-            + self.payloads.len()
-            + ENTRY_BYTES
-            + payload.len();
+        let next_bytes = PAGE_HEADER_BYTES + HEADER_BYTES + self.payloads.len() + payload.len();
+        self.row_bytes += row.len();
+        self.sub_max = self.sub_max.max(numbers(key).1);
         if is_tried && row.len() >= user_key.len() + COMPRESSED_BYTES_MIN / 2 {
-            self.bases.insert(
-                row.slice_ref(user_key),
-                u16::try_from(self.rows.len()).expect("a block has few rows"),
-            );
+            self.bases.insert(row.slice_ref(user_key), place);
         }
         let depth = self.rows.get(usize::from(base)).map_or(0, |it| it.depth + 1);
-        self.rows.push(Added { row, base, depth });
+        self.rows.push(Added { key: *key, row, end: self.payloads.len(), base, depth });
+        let entry_bytes = self.widths().iter().sum::<usize>() + size_of::<u16>();
+        let next_bytes = next_bytes + (self.rows.len() + 1) * entry_bytes;
         if (next_bytes > self.block_bytes && self.rows.len() >= ROWS_MIN)
             || self.row_bytes >= self.block_bytes * GROWTH_MAX
             || self.rows.len() == ROWS_MAX
@@ -369,23 +501,45 @@ impl Builder {
         }
     }
 
+    /// Returns the bytes of an entry's first three numbers. The open block must have a row.
+    fn widths(&self) -> [usize; 3] {
+        let revision = |at: usize| numbers(&self.rows[at].key).0;
+        let end = u32::try_from(self.payloads.len()).expect("a row is far smaller");
+        [
+            width(revision(self.rows.len() - 1) - revision(0)),
+            width(self.sub_max.into()),
+            width(end.max(1).into()),
+        ]
+    }
+
     fn close(&mut self) {
-        let Some(last) = self.entries.last_chunk::<ENTRY_BYTES>() else { return };
-        let key = physical(BLOCKS, &last[..12]);
-        let count = u32::try_from(self.rows.len()).expect("a block has few rows");
+        let Some(last) = self.rows.last() else { return };
+        let (key, first_revision) = (physical(BLOCKS, &last.key), numbers(&self.rows[0].key).0);
+        let ([main_bytes, sub_bytes, end_bytes], mut entries) = (self.widths(), Vec::new());
+        for Added { key, end, base, .. } in &self.rows {
+            entries.extend_from_slice(
+                &(numbers(key).0 - first_revision).to_be_bytes()[8 - main_bytes..],
+            );
+            entries.extend_from_slice(&key[12 - sub_bytes..]);
+            entries.extend_from_slice(&end.to_le_bytes()[..end_bytes]);
+            entries.extend_from_slice(&base.to_le_bytes());
+        }
+        let count = u16::try_from(self.rows.len()).expect("a block has few rows");
         let parts = [
             &count.to_le_bytes()[..],
+            &[(main_bytes | sub_bytes << 4) as u8, end_bytes as u8],
             &(self.row_bytes as u64).to_le_bytes(),
-            &self.entries,
+            &first_revision.to_le_bytes(),
+            &entries,
             &self.payloads,
         ];
         let block = seal(&key, &parts);
         self.blocks.push((key, block));
-        self.entries.clear();
         self.payloads.clear();
         self.rows.clear();
         self.bases.clear();
-        self.row_bytes = 0;
+        self.raw.clear();
+        (self.row_bytes, self.sub_max) = (0, 0);
     }
 
     /// Returns the keys and values of all blocks.

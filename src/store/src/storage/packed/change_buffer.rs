@@ -20,7 +20,7 @@ use super::super::error::StorageError;
 use super::super::lmdb::{Order, PhysicalRows, RawTxn};
 use super::super::schema::Table;
 use super::block::{compress, decompress};
-use super::{JOURNAL, physical, seal, unseal};
+use super::{JOURNAL, WriteTxn, physical, seal, unseal};
 
 /// A change begins with the lengths of its key and its value (u32, little-endian), and the number of its table.
 const HEADER_BYTES: usize = 9;
@@ -201,15 +201,8 @@ impl ChangeBuffer {
         merged.with_filter()
     }
 
-    fn sweep(&self, txn: &mut RawTxn<'_>, run: Range<usize>) {
-        write_changes(txn, &Vec::from_iter(self.slots[run].iter().map(|slot| self.change(slot))));
-    }
-}
-
-/// Writes ascending changes into the trees.
-fn write_changes(txn: &mut RawTxn<'_>, changes: &[Change<'_>]) {
-    for changes in changes.chunk_by(|a, b| a.0 == b.0) {
-        txn.write_sorted(changes[0].0, changes.iter().map(|change| (change.1, change.2)));
+    fn sweep(&self, txn: &mut WriteTxn<'_>, run: Range<usize>) {
+        txn.write_indexes(&Vec::from_iter(self.slots[run].iter().map(|slot| self.change(slot))));
     }
 }
 
@@ -279,7 +272,7 @@ impl Journal {
     /// Commits ascending changes, and returns the new buffer. One round of the sweep takes about `round_bytes` of changes.
     pub fn commit(
         &mut self,
-        txn: &mut RawTxn<'_>,
+        txn: &mut WriteTxn<'_>,
         old: &ChangeBuffer,
         changes: &[Change<'_>],
         round_bytes: usize,
@@ -287,10 +280,10 @@ impl Journal {
         let (all, bytes) = (old.slots.len(), changes.iter().map(weight).sum::<usize>());
         let buffer = if bytes >= round_bytes / 2 {
             old.sweep(txn, 0..all);
-            write_changes(txn, changes);
+            txn.write_indexes(changes);
             ChangeBuffer::default()
         } else {
-            let newer = self.append(txn, changes);
+            let newer = self.append(&mut txn.raw, changes);
             // Where the sweep arrives, the changes are twice as dense as on average. It hurries if the journal is too long.
             let length = (self.positions.end - self.positions.start) as f64 / round_bytes as f64;
             let share = 2.0 * (bytes as f64 + PIECE_OVERHEAD as f64) / round_bytes as f64
@@ -306,7 +299,7 @@ impl Journal {
             buffer
         };
         self.trim(
-            txn,
+            &mut txn.raw,
             buffer.slots.iter().map(|slot| slot.piece).min().unwrap_or(self.positions.end),
         );
         buffer

@@ -1,7 +1,8 @@
 //! The packed format (format level 2): how a store writes little, in order, and compressed.
 //!
-//! Readers and writers still see ordered tables. Below them, two things differ from the plain format:
+//! Readers and writers still see ordered tables. Below them, three things differ from the plain format:
 //! - Rows are packed into compressed blocks (`block.rs`).
+//! - The entries of [`Table::Keys`] are packed into key blocks (`key_blocks.rs`).
 //! - Changes of the indexes reach their trees late and in order (`change_buffer.rs`).
 //!
 //! All of it is in the tree of [`Table::Rows`]. The first byte of a key tells what it holds:
@@ -12,7 +13,8 @@
 //! | `0x80` ‖ the key of the last row | a block |
 //! | `0x81` ‖ the same key | a bitmap of the block's deleted rows |
 //! | `0x82` ‖ a position | a piece of the journal |
-//! | `0x83` | the summary: the size of the packed rows, and the ends of the journal |
+//! | `0x83` | the summary: the size of the packed rows, the ends of the journal, the size of the key blocks, and whether plain keys are left |
+//! | `0x84` ‖ the last user key | a key block |
 //!
 //! Each value begins with a CRC-32C of its key and the rest, like a row. So checks and copies of the tree need no special case.
 //!
@@ -26,6 +28,7 @@
 
 mod block;
 mod change_buffer;
+mod key_blocks;
 mod rows;
 
 use std::ops::Bound;
@@ -39,6 +42,8 @@ pub(crate) use self::block::user_key;
 use self::block::{Block, Builder};
 use self::change_buffer::{Change, Journal};
 pub(super) use self::change_buffer::{ChangeBuffer, Changes};
+pub(super) use self::key_blocks::KeyScan;
+use self::key_blocks::{KEY_BYTES_MAX, KeyBytes, write_keys};
 pub use self::rows::SentBlock;
 use self::rows::{OpenBlock, is_marked};
 pub(super) use self::rows::{RowCache, RowScan};
@@ -53,6 +58,7 @@ const BLOCKS: u8 = 0x80;
 const DELETED: u8 = 0x81;
 const JOURNAL: u8 = 0x82;
 const SUMMARY: &[u8] = &[0x83];
+const KEY_BLOCKS: u8 = 0x84;
 
 /// The tables whose changes go through the change buffer, in ascending order.
 pub(super) const BUFFERED: [Table; 4] =
@@ -60,6 +66,9 @@ pub(super) const BUFFERED: [Table; 4] =
 
 /// The usual size of a block.
 pub(super) const BLOCK_BYTES: usize = 64 << 10;
+
+/// A block has the size of this many key blocks, so that a key block usually fills one page.
+const KEY_BLOCKS_PER_BLOCK: usize = 16;
 
 /// Plain rows are packed when they would fill this many blocks without compression.
 const PLAIN_BLOCKS: usize = 8;
@@ -111,8 +120,11 @@ pub(super) struct Packed {
     journal: Journal,
     /// The size of the packed rows that are not deleted, as in a backup.
     pub row_bytes: u64,
+    pub key_bytes: KeyBytes,
     /// Whether further plain rows wait to be packed.
-    pub is_converting: bool,
+    pub has_plain_rows: bool,
+    /// The key from which the tree of [`Table::Keys`] may have entries that belong into key blocks.
+    plain_keys_from: Option<Vec<u8>>,
     /// Whether the store has its new format version.
     pub is_stored: bool,
 }
@@ -120,29 +132,49 @@ pub(super) struct Packed {
 impl Packed {
     /// Returns the state of a plain store that its next commit makes a packed one.
     pub fn wanted() -> Self {
-        Self { is_converting: true, ..Self::default() }
+        Self { has_plain_rows: true, plain_keys_from: Some(Vec::new()), ..Self::default() }
+    }
+
+    /// Tells whether further rows or keys wait to be packed.
+    pub fn is_converting(&self) -> bool {
+        self.has_plain_rows || self.plain_keys_from.is_some()
     }
 
     /// Reads the summary and the journal.
     pub fn load(physical: PhysicalRows<'_>) -> Result<Self, StorageError> {
         let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
         let summary = unseal(SUMMARY, physical.get(SUMMARY)?.ok_or_else(damaged)?)?;
-        let (&[row_bytes, first, next], []) = summary.as_chunks() else { return Err(damaged()) };
-        let (journal, buffer) =
-            Journal::load(physical, u64::from_le_bytes(first)..u64::from_le_bytes(next))?;
+        let numbers = Vec::from_iter(summary.as_chunks().0.iter().copied().map(u64::from_le_bytes));
+        let ([row_bytes, first, next, stored, expanded, has_plain_keys], is_stored) =
+            match numbers[..] {
+                // Format version 3 has no key blocks.
+                [row_bytes, first, next] => ([row_bytes, first, next, 0, 0, 1], false),
+                _ => (numbers.try_into().map_err(|_| damaged())?, true),
+            };
+        let (journal, buffer) = Journal::load(physical, first..next)?;
         let enough = PLAIN_BLOCKS * BLOCK_BYTES;
-        let is_converting = plain_bytes(physical, enough)?.0 >= enough;
         Ok(Self {
             buffer: Arc::new(buffer),
             journal,
-            row_bytes: u64::from_le_bytes(row_bytes),
-            is_converting,
-            is_stored: true,
+            row_bytes,
+            key_bytes: KeyBytes { stored, expanded },
+            has_plain_rows: plain_bytes(physical, enough)?.0 >= enough,
+            plain_keys_from: (has_plain_keys != 0).then(Vec::new),
+            is_stored,
         })
     }
 
     fn summary(&self) -> Vec<u8> {
-        let numbers = [self.row_bytes, self.journal.positions.start, self.journal.positions.end];
+        let (journal, keys) = (&self.journal.positions, self.key_bytes);
+        let has_plain_keys = self.plain_keys_from.is_some().into();
+        let numbers = [
+            self.row_bytes,
+            journal.start,
+            journal.end,
+            keys.stored,
+            keys.expanded,
+            has_plain_keys,
+        ];
         seal(SUMMARY, &[numbers.map(u64::to_le_bytes).as_flattened()])
     }
 }
@@ -166,7 +198,7 @@ pub(super) struct Sizes {
     pub block_bytes: usize,
     /// See [`StorageOptions::cache_bytes`](super::StorageOptions).
     pub cache_bytes: usize,
-    /// The size of the indexes' trees.
+    /// The size of the indexes' trees, without the key blocks.
     pub index_bytes: usize,
 }
 
@@ -213,7 +245,11 @@ impl<'e> WriteTxn<'e> {
     pub fn get(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
         let pending = self.pending.get(table, key).map(Option::as_deref);
         let buffered = || self.packed.as_ref()?.buffer.get(table, key);
-        pending.or_else(buffered).unwrap_or_else(|| self.raw.get(table, key))
+        let packed = || {
+            let is_possible = table == Table::Keys && self.is_packed();
+            is_possible.then(|| self.raw.keep(self.raw.physical().key(key))?)?
+        };
+        pending.or_else(buffered).unwrap_or_else(|| packed().or_else(|| self.raw.get(table, key)))
     }
 
     /// Scans the rows in ascending order. This includes the writes of this transaction.
@@ -221,10 +257,10 @@ impl<'e> WriteTxn<'e> {
         &self,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-    ) -> Box<dyn Iterator<Item = (&[u8], Data<'_>)> + '_> {
+    ) -> Box<dyn Iterator<Item = (Data<'_>, Data<'_>)> + '_> {
         if !self.is_packed() {
             let rows = self.raw.walk(Table::Rows, from, to, Order::Ascending);
-            return Box::new(rows.map(|(key, row)| (key, Data::Mapped(row))));
+            return Box::new(rows.map(|(key, row)| (Data::Mapped(key), Data::Mapped(row))));
         }
         let mut rows = self.raw.keep(self.raw.physical().scan(from, to, Order::Ascending));
         Box::new(std::iter::from_fn(move || self.raw.keep(rows.as_mut()?.next())?))
@@ -313,16 +349,61 @@ impl<'e> WriteTxn<'e> {
     }
 
     fn write_changes(&mut self, changes: &[Change<'_>]) {
-        let Some(packed) = self.packed.as_mut().filter(|_| !changes.is_empty()) else { return };
+        let Some(packed) = self.packed.as_ref().filter(|_| !changes.is_empty()) else { return };
         let Sizes { block_bytes, cache_bytes, index_bytes } = self.sizes;
+        let index_bytes = index_bytes + packed.key_bytes.stored as usize;
         // Each round writes the whole index. So this costs about two bytes of pages for each byte of changes.
         let round_bytes =
             match index_bytes > DIRECT_BLOCKS * block_bytes || !packed.buffer.is_empty() {
                 true => (index_bytes / 2).min(cache_bytes / 2).clamp(16 << 10, ROUND_BYTES_MAX),
                 false => 0,
             };
-        packed.buffer =
-            Arc::new(packed.journal.commit(&mut self.raw, &packed.buffer, changes, round_bytes));
+        let (mut journal, old) = (packed.journal.clone(), packed.buffer.clone());
+        self.packed().buffer = Arc::new(journal.commit(self, &old, changes, round_bytes));
+        self.packed().journal = journal;
+    }
+
+    /// Writes ascending changes into the trees and the key blocks.
+    fn write_indexes(&mut self, changes: &[Change<'_>]) {
+        for changes in changes.chunk_by(|a, b| a.0 == b.0) {
+            let table = changes[0].0;
+            let is_short =
+                |change: &Change<'_>| table == Table::Keys && change.1.len() <= KEY_BYTES_MAX;
+            let (short, other): (Vec<_>, Vec<_>) = changes.iter().copied().partition(is_short);
+            if !other.is_empty() {
+                self.raw.write_sorted(table, other.iter().map(|change| (change.1, change.2)));
+            }
+            if self.packed().plain_keys_from.is_some() {
+                short.iter().for_each(|change| _ = self.raw.delete(table, change.1));
+            }
+            let page_bytes = (self.sizes.block_bytes / KEY_BLOCKS_PER_BLOCK).max(128);
+            let size = &mut self.packed.as_mut().expect("the store is packed").key_bytes;
+            let written = write_keys(&mut self.raw, &short, page_bytes, size);
+            self.raw.keep(written);
+        }
+    }
+
+    /// Moves the next entries from the tree of [`Table::Keys`] into key blocks.
+    fn pack_keys(&mut self) -> Result<(), StorageError> {
+        let Some(from) = self.packed().plain_keys_from.clone() else { return Ok(()) };
+        let mut plain = self.raw.cursor(Table::Keys, Bound::Included(&from), Bound::Unbounded)?;
+        let (mut entries, mut bytes, mut next) = (Vec::new(), 0, None);
+        while let Some((key, value)) = plain.next()? {
+            plain.check_current()?;
+            // Keys are slower to move than rows of the same size.
+            if bytes >= STEP_BLOCKS / 8 * self.sizes.block_bytes {
+                next = Some(key.to_vec());
+                break;
+            } else if key.len() <= KEY_BYTES_MAX {
+                entries.push((key.to_vec(), value.to_vec()));
+            }
+            bytes += key.len() + value.len();
+        }
+        drop(plain);
+        let changes = entries.iter().map(|(key, value)| (Table::Keys, &key[..], Some(&value[..])));
+        self.write_indexes(&Vec::from_iter(changes));
+        self.packed().plain_keys_from = next;
+        Ok(())
     }
 
     /// Writes the remaining changes. Returns the transaction, and the state that belongs to its commit.
@@ -336,9 +417,10 @@ impl<'e> WriteTxn<'e> {
                     .map(move |(key, value)| (table, &key[..], value.as_deref()))
             });
             self.write_changes(&Vec::from_iter(changes));
-            if self.packed().is_converting && !self.has_packed {
+            if self.packed().has_plain_rows && !self.has_packed {
                 self.attempt(|txn| txn.write_rows(&[]));
             }
+            self.attempt(Self::pack_keys);
             if !std::mem::replace(&mut self.packed().is_stored, true) {
                 self.raw.put(Table::Meta, META_FORMAT, &format_row(PACKED_VERSION));
             }
@@ -375,7 +457,7 @@ impl<'e> WriteTxn<'e> {
             self.write_plain(&std::mem::take(&mut new));
         }
         // A conversion must be faster than the writes.
-        self.packed().is_converting = is_enough && self.pack(step_bytes + new_bytes, new)?;
+        self.packed().has_plain_rows = is_enough && self.pack(step_bytes + new_bytes, new)?;
         self.has_packed = true;
         Ok(())
     }
@@ -435,9 +517,9 @@ impl<'e> WriteTxn<'e> {
         let (block, mut rows) = (Block::parse(stored)?, Vec::new());
         let mut open = OpenBlock::new(block, physical.deleted(&block)?);
         while let Some((key, row)) = open.next(Order::Ascending)? {
-            rows.push((row_key(key)?, row.to_bytes()));
+            rows.push((key, row.to_bytes()));
         }
-        Ok(Some((*block.name(), rows)))
+        Ok(Some((block.name(), rows)))
     }
 
     /// Writes one row. If it belongs into a block, that block is written anew.
@@ -472,7 +554,7 @@ impl<'e> WriteTxn<'e> {
         }
         deleted.resize(block.rows().div_ceil(8), 0);
         deleted[at / 8] |= 1 << (at % 8);
-        let name = physical(DELETED, block.name());
+        let name = physical(DELETED, &block.name());
         self.raw.put(Table::Rows, &name, &seal(&name, &[&deleted]));
         self.raw.cache().forget(key);
         let packed = self.packed();
@@ -481,17 +563,17 @@ impl<'e> WriteTxn<'e> {
     }
 
     /// Appends a block from another member. It must follow all rows.
-    pub(super) fn append_block(&mut self, sent: &SentBlock<'_>) {
+    pub(super) fn append_block(&mut self, sent: &SentBlock) {
         self.attempt(|txn| {
             txn.pack(usize::MAX, Vec::new())?;
-            let name = sent.block.name();
-            txn.raw.put(Table::Rows, &physical(BLOCKS, name), sent.stored);
+            let block = sent.block();
+            txn.raw.put(Table::Rows, &physical(BLOCKS, &block.name()), &sent.stored);
             if !sent.deleted.is_empty() {
-                let key = physical(DELETED, name);
-                txn.raw.put(Table::Rows, &key, &seal(&key, &[sent.deleted]));
+                let key = physical(DELETED, &block.name());
+                txn.raw.put(Table::Rows, &key, &seal(&key, &[&sent.deleted]));
             }
-            for at in (0..sent.block.rows()).filter(|at| !is_marked(sent.deleted, *at)) {
-                txn.packed().row_bytes += BACKUP_ROW_BYTES + sent.block.sizes(at)?.1;
+            for at in (0..block.rows()).filter(|at| !is_marked(&sent.deleted, *at)) {
+                txn.packed().row_bytes += BACKUP_ROW_BYTES + block.sizes(at)?.1;
             }
             Ok(())
         });

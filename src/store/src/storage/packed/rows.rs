@@ -67,11 +67,11 @@ impl Memo for (&RowCache, Block<'_>) {
     const KEEPS_LINKS: bool = false;
 
     fn get(&self, at: usize) -> Option<Bytes> {
-        self.0.0.get(self.1.key(at))
+        self.0.0.get(&self.1.key(at))
     }
 
     fn keep(&mut self, at: usize, row: &Bytes) {
-        self.0.0.insert(*self.1.key(at), row.clone());
+        self.0.0.insert(self.1.key(at), row.clone());
     }
 }
 
@@ -128,7 +128,7 @@ impl<'t> PhysicalRows<'t> {
 
     /// Returns the bitmap of a block's deleted rows. It is empty if there are none.
     pub(super) fn deleted(self, block: &Block<'_>) -> Result<&'t [u8], StorageError> {
-        let key = physical(DELETED, block.name());
+        let key = physical(DELETED, &block.name());
         self.get(&key)?.map_or(Ok(&[]), |stored| unseal(&key, stored))
     }
 
@@ -183,7 +183,7 @@ impl<'t> PhysicalRows<'t> {
     }
 }
 
-fn bound_key(bound: Bound<&[u8]>) -> Option<&[u8]> {
+pub(super) fn bound_key(bound: Bound<&[u8]>) -> Option<&[u8]> {
     match bound {
         Bound::Included(key) | Bound::Excluded(key) => Some(key),
         Bound::Unbounded => None,
@@ -199,20 +199,20 @@ pub(super) struct OpenBlock<'t> {
 }
 
 /// The key and the value of a row.
-pub(in crate::storage) type Row<'t> = (&'t [u8], Data<'t>);
+pub(in crate::storage) type Row<'t> = (Data<'t>, Data<'t>);
 
 impl<'t> OpenBlock<'t> {
     pub fn new(block: Block<'t>, deleted: &'t [u8]) -> Self {
         Self { block, deleted, left: 0..block.rows(), memo: Vec::new() }
     }
 
-    pub fn next(&mut self, order: Order) -> Result<Option<Row<'t>>, StorageError> {
+    pub fn next(&mut self, order: Order) -> Result<Option<(RowKey, Data<'t>)>, StorageError> {
         let is_present = |at: &usize| !is_marked(self.deleted, *at);
         let at = match order {
             Order::Ascending => self.left.find(is_present),
             Order::Descending => self.left.rfind(is_present),
         };
-        at.map(|at| Ok((&self.block.key(at)[..], self.block.row(at, &mut self.memo)?))).transpose()
+        at.map(|at| Ok((self.block.key(at), self.block.row(at, &mut self.memo)?))).transpose()
     }
 }
 
@@ -235,7 +235,7 @@ impl<'t> RowScan<'t> {
             return Ok(Some(row));
         }
         match self.plain.next()? {
-            Some((key, row)) => Ok(Some((key, Data::Mapped(row)))),
+            Some((key, row)) => Ok(Some((Data::Mapped(key), Data::Mapped(row)))),
             None => self.next_packed(),
         }
     }
@@ -243,9 +243,9 @@ impl<'t> RowScan<'t> {
     fn next_packed(&mut self) -> Result<Option<Row<'t>>, StorageError> {
         loop {
             if let Some(open) = &mut self.open
-                && let Some(row) = open.next(self.order)?
+                && let Some((key, row)) = open.next(self.order)?
             {
-                return Ok(Some(row));
+                return Ok(Some((Data::RowKey(key), row)));
             }
             let Some(blocks) = &mut self.blocks else { return Ok(None) };
             let Some((_, stored)) = blocks.next()? else {
@@ -276,13 +276,33 @@ impl<'t> RowScan<'t> {
 }
 
 /// A block with the marks of its deleted rows, on its way to another member.
-pub struct SentBlock<'a> {
-    pub(super) block: Block<'a>,
-    pub(super) stored: &'a [u8],
-    pub(super) deleted: &'a [u8],
+pub struct SentBlock {
+    pub(super) stored: Bytes,
+    pub(super) deleted: Bytes,
 }
 
 impl<'t> PhysicalRows<'t> {
+    /// See [`View::packed_rows_after`](crate::storage::View::packed_rows_after).
+    pub(in crate::storage) fn row_sizes(
+        self,
+        after: &[u8],
+    ) -> Result<Vec<(RowKey, u64)>, StorageError> {
+        let mut blocks = self.blocks(after, Bound::Unbounded, Order::Ascending)?;
+        let mut sizes = Vec::new();
+        while sizes.is_empty()
+            && let Some((_, stored)) = blocks.next()?
+        {
+            blocks.check_current()?;
+            let block = Block::parse(stored)?;
+            let deleted = self.deleted(&block)?;
+            for at in (block.place(after, true)..block.rows()).filter(|at| !is_marked(deleted, *at))
+            {
+                sizes.push((block.key(at), block.sizes(at)?.1));
+            }
+        }
+        Ok(sizes)
+    }
+
     /// See [`View::block_after`](crate::storage::View::block_after).
     pub(in crate::storage) fn export(
         self,
@@ -306,42 +326,55 @@ impl<'t> PhysicalRows<'t> {
     }
 }
 
-impl<'a> SentBlock<'a> {
+impl SentBlock {
     /// Verifies a block from [`View::block_after`](crate::storage::View::block_after). Returns `None` for the key of a plain row.
     ///
     /// # Errors
     /// If the block is damaged.
-    pub fn parse(key: &[u8], value: &'a [u8]) -> Result<Option<Self>, StorageError> {
+    pub fn parse(key: &[u8], value: &Bytes) -> Result<Option<Self>, StorageError> {
         let Some((&BLOCKS, name)) = key.split_first() else { return Ok(None) };
         let parts = value
             .split_first_chunk()
             .and_then(|(len, rest)| rest.split_at_checked(u32::from_le_bytes(*len) as usize));
         let (stored, deleted) = parts.unwrap_or_default();
         unseal(key, stored)?;
-        let block = Block::parse(stored)?;
-        match block.name() == name {
-            true => Ok(Some(Self { block, stored, deleted })),
+        match Block::parse(stored)?.name() == name {
+            true => Ok(Some(Self {
+                stored: value.slice_ref(stored),
+                deleted: value.slice_ref(deleted),
+            })),
             false => Err(StorageError::Corruption("a block has the name of another one".into())),
         }
     }
 
+    pub(super) fn block(&self) -> Block<'_> {
+        Block::parse(&self.stored).expect("it was verified")
+    }
+
+    /// Returns its size.
+    pub fn bytes(&self) -> usize {
+        self.stored.len()
+    }
+
+    /// Returns the size of its rows without compression.
+    pub fn row_bytes(&self) -> u64 {
+        self.block().row_bytes
+    }
+
     /// Returns the keys of its first and its last row, which may be deleted.
-    pub fn range(&self) -> (&'a [u8], &'a [u8]) {
-        (self.block.key(0), self.block.name())
+    pub fn range(&self) -> (RowKey, RowKey) {
+        (self.block().key(0), self.block().name())
     }
 
     /// Returns the keys of its rows.
-    pub fn keys(&self) -> impl Iterator<Item = &'a RowKey> {
-        (0..self.block.rows())
-            .filter(|at| !is_marked(self.deleted, *at))
-            .map(|at| self.block.key(at))
+    pub fn keys(&self) -> impl Iterator<Item = RowKey> {
+        let block = self.block();
+        (0..block.rows()).filter(|at| !is_marked(&self.deleted, *at)).map(move |at| block.key(at))
     }
 
     /// Returns its rows.
-    pub fn rows(
-        &self,
-    ) -> impl Iterator<Item = Result<(&'a [u8], Data<'a>), StorageError>> + use<'a> {
-        let mut open = OpenBlock::new(self.block, self.deleted);
+    pub fn rows(&self) -> impl Iterator<Item = Result<(RowKey, Data<'_>), StorageError>> {
+        let mut open = OpenBlock::new(self.block(), &self.deleted);
         std::iter::from_fn(move || open.next(Order::Ascending).transpose())
     }
 }

@@ -29,7 +29,12 @@ fn row(number: u64, kind: u8) -> Bytes {
         2 => noise(u64::from(kind % 3), 60).collect(),
         _ => noise(number, 50).collect(),
     };
-    [&[0, 0, 0, 0, 0, 0, 0, 0x0a, 1, kind % 4][..], &number.to_le_bytes(), &rest].concat().into()
+    // From these kinds on, rows have user keys that are long enough to be spliced.
+    let key =
+        if kind < 40 { vec![kind % 4] } else { format!("/a/long/prefix/{}", number % 7).into() };
+    [&[0, 0, 0, 0, 0, 0, 0, 0x0a, key.len() as u8][..], &key, &number.to_le_bytes(), &rest]
+        .concat()
+        .into()
 }
 
 fn index_key(number: u16) -> (Table, Bytes) {
@@ -339,14 +344,18 @@ fn a_store_of_release_0_1_0_keeps_its_hash_when_it_is_converted() {
     );
 }
 
-/// The store has blocks with all kinds of rows, deleted rows, plain rows and a journal.
 #[test]
-fn an_old_store_of_format_version_3_still_opens() {
-    let name = "store_v3.mdb.zst";
+fn old_packed_stores_still_open() {
+    ["store_v3.mdb.zst", "store_v4.mdb.zst"].into_iter().for_each(check_old_store);
+}
+
+/// The store has blocks with all kinds of rows, deleted rows, plain rows and a journal.
+fn check_old_store(name: &str) {
+    let first_kind = if name == "store_v3.mdb.zst" { 0 } else { 20 };
     let write = |number: u64| {
         let (table, key) = index_key(number as u16);
         [
-            (Table::Rows, row_key(number), row(number, (number / 3) as u8)),
+            (Table::Rows, row_key(number), row(number, first_kind + (number / 3) as u8)),
             (table, key, row(number, 0)),
         ]
     };
@@ -373,7 +382,68 @@ fn an_old_store_of_format_version_3_still_opens() {
         (1..=100).flat_map(write).map(|(table, key, value)| ((table, key), value)),
     );
     mirror.remove(&(Table::Rows, row_key(7)));
-    for table in [Table::Rows, Table::Keys, Table::Counts, Table::LeaseKeys] {
-        compare(&storage, &mirror, table, (Bound::Unbounded, Bound::Unbounded));
+    for _ in 0..10 {
+        for table in [Table::Rows, Table::Keys, Table::Counts, Table::LeaseKeys] {
+            compare(&storage, &mirror, table, (Bound::Unbounded, Bound::Unbounded));
+        }
+        storage.maintenance(|_| ()).expect("written");
     }
+    assert!(!storage.is_converting());
+}
+
+/// Returns a key of few letters. Some are prefixes of others, and some are about as long as a key block allows.
+fn similar_key() -> impl Strategy<Value = Bytes> {
+    let letters = prop::collection::vec(prop::sample::select(&[0, b'a', b'b', 0xff][..]), 1..5);
+    let stem = prop_oneof![8 => Just(0), 1 => Just(253), 1 => Just(509)];
+    (stem, letters).prop_map(|(stem, letters)| [vec![b'a'; stem], letters].concat().into())
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
+
+    #[test]
+    fn key_blocks_tell_similar_keys_apart(
+        batches in prop::collection::vec(prop::collection::vec((similar_key(), prop::option::weighted(0.7, 0..200usize)), 0..80), 2..8),
+        probes in prop::collection::vec(similar_key(), 30),
+    ) {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (storage, mut mirror) = (open(dir.path()), Mirror::new());
+        for (number, batch) in batches.into_iter().enumerate() {
+            if number == 1 {
+                storage.pack();
+            }
+            let writes = batch.into_iter().map(|(key, len)| {
+                let value = len.map(|len| Bytes::from(vec![number as u8; len * len / 200]));
+                match &value {
+                    Some(value) => mirror.insert((Table::Keys, key.clone()), value.clone()),
+                    None => mirror.remove(&(Table::Keys, key.clone())),
+                };
+                Write { table: Table::Keys, key, value }
+            });
+            apply(&storage, writes.collect());
+            flush(&storage);
+            for (from, to) in probes.iter().zip(&probes[1..]) {
+                let found = storage.view().get(Table::Keys, from).map(|it| it.to_bytes());
+                prop_assert_eq!(found.as_ref(), mirror.get(&(Table::Keys, from.clone())));
+                compare(&storage, &mirror, Table::Keys, (Bound::Excluded(from), Bound::Included(to)));
+                compare(&storage, &mirror, Table::Keys, (Bound::Included(from), Bound::Excluded(to)));
+            }
+        }
+    }
+}
+
+#[test]
+fn damage_of_a_key_block_hides_no_key() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let storage = packed(dir.path());
+    apply(&storage, ["a", "mmmmmm", "z"].map(|key| Write::put(Table::Keys, key, "value")).into());
+    flush(&storage);
+    storage.close().wait();
+    let path = dir.path().join("data.mdb");
+    let mut file = std::fs::read(&path).expect("a store");
+    let at = file.windows(6).position(|it| it == b"mmmmmm").expect("the key is not compressed");
+    file[at + 3] ^= 1;
+    std::fs::write(&path, file).expect("written");
+    let found = open(dir.path()).maintenance(|txn| txn.get(Table::Keys, b"mmmmmm").is_some());
+    assert!(matches!(found, Err(StorageError::Corruption(_))), "{found:?}");
 }

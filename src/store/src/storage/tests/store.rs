@@ -61,12 +61,12 @@ fn opening_rejects_what_is_not_a_store_of_this_version() {
     assert!(matches!(open("foreign"), Err(StorageError::NotMainstay(_))));
 
     let storage = Storage::create(&path("newer"), options()).expect("created");
-    let version = [schema::FORMAT_MAGIC, &4u32.to_be_bytes()].concat();
+    let version = [schema::FORMAT_MAGIC, &5u32.to_be_bytes()].concat();
     storage.maintenance(|txn| txn.put(Table::Meta, schema::META_FORMAT, &version)).expect("put");
     storage.close().wait();
     let error = open("newer").expect_err("a newer version");
-    assert!(matches!(error, StorageError::Version { found: 4, .. }));
-    assert!(error.to_string().contains("has format version 4, which this program does not"));
+    assert!(matches!(error, StorageError::Version { found: 5, .. }));
+    assert!(error.to_string().contains("has format version 5, which this program does not"));
 
     // The rows of this version have no checksums, and this must not count as damage.
     std::fs::create_dir_all(path("older")).expect("made");
