@@ -1,6 +1,7 @@
 //! The messages of `Maintenance.Snapshot`. They contain a database file in etcd's format, and then the SHA-256 of
 //! that file.
 
+use bytes::{Bytes, BytesMut};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_runtime::Executor;
 use mainstay_store::auth::Auth;
@@ -11,7 +12,7 @@ use tonic::Status;
 use super::fail;
 use super::send_timeout::{SendTimeout, too_slow};
 use super::watch::Receiver;
-use crate::frontend::{BackupStream, Handle, StreamGuard};
+use crate::frontend::{BackupStream, Handle, StallCheck, StreamGuard};
 
 /// The size of a blob, as in etcd.
 const BLOB_BYTES: usize = 32 << 10;
@@ -21,7 +22,7 @@ const MESSAGES_MAX: usize = 4;
 
 type Message = Result<pb::SnapshotResponse, Status>;
 
-/// Sends a backup. It fetches the next piece only when the client has read the previous one.
+/// Sends a backup. It reads at most one piece ahead of the client.
 pub(super) fn stream(
     handle: &Handle,
     backup: BackupStream,
@@ -29,7 +30,8 @@ pub(super) fn stream(
 ) -> Receiver<Message> {
     let (messages, stream) = mpsc::channel(MESSAGES_MAX);
     let runtime = handle.runtime().clone();
-    let mut sending = Sending { messages, version: backup.version(), runtime, guard };
+    let (version, stall_check, rest) = (backup.version(), backup.stall_check(), BytesMut::new());
+    let mut sending = Sending { messages, version, runtime, guard, stall_check, rest, left: None };
     handle.runtime().spawn(Executor::Serve, "backup", async move {
         if let Err(Some(status)) = sending.run(backup).await {
             // The client may be gone.
@@ -44,6 +46,11 @@ struct Sending {
     version: String,
     runtime: mainstay_runtime::Runtime,
     guard: StreamGuard,
+    stall_check: StallCheck,
+    /// The bytes that do not fill a blob yet.
+    rest: BytesMut,
+    /// The bytes of the file that are not sent yet, once its length is known.
+    left: Option<u64>,
 }
 
 /// The reason why a backup ended early, or `None` if the client has gone.
@@ -51,55 +58,54 @@ type Ended = Option<Status>;
 
 impl Sending {
     async fn run(&mut self, mut backup: BackupStream) -> Result<(), Ended> {
-        let mut left = None;
-        // The bytes that do not fill a blob yet.
-        let mut rest: Vec<u8> = Vec::new();
+        let mut bytes = Bytes::new();
         loop {
-            match backup.next().await.map_err(|error| Some(fail(error)))? {
+            let next = async { backup.next().await.map_err(|error| Some(fail(error))) };
+            let ((), piece) = tokio::try_join!(biased; self.send_blobs(bytes), next)?;
+            self.left = self.left.or(backup.file_bytes());
+            bytes = match piece {
                 // The client may leave while the store is measured.
                 Piece::Nothing if self.messages.is_closed() => return Err(None),
-                Piece::Nothing => {}
-                Piece::Bytes(bytes) => {
-                    let left = left.get_or_insert_with(|| {
-                        backup.file_bytes().expect("bytes come after the store was measured")
-                    });
-                    rest.extend_from_slice(&bytes);
-                    let whole = rest.len() - rest.len() % BLOB_BYTES;
-                    for blob in rest[..whole].chunks(BLOB_BYTES) {
-                        *left -= blob.len() as u64;
-                        self.send(&backup, blob, *left).await?;
-                    }
-                    rest.drain(..whole);
-                }
+                Piece::Nothing => Bytes::new(),
+                Piece::Bytes(bytes) => bytes.into(),
                 Piece::Hash(hash) => {
+                    let rest = self.rest.split().freeze();
                     if !rest.is_empty() {
-                        self.send(&backup, &rest, 0).await?;
+                        self.send(rest).await?;
                     }
-                    return self.send(&backup, &hash, 0).await;
+                    return self.send(Bytes::copy_from_slice(&hash)).await;
                 }
-            }
+            };
         }
     }
 
-    async fn send(
-        &mut self,
-        backup: &BackupStream,
-        blob: &[u8],
-        remaining_bytes: u64,
-    ) -> Result<(), Ended> {
+    /// Sends all whole blobs, and keeps the rest.
+    async fn send_blobs(&mut self, mut bytes: Bytes) -> Result<(), Ended> {
+        while self.rest.len() + bytes.len() >= BLOB_BYTES {
+            let mut blob = bytes.split_to(BLOB_BYTES - self.rest.len());
+            if !self.rest.is_empty() {
+                self.rest.extend_from_slice(&blob);
+                blob = self.rest.split().freeze();
+            }
+            self.send(blob).await?;
+        }
+        self.rest.extend_from_slice(&bytes);
+        Ok(())
+    }
+
+    async fn send(&mut self, blob: Bytes) -> Result<(), Ended> {
         self.guard.check(Auth::permits_admin).map_err(|error| Some(fail(error)))?;
-        let response = pb::SnapshotResponse {
-            header: None,
-            remaining_bytes,
-            blob: bytes::Bytes::copy_from_slice(blob),
-            version: self.version.clone(),
-        };
+        let (left, bytes) =
+            (self.left.as_mut().expect("bytes come after the store was measured"), blob.len());
+        *left = left.saturating_sub(bytes as u64);
+        let version = self.version.clone();
+        let response = pb::SnapshotResponse { header: None, remaining_bytes: *left, blob, version };
         // Each message has its own limit, so a backup over a slow link ends only if it stalls.
         let mut send_timeout = SendTimeout::new(&self.runtime);
         tokio::select! {
             biased;
-            sent = send_timeout.send(&self.messages, blob.len(), Ok(response)) => sent,
-            () = backup.must_end() => Err(Some(too_slow())),
+            sent = send_timeout.send(&self.messages, bytes, Ok(response)) => sent,
+            () = self.stall_check.must_end() => Err(Some(too_slow())),
         }
     }
 }

@@ -69,15 +69,9 @@ impl BackupStream {
         Ok(piece)
     }
 
-    /// Completes if the client has read nothing for a while, and the store cannot wait for it any longer. Begin this anew
-    /// with each message.
-    pub async fn must_end(&self) {
-        loop {
-            self.local.runtime().sleep(PAUSE_MAX).await;
-            if is_in_the_way(&self.local) {
-                return;
-            }
-        }
+    /// Returns a check for a client that reads nothing.
+    pub fn stall_check(&self) -> StallCheck {
+        StallCheck(self.local.clone())
     }
 
     /// Returns the version of the cluster, or an empty string if the cluster has not decided on one.
@@ -89,6 +83,22 @@ impl BackupStream {
     /// Returns the length of the file without its hash. The length is known before the first piece.
     pub fn file_bytes(&self) -> Option<u64> {
         self.backup.task().and_then(Backup::file_bytes)
+    }
+}
+
+/// Decides how long the store waits for the client of a backup.
+pub struct StallCheck(LocalMember);
+
+impl StallCheck {
+    /// Completes if the client has read nothing for a while, and the store cannot wait for it any longer. Begin this anew
+    /// with each message.
+    pub async fn must_end(&self) {
+        loop {
+            self.0.runtime().sleep(PAUSE_MAX).await;
+            if is_in_the_way(&self.0) {
+                return;
+            }
+        }
     }
 }
 

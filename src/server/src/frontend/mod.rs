@@ -21,7 +21,7 @@ mod upgrade;
 mod watch_stream;
 
 pub use admin::Admin;
-pub use backup_stream::BackupStream;
+pub use backup_stream::{BackupStream, StallCheck};
 pub use chunked::Chunked;
 pub(crate) use client_resources::ClientResources;
 pub use cluster_link::{HashOf, Levels, PeerCalls, PeerHash};

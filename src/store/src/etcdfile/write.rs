@@ -8,6 +8,8 @@
 //! time. So the caller adds all rows twice. [`Writer::measure`] only computes the [`Layout`]. [`Writer::write`]
 //! starts with the meta pages for this layout and then produces the content. It reports an error if the rows were
 //! different.
+//!
+//! The layout depends only on the *room* of each value, which may exceed its length. So the first pass needs no values.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +20,12 @@ use super::page::{
 
 /// The largest inline bucket. bbolt has the same limit.
 const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
+
+/// Each key counts as at least this long. That is the length of a tombstone's key, so the first pass need not know tombstones.
+const KEY_ROOM_MIN: usize = 18;
+
+/// A leaf gets further pages until at most one part in this many is unused.
+const UNUSED_SHARE: usize = 8;
 
 /// The number of the transaction in the first meta page. The second meta page has the previous number.
 const TRANSACTION: u64 = 2;
@@ -84,13 +92,21 @@ impl Writer {
 
     /// Adds a row to the bucket.
     pub fn row(&mut self, key: &[u8], value: &[u8]) {
+        self.row_within(value.len(), key, value);
+    }
+
+    /// Adds a row whose value has at most `room` bytes. In the first pass, the value may be empty.
+    pub fn row_within(&mut self, room: usize, key: &[u8], value: &[u8]) {
         let (_, tree) = self.bucket.as_mut().expect("a bucket was begun");
-        tree.add(&mut self.out, key, value, 0);
+        tree.add(&mut self.out, key, value, room.max(value.len()), 0);
     }
 
     /// Returns the bytes that are finished, and removes them from the writer.
     pub fn take(&mut self) -> Vec<u8> {
-        self.out.bytes.as_mut().map(std::mem::take).unwrap_or_default()
+        let Some(bytes) = &mut self.out.bytes else { return Vec::new() };
+        // The next piece is probably as long.
+        let next = Vec::with_capacity(bytes.len() + bytes.len() / 4);
+        std::mem::replace(bytes, next)
     }
 
     /// Ends the database. Returns the layout and the rest of the file.
@@ -101,7 +117,7 @@ impl Writer {
         self.end_bucket();
         let mut root = Tree::default();
         for (name, value) in &self.buckets {
-            root.add(&mut self.out, name, value, IS_BUCKET);
+            root.add(&mut self.out, name, value, value.len(), IS_BUCKET);
         }
         let root = root.finish(&mut self.out);
         let written = Layout { root, pages: self.out.next };
@@ -117,7 +133,9 @@ impl Writer {
         // The value begins with the root's page and a counter that etcd does not use. Both are 0 for an inline
         // bucket.
         let value = if fits {
-            [&[0; 16], &tree.leaf.image(0, Kind::Leaf, 0)[..]].concat()
+            let mut value = vec![0; 16];
+            tree.leaf.encode(0, Kind::Leaf, 0, &mut value);
+            value
         } else {
             [tree.finish(&mut self.out), 0].map(u64::to_le_bytes).concat()
         };
@@ -140,11 +158,15 @@ impl Out {
         let pages = node.bytes().div_ceil(PAGE_BYTES) as u64;
         self.next += pages;
         if let Some(bytes) = &mut self.bytes {
-            bytes.extend_from_slice(&node.image(id, kind, pages - 1));
+            node.encode(id, kind, pages - 1, bytes);
             pad(bytes);
         }
         id
     }
+}
+
+fn key_room(key: &[u8]) -> usize {
+    key.len().max(KEY_ROOM_MIN)
 }
 
 fn pad(bytes: &mut Vec<u8>) {
@@ -164,24 +186,28 @@ struct Child {
 }
 
 impl Tree {
-    fn add(&mut self, out: &mut Out, key: &[u8], value: &[u8], flags: u32) {
+    fn add(&mut self, out: &mut Out, key: &[u8], value: &[u8], room: usize, flags: u32) {
         assert!(!key.is_empty() && key.len() <= KEY_BYTES_MAX, "a key of {} bytes", key.len());
-        let more = ELEMENT_BYTES + key.len() + value.len();
-        if !self.leaf.elements.is_empty() && self.leaf.bytes() + more > PAGE_BYTES {
+        let (bytes, more) = (self.leaf.bytes(), ELEMENT_BYTES + key_room(key) + room);
+        let whole = bytes.next_multiple_of(PAGE_BYTES);
+        if bytes + more > whole && whole - bytes <= whole / UNUSED_SHARE {
             self.end_leaf(out);
         }
         if self.leaf.elements.is_empty() {
             self.leaf.first = key.to_vec();
         }
-        // The first pass only needs lengths, so it does not read the bytes of large values.
-        let content = out.bytes.is_some() || self.leaf.bytes() + more <= INLINE_BYTES_MAX;
-        self.leaf.add(flags, key, value, content);
+        self.leaf.add(flags, key, value, room);
     }
 
     fn end_leaf(&mut self, out: &mut Out) {
-        let leaf = std::mem::take(&mut self.leaf);
-        let page = out.put(&leaf, Kind::Leaf);
-        self.add_child(out, 0, Child { key: leaf.first, page });
+        let child = Child {
+            page: out.put(&self.leaf, Kind::Leaf),
+            key: std::mem::take(&mut self.leaf.first),
+        };
+        self.leaf.elements.clear();
+        self.leaf.content.clear();
+        self.leaf.room = 0;
+        self.add_child(out, 0, child);
     }
 
     /// Adds a finished node to the branch of a level. If the branch is full, this finishes it, but keeps its last
@@ -236,7 +262,7 @@ impl Tree {
 }
 
 fn branch_bytes(children: &[Child]) -> usize {
-    children.iter().map(|child| ELEMENT_BYTES + child.key.len()).sum::<usize>() + HEADER_BYTES
+    children.iter().map(|child| ELEMENT_BYTES + key_room(&child.key)).sum::<usize>() + HEADER_BYTES
 }
 
 /// An unfinished node. Its elements come first, and then their keys and values.
@@ -247,7 +273,8 @@ struct Node {
     /// elements.
     elements: Vec<(Element, usize)>,
     content: Vec<u8>,
-    content_bytes: usize,
+    /// The bytes that are reserved for the content.
+    room: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -258,28 +285,26 @@ enum Element {
 
 impl Node {
     fn bytes(&self) -> usize {
-        HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.content_bytes
+        HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.room
     }
 
-    fn add(&mut self, flags: u32, key: &[u8], value: &[u8], content: bool) {
+    fn add(&mut self, flags: u32, key: &[u8], value: &[u8], room: usize) {
         let (key_bytes, value_bytes) = (key.len(), value.len());
-        self.elements.push((Element::Row { flags, key_bytes, value_bytes }, self.content_bytes));
-        self.content_bytes += key_bytes + value_bytes;
-        if content {
-            self.content.extend_from_slice(key);
-            self.content.extend_from_slice(value);
-        }
+        self.elements.push((Element::Row { flags, key_bytes, value_bytes }, self.content.len()));
+        self.room += key_room(key) + room;
+        self.content.extend_from_slice(key);
+        self.content.extend_from_slice(value);
     }
 
     fn add_child(&mut self, key: &[u8], page: u64) {
-        self.elements.push((Element::Child { key_bytes: key.len(), page }, self.content_bytes));
-        self.content_bytes += key.len();
+        self.elements.push((Element::Child { key_bytes: key.len(), page }, self.content.len()));
+        self.room += key_room(key);
         self.content.extend_from_slice(key);
     }
 
-    fn image(&self, id: u64, kind: Kind, overflow: u64) -> Vec<u8> {
-        let count = self.elements.len();
-        let mut image = Vec::with_capacity(self.bytes());
+    /// Appends [`Self::bytes`] bytes to `image`.
+    fn encode(&self, id: u64, kind: Kind, overflow: u64, image: &mut Vec<u8>) {
+        let (count, end) = (self.elements.len(), image.len() + self.bytes());
         image.extend_from_slice(&Header::new(id, kind, count, overflow).encode());
         for (place, (element, begins)) in self.elements.iter().enumerate() {
             // The position is relative to the element's own record.
@@ -298,7 +323,7 @@ impl Node {
             }
         }
         image.extend_from_slice(&self.content);
-        image
+        image.resize(end, 0);
     }
 }
 

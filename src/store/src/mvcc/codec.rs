@@ -27,6 +27,9 @@ const FAN: u64 = 16;
 /// The maximum number of levels. It is enough for 16^15 updates of one key.
 const LEVELS: usize = 15;
 
+/// The least that precedes the protobuf part of a row: the checksum, the flags, the depth and the number of anchors.
+pub(super) const ROW_HEADER_BYTES_MIN: usize = 7;
+
 const TOMBSTONE: u8 = 1;
 const HAS_PREV: u8 = 2;
 

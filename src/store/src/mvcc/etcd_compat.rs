@@ -22,6 +22,8 @@ pub struct EtcdRow<'a> {
     tombstone: bool,
     /// The message.
     pub value: &'a [u8],
+    /// A limit for the length of the message that follows from the size of the stored row alone.
+    pub room: usize,
 }
 
 impl<'a> EtcdRow<'a> {
@@ -30,31 +32,30 @@ impl<'a> EtcdRow<'a> {
     /// # Errors
     /// If it is damaged.
     pub fn read(key: &[u8], stored: &'a [u8]) -> Result<Self, Corruption> {
-        Self::make(key, |id| super::read_view::decode_row(id, stored))
+        let id = codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))?;
+        let Row { tombstone, body: value, .. } = super::read_view::decode_row(id, stored)?;
+        Ok(Self {
+            key: etcd_row_key(id, tombstone),
+            tombstone,
+            value,
+            ..Self::measure(key, stored.len())?
+        })
     }
 
-    /// Reads a row whose length is needed. This ignores the checksum, so it does not read the whole value.
+    /// Returns a row that has the room of a stored row of this size, but no content.
     ///
     /// # Errors
-    /// If its first bytes are damaged.
-    pub fn measure(key: &[u8], stored: &'a [u8]) -> Result<Self, Corruption> {
-        Self::make(key, |id| Row::decode_unchecked(stored).ok_or(Corruption::Row(id)))
+    /// If the key is damaged.
+    pub fn measure(key: &[u8], stored_bytes: usize) -> Result<Self, Corruption> {
+        let id = codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))?;
+        let room = stored_bytes.saturating_sub(codec::ROW_HEADER_BYTES_MIN);
+        Ok(Self { key: etcd_row_key(id, false), tombstone: false, value: &[], room })
     }
 
     /// Returns the row without a key of a store that has one ([`StoredFacts::keyless`](super::StoredFacts::keyless)).
     pub fn keyless(revision: Revision) -> Self {
         let key = etcd_row_key(RowId::new(revision, 0), false);
-        Self { key, tombstone: false, value: &[] }
-    }
-
-    fn make(
-        key: &[u8],
-        row: impl FnOnce(RowId) -> Result<Row<'a>, Corruption>,
-    ) -> Result<Self, Corruption> {
-        let id = codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))?;
-        let row = row(id)?;
-        let (tombstone, value) = (row.tombstone, row.body);
-        Ok(Self { key: etcd_row_key(id, tombstone), tombstone, value })
+        Self { key, tombstone: false, value: &[], room: 0 }
     }
 
     /// Returns the row's key.

@@ -2,7 +2,7 @@
 //!
 //! **Saving** ([`Backup`]). Stored rows never change, so a backup reads them in many short views and still contains one
 //! revision. The same is true for a [snapshot](super::snapshot) for a peer. The first pages of the file contain its
-//! length. So a backup reads all rows twice: first for their lengths, then for their bytes. It needs no temporary file.
+//! length. So a backup reads all rows twice: first for their sizes, which needs no decompression, and then for their bytes. It needs no temporary file.
 //!
 //! **Restoring** ([`restore`]). The rows go to a new store, which stands before the first log entry. The server then
 //! applies the entries of the initial members, which contain the new members.

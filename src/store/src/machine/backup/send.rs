@@ -19,10 +19,10 @@ use crate::machine::tables::ROW_CONF_STATE;
 use crate::mvcc::{self, CompactionGuard, Corruption, EtcdRow, GapCheck, Store, StoredFacts};
 use crate::storage::{Table, View};
 
-/// The most rows in one view. The machine applies nothing while a view is open.
+/// The most plain rows in one view. Packed rows are read one block at a time.
 const VIEW_ROWS_MAX: usize = 1000;
 
-/// A view ends after about this many bytes of rows.
+/// A view ends after about this many bytes of plain rows.
 const VIEW_BYTES: usize = 128 << 10;
 
 /// In table `Cluster`, under etcd's name.
@@ -78,8 +78,8 @@ pub struct Backup {
     /// Whether the current pass still has to take it.
     keyless_ahead: bool,
     writer: Option<Writer>,
-    /// Where the next view starts.
-    next: Bound<Bytes>,
+    /// The key of the last row that the current pass has taken.
+    after: Vec<u8>,
     /// Finds missing revisions in the pass that verifies the rows. A restore would reject such a file.
     gap_check: GapCheck,
     layout: Option<Layout>,
@@ -112,7 +112,7 @@ impl Backup {
             keyless: facts.keyless.map(EtcdRow::keyless),
             keyless_ahead: facts.keyless.is_some(),
             writer: Some(begin(Writer::measure())),
-            next: Bound::Unbounded,
+            after: Vec::new(),
             gap_check: GapCheck::above(facts.compact.unwrap_or_default()),
             layout: None,
             hasher: Sha256::new(),
@@ -138,7 +138,7 @@ impl Backup {
             return Ok(Piece::Hash(std::mem::take(&mut self.hasher).finalize().into()));
         };
         let measures = self.layout.is_none();
-        if self.next_rows(measures, |row| writer.row(row.key(), row.value))? {
+        if self.next_rows(measures, |row| writer.row_within(row.room, row.key(), row.value))? {
             let bytes = writer.take();
             self.writer = Some(writer);
             return Ok(self.piece(bytes));
@@ -158,7 +158,7 @@ impl Backup {
         let (layout, rest) = writer.finish()?;
         if self.layout.is_none() {
             self.layout = Some(layout);
-            self.next = Bound::Unbounded;
+            self.after.clear();
             self.keyless_ahead = self.keyless.is_some();
             self.writer = Some(begin(Writer::write(layout)));
         }
@@ -178,8 +178,8 @@ impl Backup {
         std::mem::take(&mut self.small)
     }
 
-    /// Passes the rows of one view to `each`. Returns `false` if there were none. If only their lengths are needed, the
-    /// checksums are not verified.
+    /// Passes the rows of one view to `each`. Returns `false` if there were none. If it only `measures`, the rows have
+    /// no content.
     pub(super) fn next_rows(
         &mut self,
         measures: bool,
@@ -196,35 +196,44 @@ impl Backup {
         measures: bool,
         mut each: impl FnMut(EtcdRow<'_>),
     ) -> Result<bool, Corruption> {
-        let from = self.next.as_ref().map(|key| &key[..]);
         // Rows never change, so it does not matter that the view has later entries.
         let storage = self.store.storage();
-        let view = storage.view();
-        let mut seen = None;
-        let mut bytes = 0;
-        let most = buggify!("backup_reads_each_row", 1, VIEW_ROWS_MAX);
+        let (view, after) = (storage.view(), self.after.clone());
         let mut ahead = self.keyless.filter(|_| self.keyless_ahead);
-        for (key, stored) in view.scan(Table::Rows, from, Bound::Included(&self.last)).take(most) {
-            let stored = stored.as_slice();
-            let row = if measures {
-                EtcdRow::measure(&key, stored)?
-            } else {
-                self.gap_check.see(mvcc::row_id(&key)?)?;
-                EtcdRow::read(&key, stored)?
-            };
+        let mut take = |key: &[u8], row: EtcdRow<'_>| {
             if let Some(keyless) = ahead.take_if(|keyless| keyless.key() < row.key()) {
                 each(keyless);
             }
             each(row);
-            seen = Some(Bytes::copy_from_slice(&key));
-            bytes += stored.len();
-            if bytes >= VIEW_BYTES {
-                break;
+            key.clone_into(&mut self.after);
+        };
+        let mut packed = view.packed_rows_after(&after);
+        packed.retain(|(key, _)| key[..] <= self.last);
+        if measures && !packed.is_empty() {
+            for (key, bytes) in packed {
+                take(&key, EtcdRow::measure(&key, bytes as usize)?);
+            }
+        } else {
+            let (last, rows_max, mut bytes_left) = match packed.last() {
+                Some((last, _)) => (&last[..], usize::MAX, usize::MAX),
+                None => (&self.last[..], VIEW_ROWS_MAX, VIEW_BYTES),
+            };
+            let rows = view.scan(Table::Rows, Bound::Excluded(&after), Bound::Included(last));
+            for (key, stored) in rows.take(buggify!("backup_reads_each_row", 1, rows_max)) {
+                if measures {
+                    take(&key, EtcdRow::measure(&key, stored.len())?);
+                } else {
+                    self.gap_check.see(mvcc::row_id(&key)?)?;
+                    take(&key, EtcdRow::read(&key, &stored)?);
+                }
+                bytes_left = bytes_left.saturating_sub(stored.len());
+                if bytes_left == 0 {
+                    break;
+                }
             }
         }
         drop(view);
-        if let Some(key) = seen {
-            self.next = Bound::Excluded(key);
+        if self.after != after {
             self.keyless_ahead = ahead.is_some();
             return Ok(true);
         }
