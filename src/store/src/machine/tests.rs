@@ -2,6 +2,7 @@
 //! that it has applied. So a test can restart the machine and replay the log.
 
 mod backups;
+mod compaction_race;
 mod flips;
 mod properties;
 mod scripts;

@@ -22,7 +22,8 @@
 //! - The rows of a compaction are deleted only when its hash is stored, or when ten later compactions are
 //!   durable. Then nobody can ask for its hash any more, not even after a crash.
 //! - Each row is read before a later row causes its deletion, so the row that it replaces is never forgotten.
-//! - While a [`CompactionGuard`] exists, nothing is deleted. While a [`Reading`] exists, the rows of its revision stay.
+//! - While a [`CompactionGuard`] exists, no step begins to delete. Its views wait for a step that has begun before.
+//! - While a [`Reading`] exists, the rows of its revision stay.
 //!   While a [`HistoryGuard`] exists, all rows from its revision on stay.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -39,7 +40,7 @@ use super::hash::{HashKv, Present, Remembered, Rows, step_weight};
 use super::read_view::{Corruption, decode_row};
 use super::store::{Inner, Store};
 use crate::command::RowId;
-use crate::storage::{RowKey, Table, View, Write, WriteTxn};
+use crate::storage::{RowKey, Table, TxnOutcome, View, Write, WriteTxn};
 
 /// In `Meta`, followed by the revision of a compaction that is not physically complete. The value is the previous
 /// compact revision. The key is written when the compaction is applied, and physical compaction removes it.
@@ -75,6 +76,19 @@ pub enum CompactionProgress {
 /// limited time.
 pub struct CompactionGuard {
     inner: Arc<Inner>,
+    /// The last step that began to delete before this guard.
+    deletion: TxnOutcome,
+}
+
+impl CompactionGuard {
+    /// Opens a view. All such views have the same old rows. The first call may wait for the store's worker.
+    ///
+    /// NB: Copy rows only from these views. Otherwise, the copy could have a key's value without its tombstone. A hash needs no such
+    /// view, because it leaves out the compacted rows itself.
+    pub fn view(&self) -> View<'_> {
+        self.deletion.wait();
+        self.inner.storage.view()
+    }
 }
 
 impl Drop for CompactionGuard {
@@ -124,6 +138,8 @@ pub struct HistoryGuard {
 pub(super) struct PhysicalCompaction {
     /// The newest compaction of which some rows may be deleted. The history is complete from this revision on.
     deleting: Option<Revision>,
+    /// The last step that has deleted rows, or still does.
+    deletion: TxnOutcome,
     finished_compaction: Option<Revision>,
     /// The unfinished compactions, oldest first, each with the previous one.
     pending: VecDeque<(Revision, Option<Revision>)>,
@@ -246,8 +262,13 @@ pub(super) fn pending_fact(key: &[u8]) -> Result<Option<Revision>, Corruption> {
 impl Store {
     /// Prevents the deletion of compacted rows until the result is dropped.
     pub fn hold_compaction(&self) -> CompactionGuard {
+        // NB: With the lock, each step either sees the hold or is the guard's deletion.
+        let physical_compaction = self.inner.physical_compaction();
         self.inner.holds.fetch_add(1, Ordering::AcqRel);
-        CompactionGuard { inner: self.inner.clone() }
+        CompactionGuard {
+            inner: self.inner.clone(),
+            deletion: physical_compaction.deletion.clone(),
+        }
     }
 
     /// Keeps the rows that are visible at a revision until the result is dropped. The caller makes sure that the
@@ -389,6 +410,7 @@ impl Store {
             return Ok(CompactionProgress::Paused);
         }
         physical_compaction.deleting = physical_compaction.deleting.max(Some(target));
+        physical_compaction.deletion = txn.outcome();
         drop(physical_compaction);
         let mut rows = Vec::new();
         let mut keys = Vec::new();

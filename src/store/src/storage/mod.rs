@@ -50,6 +50,7 @@ mod long_key_list;
 mod long_keys;
 mod map_size;
 mod neighbours;
+mod outcome;
 mod overlay;
 mod packed;
 pub(crate) mod pages;
@@ -82,6 +83,8 @@ pub use lmdb::{Closing, closing};
 use lmdb::{Found, Lmdb, Order, RawTxn};
 use mainstay_runtime::buggify;
 use mainstay_types::{Index, LogPosition};
+use outcome::Running;
+pub use outcome::TxnOutcome;
 pub use overlay::{ChangeSet, Unwritten, Write};
 use overlay::{Layers, Memtable, Overlay};
 #[cfg(test)]
@@ -560,7 +563,11 @@ impl Storage {
         f: impl FnOnce(&mut WriteTxn<'_>) -> R,
     ) -> Result<R, StorageError> {
         self.shared.check_poison()?;
-        let lmdb = self.shared.read().lmdb.clone();
+        let (lmdb, running) = (self.shared.read().lmdb.clone(), Running::default());
+        let f = |txn: &mut WriteTxn<'_>| {
+            txn.outcome = running.outcome();
+            f(txn)
+        };
         let committed = lmdb
             .writer()
             .and_then(|txn| self.shared.commit(&lmdb, txn, "maintenance_before_commit", f));

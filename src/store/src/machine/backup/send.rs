@@ -67,7 +67,7 @@ pub enum Piece {
 /// A backup in progress.
 pub struct Backup {
     store: Store,
-    _hold: CompactionGuard,
+    hold: CompactionGuard,
     revision: Revision,
     /// All buckets except `key`.
     small: Vec<(&'static [u8], BTreeMap<Bytes, Bytes>)>,
@@ -93,9 +93,8 @@ impl Backup {
     /// If they are damaged.
     pub fn new(reader: &Reader) -> Result<Self, BackupError> {
         let store = reader.store();
-        // NB: Take the hold before the view. Otherwise, rows could be removed between the two.
         let hold = store.hold_compaction();
-        let view = store.storage().view();
+        let view = hold.view();
         let mut facts = StoredFacts::default();
         for (key, value) in scan(&view, Table::Meta) {
             facts.take(&key, &value)?;
@@ -105,7 +104,7 @@ impl Backup {
         let revision = facts.revision.unwrap_or(Revision(1));
         Ok(Self {
             store,
-            _hold: hold,
+            hold,
             revision,
             small,
             last: mvcc::last_row_key(revision),
@@ -197,8 +196,7 @@ impl Backup {
         mut each: impl FnMut(EtcdRow<'_>),
     ) -> Result<bool, Corruption> {
         // Rows never change, so it does not matter that the view has later entries.
-        let storage = self.store.storage();
-        let (view, after) = (storage.view(), self.after.clone());
+        let (view, after) = (self.hold.view(), self.after.clone());
         let mut ahead = self.keyless.filter(|_| self.keyless_ahead);
         let mut take = |key: &[u8], row: EtcdRow<'_>| {
             if let Some(keyless) = ahead.take_if(|keyless| keyless.key() < row.key()) {

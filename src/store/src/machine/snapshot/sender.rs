@@ -31,7 +31,7 @@ const ROW_OVERHEAD: usize = 32;
 /// if the transfer stalls.
 pub struct Sender {
     store: Store,
-    _hold: CompactionGuard,
+    hold: CompactionGuard,
     header: Header,
     tables: Vec<TableRow>,
     /// The last possible key of a row of the snapshot.
@@ -72,7 +72,7 @@ impl Sender {
         let level = state.membership.level();
         drop(state);
         // NB: Take the hold before the view. Otherwise, physical compaction could delete some rows of a compaction in
-        // between.
+        // between. The small tables need not wait for a running step, because the receiver can repeat it.
         let hold = store.hold_compaction();
         let header = Header {
             format: FORMAT,
@@ -106,7 +106,7 @@ impl Sender {
         let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
         let cursor =
             Cursor { chunks: 0, tally, stage: Stage::Header, table_rows: 0, next, gap_check };
-        Self { store, _hold: hold, header, tables, last, cursor, earlier: VecDeque::new() }
+        Self { store, hold, header, tables, last, cursor, earlier: VecDeque::new() }
     }
 
     /// Returns the first part. It is also used to offer the snapshot to the receiver.
@@ -204,7 +204,7 @@ impl Sender {
 
     /// Returns the next whole blocks. If there are none, it also returns the last row before the next chance.
     fn next_blocks(&mut self) -> Result<(Vec<(Bytes, Bytes)>, Bytes), Corruption> {
-        let view = self.store.storage().view();
+        let view = self.hold.view();
         let (mut blocks, mut bytes) = (Vec::new(), 0);
         while self.header.level >= PACKED && bytes < CHUNK_BYTES * 3 / 4 {
             let after =
@@ -227,8 +227,7 @@ impl Sender {
     fn next_plain_rows(&mut self, last: &[u8]) -> Result<Vec<(Bytes, Bytes)>, Corruption> {
         let from = self.cursor.next.as_ref().map(|key| &key[..]);
         // Rows never change, so it does not matter that the view has later entries.
-        let storage = self.store.storage();
-        let view = storage.view();
+        let view = self.hold.view();
         let mut rows = Vec::new();
         let mut bytes = 0;
         let most = buggify!("snapshot_reads_each_row", 1, VIEW_ROWS_MAX);

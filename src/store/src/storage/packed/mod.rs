@@ -50,6 +50,7 @@ pub(super) use self::rows::{RowCache, RowScan};
 use super::checksum::has_own_checksum;
 use super::error::StorageError;
 use super::lmdb::{Order, PhysicalRows, RawTxn};
+use super::outcome::TxnOutcome;
 use super::overlay::Memtable;
 use super::schema::{META_FORMAT, PACKED_VERSION, Table, format_row};
 use super::view::Data;
@@ -214,6 +215,7 @@ pub struct WriteTxn<'e> {
     /// The changes of [`BUFFERED`] tables that the journal does not have yet.
     pending: Memtable,
     has_packed: bool,
+    pub(super) outcome: TxnOutcome,
 }
 
 impl<'e> WriteTxn<'e> {
@@ -221,7 +223,13 @@ impl<'e> WriteTxn<'e> {
         if packed.is_some() {
             sizes.block_bytes = buggify!("store_packs_small_blocks", 64, sizes.block_bytes);
         }
-        Self { raw, packed, sizes, pending: Memtable::default(), has_packed: false }
+        let (pending, outcome) = Default::default();
+        Self { raw, packed, sizes, pending, has_packed: false, outcome }
+    }
+
+    /// Returns a handle with which another thread can wait for this maintenance transaction.
+    pub fn outcome(&self) -> TxnOutcome {
+        self.outcome.clone()
     }
 
     /// Tells whether the store has the packed format.
