@@ -41,7 +41,7 @@
 
 mod cursor;
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::ops::Range;
@@ -65,7 +65,7 @@ use super::map_size::map_bytes;
 use super::neighbours::Tree;
 use super::overlay::INDEXES;
 use super::overlay::Memtable;
-use super::packed::RowCache;
+use super::packed::{Block, KnownBlocks, RowCache, RowKey, row_key};
 use super::schema::Table;
 use super::view::outlive_views;
 use super::writeback::{begin_writeback, in_steps, writeback};
@@ -190,6 +190,8 @@ struct Pool {
 
 /// A consistent read-only view of the environment. It can move between threads.
 pub(super) struct ReadTxn {
+    /// NB: They borrow from `txn`, whatever their type says. Only [`PhysicalRows`] may touch them.
+    blocks: RefCell<KnownBlocks<'static>>,
     txn: RoTxn<'static, WithoutTls>,
     /// The number of announced commits that it sees. There may be more.
     commits: u64,
@@ -338,7 +340,7 @@ impl Lmdb {
         // Reads the number first. So if a commit is announced meanwhile, the transaction will not return to the pool.
         let commits = self.pool().commits;
         let txn = self.env.clone().static_read_txn()?;
-        Ok(ReadTxn { txn, commits, _begun: Begun::new(&self.begun) })
+        Ok(ReadTxn { blocks: RefCell::default(), txn, commits, _begun: Begun::new(&self.begun) })
     }
 
     /// Returns the number of read transactions that are in use.
@@ -413,7 +415,7 @@ impl Lmdb {
 
     #[inline]
     pub(super) fn physical<'t>(&'t self, txn: &'t ReadTxn) -> PhysicalRows<'t> {
-        PhysicalRows { lmdb: self, txn: &txn.txn }
+        PhysicalRows { lmdb: self, txn: &txn.txn, blocks: Some(&txn.blocks) }
     }
 
     /// Returns the content of a row of long keys.
@@ -581,9 +583,30 @@ impl Lmdb {
 pub(super) struct PhysicalRows<'t> {
     lmdb: &'t Lmdb,
     txn: &'t RoTxn<'t>,
+    /// `None` in a write transaction.
+    blocks: Option<&'t RefCell<KnownBlocks<'static>>>,
 }
 
 impl<'t> PhysicalRows<'t> {
+    /// Returns the first block that ends at or after a row, among those that this transaction remembers.
+    #[inline]
+    pub fn known_block(self, key: &RowKey) -> Option<(RowKey, Block<'t>)> {
+        self.blocks?.borrow().from(key)
+    }
+
+    /// Returns the first block that ends at or after a row, and remembers it. Nothing is verified.
+    pub fn find_block(self, key: &RowKey) -> Result<Option<(RowKey, Block<'t>)>, StorageError> {
+        let Some((name, stored)) = self.block_from(key)? else { return Ok(None) };
+        let (name, block) = (row_key(&name[1..])?, Block::parse(stored)?);
+        if let Some(blocks) = self.blocks {
+            // SAFETY: the block comes from this read transaction, whose pages do not change while it exists. It leaves the
+            // transaction only through `known_block`, with the lifetime of a borrow.
+            let block = unsafe { std::mem::transmute::<Block<'t>, Block<'static>>(block) };
+            blocks.borrow_mut().add(&name, block);
+        }
+        Ok(Some((name, block)))
+    }
+
     #[inline]
     pub fn get(self, key: &[u8]) -> Result<Option<&'t [u8]>, StorageError> {
         self.lmdb.lookup(Table::Rows, self.txn, key)
@@ -684,7 +707,7 @@ impl<'e> RawTxn<'e> {
     }
 
     pub fn physical(&self) -> PhysicalRows<'_> {
-        PhysicalRows { lmdb: self.lmdb, txn: &self.txn }
+        PhysicalRows { lmdb: self.lmdb, txn: &self.txn, blocks: None }
     }
 
     pub fn cache(&self) -> &RowCache {

@@ -35,6 +35,8 @@ pub enum Data<'v> {
     Mapped(&'v [u8]),
     /// The bytes were decompressed. A clone shares them.
     Owned(Bytes),
+    /// The bytes were put together from parts in LMDB's map. They are short.
+    Assembled(Vec<u8>),
     /// The key of a packed row.
     RowKey(RowKey),
 }
@@ -47,6 +49,7 @@ impl Data<'_> {
             Self::Shared(bytes) => bytes,
             Self::Mapped(bytes) => bytes,
             Self::Owned(bytes) => bytes,
+            Self::Assembled(bytes) => bytes,
             Self::RowKey(key) => key,
         }
     }
@@ -57,7 +60,7 @@ impl Data<'_> {
         match self {
             Self::Shared(bytes) => (*bytes).clone(),
             Self::Owned(bytes) => bytes.clone(),
-            Self::Mapped(_) | Self::RowKey(_) => Bytes::copy_from_slice(self),
+            Self::Mapped(_) | Self::Assembled(_) | Self::RowKey(_) => Bytes::copy_from_slice(self),
         }
     }
 }
@@ -283,7 +286,7 @@ impl<'v> Source<'v> {
             Self::Rows(rows) => shared.must_read(rows.next()).map(|(key, row)| (key, Some(row))),
             Self::Keys(keys) => {
                 let (key, value) = shared.must_read(keys.next())?;
-                Some((Data::Owned(key), Some(Data::Mapped(value))))
+                Some((Data::Assembled(key), Some(Data::Mapped(value))))
             }
         }
     }
@@ -401,7 +404,14 @@ impl<'v> Iterator for Scan<'v> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        if self.layers.is_empty() { self.next_stored() } else { self.next_merged() }
+        match self.layers.len() {
+            0 => self.next_stored(),
+            1 if self.stored_head.is_none() && self.layers[0].head.1.is_some() => {
+                let (key, value) = self.advance(0);
+                Some((key, value?))
+            }
+            _ => self.next_merged(),
+        }
     }
 }
 

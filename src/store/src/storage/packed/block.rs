@@ -127,7 +127,7 @@ pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
 
 /// Returns the revision of a row, and its place in that revision.
 #[inline]
-fn numbers(&[main @ .., a, b, c, d]: &RowKey) -> (u64, u32) {
+pub(super) fn numbers(&[main @ .., a, b, c, d]: &RowKey) -> (u64, u32) {
     (u64::from_be_bytes(main), u32::from_be_bytes([a, b, c, d]))
 }
 
@@ -139,7 +139,11 @@ fn width(number: u64) -> usize {
 /// Decodes a big-endian number.
 #[inline]
 fn number<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u64 {
-    bytes.into_iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
+    let mut number = 0;
+    for byte in bytes {
+        number = number << 8 | u64::from(*byte);
+    }
+    number
 }
 
 /// Keeps decompressed rows, by their places in one block.
@@ -166,9 +170,11 @@ impl Memo for Vec<Option<Bytes>> {
 
 /// A stored block. Its checksum is not verified, because each row has one of its own.
 #[derive(Clone, Copy)]
-pub(super) struct Block<'t> {
+pub(in crate::storage) struct Block<'t> {
     rows: usize,
     first_revision: u64,
+    /// The numbers of the first row.
+    first: (u64, u32),
     /// The offsets of the fields in an entry, without the first one, which is 0. The last one is the length of an entry.
     offsets: [usize; 4],
     entries: &'t [u8],
@@ -198,7 +204,9 @@ impl<'t> Block<'t> {
             let (entries, payloads) = rest.split_at_checked(rows * offsets[3])?;
             let (row_bytes, first_revision) =
                 (u64::from_le_bytes(*row_bytes), u64::from_le_bytes(*first_revision));
-            Some(Self { rows, first_revision, offsets, entries, payloads, row_bytes })
+            let block =
+                Self { rows, first_revision, first: (0, 0), offsets, entries, payloads, row_bytes };
+            Some(Self { first: block.numbers(0), ..block })
         };
         parse().ok_or_else(damaged)
     }
@@ -208,7 +216,7 @@ impl<'t> Block<'t> {
     }
 
     /// Returns the four fields of an entry.
-    #[inline]
+    #[inline(always)]
     fn fields(&self, at: usize) -> [&'t [u8]; 4] {
         let [sub, end, base, len] = self.offsets;
         let entry = &self.entries[at * len..][..len];
@@ -252,12 +260,12 @@ impl<'t> Block<'t> {
     #[inline]
     pub fn find(&self, key: &RowKey, name: &RowKey) -> Option<usize> {
         // Rows are spread evenly over the revisions, so interpolation has fewer cache misses than a binary search.
-        let (wanted, first, end) = (numbers(key), self.numbers(0), numbers(name));
+        let (wanted, first, end) = (numbers(key), self.first, numbers(name));
         let between = self.rows() as f64 - 1.0 - (f64::from(end.1) - f64::from(first.1));
         let density = between / (end.0 as f64 - first.0 as f64).max(1.0);
         let (mut left, mut at) = (0..self.rows(), 0);
         for probe in 0.. {
-            let found = self.numbers(at);
+            let found = if at == 0 { first } else { self.numbers(at) };
             match found.cmp(&wanted) {
                 Ordering::Equal => break,
                 Ordering::Less => left.start = at + 1,
@@ -306,18 +314,18 @@ impl<'t> Block<'t> {
     }
 
     #[inline]
-    pub fn row(&self, at: usize, memo: &mut impl Memo) -> Result<Data<'t>, StorageError> {
+    pub(super) fn row(&self, at: usize, memo: &mut impl Memo) -> Result<Data<'t>, StorageError> {
         self.row_within(at, memo, DEPTH_MAX)
     }
 
     /// Completes a spliced row.
     #[inline]
-    fn splice(&self, payload: &[u8], base: usize) -> Option<Bytes> {
+    fn splice(&self, payload: &[u8], base: usize) -> Option<Vec<u8>> {
         let (&[at, from, len], rest) =
             payload.split_first_chunk().filter(|_| base < self.rows())?;
         let (at, from, len) = (usize::from(at), usize::from(from), usize::from(len));
         let (before, after) = rest.split_at_checked(at)?;
-        Some([before, self.entry(base).ok()?.0.get(from..from + len)?, after].concat().into())
+        Some([before, self.entry(base).ok()?.0.get(from..from + len)?, after].concat())
     }
 
     fn row_within<M: Memo>(
@@ -332,7 +340,7 @@ impl<'t> Block<'t> {
         } else if (SPLICED..ALONE).contains(&base) {
             return self
                 .splice(payload, (base - SPLICED).into())
-                .map(Data::Owned)
+                .map(Data::Assembled)
                 .ok_or_else(damaged);
         } else if let Some(row) = memo.get(at) {
             return Ok(Data::Owned(row));

@@ -15,7 +15,6 @@
 use std::cmp::Ordering;
 use std::ops::{Bound, Range, RangeBounds};
 
-use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint};
 
 use super::super::error::StorageError;
@@ -184,7 +183,7 @@ pub(in crate::storage) struct KeyScan<'t> {
 
 impl<'t> KeyScan<'t> {
     #[inline]
-    pub fn next(&mut self) -> Result<Option<(Bytes, &'t [u8])>, StorageError> {
+    pub fn next(&mut self) -> Result<Option<(Vec<u8>, &'t [u8])>, StorageError> {
         while self.left.is_empty() {
             let block = self.blocks.as_mut().map(Cursor::next).transpose()?;
             let Some((name, stored)) = block.flatten() else { return Ok(None) };
@@ -200,10 +199,7 @@ impl<'t> KeyScan<'t> {
         }
         let at =
             if self.order == Order::Ascending { self.left.next() } else { self.left.next_back() };
-        // A slice would keep the keys of the whole block in memory.
-        Ok(at
-            .map(|at| self.open.entry(at))
-            .map(|(key, value)| (Bytes::copy_from_slice(key), value)))
+        Ok(at.map(|at| self.open.entry(at)).map(|(key, value)| (key.to_vec(), value)))
     }
 }
 

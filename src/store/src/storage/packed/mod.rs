@@ -37,16 +37,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstay_runtime::buggify;
 
+pub(super) use self::block::Block;
+use self::block::Builder;
 #[cfg(test)]
 pub(crate) use self::block::user_key;
-use self::block::{Block, Builder};
 use self::change_buffer::{Change, Journal};
 pub(super) use self::change_buffer::{ChangeBuffer, Changes};
 pub(super) use self::key_blocks::KeyScan;
 use self::key_blocks::{KEY_BYTES_MAX, KeyBytes, write_keys};
 pub use self::rows::SentBlock;
+pub(super) use self::rows::{KnownBlocks, RowCache, RowScan};
 use self::rows::{OpenBlock, is_marked};
-pub(super) use self::rows::{RowCache, RowScan};
 use super::checksum::has_own_checksum;
 use super::error::StorageError;
 use super::lmdb::{Order, PhysicalRows, RawTxn};
@@ -109,7 +110,7 @@ fn unseal<'v>(key: &[u8], stored: &'v [u8]) -> Result<&'v [u8], StorageError> {
     }
 }
 
-fn row_key(key: &[u8]) -> Result<RowKey, StorageError> {
+pub(super) fn row_key(key: &[u8]) -> Result<RowKey, StorageError> {
     let key = RowKey::try_from(key).ok().filter(|key| key[0] < BLOCKS);
     key.ok_or_else(|| StorageError::Corruption("table rows has a key that is no revision".into()))
 }

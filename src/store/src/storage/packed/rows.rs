@@ -1,5 +1,6 @@
 //! Reads the rows of a packed store: first the blocks, then the plain rows.
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::ops::{Bound, Range};
 
@@ -10,11 +11,32 @@ use quick_cache::{OptionsBuilder, Weighter};
 use super::super::error::StorageError;
 use super::super::lmdb::{Cursor, Order, PhysicalRows};
 use super::super::view::Data;
-use super::block::{Block, Memo};
-use super::{BLOCKS, DELETED, RowKey, physical, row_key, unseal};
+use super::block::{Block, Memo, numbers};
+use super::{BLOCKS, DELETED, RowKey, physical, unseal};
 
 /// The memory of a cached row in addition to its bytes.
 const CACHED_ROW_BYTES: u64 = 160;
+
+/// A read transaction remembers at most this many blocks.
+const KNOWN_BLOCKS_MAX: usize = 2048;
+
+/// The blocks that lookups in one read transaction have found, by their names. A list needs them again and again, and a search here
+/// takes a fraction of the time of one in LMDB.
+#[derive(Default)]
+pub(in crate::storage) struct KnownBlocks<'t>(BTreeMap<(u64, u32), (RowKey, Block<'t>)>);
+
+impl<'t> KnownBlocks<'t> {
+    #[inline]
+    pub fn from(&self, key: &RowKey) -> Option<(RowKey, Block<'t>)> {
+        self.0.range(numbers(key)..).next().map(|(_, found)| *found)
+    }
+
+    pub fn add(&mut self, name: &RowKey, block: Block<'t>) {
+        if self.0.len() < KNOWN_BLOCKS_MAX {
+            self.0.insert(numbers(name), (*name, block));
+        }
+    }
+}
 
 #[derive(Clone)]
 struct RowWeight;
@@ -83,7 +105,7 @@ pub(super) fn is_marked(bitmap: &[u8], at: usize) -> bool {
 impl<'t> PhysicalRows<'t> {
     /// Returns the key and the value of the first block that ends at or after a row. Nothing is verified.
     #[inline]
-    pub(super) fn block_from(
+    pub(in crate::storage) fn block_from(
         self,
         key: &RowKey,
     ) -> Result<Option<(&'t [u8], &'t [u8])>, StorageError> {
@@ -95,9 +117,7 @@ impl<'t> PhysicalRows<'t> {
     /// Returns the block with a row, and the row's place. The row may be marked as deleted.
     #[inline]
     pub(super) fn locate(self, key: &RowKey) -> Result<Option<(Block<'t>, usize)>, StorageError> {
-        let Some((name, stored)) = self.block_from(key)? else { return Ok(None) };
-        let (block, name) = (Block::parse(stored)?, row_key(&name[1..])?);
-        Ok(block.find(key, &name).map(|at| (block, at)))
+        Ok(self.find_block(key)?.and_then(|(name, block)| Some((block, block.find(key, &name)?))))
     }
 
     /// Verifies that damage does not hide a packed row.
@@ -113,9 +133,13 @@ impl<'t> PhysicalRows<'t> {
         cache: &RowCache,
     ) -> Result<Option<Data<'t>>, StorageError> {
         let Ok(key) = <&RowKey>::try_from(key) else { return Ok(None) };
-        if let Some(row) = cache.0.get(key) {
+        let known =
+            self.known_block(key).and_then(|(name, block)| Some((block, block.find(key, &name)?)));
+        if known.is_none()
+            && let Some(row) = cache.0.get(key)
+        {
             return Ok(Some(Data::Owned(row)));
-        } else if let Some((block, at)) = self.locate(key)? {
+        } else if let Some((block, at)) = if known.is_some() { known } else { self.locate(key)? } {
             let row = block.row(at, &mut (cache, block))?;
             self.read_ahead(&row);
             return Ok(Some(row));
