@@ -1,7 +1,7 @@
 //! Random updates on disks with the limits of cloud volumes: the rate, the latency, and what the disks had to write.
 //!
-//! Each member has a [`Disk`] of its own. The servers run one after the other. Each gets its keys without limits, and then the loads one after
-//! the other. Meanwhile, the store is compacted as an apiserver does it, but more often. The writes of a load count until the disk
+//! Each member has a [`Disk`] of its own. The servers run one after the other. Each first gets its keys without limits. During
+//! each load, the store is compacted as an apiserver does it, but more often. The writes of a load count until the disk
 //! is quiet again.
 //!
 //! NB: A cgroup of version 1 limits only what the server writes and syncs itself. The kernel's own writes, such as the journal of the
