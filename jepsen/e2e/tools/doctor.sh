@@ -81,7 +81,11 @@ write() {
     writer=$!
     until_true 60 test -s "$dir/acknowledged" || die "the first write"
 }
-patient() { cluster "$@"; write; }
+patient() {
+    cluster "$@"; write
+    # A new cluster reaches its format level only while all members run. Otherwise, doctor would also advise to finalize it.
+    ! is_mainstay || until_true 20 eval '[ "$(c upgrade status -w json | jq .cluster_level)" != 1 ]'
+}
 # recovered FLAG…: the doctor must be silent, writes must work, and no member may lack an acknowledged one.
 recovered() {
     local id before
