@@ -2,7 +2,7 @@
 //!
 //! The driver queues the writes that Raft requests, and continues. Each queued set of writes is called a
 //! hand-over. During a sync, more hand-overs arrive. The next job writes all of them and syncs once. It waits for
-//! a batch to fill only on a disk that limits its operations (`sync_pacer.rs`).
+//! a batch to fill only after the disk has stalled (`sync_pacer.rs`).
 //!
 //! Invariants:
 //! - Hand-overs are written in the order in which they were queued.

@@ -25,7 +25,7 @@ pub fn row_id(key: &[u8]) -> Result<RowId, Corruption> {
     codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))
 }
 
-/// What the index needs of a row from outside, whose checksum is valid.
+/// A row from outside, with a valid checksum. It keeps only the fields that the index needs.
 #[derive(Debug)]
 pub struct ImportedRow {
     id: RowId,

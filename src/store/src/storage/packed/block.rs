@@ -2,8 +2,10 @@
 //!
 //! ```text
 //!   block  crc │ number of rows u16 │ widths u16 │ size of the rows u64 │ first revision u64 │ an entry for each row │ the payloads
-//!   entry  revision, less the first one │ place in that revision │ end of its payload │ base u16
+//!   entry  revision │ place in that revision │ end of the payload │ base u16
 //! ```
+//!
+//! An entry counts its revision from the block's first revision.
 //!
 //! Each row is compressed on its own, so a lookup decompresses only what it needs. Its dictionary is its *base*: the earlier row of
 //! the block with the most similar user key. That is the key's previous version if the block has one, and otherwise usually an
@@ -71,7 +73,7 @@ pub(super) const PAGE_HEADER_BYTES: usize = 16;
 const FAST_LEVEL: i32 = -1;
 const HUFFMAN_LEVEL: i32 = 1;
 
-/// A shorter frame has no Huffman code. Its table would take longer to build than all the rest, for each write and each read.
+/// A shorter frame with a dictionary gets no Huffman code. Each write and each read would spend most of its time on the code's table.
 const HUFFMAN_BYTES_MIN: usize = 512;
 
 thread_local! {

@@ -1,11 +1,12 @@
 //! A *key block* has a run of entries of [`Table::Keys`] in one page. Neighbouring keys mostly begin alike, so each entry stores
-//! only the rest of its key. That makes the index about a third as large as a tree with one entry for each key.
+//! only the rest of its key. The first entry stores its whole key.
 //!
 //! ```text
 //!   key block  crc │ entries
-//!   entry      length of the prefix that it shares with the previous key u8 │ length of the rest u8 │ the rest │
-//!              length of the value (varint) │ the value
+//!   entry      shared u8 │ length of the suffix u8 │ suffix │ length of the value (varint) │ value
 //! ```
+//!
+//! A key begins with `shared` bytes of the previous key. The suffix follows them.
 //!
 //! Invariants:
 //! - A key block is stored under its last key, and key blocks do not overlap.
