@@ -26,6 +26,11 @@ pub struct EtcdRow<'a> {
     pub room: usize,
 }
 
+/// Returns the most bytes that the value of a stored row of this size can have.
+fn room(stored_bytes: usize) -> usize {
+    stored_bytes.saturating_sub(codec::ROW_HEADER_BYTES_MIN)
+}
+
 impl<'a> EtcdRow<'a> {
     /// Reads a row of table `Rows`.
     ///
@@ -34,12 +39,7 @@ impl<'a> EtcdRow<'a> {
     pub fn read(key: &[u8], stored: &'a [u8]) -> Result<Self, Corruption> {
         let id = codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))?;
         let Row { tombstone, body: value, .. } = super::read_view::decode_row(id, stored)?;
-        Ok(Self {
-            key: etcd_row_key(id, tombstone),
-            tombstone,
-            value,
-            ..Self::measure(key, stored.len())?
-        })
+        Ok(Self { key: etcd_row_key(id, tombstone), tombstone, value, room: room(stored.len()) })
     }
 
     /// Returns a row that has the room of a stored row of this size, but no content.
@@ -48,7 +48,7 @@ impl<'a> EtcdRow<'a> {
     /// If the key is damaged.
     pub fn measure(key: &[u8], stored_bytes: usize) -> Result<Self, Corruption> {
         let id = codec::parse_row_key(key).ok_or(Corruption::Meta("row key"))?;
-        let room = stored_bytes.saturating_sub(codec::ROW_HEADER_BYTES_MIN);
+        let room = room(stored_bytes);
         Ok(Self { key: etcd_row_key(id, false), tombstone: false, value: &[], room })
     }
 

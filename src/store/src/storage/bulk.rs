@@ -13,6 +13,7 @@ use std::path::Path;
 use bytes::Bytes;
 use mainstay_types::LogPosition;
 
+use super::bloom::BloomFilter;
 use super::error::StorageError;
 use super::flush::{encode_positions, write_applied};
 use super::overlay::{Memtable, Write, check_write};
@@ -35,9 +36,8 @@ pub struct BulkLoader {
     unsynced: bool,
     /// Whether clients wait for a log on the same disk.
     pub(super) is_beside_log: bool,
-    /// A Bloom filter with one hash, for the keys that were added to [`Table::Keys`]. Most rows are the first of their key, and this
-    /// saves their lookups. It is empty before the first key.
-    seen: Vec<u64>,
+    /// The keys that were added to [`Table::Keys`]. Most rows are the first of their key, and this saves their lookups.
+    seen: Option<BloomFilter>,
 }
 
 /// The largest size of [`BulkLoader::seen`]. It is enough for about ten million keys.
@@ -62,14 +62,8 @@ impl BulkLoader {
             dirty_bytes_max,
             unsynced,
             is_beside_log: false,
-            seen: Vec::new(),
+            seen: None,
         })
-    }
-
-    /// Returns the word and the bit of a key in [`Self::seen`].
-    fn bit(&self, key: &[u8]) -> (usize, u64) {
-        let hash = crc32c::crc32c(key);
-        ((hash >> 6) as usize % self.seen.len().max(1), 1 << (hash & 63))
     }
 
     /// Changes how many bytes are collected before they are written.
@@ -89,11 +83,8 @@ impl BulkLoader {
             self.write(|_| ())?;
         }
         if write.table == Table::Keys {
-            if self.seen.is_empty() {
-                self.seen = vec![0; SEEN_BYTES_MAX.min(self.dirty_bytes_max / 8) / 8 + 1];
-            }
-            let (word, bit) = self.bit(&write.key);
-            self.seen[word] |= bit;
+            let new = || BloomFilter::new(SEEN_BYTES_MAX.min(self.dirty_bytes_max / 8));
+            self.seen.get_or_insert_with(new).insert(BloomFilter::hash(&write.key));
         }
         self.batch.put(write.table, write.key, write.value);
         let is_dirty = self.batch.index_page_bytes() >= self.dirty_bytes_max
@@ -137,8 +128,7 @@ impl BulkLoader {
 
     /// Returns the value that was added for a key, whether it is already written or not.
     pub fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
-        let (word, bit) = self.bit(key);
-        if table == Table::Keys && self.seen.get(word).is_none_or(|word| word & bit == 0) {
+        if table == Table::Keys && !self.seen.as_ref().is_some_and(|seen| seen.may_contain(key)) {
             return None;
         }
         match self.batch.get(table, key) {

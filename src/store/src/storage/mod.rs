@@ -37,6 +37,7 @@
 //! `lmdb.rs` lists the damage that remains unnoticed. There is also only one environment, and readers cannot
 //! write.
 
+mod bloom;
 mod bulk;
 mod checksum;
 mod deferred;

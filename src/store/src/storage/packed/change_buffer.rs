@@ -16,6 +16,7 @@
 
 use std::ops::{Bound, Range};
 
+use super::super::bloom::BloomFilter;
 use super::super::error::StorageError;
 use super::super::lmdb::{Order, PhysicalRows, RawTxn};
 use super::super::schema::Table;
@@ -33,6 +34,9 @@ const PIECE_BYTES: usize = 256 << 10;
 
 /// A piece counts as this much longer than its changes. That limits the number of small ones.
 const PIECE_OVERHEAD: u64 = 1024;
+
+/// The filter has at most this many bytes for each change. Then it passes 3 to 6 % of the absent keys.
+const FILTER_BYTES_PER_CHANGE: usize = 4;
 
 /// A table, a key, and the new value if there is one.
 pub(in crate::storage) type Change<'a> = (Table, &'a [u8], Option<&'a [u8]>);
@@ -52,8 +56,8 @@ pub(in crate::storage) struct ChangeBuffer {
     /// The changes, in the order of tables and keys.
     bytes: Vec<u8>,
     slots: Vec<Slot>,
-    /// A Bloom filter with one hash. Most lookups need nothing else.
-    filter: Vec<u64>,
+    /// Most lookups need nothing else.
+    filter: BloomFilter,
 }
 
 /// Returns the length of a change in the journal.
@@ -83,7 +87,7 @@ impl ChangeBuffer {
     }
 
     pub fn memory(&self) -> usize {
-        self.bytes.capacity() + size_of_val(&self.slots[..]) + size_of_val(&self.filter[..])
+        self.bytes.capacity() + size_of_val(&self.slots[..]) + self.filter.bytes()
     }
 
     #[inline]
@@ -101,17 +105,12 @@ impl ChangeBuffer {
             })
     }
 
-    /// Returns the word and the bit of the filter for a hash.
-    #[inline]
-    fn bit(&self, hash: u32) -> (usize, u64) {
-        ((hash >> 6) as usize & self.filter.len().wrapping_sub(1), 1 << (hash & 63))
-    }
-
     /// Returns the change of a key. `Some(None)` means that it was deleted.
     #[inline]
     pub fn get(&self, table: Table, key: &[u8]) -> Option<Option<&[u8]>> {
-        let (word, bit) = self.bit(crc32c::crc32c(key));
-        self.filter.get(word).filter(|word| *word & bit != 0)?;
+        if !self.filter.may_contain(key) {
+            return None;
+        }
         let (own_table, own, value) =
             self.change(self.slots.get(self.place(0..self.slots.len(), table, key, false))?);
         ((own_table, own) == (table, key)).then_some(value)
@@ -134,7 +133,7 @@ impl ChangeBuffer {
     }
 
     fn push(&mut self, (table, key, value): Change<'_>, piece: u64) {
-        self.slots.push(Slot { at: offset(self.bytes.len()), hash: crc32c::crc32c(key), piece });
+        self.slots.push(Slot { at: offset(self.bytes.len()), hash: BloomFilter::hash(key), piece });
         self.bytes.extend_from_slice(&offset(key.len()).to_le_bytes());
         self.bytes.extend_from_slice(&value.map_or(DELETION, |it| offset(it.len())).to_le_bytes());
         self.bytes.push(table.number());
@@ -161,11 +160,8 @@ impl ChangeBuffer {
     }
 
     fn with_filter(mut self) -> Self {
-        self.filter = vec![0; self.slots.len().div_ceil(4).next_power_of_two()];
-        for at in 0..self.slots.len() {
-            let (word, bit) = self.bit(self.slots[at].hash);
-            self.filter[word] |= bit;
-        }
+        self.filter = BloomFilter::new(FILTER_BYTES_PER_CHANGE * self.slots.len());
+        self.slots.iter().for_each(|slot| self.filter.insert(slot.hash));
         self
     }
 
@@ -176,7 +172,7 @@ impl ChangeBuffer {
         let mut merged = Self {
             bytes: Vec::with_capacity(self.bytes.len() - swept_bytes + newer.bytes.len()),
             slots: Vec::with_capacity(all - swept.len() + newer.slots.len()),
-            filter: Vec::new(),
+            filter: BloomFilter::default(),
         };
         let keep = |merged: &mut Self, run: Range<usize>| {
             merged.extend(self, run.start..run.end.min(swept.start));
@@ -326,7 +322,12 @@ impl Journal {
     fn trim(&mut self, txn: &mut RawTxn<'_>, first: u64) {
         if first > self.positions.start {
             let (from, to) = (piece_key(self.positions.start), piece_key(first));
-            let old = txn.scan(Table::Rows, Bound::Included(&from), Bound::Excluded(&to));
+            let old = txn.scan(
+                Table::Rows,
+                Bound::Included(&from),
+                Bound::Excluded(&to),
+                Order::Ascending,
+            );
             for key in Vec::from_iter(old.map(|(key, _)| key.to_vec())) {
                 txn.delete(Table::Rows, &key);
             }

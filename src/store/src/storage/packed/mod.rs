@@ -268,7 +268,7 @@ impl<'e> WriteTxn<'e> {
         to: Bound<&[u8]>,
     ) -> Box<dyn Iterator<Item = (Data<'_>, Data<'_>)> + '_> {
         if !self.is_packed() {
-            let rows = self.raw.walk(Table::Rows, from, to, Order::Ascending);
+            let rows = self.raw.scan(Table::Rows, from, to, Order::Ascending);
             return Box::new(rows.map(|(key, row)| (Data::Mapped(key), Data::Mapped(row))));
         }
         let mut rows = self.raw.keep(self.raw.physical().scan(from, to, Order::Ascending));
@@ -283,7 +283,7 @@ impl<'e> WriteTxn<'e> {
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
     ) -> impl Iterator<Item = (&[u8], &[u8])> + use<'_, 'e> {
-        self.raw.walk(table, from, to, Order::Ascending)
+        self.raw.scan(table, from, to, Order::Ascending)
     }
 
     /// Scans the tree of a plain store in descending order.
@@ -294,7 +294,7 @@ impl<'e> WriteTxn<'e> {
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
     ) -> impl Iterator<Item = (&[u8], &[u8])> + use<'_, 'e> {
-        self.raw.walk(table, from, to, Order::Descending)
+        self.raw.scan(table, from, to, Order::Descending)
     }
 
     /// Writes a value.
@@ -395,7 +395,12 @@ impl<'e> WriteTxn<'e> {
     /// Moves the next entries from the tree of [`Table::Keys`] into key blocks.
     fn pack_keys(&mut self) -> Result<(), StorageError> {
         let Some(from) = self.packed().plain_keys_from.clone() else { return Ok(()) };
-        let mut plain = self.raw.cursor(Table::Keys, Bound::Included(&from), Bound::Unbounded)?;
+        let mut plain = self.raw.cursor(
+            Table::Keys,
+            Bound::Included(&from),
+            Bound::Unbounded,
+            Order::Ascending,
+        )?;
         let (mut entries, mut bytes, mut next) = (Vec::new(), 0, None);
         while let Some((key, value)) = plain.next()? {
             plain.check_current()?;
