@@ -3,11 +3,15 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 
 use super::Bench;
 use super::load::{closed_loop, light};
 use super::subject::{Subject, get, list_key, put};
+
+/// The size of an apiserver's pages.
+const PAGE_OBJECTS: usize = 500;
 
 impl Bench {
     /// Puts, at several numbers in flight and by both clients.
@@ -145,6 +149,44 @@ impl Bench {
             .await?;
         }
         Ok(())
+    }
+
+    /// Pages of Kubernetes objects, one after the other.
+    pub(super) async fn object_lists(&mut self, both: &[Subject; 2]) -> Result<()> {
+        let (time, count) = (Duration::from_secs(self.options.seconds), self.options.list_objects);
+        let case = format!("list, pages of {PAGE_OBJECTS} of {count} objects");
+        if !self.wants(&case) {
+            return Ok(());
+        }
+        let corpus = self.corpus()?;
+        let newest = Vec::from_iter(corpus.objects.iter().filter_map(|it| it.last().copied()));
+        let objects = || {
+            let copy = |n: usize| {
+                corpus.copy(newest[n % newest.len()], (n / newest.len()) as u64, n as u64)
+            };
+            (0..count.max(PAGE_OBJECTS))
+                .map(copy)
+                .map(|(key, value)| ([b"/objects", &key[..]].concat().into(), value))
+        };
+        for subject in both {
+            subject.load(objects()).await?;
+        }
+        let mut keys: Vec<Bytes> = objects().map(|(key, _)| key).collect();
+        keys.sort_unstable();
+        let pages = Vec::from_iter(keys.chunks_exact(PAGE_OBJECTS).map(|page| pb::RangeRequest {
+            key: page[0].clone(),
+            range_end: "/objects0".into(),
+            limit: PAGE_OBJECTS as i64,
+            ..Default::default()
+        }));
+        self.measure(case, both, |who| {
+            let (kv, pages) = (both[who].kv(), pages.clone());
+            closed_loop(4, time, move |number| {
+                let (mut kv, request) = (kv.clone(), pages[number as usize % pages.len()].clone());
+                async move { found(kv.range(request).await?.into_inner().kvs.len(), PAGE_OBJECTS) }
+            })
+        })
+        .await
     }
 }
 

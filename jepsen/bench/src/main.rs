@@ -66,6 +66,9 @@ struct Options {
     /// Keys for the lists.
     #[arg(long, default_value_t = 200_000)]
     list_keys: u64,
+    /// Kubernetes objects for the lists.
+    #[arg(long, default_value_t = 50_000)]
+    list_objects: usize,
     /// Keys for memory and cold start.
     #[arg(long, default_value_t = 1_000_000)]
     store_keys: u64,
@@ -165,6 +168,7 @@ async fn run(mut options: Options) -> Result<bool> {
     if options.quick {
         (options.seconds, options.rounds) = (1, 1);
         options.list_keys = options.list_keys.min(20_000);
+        options.list_objects = options.list_objects.min(5_000);
         options.store_keys = options.store_keys.min(100_000);
         options.neighbour_keys = options.neighbour_keys.min(100_000);
         options.disk_seconds = options.disk_seconds.min(5);
@@ -239,6 +243,7 @@ impl Bench {
             self.gets(&both).await?;
             self.lists(&both).await?;
             self.watchers(&both).await?;
+            self.object_lists(&both).await?;
         }
         if !self.is_only_of(&["1 member", "gets", "list", "watch"]) && !self.is_only_of(&others) {
             let ours =

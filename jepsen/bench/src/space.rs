@@ -28,14 +28,15 @@ impl Bench {
         }
         let bytes = if self.options.quick { 4_000_000 } else { 40_000_000 };
         for size in SIZES {
-            let name = format!("random values of {size} bytes");
-            if self.wants(&format!("{SPACE_CASE} for {name}")) {
-                // Each key gets two versions.
-                let keys = (bytes / size.max(1_000)) as u64;
-                let writes =
-                    (0..2 * keys).map(|it| (key(it % keys).into(), Some(random_bytes(size))));
-                self.sizes(&format!("{keys} {name}"), &writes.collect::<Vec<_>>(), directory)
-                    .await?;
+            let keys = (bytes / size.max(1_000)) as u64;
+            for (every, replaced) in [(1, "all replaced"), (5, "a fifth replaced")] {
+                let name = format!("{keys} random values of {size} bytes, {replaced}");
+                if self.wants(&format!("{SPACE_CASE} for {name}")) {
+                    let again = (0..keys).filter(|it| mix(*it).is_multiple_of(every));
+                    let writes =
+                        (0..keys).chain(again).map(|it| (key(it).into(), Some(random_bytes(size))));
+                    self.sizes(&name, &writes.collect::<Vec<_>>(), directory).await?;
+                }
             }
         }
         Ok(())
