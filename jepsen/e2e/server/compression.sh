@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # A store that fits its quota only because it is compressed: its warning, a crash, its backup, and damage.
+# Then a store near its quota, with values that do not compress.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -37,4 +38,18 @@ stop 1
 python3 -c 'import sys; data = open(sys.argv[1], "r+b"); old = data.read(); data.seek(0); data.write(old.replace(b"\x28\xb5\x2f\xfd", b"lost"))' \
     "$dir"/m1.etcd/member/store/*/data.mdb
 like "a tool names damage, without a panic" '^Error: [^$]*(checksum|decoded)' "$("$mainstayutl" hashkv "$dir/m1.etcd" 2>&1)"
+
+rm -r "$dir/m1.etcd"
+start 1 $quota
+python3 - "$client" <<'END' || die "the puts"
+import base64, json, os, sys, urllib.request
+text = lambda data: base64.b64encode(data).decode()
+for first in range(0, 2400, 100):
+    puts = [{"request_put": {"key": text(b"/%d/%d" % (n % 5, n)), "value": text(os.urandom(4000))}} for n in range(first, first + 100)]
+    urllib.request.urlopen(sys.argv[1] + "/v3/kv/txn", json.dumps({"success": puts}).encode())
+END
+soon "the store is near its quota" '^(9|1[01])[0-9]{6}$' metric etcd_mvcc_db_total_size_in_use_in_bytes
+c del --prefix /0/ >/dev/null
+c compaction --physical "$(c put any thing -w json | jq .header.revision)" >/dev/null
+soon "a compaction frees a fifth of each block" '^[78][0-9]{6}$' metric etcd_mvcc_db_total_size_in_use_in_bytes
 verdict

@@ -29,6 +29,8 @@ pub(crate) struct Settings {
     pub(crate) entry_bytes_max: usize,
     /// About how much of the store's file the kernel can keep in memory.
     pub(crate) cache_bytes: usize,
+    /// The store's quota, if it has one.
+    pub(crate) quota_bytes: Option<u64>,
     /// Whether urgent proposals overtake others.
     pub(crate) priority_requests: bool,
     /// The number of ticks in an election timeout.

@@ -24,9 +24,10 @@ use mainstay_metrics::Metrics;
 use mainstay_runtime::{Instant, Worker, buggify};
 use mainstay_store::machine::{Machine, Reader};
 use mainstay_store::mvcc::{CompactionProgress, Corruption};
-use mainstay_store::storage::{FlushJob, Storage, StorageError, Unwritten};
+use mainstay_store::storage::{FlushJob, Space, Storage, StorageError, Unwritten};
 use mainstay_types::{Index, Revision};
 use tokio::sync::mpsc;
+use tracing::warn;
 
 use super::Settings;
 use super::event::Event;
@@ -50,6 +51,10 @@ pub(crate) struct StoreWriter {
     events: mpsc::UnboundedSender<Event>,
     /// Tells whether the disk is too full for a batch of this size. Only the worker may call it.
     is_full: Arc<dyn Fn(usize) -> bool + Send + Sync>,
+    /// Tells a store how much space it has, and returns whether the disk is nearly full. Only the worker may call it.
+    fit_space: Arc<dyn Fn(&Storage) -> bool + Send + Sync>,
+    /// Whether the conversion waited for space in the last step.
+    is_waiting: bool,
     /// The batch that waits for the log, or for space on the disk.
     kept: Option<FlushJob>,
     /// The worker gets nothing to do before this time, because the disk was full.
@@ -93,6 +98,7 @@ pub(crate) struct CompactionStepDone {
     is_last: bool,
     /// Whether old rows are left to convert.
     is_converting: bool,
+    is_disk_tight: bool,
 }
 
 /// Returns the progress of the physical compaction. Corruption in the store stops the member, like a failed write.
@@ -126,10 +132,20 @@ impl StoreWriter {
         is_full: Arc<dyn Fn(usize) -> bool + Send + Sync>,
         clock: Arc<dyn Fn() -> Instant + Send + Sync>,
     ) -> Self {
+        let (quota_bytes, disk_space, lacks) =
+            (settings.quota_bytes, settings.disk_space.clone(), is_full.clone());
+        let fit_space = Arc::new(move |storage: &Storage| {
+            // A batch needs twice its size. So this is a quarter more than the reserve, and a conversion stops before clients must.
+            let is_disk_tight = lacks(disk_space.reserve_bytes() as usize / 8 * 5);
+            storage.fit_space(Space { quota_bytes, is_disk_tight });
+            is_disk_tight
+        });
         Self {
             worker,
             events,
             is_full,
+            fit_space,
+            is_waiting: false,
             kept: None,
             resume_at: Instant::default(),
             chosen_interval: settings.flush_interval,
@@ -234,7 +250,13 @@ impl StoreWriter {
     pub(crate) fn finished_compaction(&mut self, done: &CompactionStepDone, now: Instant) -> bool {
         self.end_job();
         let more = done.progress != CompactionProgress::Idle || done.is_converting;
-        self.compaction_at = more.then_some(now + self.compaction_pause);
+        let is_waiting = done.is_converting && done.is_disk_tight;
+        if !std::mem::replace(&mut self.is_waiting, is_waiting) && is_waiting {
+            warn!("the disk is nearly full; the conversion of the store waits until there is room");
+        }
+        let is_idle = is_waiting && done.progress == CompactionProgress::Idle;
+        self.compaction_at =
+            more.then_some(now + if is_idle { FULL_PAUSE } else { self.compaction_pause });
         let compactions = &self.metrics.compactions;
         compactions.rows.add(done.rows);
         if done.is_last || done.progress == CompactionProgress::More {
@@ -285,7 +307,7 @@ impl StoreWriter {
         }
         if self.kept.is_some() {
             if let Some(job) = self.kept.take_if(|job| is_free && job.position().index <= logged) {
-                self.write(job, storage.overlay_bytes());
+                self.write(job, storage.clone());
             }
         } else if is_free && self.compaction_at.is_some_and(|at| now >= at) {
             self.compaction_at = buggify!("compaction_waits").then(|| now + self.flush_interval());
@@ -296,9 +318,10 @@ impl StoreWriter {
         Turn { flushed_below: trimmed }
     }
 
-    /// Lets the worker write a batch of about this size.
-    fn write(&mut self, job: FlushJob, bytes: usize) {
+    /// Lets the worker write a batch.
+    fn write(&mut self, job: FlushJob, storage: Storage) {
         self.busy = true;
+        let (bytes, fit_space) = (storage.overlay_bytes(), self.fit_space.clone());
         let (events, metrics) = (self.events.clone(), self.metrics.clone());
         let (clock, is_full, may_wait) =
             (self.clock.clone(), self.is_full.clone(), !self.is_behind());
@@ -307,6 +330,8 @@ impl StoreWriter {
                 let _ = events.send(Event::DiskFull(Some(job)));
                 return;
             }
+            fit_space(&storage);
+            drop(storage);
             let began = clock();
             let flushed = metrics.store_waits.during(|| clock().0, || job.run());
             metrics.store_commit.observe(clock() - began);
@@ -323,6 +348,7 @@ impl StoreWriter {
             self.compacting_since.get_or_insert(now);
         }
         let rows = buggify!("compaction_takes_one_row", 1, self.compaction_rows);
+        let fit_space = self.fit_space.clone();
         let (events, clock) = (self.events.clone(), self.clock.clone());
         let (is_full, metrics) = (self.is_full.clone(), self.metrics.clone());
         self.worker.run(move || {
@@ -331,6 +357,7 @@ impl StoreWriter {
                 return;
             }
             let (began, before, storage) = (clock(), store.finished_compaction(), store.storage());
+            let is_disk_tight = fit_space(storage);
             let step = || storage.maintenance(|txn| store.compaction_step(txn, rows));
             let done = metrics.store_waits.during(|| clock().0, step);
             let done = compaction_outcome(done).map(|progress| CompactionStepDone {
@@ -339,6 +366,7 @@ impl StoreWriter {
                 rows: store.take_removed(),
                 is_last: store.finished_compaction() != before,
                 is_converting: storage.is_converting(),
+                is_disk_tight,
             });
             let _ = events.send(Event::CompactionStepDone(done));
         });

@@ -131,6 +131,7 @@ pub(super) fn assemble(
             trim_every: config.snapshot_count,
             entry_bytes_max,
             cache_bytes: spare_bytes / 2,
+            quota_bytes: config.quota_backend_bytes,
             priority_requests: config.feature_gates.enabled(Feature::PriorityRequest),
             election_ticks: config.election_ticks(),
             pre_vote: config.pre_vote,

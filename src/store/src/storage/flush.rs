@@ -67,9 +67,10 @@ impl FlushJob {
     }
 
     fn store(&self, lmdb: &Lmdb, previous: LogPosition) -> Result<Committed, StorageError> {
+        let layers = Vec::from_iter(self.batch.iter().map(|layer| &**layer));
+        self.shared.sweep_before(&layers)?;
         let mut txn = lmdb.writer()?;
         write_applied(&mut txn, self.position, previous);
-        let layers = Vec::from_iter(self.batch.iter().map(|layer| &**layer));
         let work = |txn: &mut WriteTxn<'_>| txn.write_batch(&layers);
         Ok(self.shared.commit(lmdb, txn, "flush_before_commit", work)?.1)
     }

@@ -91,7 +91,7 @@ use overlay::{Layers, Memtable, Overlay};
 #[cfg(test)]
 pub(crate) use packed::user_key;
 use packed::{Packed, Sizes};
-pub use packed::{RowKey, SentBlock, WriteTxn};
+pub use packed::{RowKey, SentBlock, Space, WriteTxn};
 pub use schema::Table;
 use schema::{
     FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING,
@@ -164,6 +164,7 @@ struct OpenStore {
     unfinished: Unfinished,
     block_bytes: AtomicUsize,
     cache_bytes: AtomicUsize,
+    space: Mutex<Space>,
 }
 
 /// The result of a commit, which views must get at one moment.
@@ -347,6 +348,7 @@ impl Storage {
             unfinished: Unfinished::default(),
             block_bytes: AtomicUsize::new(packed::BLOCK_BYTES),
             cache_bytes: AtomicUsize::default(),
+            space: Mutex::default(),
         };
         let storage = Self { shared: Arc::new(shared) };
         storage.fit_caches(options.cache_bytes);
@@ -388,6 +390,11 @@ impl Storage {
         self.shared.cache_bytes.store(bytes, Ordering::Relaxed);
         let lmdb = self.shared.read().lmdb.clone();
         lmdb.cache.resize(bytes / 2);
+    }
+
+    /// Sets the limits for the next commits. A conversion of rows waits while the disk is nearly full.
+    pub fn fit_space(&self, space: Space) {
+        *self.shared.space.lock().expect("it is only copied") = space;
     }
 
     /// Returns the memory of the decompressed rows and of the change buffer.
@@ -563,28 +570,8 @@ impl Storage {
         &self,
         f: impl FnOnce(&mut WriteTxn<'_>) -> R,
     ) -> Result<R, StorageError> {
-        self.shared.check_poison()?;
-        let (lmdb, running) = (self.shared.read().lmdb.clone(), Running::default());
-        let f = |txn: &mut WriteTxn<'_>| {
-            txn.outcome = running.outcome();
-            f(txn)
-        };
-        let committed = lmdb
-            .writer()
-            .and_then(|txn| self.shared.commit(&lmdb, txn, "maintenance_before_commit", f));
-        match committed {
-            Ok((result, committed)) => {
-                let mut state = self.shared.write();
-                let old = Arc::ptr_eq(&state.lmdb, &lmdb).then(|| state.announce(committed));
-                drop(state);
-                drop(old);
-                Ok(result)
-            }
-            Err(error) => {
-                self.shared.poison(&error);
-                Err(error)
-            }
-        }
+        self.shared.sweep_before(&[])?;
+        self.shared.maintenance(f)
     }
 
     /// Replaces the whole store by `other`, which was filled from a snapshot. All clones of this handle use the
@@ -730,6 +717,48 @@ impl OpenStore {
         }
     }
 
+    fn sizes(&self, lmdb: &Lmdb) -> Sizes {
+        let space = *self.space.lock().expect("it is only copied");
+        Sizes {
+            block_bytes: self.block_bytes.load(Ordering::Relaxed),
+            cache_bytes: self.cache_bytes.load(Ordering::Relaxed),
+            index_bytes: lmdb.index_bytes(),
+            used_bytes: self.read().used_bytes,
+            space,
+        }
+    }
+
+    /// Sweeps the change buffer in commits of their own, until a commit of these memtables can do the rest.
+    fn sweep_before(&self, layers: &[&Memtable]) -> Result<(), StorageError> {
+        loop {
+            let state = self.read();
+            let (lmdb, packed) = (state.lmdb.clone(), state.packed.clone());
+            drop(state);
+            if !packed.is_some_and(|packed| packed.is_behind(layers, self.sizes(&lmdb))) {
+                return Ok(());
+            }
+            self.maintenance(|txn| txn.sweep())?;
+        }
+    }
+
+    /// See [`Storage::maintenance`].
+    fn maintenance<R>(&self, f: impl FnOnce(&mut WriteTxn<'_>) -> R) -> Result<R, StorageError> {
+        self.check_poison()?;
+        let (lmdb, running) = (self.read().lmdb.clone(), Running::default());
+        let f = |txn: &mut WriteTxn<'_>| {
+            txn.outcome = running.outcome();
+            f(txn)
+        };
+        let committed =
+            lmdb.writer().and_then(|txn| self.commit(&lmdb, txn, "maintenance_before_commit", f));
+        let (result, committed) = committed.inspect_err(|error| self.poison(error))?;
+        let mut state = self.write();
+        let old = Arc::ptr_eq(&state.lmdb, &lmdb).then(|| state.announce(committed));
+        drop(state);
+        drop(old);
+        Ok(result)
+    }
+
     /// Does some work in a transaction, and commits it. The caller announces the commit.
     fn commit<R>(
         &self,
@@ -741,11 +770,8 @@ impl OpenStore {
         if self.is_copied() {
             txn.remember_changes();
         }
-        let (block_bytes, cache_bytes) =
-            (self.block_bytes.load(Ordering::Relaxed), self.cache_bytes.load(Ordering::Relaxed));
-        let sizes = Sizes { block_bytes, cache_bytes, index_bytes: lmdb.index_bytes() };
         let packed = self.read().packed.clone();
-        let mut txn = WriteTxn::new(txn, packed, sizes);
+        let mut txn = WriteTxn::new(txn, packed, self.sizes(lmdb));
         let result = work(&mut txn);
         let (mut txn, packed) = txn.finish();
         let changes = txn.changes();

@@ -234,7 +234,7 @@ const SHORT_VIEW_SPINS: u32 = 256;
 pub(super) const INDEXES: [Table; 3] = [Table::Keys, Table::LeaseKeys, Table::Leases];
 
 /// The usual size of LMDB's pages.
-const PAGE_BYTES: usize = 4096;
+pub(super) const PAGE_BYTES: usize = 4096;
 
 /// The memory of the changes that are not durable yet, in bytes.
 #[derive(Clone, Copy, Debug, Default)]

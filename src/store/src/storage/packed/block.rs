@@ -57,8 +57,9 @@ const ROWS_MAX: usize = 2048;
 /// A block has at most this many times its usual size before compression. That limits the work for one block.
 const GROWTH_MAX: usize = 16;
 
-/// A block of large rows has at least this many, so that the unused part of its last page matters little.
-const ROWS_MIN: usize = 8;
+/// A block of large rows has at least this many, so that the unused part of its last page matters little. More rows
+/// would make it expensive to remove one.
+const ROWS_MIN: usize = 4;
 
 /// Compression is not tried for shorter rows.
 const COMPRESSED_BYTES_MIN: usize = 96;

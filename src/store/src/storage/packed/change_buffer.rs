@@ -12,6 +12,7 @@
 //! Invariants:
 //! - The journal has all changes since its first piece, so a start can rebuild the buffer. That repeats some swept changes, which
 //!   does no harm.
+//! - The sweep of one commit is limited ([`Pace`]). If it has to do more, it gets commits of its own.
 //! - A buffer never changes. A commit makes a new one, and views keep the old one.
 
 use std::ops::{Bound, Range};
@@ -34,6 +35,9 @@ const PIECE_BYTES: usize = 256 << 10;
 
 /// A piece counts as this much longer than its changes. That limits the number of small ones.
 const PIECE_OVERHEAD: u64 = 1024;
+
+/// A journal with more rounds of changes delays the next commit until the sweep has caught up.
+const ROUNDS_MAX: f64 = 1.5;
 
 /// The filter has at most this many bytes for each change. Then it passes 3 to 6 % of the absent keys.
 const FILTER_BYTES_PER_CHANGE: usize = 4;
@@ -84,6 +88,10 @@ fn offset(len: usize) -> u32 {
 impl ChangeBuffer {
     pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
+    }
+
+    pub fn len(&self) -> usize {
+        self.slots.len()
     }
 
     pub fn memory(&self) -> usize {
@@ -216,6 +224,22 @@ impl<'b> Changes<'b> {
     }
 }
 
+/// The speed of the sweep.
+#[derive(Clone, Copy)]
+pub(super) struct Pace {
+    /// One round takes about this many bytes of changes.
+    pub round_bytes: usize,
+    /// The most changes that one commit sweeps. Each of them may cause a dirty page, which the transaction keeps in memory.
+    pub swept_max: usize,
+}
+
+impl Pace {
+    /// Tells whether changes of this size should go straight into the trees.
+    fn is_direct(self, bytes: usize) -> bool {
+        bytes >= self.round_bytes / 2
+    }
+}
+
 /// The state of the journal and the sweep.
 #[derive(Clone, Default)]
 pub(super) struct Journal {
@@ -265,27 +289,38 @@ impl Journal {
         Ok((Self { positions, sweep_at: 0 }, buffer.with_filter()))
     }
 
-    /// Commits ascending changes, and returns the new buffer. One round of the sweep takes about `round_bytes` of changes.
+    /// Returns its length in rounds.
+    fn rounds(&self, pace: Pace) -> f64 {
+        (self.positions.end - self.positions.start) as f64 / pace.round_bytes as f64
+    }
+
+    /// Tells whether the sweep needs a commit of its own, before one with this many bytes of changes.
+    pub fn is_behind(&self, buffer: &ChangeBuffer, bytes: usize, pace: Pace) -> bool {
+        buffer.len() > pace.swept_max && (pace.is_direct(bytes) || self.rounds(pace) > ROUNDS_MAX)
+    }
+
+    /// Commits ascending changes, and returns the new buffer. Without changes, it sweeps as much as it may.
     pub fn commit(
         &mut self,
         txn: &mut WriteTxn<'_>,
         old: &ChangeBuffer,
         changes: &[Change<'_>],
-        round_bytes: usize,
+        pace: Pace,
     ) -> ChangeBuffer {
         let (all, bytes) = (old.slots.len(), changes.iter().map(weight).sum::<usize>());
-        let buffer = if bytes >= round_bytes / 2 {
+        let buffer = if pace.is_direct(bytes) && all <= pace.swept_max {
             old.sweep(txn, 0..all);
             txn.write_indexes(changes);
             ChangeBuffer::default()
         } else {
             let newer = self.append(&mut txn.raw, changes);
             // Where the sweep arrives, the changes are twice as dense as on average. It hurries if the journal is too long.
-            let length = (self.positions.end - self.positions.start) as f64 / round_bytes as f64;
-            let share = 2.0 * (bytes as f64 + PIECE_OVERHEAD as f64) / round_bytes as f64
-                * length.max(1.0).powi(2);
+            let share = 2.0 * (bytes as f64 + PIECE_OVERHEAD as f64) / pace.round_bytes as f64
+                * self.rounds(pace).max(1.0).powi(2);
+            let wanted =
+                if changes.is_empty() { all } else { (share.min(1.0) * all as f64) as usize + 1 };
             let start = if self.sweep_at < all { self.sweep_at } else { 0 };
-            let swept = start..all.min(start.saturating_add((share * all as f64) as usize + 1));
+            let swept = start..all.min(start + wanted.min(pace.swept_max));
             old.sweep(txn, swept.clone());
             let buffer = old.merged(&swept, &newer);
             let next = old.slots.get(swept.end).map(|slot| old.change(slot));

@@ -41,7 +41,7 @@ pub(super) use self::block::Block;
 use self::block::Builder;
 #[cfg(test)]
 pub(crate) use self::block::user_key;
-use self::change_buffer::{Change, Journal};
+use self::change_buffer::{Change, Journal, Pace, weight};
 pub(super) use self::change_buffer::{ChangeBuffer, Changes};
 pub(super) use self::key_blocks::KeyScan;
 use self::key_blocks::{KEY_BYTES_MAX, KeyBytes, write_keys};
@@ -52,7 +52,7 @@ use super::checksum::has_own_checksum;
 use super::error::StorageError;
 use super::lmdb::{Order, PhysicalRows, RawTxn};
 use super::outcome::TxnOutcome;
-use super::overlay::Memtable;
+use super::overlay::{Memtable, PAGE_BYTES};
 use super::schema::{META_FORMAT, PACKED_VERSION, Table, format_row};
 use super::view::Data;
 
@@ -81,8 +81,20 @@ const DIRECT_BLOCKS: usize = 16;
 /// One step of a conversion or of [`WriteTxn::repack`] reads rows with the size of this many blocks.
 const STEP_BLOCKS: usize = 64;
 
+/// The same for a repack while the disk is nearly full.
+const SMALL_STEP_BLOCKS: usize = 4;
+
+/// A commit may sweep this many changes, however small the caches are.
+const SWEPT_MIN: usize = 16;
+
 /// The longest round of the sweep, in bytes of changes. A start reads about this much.
 const ROUND_BYTES_MAX: usize = 64 << 20;
+
+/// A deleted row of this size that is not compressed frees its space at once. That writes three other rows anew, about as in etcd.
+const FREED_ROW_BYTES_MIN: u64 = 16 << 10;
+
+/// The same size in a store that uses more than two thirds of its quota. With smaller rows, etcd frees no pages either.
+const URGENTLY_FREED_ROW_BYTES_MIN: u64 = 2000;
 
 /// A backup needs this many additional bytes for each row.
 const BACKUP_ROW_BYTES: u64 = 24;
@@ -142,6 +154,28 @@ impl Packed {
         self.has_plain_rows || self.plain_keys_from.is_some()
     }
 
+    fn pace(&self, Sizes { block_bytes, cache_bytes, index_bytes, .. }: Sizes) -> Pace {
+        let (index_bytes, memory) = (index_bytes + self.key_bytes.stored as usize, cache_bytes / 2);
+        // Each round writes the whole index. So this costs about two bytes of pages for each byte of changes.
+        let round_bytes = match index_bytes > DIRECT_BLOCKS * block_bytes || !self.buffer.is_empty()
+        {
+            true => (index_bytes / 2).min(memory).clamp(16 << 10, ROUND_BYTES_MAX),
+            false => 0,
+        };
+        let swept_max =
+            if index_bytes > memory { SWEPT_MIN.max(memory / PAGE_BYTES) } else { usize::MAX };
+        Pace { round_bytes, swept_max }
+    }
+
+    /// Tells whether [`WriteTxn::sweep`] must come before a commit of these memtables.
+    pub fn is_behind(&self, layers: &[&Memtable], sizes: Sizes) -> bool {
+        let changes = BUFFERED.into_iter().flat_map(|table| {
+            let entries = layers.iter().flat_map(move |layer| layer.table(table));
+            entries.map(move |(key, value)| weight(&(table, &key[..], value.as_deref())))
+        });
+        self.journal.is_behind(&self.buffer, changes.sum(), self.pace(sizes))
+    }
+
     /// Reads the summary and the journal.
     pub fn load(physical: PhysicalRows<'_>) -> Result<Self, StorageError> {
         let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
@@ -193,6 +227,15 @@ fn plain_bytes(physical: PhysicalRows<'_>, enough: usize) -> Result<(usize, &[u8
     Ok((bytes, last))
 }
 
+/// The limits of a store's size. Near them, a packed store changes how it converts and repacks its rows.
+#[derive(Clone, Copy, Default)]
+pub struct Space {
+    /// The quota, if there is one.
+    pub quota_bytes: Option<u64>,
+    /// Whether the disk is nearly full. New blocks need runs of free pages, so the file may grow although it has many free pages.
+    pub is_disk_tight: bool,
+}
+
 /// The sizes that a write transaction works with.
 #[derive(Clone, Copy)]
 pub(super) struct Sizes {
@@ -202,6 +245,9 @@ pub(super) struct Sizes {
     pub cache_bytes: usize,
     /// The size of the indexes' trees, without the key blocks.
     pub index_bytes: usize,
+    /// See [`Storage::used_bytes`](super::Storage::used_bytes).
+    pub used_bytes: u64,
+    pub space: Space,
 }
 
 /// A write transaction. It has no effect if it is dropped.
@@ -358,17 +404,21 @@ impl<'e> WriteTxn<'e> {
     }
 
     fn write_changes(&mut self, changes: &[Change<'_>]) {
-        let Some(packed) = self.packed.as_ref().filter(|_| !changes.is_empty()) else { return };
-        let Sizes { block_bytes, cache_bytes, index_bytes } = self.sizes;
-        let index_bytes = index_bytes + packed.key_bytes.stored as usize;
-        // Each round writes the whole index. So this costs about two bytes of pages for each byte of changes.
-        let round_bytes =
-            match index_bytes > DIRECT_BLOCKS * block_bytes || !packed.buffer.is_empty() {
-                true => (index_bytes / 2).min(cache_bytes / 2).clamp(16 << 10, ROUND_BYTES_MAX),
-                false => 0,
-            };
-        let (mut journal, old) = (packed.journal.clone(), packed.buffer.clone());
-        self.packed().buffer = Arc::new(journal.commit(self, &old, changes, round_bytes));
+        if !changes.is_empty() {
+            self.advance_journal(changes);
+        }
+    }
+
+    /// Moves the next part of the change buffer into the indexes.
+    pub(super) fn sweep(&mut self) {
+        self.advance_journal(&[]);
+    }
+
+    fn advance_journal(&mut self, changes: &[Change<'_>]) {
+        let Some(packed) = &self.packed else { return };
+        let (mut journal, old, pace) =
+            (packed.journal.clone(), packed.buffer.clone(), packed.pace(self.sizes));
+        self.packed().buffer = Arc::new(journal.commit(self, &old, changes, pace));
         self.packed().journal = journal;
     }
 
@@ -464,14 +514,18 @@ impl<'e> WriteTxn<'e> {
         let step_bytes = STEP_BLOCKS * block_bytes;
         let (old_bytes, last_plain) = plain_bytes(self.raw.physical(), step_bytes)?;
         let is_enough = old_bytes + new_bytes >= PLAIN_BLOCKS * block_bytes;
+        // Only a conversion has so many old rows.
+        let must_wait = self.sizes.space.is_disk_tight && old_bytes >= PLAIN_BLOCKS * block_bytes;
         if !is_enough
+            || must_wait
             || old_bytes >= step_bytes
             || new.first().is_some_and(|it| it.0[..] <= *last_plain)
         {
             self.write_plain(&std::mem::take(&mut new));
         }
         // A conversion must be faster than the writes.
-        self.packed().has_plain_rows = is_enough && self.pack(step_bytes + new_bytes, new)?;
+        self.packed().has_plain_rows =
+            must_wait || (is_enough && self.pack(step_bytes + new_bytes, new)?);
         self.has_packed = true;
         Ok(())
     }
@@ -596,7 +650,8 @@ impl<'e> WriteTxn<'e> {
     /// Frees the space of deleted rows, and joins small blocks. It does one step, which begins at the row `from`, and it returns
     /// where the next one begins.
     ///
-    /// A block is worth writing anew when a third of it is deleted. With `is_thorough`, one deleted row is enough.
+    /// A block is worth writing anew when a third of it is deleted, or a large row that is not compressed. With `is_thorough`, or above
+    /// nine tenths of the quota, any deleted row is enough.
     pub fn repack(&mut self, from: &RowKey, is_thorough: bool) -> Option<RowKey> {
         self.packed.as_ref()?;
         self.attempt(|txn| {
@@ -628,18 +683,30 @@ impl<'e> WriteTxn<'e> {
         let (physical, block_bytes) = (self.raw.physical(), self.sizes.block_bytes);
         let mut blocks = physical.blocks(from, Bound::Unbounded, Order::Ascending)?;
         let (mut found, mut work) = (Vec::new(), 0);
+        let Sizes { used_bytes, space, .. } = self.sizes;
+        let quota = space.quota_bytes.unwrap_or(u64::MAX);
+        let is_thorough = is_thorough || used_bytes >= quota / 10 * 9;
+        let large = if used_bytes > quota / 3 * 2 {
+            URGENTLY_FREED_ROW_BYTES_MIN
+        } else {
+            FREED_ROW_BYTES_MIN
+        };
+        let step_blocks = if space.is_disk_tight { SMALL_STEP_BLOCKS } else { STEP_BLOCKS };
         while let Some((key, stored)) = blocks.next()? {
             let name = row_key(&key[1..])?;
-            if work >= STEP_BLOCKS * block_bytes {
+            if work >= step_blocks * block_bytes {
                 return Ok((found, Some(name)));
             }
             let block = Block::parse(stored)?;
             let deleted = physical.deleted(&block)?;
-            let marked = (0..block.rows()).filter(|at| is_marked(deleted, *at));
-            let dead =
-                marked.map(|at| Ok(block.sizes(at)?.0)).sum::<Result<usize, StorageError>>()?;
+            let (mut dead, mut is_urgent) = (0, false);
+            for at in (0..block.rows()).filter(|at| is_marked(deleted, *at)) {
+                let (stored, bytes) = block.sizes(at)?;
+                dead += stored;
+                is_urgent |= is_thorough || (large..=stored as u64).contains(&bytes);
+            }
             let worth = match () {
-                () if dead > 0 && (is_thorough || dead >= block.bytes() / 3) => Worth::Rewriting,
+                () if is_urgent || dead >= block.bytes() / 3 => Worth::Rewriting,
                 () if block.is_small(block_bytes) => Worth::Joining,
                 () => Worth::Nothing,
             };

@@ -16,13 +16,15 @@ fn row_key(number: u64) -> Bytes {
     [&number.to_be_bytes()[..], &[0; 4]].concat().into()
 }
 
+/// Returns words of four bytes that do not compress.
+fn noise(seed: u64, words: u64) -> impl Iterator<Item = u8> {
+    (0..words).flat_map(move |at| {
+        crc32c::crc32c(&(seed << 16 | at).to_le_bytes()).wrapping_mul(0x9e37_79b1).to_le_bytes()
+    })
+}
+
 /// Returns a row that is short, compresses alone, repeats others, or does not compress.
 fn row(number: u64, kind: u8) -> Bytes {
-    let noise = |seed: u64, words: u64| {
-        (0..words).flat_map(move |at| {
-            crc32c::crc32c(&(seed << 16 | at).to_le_bytes()).wrapping_mul(0x9e37_79b1).to_le_bytes()
-        })
-    };
     let rest: Vec<u8> = match kind % 4 {
         0 => Vec::new(),
         1 => vec![kind; 700],
@@ -54,6 +56,8 @@ enum Step {
     Delete(usize, usize, Vec<u16>),
     Overwrite(usize),
     Repack(bool),
+    /// Makes the caches tiny or not, and the disk nearly full or not.
+    Limit(bool, bool),
     Defragment,
     Scan(u64, u64, u16, u16),
 }
@@ -72,6 +76,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (0..200usize, 1..6usize, prop::collection::vec(0..900u16, 0..8)).prop_map(|(at, n, keys)| Step::Delete(at, n, keys)),
         1 => (0..200usize).prop_map(Step::Overwrite),
         2 => any::<bool>().prop_map(Step::Repack),
+        2 => any::<(bool, bool)>().prop_map(|(memory, disk)| Step::Limit(memory, disk)),
         1 => Just(Step::Defragment),
         4 => (0..300u64, 0..300u64, 0..900u16, 0..900u16).prop_map(|(a, b, c, d)| Step::Scan(a, b, c, d)),
     ]
@@ -172,6 +177,10 @@ fn run(steps: Vec<Step>) {
                 }
             }
             Step::Repack(is_thorough) => repack(&storage, is_thorough),
+            Step::Limit(is_memory_tight, is_disk_tight) => {
+                storage.fit_caches(if is_memory_tight { 4096 } else { 1 << 20 });
+                storage.fit_space(Space { quota_bytes: None, is_disk_tight });
+            }
             Step::Defragment => {
                 storage
                     .begin_copy(&root.path().join(number.to_string()), options())
@@ -261,6 +270,95 @@ fn rows_take_little_space_and_give_it_back() {
             storage.used_bytes()
         );
     }
+}
+
+#[test]
+fn a_few_deleted_rows_give_their_space_back_if_they_are_large_or_the_quota_is_near() {
+    // The words of a row, the used part of the quota, and whether a fifth of the rows frees space.
+    for (words, percent, is_freed) in
+        [(5000, 10, true), (1000, 60, false), (1000, 75, true), (200, 75, false), (200, 99, true)]
+    {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (storage, rows) = (packed(dir.path()), 500_000 / words);
+        let put = |at| {
+            Write::put(Table::Rows, row_key(at), [row(at, 0), noise(at, words).collect()].concat())
+        };
+        apply(&storage, (1..=rows).map(put).collect());
+        flush(&storage);
+        let used = storage.used_bytes();
+        storage.fit_space(Space { quota_bytes: Some(used * 100 / percent), is_disk_tight: false });
+        let delete = |txn: &mut WriteTxn<'_>| {
+            (1..=rows / 5).for_each(|at| txn.delete(Table::Rows, &row_key(5 * at)))
+        };
+        storage.maintenance(delete).expect("written");
+        repack(&storage, false);
+        let left = storage.used_bytes();
+        assert_eq!(
+            left < used * 85 / 100,
+            is_freed,
+            "{words} words: {left} of {used} bytes are left"
+        );
+    }
+}
+
+#[test]
+fn a_conversion_waits_while_the_disk_is_nearly_full() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let storage = super::open(dir.path());
+    let write = |numbers: std::ops::Range<u64>| {
+        apply(
+            &storage,
+            numbers.map(|at| Write::put(Table::Rows, row_key(at), row(at, 1))).collect(),
+        );
+        flush(&storage);
+    };
+    write(1..2000);
+    let file = storage.file_bytes();
+    storage.pack();
+    for is_disk_tight in [true, false] {
+        storage.fit_space(Space { quota_bytes: None, is_disk_tight });
+        write(if is_disk_tight { 2000..2010 } else { 2010..2020 });
+        storage.maintenance(|_| ()).expect("written");
+        assert_eq!(
+            (storage.is_converting(), storage.used_bytes() > file / 2),
+            (is_disk_tight, is_disk_tight)
+        );
+    }
+}
+
+/// The file shows the dirty pages, because a transaction can reuse only pages that earlier ones have freed.
+#[test]
+fn a_large_batch_does_not_make_the_whole_index_dirty() {
+    const KEYS: u32 = 60_000;
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let storage = packed(dir.path());
+    storage.fit_caches(1 << 20);
+    let key = |number: u32| Bytes::from(format!("{:08}{:40}", number % KEYS, 0));
+    let put = |number| Write::put(Table::Keys, key(number), vec![7; 80]);
+    apply(&storage, (0..KEYS).map(put).collect());
+    flush(&storage);
+    for batch in 0..30u32 {
+        apply(
+            &storage,
+            (0..100).map(|at| put(crc32c::crc32c(&(batch << 16 | at).to_le_bytes()))).collect(),
+        );
+        flush(&storage);
+    }
+    let file = storage.file_bytes();
+    apply(
+        &storage,
+        (0..6000).map(|at| Write { table: Table::Keys, key: key(at), value: None }).collect(),
+    );
+    flush(&storage);
+    assert!(
+        storage.file_bytes() < file + (1 << 20),
+        "{file} bytes became {}",
+        storage.file_bytes()
+    );
+    assert_eq!(
+        storage.view().scan(Table::Keys, Bound::Unbounded, Bound::Unbounded).count(),
+        54_000
+    );
 }
 
 #[test]
