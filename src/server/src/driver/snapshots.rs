@@ -21,9 +21,9 @@
 //! [`consensus`](super::consensus) keeps the entries after a sent snapshot, and lets the log start again after an installed
 //! one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mainstay_metrics::{Metrics, Transfer};
@@ -225,23 +225,30 @@ impl Snapshots {
     }
 }
 
+/// The most memory for decoded pieces that wait for the disk. It keeps the decoder busy during one commit.
+const QUEUE_BYTES_MAX: usize = 16 << 20;
+
 /// Receives a snapshot piece by piece, on a worker of its own. If the transfer does not complete, nothing stays on
 /// disk, because repeated failures would fill it.
 pub(crate) struct Incoming {
     worker: Worker,
-    /// Decodes the next piece while `worker` writes the previous one.
+    /// Decodes the next pieces while `worker` writes earlier ones.
     decoder: Worker,
     /// Returns an error if the disk has no space for this number of further bytes.
     check_space: Arc<dyn Fn(u64) -> Result<(), IncomingError> + Send + Sync>,
-    /// The receiver, when the worker has written the previous piece.
-    receiver: Option<oneshot::Receiver<Result<Receiver, IncomingError>>>,
+    /// Only the jobs of `worker` lock it. It is `None` after an error.
+    receiver: Arc<Mutex<Option<Receiver>>>,
+    /// The memory and the result of each piece that `worker` has not written yet.
+    queue: VecDeque<(usize, oneshot::Receiver<Result<(), IncomingError>>)>,
+    /// The limit for that memory. A larger piece waits until the queue is empty.
+    queue_bytes_max: usize,
     events: mpsc::UnboundedSender<Event>,
     directory: Directory,
 }
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        let unfinished = (self.receiver.take(), std::mem::take(&mut self.directory));
+        let unfinished = (std::mem::take(&mut self.receiver), std::mem::take(&mut self.directory));
         // The worker does this after all writes to the directory that are still queued.
         self.worker.run(move || drop(unfinished));
     }
@@ -328,29 +335,46 @@ impl Incoming {
             Ok((receiver, directory))
         });
         let (receiver, directory) = begun.await.ok_or(IncomingError::Stopped)??;
-        let (decoder, (done, ready)) = (runtime.worker("decode snapshot"), oneshot::channel());
-        drop(done.send(Ok(receiver)));
-        Ok(Self { worker, decoder, check_space, receiver: Some(ready), events, directory })
+        Ok(Self {
+            worker,
+            decoder: runtime.worker("decode snapshot"),
+            check_space,
+            receiver: Arc::new(Mutex::new(Some(receiver))),
+            queue: VecDeque::new(),
+            queue_bytes_max: QUEUE_BYTES_MAX.min(dirty_bytes_max / 4),
+            events,
+            directory,
+        })
     }
 
-    /// Waits until the previous piece is written.
-    async fn written(&mut self) -> Result<Receiver, IncomingError> {
-        let written = self.receiver.as_mut().ok_or(IncomingError::Stopped)?.await;
-        self.receiver = None;
-        written.map_err(|_| IncomingError::Stopped)?
+    /// Waits until the queue has at most this many bytes. Returns the first error of a written piece.
+    async fn drain_to(&mut self, bytes_max: usize) -> Result<(), IncomingError> {
+        let mut bytes: usize = self.queue.iter().map(|(bytes, _)| bytes).sum();
+        while let Some((own_bytes, written)) = self.queue.front_mut()
+            && (bytes > bytes_max || !written.is_empty())
+        {
+            bytes -= *own_bytes;
+            let result = written.await;
+            self.queue.pop_front();
+            result.map_err(|_| IncomingError::Stopped)??;
+        }
+        Ok(())
     }
 
-    /// Begins to write the next piece. If that fails, the next call returns the error.
+    /// Queues the next piece. If it cannot be written, a later call returns the error.
     pub(crate) async fn take(&mut self, chunk: Chunk) -> Result<(), IncomingError> {
         let bytes = if let Chunk::Header(header) = &chunk { header.store_bytes } else { 0 };
         let decoded = self.decoder.ask(move || Decoded::from(chunk)).await;
-        let (decoded, mut receiver) =
-            (decoded.ok_or(IncomingError::Stopped)?, self.written().await?);
+        let decoded = decoded.ok_or(IncomingError::Stopped)?;
+        self.drain_to(self.queue_bytes_max.saturating_sub(decoded.memory())).await?;
         let (check_space, (done, written)) = (self.check_space.clone(), oneshot::channel());
-        self.receiver = Some(written);
+        self.queue.push_back((decoded.memory(), written));
+        let slot = self.receiver.clone();
         self.worker.run(move || {
+            let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+            let Some(mut receiver) = slot.take() else { return };
             let taken = check_space(bytes).and_then(|()| Ok(receiver.take(decoded)?));
-            drop(done.send(taken.map(|()| receiver)));
+            drop(done.send(taken.map(|()| *slot = Some(receiver))));
         });
         Ok(())
     }
@@ -361,9 +385,10 @@ impl Incoming {
             return Err(IncomingError::NoMessage);
         };
         let meta = meta.clone();
-        let receiver = self.written().await?;
-        let storage = self.worker.ask(move || receiver.finish()).await;
-        let storage = storage.ok_or(IncomingError::Stopped)??;
+        self.drain_to(0).await?;
+        let slot = self.receiver.clone();
+        let finish = move || slot.lock().ok()?.take().map(Receiver::finish);
+        let storage = self.worker.ask(finish).await.flatten().ok_or(IncomingError::Stopped)??;
         let (staged, is_staged) = oneshot::channel();
         let arrived = Arrived { envelope, state: Staged { meta, storage }, staged };
         self.events

@@ -66,6 +66,14 @@ pub struct Decoded {
     chunk: Chunk,
     /// The content of each pair of [`Chunk::Rows`].
     contents: Result<Vec<Content>, ReceiveError>,
+    memory: usize,
+}
+
+impl Decoded {
+    /// Returns about how many bytes it occupies. It is never 0.
+    pub fn memory(&self) -> usize {
+        self.memory
+    }
 }
 
 enum Content {
@@ -75,21 +83,39 @@ enum Content {
 
 impl From<Chunk> for Decoded {
     fn from(mut chunk: Chunk) -> Self {
-        let decode = |(key, value): &mut (Bytes, Bytes)| {
+        let mut memory = size_of::<Self>();
+        let mut detach = |key: &mut Bytes, value: &mut Bytes| {
             // Slices would keep the buffers of the connection in the batch, and those are up to four times larger.
             (*key, *value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+            memory += size_of::<TableRow>() + key.len() + value.len();
+        };
+        let mut pairs = &[][..];
+        match &mut chunk {
+            Chunk::Tables(rows) => {
+                rows.iter_mut().for_each(|it| detach(&mut it.key, &mut it.value))
+            }
+            Chunk::Rows(rows) => {
+                rows.iter_mut().for_each(|(key, value)| detach(key, value));
+                pairs = rows;
+            }
+            Chunk::Header(_) | Chunk::Trailer(_) => {}
+        }
+        let mut read = |key: &[u8], stored: &[u8]| {
+            ImportedRow::read(key, stored)
+                .inspect(|row| memory += size_of_val(row) + row.key().len())
+        };
+        let decode = |(key, value): &(Bytes, Bytes)| {
             let Some(block) = SentBlock::parse(key, value)? else {
-                return Ok(Content::Row(ImportedRow::read(key, value)?));
+                return Ok(Content::Row(read(key, value)?));
             };
-            let mut rows = Vec::new();
+            let mut rows = Vec::with_capacity(block.keys().count());
             for row in block.rows() {
                 let (key, row) = row?;
-                rows.push(ImportedRow::read(&key, &row)?);
+                rows.push(read(&key, &row)?);
             }
             Ok(Content::Block(block, rows))
         };
-        let pairs = if let Chunk::Rows(pairs) = &mut chunk { &mut pairs[..] } else { &mut [] };
-        Self { contents: pairs.iter_mut().map(decode).collect(), chunk }
+        Self { contents: pairs.iter().map(decode).collect(), chunk, memory }
     }
 }
 
@@ -150,7 +176,7 @@ impl Receiver {
         Ok(storage)
     }
 
-    fn try_take(&mut self, Decoded { chunk, contents }: Decoded) -> Result<(), ReceiveError> {
+    fn try_take(&mut self, Decoded { chunk, contents, .. }: Decoded) -> Result<(), ReceiveError> {
         let loader = self.loader.as_mut().ok_or(ReceiveError::Rejected)?;
         let Some(begun) = &mut self.begun else {
             let Chunk::Header(header) = chunk else {
