@@ -66,15 +66,18 @@ struct Outgoing<'a> {
 impl Outgoing<'_> {
     async fn run(&self) -> Result<(), Status> {
         let runtime = self.transport.runtime();
-        let (mut arrived, mut gives_up_at) = (0, Instant::default());
+        let (mut arrived, mut gives_up_at) = (None, Instant::default());
         loop {
             let before = arrived;
             let Err(status) = self.attempt(&mut arrived).await else { return Ok(()) };
+            // The first report counts even if it says 0. The connection may have broken before the second one was due.
             if arrived > before {
                 gives_up_at = runtime.now() + RESUME_WITHIN;
             }
             match status.code() {
-                Code::Unimplemented if arrived == 0 => return self.send_to_older_release().await,
+                Code::Unimplemented if arrived.is_none() => {
+                    return self.send_to_older_release().await;
+                }
                 Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented => {
                     return Err(status);
                 }
@@ -84,8 +87,8 @@ impl Outgoing<'_> {
         }
     }
 
-    /// Sends parts until the connection breaks. `arrived` is the number of parts that the receiver has reported.
-    async fn attempt(&self, arrived: &mut u64) -> Result<(), Status> {
+    /// Sends parts until the connection breaks. `arrived` is the number of parts that the receiver has reported, if any.
+    async fn attempt(&self, arrived: &mut Option<u64>) -> Result<(), Status> {
         let mut client = self.transport.dial_again(self.envelope.to, Duration::ZERO)?;
         let (parts, stream) = mpsc::channel(1);
         let mut request = Request::new(Batches(stream));
@@ -95,12 +98,12 @@ impl Outgoing<'_> {
         let from = reports.message().await?.ok_or_else(ended)?.chunks;
         let sender = self.sender.clone();
         // If the receiver has restarted, a new snapshot is better than the same one again.
-        if from < *arrived
+        if Some(from) < *arrived
             || self.reading.ask(move || lock(&sender).rewind(from)).await != Some(true)
         {
             return Err(Status::failed_precondition("the transfer cannot be continued"));
         }
-        *arrived = from;
+        let arrived = arrived.insert(from);
         let staged = async {
             loop {
                 let report = reports.message().await?.ok_or_else(ended)?;
