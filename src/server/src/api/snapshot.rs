@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - The first report of an attempt has exactly the number of parts that were taken before it.
-//! - Only the latest transfer can be continued, and only for [`RESUME_WITHIN`]. So at most one unfinished store waits on disk.
+//! - Only the latest transfer can be continued, and only for [`RESUME_WITHIN`]. So at most one unfinished store waits for a sender.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -222,7 +222,10 @@ impl Arrival {
                     local.cluster_id(),
                     events.clone(),
                 );
-                begun.await.map_err(|error| rejected(&error))?
+                match begun.await {
+                    Ok(incoming) => incoming,
+                    Err(error) => return Err(self.reject(error).await),
+                }
             }
         };
         let Err(error) = incoming.take(chunk).await else {
@@ -230,6 +233,11 @@ impl Arrival {
             return Ok(());
         };
         drop(incoming);
+        Err(self.reject(error).await)
+    }
+
+    /// Reacts to an error, and returns the response. Parts are queued, so any later step can return the error of a part.
+    async fn reject(&mut self, error: IncomingError) -> Status {
         match error {
             IncomingError::Receive(ReceiveError::Format(_) | ReceiveError::Table(_)) => {
                 self.unreadable(&error)
@@ -237,11 +245,11 @@ impl Arrival {
             IncomingError::NoSpace(free) => {
                 warn!(free, "the disk has no space for a snapshot from the leader");
                 // The leader tries again as soon as it has the response.
-                local.runtime().sleep(NO_SPACE_PAUSE).await;
+                self.target.local.runtime().sleep(NO_SPACE_PAUSE).await;
             }
             _ => {}
         }
-        Err(rejected(&error))
+        Status::failed_precondition(error.to_string())
     }
 
     /// Checks the snapshot, and waits until the driver has staged it.
@@ -249,7 +257,9 @@ impl Arrival {
         let (Some(incoming), Some(message)) = (self.incoming.take(), self.message.take()) else {
             return Err(Status::invalid_argument("a snapshot without a header"));
         };
-        incoming.finish(message).await.map_err(|error| rejected(&error))?;
+        if let Err(error) = incoming.finish(message).await {
+            return Err(self.reject(error).await);
+        }
         self.is_staged = true;
         Ok(())
     }
@@ -274,8 +284,4 @@ impl Drop for Arrival {
             _ => {}
         }
     }
-}
-
-fn rejected(error: &IncomingError) -> Status {
-    Status::failed_precondition(error.to_string())
 }

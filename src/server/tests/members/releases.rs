@@ -96,6 +96,32 @@ fn a_member_stops_at_an_unknown_entry() {
 }
 
 #[test]
+fn a_member_stops_at_an_unknown_snapshot_even_if_it_ends_before_the_error_is_noticed() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let mut server = alone(&rt, dir.path()).await.expect("started");
+        server.local().metrics().peer(mainstay_types::NodeId(NEWER));
+        let kind = Some(Kind::InstallSnapshot(wire::InstallSnapshot {
+            position: Some(Default::default()),
+            conf_state: Some(Default::default()),
+        }));
+        let envelope = wire::RaftEnvelope { from: NEWER, to: server.local().id().0, term: 1, kind };
+        let header = wire::SnapshotHeader {
+            envelope: Some(envelope),
+            format_version: 99,
+            ..Default::default()
+        };
+        let parts =
+            [wire::SnapshotChunk { part: Some(wire::snapshot_chunk::Part::Header(header)) }];
+        let options = ChannelOptions::new(Address::Unix(dir.path().join("m.sock")));
+        let mut peer = PeerClient::new(Channel::new(&rt, options));
+        peer.install_snapshot(futures_util::stream::iter(parts)).await.expect_err("rejected");
+        let reason = server.stopped().await.to_string();
+        assert!(reason.contains("the snapshot has format 99"), "{reason}");
+    });
+}
+
+#[test]
 fn members_know_each_others_release() {
     let dir = tempfile::tempdir().expect("dir");
     run(|rt| async move {
