@@ -372,7 +372,8 @@ impl Incoming {
         let slot = self.receiver.clone();
         self.worker.run(move || {
             let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
-            let Some(mut receiver) = slot.take() else { return };
+            // The rest of an abandoned transfer is not written, because that would delay its deletion.
+            let Some(mut receiver) = slot.take().filter(|_| !done.is_closed()) else { return };
             let taken = check_space(bytes).and_then(|()| Ok(receiver.take(decoded)?));
             drop(done.send(taken.map(|()| *slot = Some(receiver))));
         });
