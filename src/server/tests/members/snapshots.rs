@@ -52,11 +52,8 @@ fn a_snapshot_arrives_over_connections_that_break_before_any_report_of_progress(
         let a = start(neighbour(dir, "a", &first), rt.clone()).await.expect("started");
         let client = client(&rt, &a);
         let revision = write_megabytes(&rt, &client, 6).await;
-        let address = a.client_addresses()[0].clone();
-        let mut cluster =
-            pb::cluster_client::ClusterClient::new(Channel::new(&rt, ChannelOptions::new(address)));
         let add = pb::MemberAddRequest { peer_urls: vec![url("relay")], is_learner: true };
-        cluster.member_add(add).await.expect("added");
+        client.member_add(add, None).await.expect("added");
 
         let second = flags(&[
             "--name=b".to_owned(),
