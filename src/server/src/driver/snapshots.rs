@@ -399,3 +399,42 @@ impl Incoming {
         is_staged.await.map_err(|_| IncomingError::Stopped)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    /// Queues one piece for a busy worker. Returns how many pieces the worker then tries to write.
+    async fn attempted_writes(is_abandoned: bool) -> usize {
+        let dir = tempfile::tempdir().unwrap();
+        let receiver = Receiver::create(dir.path(), StorageOptions::default(), ClusterId(1));
+        let (queue, jobs) = std::sync::mpsc::channel();
+        let attempts = Arc::new(AtomicUsize::new(0));
+        let counter = attempts.clone();
+        let mut incoming = Incoming {
+            worker: Worker::new(move |job| queue.send(job).unwrap()),
+            decoder: Worker::new(|job| job()),
+            check_space: Arc::new(move |_| {
+                counter.fetch_add(1, Ordering::Relaxed);
+                Ok(())
+            }),
+            receiver: Arc::new(Mutex::new(Some(receiver.unwrap()))),
+            queue: VecDeque::new(),
+            queue_bytes_max: QUEUE_BYTES_MAX,
+            events: mpsc::unbounded_channel().0,
+            directory: Directory::default(),
+        };
+        incoming.take(Chunk::Tables(Vec::new())).await.unwrap();
+        let _transfer = (!is_abandoned).then_some(incoming);
+        jobs.try_iter().for_each(|job| job());
+        attempts.load(Ordering::Relaxed)
+    }
+
+    #[tokio::test]
+    async fn the_queued_pieces_of_an_abandoned_transfer_are_not_written() {
+        assert_eq!(attempted_writes(false).await, 1);
+        assert_eq!(attempted_writes(true).await, 0);
+    }
+}
