@@ -88,6 +88,7 @@ raw! {
     from_archive: String = "",
     at: String = "",
     auto_defrag: bool = true,
+    auto_repair: bool = true,
     auto_disarm_nospace: bool = true,
     backend_bbolt_freelist_type: String = "",
     backend_batch_interval: Nanoseconds = 0,

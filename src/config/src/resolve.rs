@@ -283,6 +283,7 @@ fn assemble(
         from_archive: raw.from_archive.clone(),
         at: raw.at.clone(),
         auto_defrag: raw.auto_defrag,
+        auto_repair: raw.auto_repair,
         auto_disarm_nospace: raw.auto_disarm_nospace,
         backend_batch_interval: duration_or_none(raw.backend_batch_interval),
         unsafe_no_fsync: raw.unsafe_no_fsync,

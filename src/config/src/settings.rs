@@ -116,6 +116,8 @@ pub struct Config {
     pub auto_disarm_nospace: bool,
     /// Whether the member defragments its store when most of the file stays free.
     pub auto_defrag: bool,
+    /// Whether the member repairs damaged or lost data without an operator.
+    pub auto_repair: bool,
     /// The URL of the archive from which a new member gets its data, or an empty string.
     pub from_archive: String,
     /// The restore point in that archive, as the operator has written it.
