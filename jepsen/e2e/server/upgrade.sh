@@ -27,14 +27,14 @@ an_upgrade() {
     like "old members" 'nothing to finalize' "$(c upgrade finalize)"
 
     restart 1; restart 2
-    soon "mixed releases" '^1 2/1 2/1 1/1$' levels
+    soon "mixed releases" '^1 3/1 3/1 1/1$' levels
     like "the status offers a rollback" 'Rollback is possible' "$(c upgrade status)"
     like "an old member is named" 'member "m3" \([0-9a-f]+\) supports only level 1' "$(c upgrade finalize 2>&1)"
     restart 2 $old
-    soon "a rollback" '^1 2/1 1/1 1/1$' levels
+    soon "a rollback" '^1 3/1 1/1 1/1$' levels
     restart 2; restart 3
-    soon "all are upgraded" '^1 2/1 2/1 2/1$' levels
-    same "the metrics before" "1 1 2" "$(metric 3 mainstay_format_level_cluster) $(metric 3 mainstay_format_level_store) $(metric 3 mainstay_format_level_supported)"
+    soon "all are upgraded" '^1 3/1 3/1 3/1$' levels
+    same "the metrics before" "1 1 3" "$(metric 3 mainstay_format_level_cluster) $(metric 3 mainstay_format_level_store) $(metric 3 mainstay_format_level_supported)"
     like "the doctor notes it" 'NOTE \[versions\] An upgrade is not finalized' "$(c doctor --verbose)"
     same "the doctor's check passes" ok "$(c doctor -w json | jq -r .checks.versions)"
 
@@ -42,29 +42,29 @@ an_upgrade() {
     soon "a learner is added" 'Member .* added' c member add m4 --learner --peer-urls "${peers[4]}"
     like "a silent learner is in the way" 'has not responded' "$(c upgrade finalize 2>&1)"
     c member remove "$(c member list | awk -F, '/unstarted/ { print $1 }')" >/dev/null
-    soon "finalize" 'has format level 2' c upgrade finalize
-    soon "all stores are converted" '^2 2/2 2/2 2/2$' levels
-    same "the metrics after" "2 2 0" "$(metric 1 mainstay_format_level_cluster) $(metric 1 mainstay_format_level_store) $(metric 1 mainstay_store_converting)"
+    soon "finalize" 'has format level 3' c upgrade finalize
+    soon "all stores are converted" '^3 3/3 3/3 3/3$' levels
+    same "the metrics after" "3 3 0" "$(metric 1 mainstay_format_level_cluster) $(metric 1 mainstay_format_level_store) $(metric 1 mainstay_store_converting)"
     same "the hashes after" "$before" "$(hashes "$revision")"
 
     stop 3; launch 3 $old; ended 3
-    like "the old release rejects the directory" 'has format level 2, and this member supports only level 1' "$(cat m3.log)"
+    like "the old release rejects the directory" 'has format level 3, and this member supports only level 1' "$(cat m3.log)"
     same "it suggests no repair" "" "$(grep -o 'mainstayutl [a-z]*' m3.log)"
     start 3
     soon "a member is added" 'Member .* added' c member add m4 --learner --peer-urls "${peers[4]}"
     initial_cluster 1 2 3 4
     launch 4 --initial-cluster-state existing $old; ended 4
-    like "the old release cannot join" 'the cluster has format level 2' "$(cat m4.log)"
+    like "the old release cannot join" 'the cluster has format level 3' "$(cat m4.log)"
     start 4 --initial-cluster-state existing
-    soon "the new release joins" '^2 2/2 2/2 2/2 2/2$' levels
+    soon "the new release joins" '^3 3/3 3/3 3/3 3/3$' levels
 }
 
 a_new_cluster() {
     cluster 3
-    soon "it needs no finalize" '^2 2/2 2/2 2/2$' levels
+    soon "it needs no finalize" '^3 3/3 3/3 3/3$' levels
     stop 1 2 3
     start 1 --force-new-cluster
-    same "--force-new-cluster keeps the level" "2 2/2" "$(levels)"
+    same "--force-new-cluster keeps the level" "3 3/3" "$(levels)"
 }
 
 # A member that starts late must not end the time in which the others can go back.
@@ -73,7 +73,7 @@ a_late_member() {
     launch 1 $old; launch 2 $old
     await 1 2
     start 3
-    soon "it has the level of the others" '^1 1/1 1/1 2/1$' levels
+    soon "it has the level of the others" '^1 1/1 1/1 3/1$' levels
 }
 
 a_restore() {

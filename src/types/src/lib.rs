@@ -100,7 +100,7 @@ impl FormatLevel {
     pub const FIRST: Self = Self(1);
 
     /// The highest level that this release supports.
-    pub const NEWEST: Self = Self(2);
+    pub const NEWEST: Self = Self(3);
 
     /// Makes a level. 0 is the first level, because that is what a message without a level means.
     pub const fn new(number: u32) -> Self {

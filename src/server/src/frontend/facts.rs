@@ -22,6 +22,8 @@ pub struct Limits {
     pub txn_ops_max: usize,
     /// The highest format level that this member supports.
     pub supported_level: FormatLevel,
+    /// The format level at which this member was created, as far as its store does not show it.
+    pub first_level: FormatLevel,
     /// The maximum number of learners.
     pub learners_max: u32,
     /// True if membership changes that endanger the quorum are rejected.

@@ -35,9 +35,10 @@ impl Levels {
     /// Returns the levels of this member.
     pub(crate) fn of(local: &LocalMember) -> Self {
         let store = local.reader().store();
+        let least = local.reader().members().level().max(local.limits().first_level);
         Self {
             supported: local.limits().supported_level,
-            store: level::of_store(store.storage()),
+            store: level::of_store(store.storage()).max(least),
             is_converting: level::is_converting(store.storage()),
         }
     }

@@ -9,7 +9,7 @@ use mainstay_config::{Config, Feature, texts};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Lock, Runtime, latest};
 use mainstay_store::command::Rejection;
-use mainstay_store::datadir::{Booted, DataDirPaths};
+use mainstay_store::datadir::{self, Booted, DataDirPaths};
 use mainstay_store::lease::ClockOptions;
 use mainstay_store::machine::Reader;
 use mainstay_store::watch::{BatchBuilder, CatchUpBatch, Hub, catch_up};
@@ -105,6 +105,7 @@ pub(super) fn assemble(
         entry_bytes_max,
         txn_ops_max: config.max_txn_ops,
         supported_level: config.supported_level(),
+        first_level: datadir::first_level(&*runtime.disk(), paths).min(config.supported_level()),
         learners_max: u32::try_from(config.max_learners).unwrap_or(u32::MAX),
         strict_reconfig: config.strict_reconfig_check,
         quota_bytes: config.quota_backend_bytes,

@@ -16,6 +16,7 @@
 //! |---|---|---|
 //! | 1 | 0.1.0 | |
 //! | 2 | 0.2.0 | the store is packed |
+//! | 3 | 0.3.0 | one entry can replace a member; the store keeps its format |
 
 use mainstay_types::FormatLevel;
 
@@ -23,6 +24,9 @@ use crate::storage::{Storage, StorageOptions};
 
 /// The first level with a packed store.
 pub const PACKED: FormatLevel = FormatLevel::new(2);
+
+/// The first level at which a member that has lost its WAL rejoins without an operator.
+pub const SELF_HEALING: FormatLevel = FormatLevel::new(3);
 
 /// A member cannot work at a level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,7 +54,7 @@ pub fn store_options(level: FormatLevel) -> StorageOptions {
     StorageOptions { is_packed: level >= PACKED, ..StorageOptions::default() }
 }
 
-/// Returns the level of a store.
+/// Returns the lowest level that has the format of this store.
 pub fn of_store(storage: &Storage) -> FormatLevel {
     if storage.is_packed() { PACKED } else { FormatLevel::FIRST }
 }

@@ -325,7 +325,7 @@ pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -
 /// Tells whether a backup can be restored here, because no data would be lost. A start or a restore that was interrupted
 /// may have left files without data.
 pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
-    let own = ["lock", "log", "store", "store-id"];
+    let own = ["lock", "log", "store", "store-id", FIRST_LEVEL];
     Ok(is_unused(disk, &paths.member, |name| own.contains(&name))
         && is_unused(disk, &paths.log, wal::is_without_data)
         && read_mark(disk, paths)? != *LOG_MARK)
@@ -394,6 +394,7 @@ fn create_with<E: From<BootError>>(
     fill: impl FnOnce(&Path) -> Result<Storage, E>,
 ) -> Result<(), E> {
     crash_point("store_id_written");
+    set_first_level(disk, paths, new_member.level)?;
     sync_above(disk, paths)?;
     let dir = generations::fresh(disk, &paths.stores).map_err(io(&paths.stores))?;
     let storage = fill(&dir)?;
@@ -532,6 +533,30 @@ pub fn boot(
         restored,
         lock,
     })
+}
+
+/// An empty file in `member/`. It says that the member was created at [`level::SELF_HEALING`], which
+/// the format of its store does not show.
+const FIRST_LEVEL: &str = "level-3";
+
+/// Returns the level at which this member was created, as far as its store does not show it.
+pub fn first_level(disk: &dyn Disk, paths: &DataDirPaths) -> FormatLevel {
+    let is_marked = disk.exists(&paths.member.join(FIRST_LEVEL));
+    if is_marked { level::SELF_HEALING } else { FormatLevel::FIRST }
+}
+
+fn set_first_level(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    level: FormatLevel,
+) -> Result<(), BootError> {
+    let path = paths.member.join(FIRST_LEVEL);
+    let changed = match (level >= level::SELF_HEALING, disk.exists(&path)) {
+        (true, false) => disk.open(&path, OpenMode::Create).map(drop),
+        (false, true) => disk.remove_file(&path),
+        _ => return Ok(()),
+    };
+    changed.and_then(|()| disk.sync_dir(&paths.member)).map_err(io(&path))
 }
 
 /// The file in `member/` with the store id.

@@ -30,7 +30,7 @@ impl Inventory {
         for file in files {
             let parts: Vec<&str> = file.split('/').collect();
             match parts.as_slice() {
-                ["lock" | "store-id"] | ["log", "lock"] | ["store", "CURRENT"] => {}
+                ["lock" | "store-id" | "level-3"] | ["log", "lock"] | ["store", "CURRENT"] => {}
                 // After an import, the files of etcd stay, and keep etcd from starting.
                 ["taken-over"] | ["snap", "db"] => {}
                 ["snap", "db.before-import"] | ["snap", "db", "README"] => {}

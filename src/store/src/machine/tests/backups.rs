@@ -323,7 +323,7 @@ proptest! {
 
 #[test]
 fn a_format_level_changes_no_backup_and_no_hash() {
-    let [low, high] = [FormatLevel::FIRST, FormatLevel::NEWEST].map(|level| {
+    let [low, high] = [FormatLevel::FIRST, crate::cluster::level::PACKED].map(|level| {
         let mut world = World::new();
         world.apply_op(put("a", 0));
         world.apply_op(Op::FormatLevelSet { level });
