@@ -75,7 +75,10 @@ impl World<'_> {
         if conf.learners.contains(&id) && !removes {
             ConfChangeItem::AddVoter(id)
         } else if conf.contains(id) && removes {
-            ConfChangeItem::Remove(id)
+            match self.ids.iter().find(|new| !conf.contains(**new)) {
+                Some(&new) if id.0 % 2 == 0 => ConfChangeItem::Replace { old: id, new },
+                _ => ConfChangeItem::Remove(id),
+            }
         } else if self.rng.chance(400_000) {
             ConfChangeItem::AddLearner(id)
         } else {

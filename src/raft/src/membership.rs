@@ -48,6 +48,13 @@ pub enum ConfChangeItem {
     AddLearner(NodeId),
     /// Removes a voter or a learner.
     Remove(NodeId),
+    /// Removes a member and adds a learner. At most one voter changes, as with the other kinds.
+    Replace {
+        /// The member that leaves.
+        old: NodeId,
+        /// The learner. It is not added if it is a voter already.
+        new: NodeId,
+    },
 }
 
 impl ConfChange {
@@ -107,7 +114,8 @@ impl ConfState {
         let ConfChangeKind::Member(item) = change.kind else { return Ok(self.clone()) };
         let (ConfChangeItem::AddVoter(id)
         | ConfChangeItem::AddLearner(id)
-        | ConfChangeItem::Remove(id)) = item;
+        | ConfChangeItem::Remove(id)
+        | ConfChangeItem::Replace { old: id, .. }) = item;
         let mut next = self.clone();
         next.voters.remove(&id);
         next.learners.remove(&id);
@@ -115,6 +123,7 @@ impl ConfState {
             ConfChangeItem::AddVoter(_) => next.voters.insert(id),
             ConfChangeItem::AddLearner(_) => next.learners.insert(id),
             ConfChangeItem::Remove(_) => false,
+            ConfChangeItem::Replace { new, .. } => !next.is_voter(new) && next.learners.insert(new),
         };
         if next.voters.is_empty() { Err(NoVoters) } else { Ok(next) }
     }

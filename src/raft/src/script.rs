@@ -506,6 +506,9 @@ fn show_entries(entries: &[Entry]) -> String {
                 ConfChangeKind::Member(ConfChangeItem::AddVoter(id)) => format!("+{id}"),
                 ConfChangeKind::Member(ConfChangeItem::AddLearner(id)) => format!("~{id}"),
                 ConfChangeKind::Member(ConfChangeItem::Remove(id)) => format!("-{id}"),
+                ConfChangeKind::Member(ConfChangeItem::Replace { old, new }) => {
+                    format!("{old}>{new}")
+                }
             },
         };
         format!("{}={what}", entry.position())

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::member::{Member, to_go_json, unknown_field};
 
 /// The fields that a context may have beside those of the member. `machine` adds and reads the last two.
-const CONTEXT_FIELDS: &[&str] = &["isPromote", "learnersMax", "requestID", "client"];
+const CONTEXT_FIELDS: &[&str] = &["isPromote", "learnersMax", "storeID", "requestID", "client"];
 
 /// The effect of an entry on the Raft configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +27,8 @@ pub enum ChangeKind {
     AddLearner,
     /// Removes a member.
     Remove,
+    /// Removes this member, and adds a learner.
+    Replace(NodeId),
     /// Changes nothing in the Raft configuration.
     Update,
 }
@@ -45,6 +47,16 @@ pub enum Change {
     Promote(NodeId),
     /// Removes a member. Its id is never used again.
     Remove(NodeId),
+    /// Removes a member that has lost its WAL, and adds a learner with the same name and URLs. It is
+    /// one entry, because a crash between two would look like a removal by an operator.
+    Replace {
+        /// The id that is never used again. So repeating the change has no effect.
+        old: NodeId,
+        /// The id of the learner.
+        new: NodeId,
+        /// The data directory of the learner.
+        store_id: u64,
+    },
     /// Replaces the peer URLs of a member.
     Update {
         /// The id of the member.
@@ -71,7 +83,7 @@ pub enum ChangeError {
     NoId,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Context {
     #[serde(flatten)]
     member: Member,
@@ -79,6 +91,8 @@ struct Context {
     promote: bool,
     #[serde(rename = "learnersMax", default, skip_serializing_if = "Option::is_none")]
     learners_max: Option<u32>,
+    #[serde(rename = "storeID", default, skip_serializing_if = "Option::is_none")]
+    store_id: Option<u64>,
 }
 
 impl Change {
@@ -86,6 +100,7 @@ impl Change {
     pub fn id(&self) -> NodeId {
         match self {
             Self::Add { member, .. } => member.id,
+            Self::Replace { new, .. } => *new,
             Self::Promote(id) | Self::Remove(id) | Self::Update { id, .. } => *id,
         }
     }
@@ -96,6 +111,7 @@ impl Change {
             Self::Add { member, .. } if member.learner => ChangeKind::AddLearner,
             Self::Add { .. } | Self::Promote(_) => ChangeKind::AddVoter,
             Self::Remove(_) => ChangeKind::Remove,
+            Self::Replace { old, .. } => ChangeKind::Replace(*old),
             Self::Update { .. } => ChangeKind::Update,
         }
     }
@@ -105,14 +121,19 @@ impl Change {
         let json = match self {
             Self::Add { member, learners_max } => to_go_json(&Context {
                 member: member.clone(),
-                promote: false,
                 learners_max: *learners_max,
+                ..Context::default()
             }),
             // In etcd's entry, the list of peer URLs is `null`. An empty list is decoded in the same way.
             Self::Promote(id) => to_go_json(&Context {
                 member: Member::new(*id, Vec::new()),
                 promote: true,
-                learners_max: None,
+                ..Context::default()
+            }),
+            Self::Replace { new, store_id, .. } => to_go_json(&Context {
+                member: Member::new(*new, Vec::new()),
+                store_id: Some(*store_id),
+                ..Context::default()
             }),
             Self::Remove(_) => return Bytes::new(),
             Self::Update { id, peer_urls } => Member::new(*id, peer_urls.clone()).to_json(),
@@ -130,7 +151,7 @@ impl Change {
             if context.is_empty() && kind == ChangeKind::Remove { b"{}" } else { context };
         let context: Context =
             serde_json::from_slice(context).map_err(|_| ChangeError::NotARecord(id))?;
-        let Context { mut member, promote, learners_max } = context;
+        let Context { mut member, promote, learners_max, store_id } = context;
         if id.0 == 0 {
             return Err(ChangeError::NoId);
         }
@@ -145,6 +166,10 @@ impl Change {
             }
             ChangeKind::Update => Self::Update { id, peer_urls: member.peer_urls },
             ChangeKind::Remove => Self::Remove(id),
+            ChangeKind::Replace(old) => {
+                let store_id = store_id.ok_or(ChangeError::NotARecord(id))?;
+                Self::Replace { old, new: id, store_id }
+            }
         })
     }
 }
@@ -165,6 +190,7 @@ mod tests {
             Change::Add { member: learner, learners_max: Some(2) },
             Change::Promote(NodeId(9)),
             Change::Remove(NodeId(9)),
+            Change::Replace { old: NodeId(8), new: NodeId(9), store_id: u64::MAX },
             Change::Update { id: NodeId(9), peer_urls: vec!["http://c:1?a&b".into()] },
         ] {
             let context = change.context();

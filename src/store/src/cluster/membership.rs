@@ -27,6 +27,7 @@ const ROW_VERSION: &[u8] = b"clusterVersion";
 const ROW_DOWNGRADE: &[u8] = b"downgrade";
 const ROW_LEVEL: &[u8] = b"formatLevel";
 const ROW_STORE: &[u8] = b"store/";
+const ROW_REJOINING: &[u8] = b"rejoining/";
 const VALUE_REMOVED: &[u8] = b"removed";
 
 /// The members of the cluster and the data that the cluster has agreed on.
@@ -41,7 +42,10 @@ pub struct Membership {
     /// The first level has no row.
     level: FormatLevel,
     /// The id of the data directory of each member. The votes of the member are in this directory.
+    /// A replaced member keeps its row, so that its directory is recognised if it comes back.
     stores: BTreeMap<NodeId, u64>,
+    /// The learners that have replaced voters. The leader promotes them without an operator.
+    rejoining: BTreeSet<NodeId>,
 }
 
 /// Why an entry must not change the membership. The decision only depends on the log.
@@ -121,6 +125,9 @@ impl Membership {
                 let id = read_hex(&key[ROW_STORE.len()..])?;
                 self.stores.insert(id, u64::from_be_bytes(value.try_into().ok()?));
             }
+            Table::Cluster if key.starts_with(ROW_REJOINING) => {
+                self.rejoining.insert(read_hex(&key[ROW_REJOINING.len()..])?);
+            }
             // The machine reads these rows.
             Table::Cluster if key == b"confState" || key == b"imported" => {}
             // Other members may act on a row of a newer release, so this member must not ignore it.
@@ -186,6 +193,21 @@ impl Membership {
         self.stores.get(&id).copied()
     }
 
+    /// Returns the current or replaced member that a data directory belongs to.
+    pub fn owner_of(&self, store_id: u64) -> Option<NodeId> {
+        self.stores.iter().find(|(_, known)| **known == store_id).map(|(id, _)| *id)
+    }
+
+    /// Tells whether a rejoin has removed this id. An operator's removal does not count.
+    pub fn is_replaced(&self, id: NodeId) -> bool {
+        self.is_removed(id) && self.stores.contains_key(&id)
+    }
+
+    /// Returns the learners that have replaced voters, and so are promoted without an operator.
+    pub fn rejoining(&self) -> &BTreeSet<NodeId> {
+        &self.rejoining
+    }
+
     /// Checks whether an entry may make this change.
     pub fn validate(&self, change: &Change) -> Result<(), MembershipError> {
         if self.removed.contains(&change.id()) {
@@ -198,7 +220,7 @@ impl Membership {
                     return Err(MembershipError::IdExists);
                 }
                 self.check_urls(member.id, &member.peer_urls)?;
-                let learners = self.learners().count();
+                let learners = self.learners().filter(|id| !self.rejoining.contains(id)).count();
                 let max = learners_max.unwrap_or(LEARNERS_MAX_DEFAULT);
                 if member.learner && u32::try_from(learners).is_ok_and(|n| n >= max) {
                     return Err(MembershipError::TooManyLearners);
@@ -214,6 +236,12 @@ impl Membership {
                 known.ok_or(MembershipError::IdUnknown)?;
                 if self.voters().all(|voter| voter == *id) {
                     return Err(MembershipError::LastVoter);
+                }
+            }
+            Change::Replace { old, .. } => {
+                self.validate(&Change::Remove(*old))?;
+                if known.is_some() {
+                    return Err(MembershipError::IdExists);
                 }
             }
             Change::Update { id, peer_urls } => {
@@ -236,17 +264,26 @@ impl Membership {
             Change::Add { member, .. } => {
                 self.members.insert(id, member.clone());
             }
-            Change::Promote(_) => self.known(id).learner = false,
+            Change::Promote(_) => {
+                self.known(id).learner = false;
+                self.end_rejoin(id, writes);
+            }
+            Change::Replace { old, store_id, .. } => {
+                let was_rejoining = self.rejoining.contains(old);
+                let member = self.remove(*old, writes);
+                if was_rejoining || !member.learner {
+                    self.rejoining.insert(id);
+                    writes.push(Write::put(Table::Cluster, rejoining_row(id), Bytes::new()));
+                }
+                self.members.insert(id, Member { id, learner: true, ..member });
+                self.tie_store(id, *store_id, writes).expect("the id is new");
+            }
             Change::Update { peer_urls, .. } => {
                 let member = self.known(id);
                 member.peer_urls.clone_from(peer_urls);
             }
             Change::Remove(_) => {
-                self.members.remove(&id);
-                self.removed.insert(id);
-                writes.push(Write { table: Table::Members, key: hex(id), value: None });
-                let value = Some(Bytes::from_static(VALUE_REMOVED));
-                writes.push(Write { table: Table::MembersRemoved, key: hex(id), value });
+                self.remove(id, writes);
                 if self.stores.remove(&id).is_some() {
                     writes.push(Write { table: Table::Cluster, key: store_row(id), value: None });
                 }
@@ -371,7 +408,11 @@ impl Membership {
         let anyone = !self.members.is_empty() || !self.removed.is_empty();
         assert!(!anyone || self.voters().next().is_some(), "nobody votes");
         for id in self.stores.keys() {
-            assert!(self.members.contains_key(id), "{id} has a data directory and is no member");
+            let is_known = self.members.contains_key(id) || self.is_removed(*id);
+            assert!(is_known, "{id} has a data directory and never was a member");
+        }
+        for id in &self.rejoining {
+            assert!(self.member(*id).is_some_and(|it| it.learner), "{id} rejoins as no learner");
         }
     }
 
@@ -379,6 +420,20 @@ impl Membership {
         let others = self.members().filter(|member| member.id != id);
         let taken = others.flat_map(|member| &member.peer_urls).any(|url| urls.contains(url));
         if taken { Err(MembershipError::PeerUrlExists) } else { Ok(()) }
+    }
+
+    fn remove(&mut self, id: NodeId, writes: &mut Vec<Write>) -> Member {
+        self.removed.insert(id);
+        writes.push(Write::delete(Table::Members, hex(id)));
+        writes.push(Write::put(Table::MembersRemoved, hex(id), VALUE_REMOVED));
+        self.end_rejoin(id, writes);
+        self.members.remove(&id).expect("the change was validated")
+    }
+
+    fn end_rejoin(&mut self, id: NodeId, writes: &mut Vec<Write>) {
+        if self.rejoining.remove(&id) {
+            writes.push(Write::delete(Table::Cluster, rejoining_row(id)));
+        }
     }
 
     fn known(&mut self, id: NodeId) -> &mut Member {
@@ -422,6 +477,10 @@ fn hex(id: NodeId) -> Bytes {
 
 fn store_row(id: NodeId) -> Bytes {
     Bytes::from([ROW_STORE, &hex(id)].concat())
+}
+
+fn rejoining_row(id: NodeId) -> Bytes {
+    Bytes::from([ROW_REJOINING, &hex(id)].concat())
 }
 
 fn read_hex(key: &[u8]) -> Option<NodeId> {

@@ -114,6 +114,10 @@ impl Interpreter for World {
             }
             "promote" => self.change(&Change::Promote(id()), &mut out),
             "remove" => self.change(&Change::Remove(id()), &mut out),
+            "replace" => {
+                let (new, store_id) = (NodeId(line.number("by", 0)), line.number("store", 0));
+                self.change(&Change::Replace { old: id(), new, store_id }, &mut out);
+            }
             "update" => self.change(&Change::Update { id: id(), peer_urls: urls(line) }, &mut out),
             "publish" => {
                 let mut writes = Vec::new();

@@ -64,40 +64,33 @@ pub fn decode_payload(kind: i32, data: Bytes) -> Result<Payload, CodecError> {
     }
 }
 
+/// The type of [`ConfChangeItem::Replace`], which etcd does not have. The field `id` has the learner.
+const REPLACE: i32 = 100;
+
 fn encode_change(change: &ConfChange) -> (i32, Bytes) {
     use raftpb::ConfChangeType as Type;
-    let single = |kind: Type, node: u64| {
-        let message = raftpb::ConfChange {
-            id: None,
-            r#type: Some(kind as i32),
-            node_id: Some(node),
-            context: Some(change.context.clone()),
-        };
-        (CONF_CHANGE, Bytes::from(message.encode_to_vec()))
+    let (kind, node, id) = match change.kind {
+        ConfChangeKind::Update => (Type::ConfChangeUpdateNode as i32, NodeId(0), None),
+        ConfChangeKind::Member(item) => match item {
+            ConfChangeItem::AddVoter(id) => (Type::ConfChangeAddNode as i32, id, None),
+            ConfChangeItem::AddLearner(id) => (Type::ConfChangeAddLearnerNode as i32, id, None),
+            ConfChangeItem::Remove(id) => (Type::ConfChangeRemoveNode as i32, id, None),
+            ConfChangeItem::Replace { old, new } => (REPLACE, old, Some(new.0)),
+        },
     };
-    match &change.kind {
-        ConfChangeKind::Update => single(Type::ConfChangeUpdateNode, 0),
-        ConfChangeKind::Member(item) => {
-            let (kind, node) = item_type(*item);
-            single(kind, node.0)
-        }
-    }
+    let context = Some(change.context.clone());
+    let message = raftpb::ConfChange { id, r#type: Some(kind), node_id: Some(node.0), context };
+    (CONF_CHANGE, Bytes::from(message.encode_to_vec()))
 }
 
-fn item_type(item: ConfChangeItem) -> (raftpb::ConfChangeType, NodeId) {
+fn item(change: &raftpb::ConfChange) -> Result<Option<ConfChangeItem>, CodecError> {
     use raftpb::ConfChangeType as Type;
-    match item {
-        ConfChangeItem::AddVoter(id) => (Type::ConfChangeAddNode, id),
-        ConfChangeItem::AddLearner(id) => (Type::ConfChangeAddLearnerNode, id),
-        ConfChangeItem::Remove(id) => (Type::ConfChangeRemoveNode, id),
+    let (kind, id) = (change.r#type.unwrap_or(0), NodeId(change.node_id.unwrap_or(0)));
+    if kind == REPLACE {
+        let new = NodeId(change.id.ok_or(CodecError::Missing("id"))?);
+        return Ok(Some(ConfChangeItem::Replace { old: id, new }));
     }
-}
-
-fn item(kind: Option<i32>, node: Option<u64>) -> Result<Option<ConfChangeItem>, CodecError> {
-    use raftpb::ConfChangeType as Type;
-    let kind = Type::try_from(kind.unwrap_or(0)).map_err(|_| CodecError::Unknown("change"))?;
-    let id = NodeId(node.unwrap_or(0));
-    Ok(match kind {
+    Ok(match Type::try_from(kind).map_err(|_| CodecError::Unknown("change"))? {
         Type::ConfChangeAddNode => Some(ConfChangeItem::AddVoter(id)),
         Type::ConfChangeAddLearnerNode => Some(ConfChangeItem::AddLearner(id)),
         Type::ConfChangeRemoveNode => Some(ConfChangeItem::Remove(id)),
@@ -110,8 +103,8 @@ fn decode_change(data: Bytes) -> Result<ConfChange, CodecError> {
     if unknown_field("raftpb.ConfChange", &message, &data).is_some() {
         return Err(CodecError::Unknown("change"));
     }
-    let context = message.context.unwrap_or_default();
-    Ok(match item(message.r#type, message.node_id)? {
+    let (item, context) = (item(&message)?, message.context.unwrap_or_default());
+    Ok(match item {
         Some(item) => ConfChange::member(item, context),
         None => ConfChange::update(context),
     })

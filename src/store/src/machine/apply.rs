@@ -640,7 +640,7 @@ impl Step<'_> {
     }
 
     fn try_change_members(
-        &self,
+        &mut self,
         change: &ConfChange,
         read: &cluster::Change,
         writes: &mut Vec<Write>,
@@ -658,6 +658,13 @@ impl Step<'_> {
             state.conf_state = conf_state;
         }
         state.membership = Arc::new(membership);
+        if let cluster::Change::Replace { old, .. } = read {
+            // These alarms describe a directory that is gone, and no member would clear them.
+            for alarm in state.alarms.list(0).into_iter().filter(|alarm| alarm.member == old.0) {
+                state.alarms.deactivate(alarm, writes);
+                self.out.alarms_changed = true;
+            }
+        }
         Ok(())
     }
 

@@ -72,6 +72,9 @@ pub(super) fn read(change: &ConfChange) -> Result<Change, ChangeError> {
         ConfChangeKind::Member(ConfChangeItem::AddVoter(id)) => (ChangeKind::AddVoter, *id),
         ConfChangeKind::Member(ConfChangeItem::AddLearner(id)) => (ChangeKind::AddLearner, *id),
         ConfChangeKind::Member(ConfChangeItem::Remove(id)) => (ChangeKind::Remove, *id),
+        ConfChangeKind::Member(ConfChangeItem::Replace { old, new }) => {
+            (ChangeKind::Replace(*old), *new)
+        }
     };
     Change::parse(kind, id, &change.context)
 }
@@ -123,6 +126,7 @@ fn item(change: &Change) -> Option<ConfChangeItem> {
         ChangeKind::AddVoter => Some(ConfChangeItem::AddVoter(id)),
         ChangeKind::AddLearner => Some(ConfChangeItem::AddLearner(id)),
         ChangeKind::Remove => Some(ConfChangeItem::Remove(id)),
+        ChangeKind::Replace(old) => Some(ConfChangeItem::Replace { old, new: id }),
         ChangeKind::Update => None,
     }
 }
