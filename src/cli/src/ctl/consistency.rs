@@ -101,7 +101,8 @@ async fn rounds(mut voters: Vec<Voter>, limit: Duration) -> Comparison {
             && (is_uniform || compactions == compactions_before);
         let was_compacted = left_out.iter().any(|reason| reason.contains("has been compacted"));
         if is_comparable && !was_compacted {
-            return Comparison { verdict: Verdict::of(&hashes, voters.len()), left_out };
+            let voters: Vec<NodeId> = voters.iter().map(|voter| voter.id).collect();
+            return Comparison { verdict: Verdict::of(&hashes, &voters), left_out };
         }
         compactions_before = compactions;
     }

@@ -119,25 +119,23 @@ impl Elections {
 pub enum Verdict {
     /// All hashes are equal.
     Equal,
-    /// Most members of the cluster agree, and these do not agree with them.
+    /// Most voters of the cluster agree, and these members do not agree with them.
     Wrong(Vec<NodeId>),
     /// There are different hashes, and none of them has a majority.
     Undecided,
 }
 
 impl Verdict {
-    /// Compares the hashes of members. `members` is the size of the whole cluster.
-    ///
-    /// # Panics
-    /// If there are more hashes than members.
-    pub fn of<H: PartialEq>(hashes: &BTreeMap<NodeId, H>, members: usize) -> Self {
-        let count = |wanted: &H| hashes.values().filter(|hash| *hash == wanted).count();
-        let Some(most) = hashes.values().max_by_key(|hash| count(hash)) else { return Self::Equal };
-        assert!(hashes.len() <= members, "{} of {members} members have responded", hashes.len());
-        if count(most) == hashes.len() {
+    /// Compares the hashes of members. `voters` has all voters of the cluster, also the silent ones.
+    /// A learner can be wrong, but it decides nothing, because its store is usually a copy.
+    pub fn of<H: PartialEq>(hashes: &BTreeMap<NodeId, H>, voters: &[NodeId]) -> Self {
+        let votes = || voters.iter().filter_map(|id| hashes.get(id));
+        let count = |wanted: &H| votes().filter(|hash| *hash == wanted).count();
+        let Some(most) = votes().max_by_key(|hash| count(hash)) else { return Self::Equal };
+        if hashes.values().all(|hash| hash == most) {
             return Self::Equal;
         }
-        if count(most) <= members / 2 {
+        if count(most) <= voters.len() / 2 {
             return Self::Undecided;
         }
         let wrong = hashes.iter().filter(|(_, hash)| *hash != most);
@@ -165,8 +163,16 @@ impl Verdict {
 mod tests {
     use super::*;
 
-    fn verdict(hashes: &[Option<u32>], members: usize) -> Verdict {
-        Verdict::of(&(1..).map(NodeId).zip(hashes.iter().copied()).collect(), members)
+    fn verdict(hashes: &[Option<u32>], voters: u64) -> Verdict {
+        let voters: Vec<NodeId> = (1..=voters).map(NodeId).collect();
+        Verdict::of(&(1..).map(NodeId).zip(hashes.iter().copied()).collect(), &voters)
+    }
+
+    #[test]
+    fn learners_do_not_outvote_voters() {
+        let hashes = [Some(2), Some(1), Some(1), Some(2), Some(2)];
+        assert_eq!(verdict(&hashes, 3), Verdict::Wrong([1, 4, 5].map(NodeId).into()));
+        assert_eq!(verdict(&[Some(1), Some(2), Some(2)], 2), Verdict::Undecided);
     }
 
     #[test]

@@ -13,8 +13,9 @@
 //! response with another compact revision is never compared. If there was a compaction during a round, the leader
 //! repeats the round.
 //!
-//! The majority is right. Each member outside it gets the alarm CORRUPT, which names the member. Without a majority,
-//! the alarm names member 0, as in etcd. etcd's check of all keys always believes the leader.
+//! The majority of the voters is right. Each member outside it gets the alarm CORRUPT, which names
+//! the member. Without a majority, the alarm names member 0, as in etcd. etcd's check of all keys
+//! always believes the leader.
 //!
 //! The status page cannot wait for the leader's next check. So a member with that page also compares the keys itself ([`observe`]),
 //! but it raises no alarm.
@@ -249,11 +250,12 @@ struct Responses {
     hashes: BTreeMap<NodeId, Option<u32>>,
     /// The number of members that should have responded.
     asked: usize,
+    voters: Vec<NodeId>,
 }
 
 impl Responses {
     fn verdict(&self) -> Verdict {
-        Verdict::of(&self.hashes, self.asked + 1)
+        Verdict::of(&self.hashes, &self.voters)
     }
 
     fn are_complete(&self) -> bool {
@@ -266,8 +268,11 @@ async fn ask(local: &LocalMember, of: HashOf, own: HashKv) -> Responses {
     let members = local.reader().members();
     let peers: Vec<NodeId> =
         members.members().map(|member| member.id).filter(|id| *id != local.id()).collect();
-    let mut responses =
-        Responses { hashes: BTreeMap::from([(local.id(), Some(own.hash))]), asked: peers.len() };
+    let mut responses = Responses {
+        hashes: BTreeMap::from([(local.id(), Some(own.hash))]),
+        asked: peers.len(),
+        voters: members.voters().collect(),
+    };
     // All members compute their hashes at the same time.
     let calls: Vec<_> = peers
         .iter()
