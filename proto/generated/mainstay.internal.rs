@@ -137,6 +137,9 @@ pub struct PeerBatch {
     pub hello: ::core::option::Option<PeerHello>,
     #[prost(message, repeated, tag = "2")]
     pub messages: ::prost::alloc::vec::Vec<RaftEnvelope>,
+    /// The sender's WAL is durable and committed up to this index, so it can never become shorter.
+    #[prost(uint64, tag = "3")]
+    pub durable_index: u64,
 }
 /// Identifies the sender.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -166,6 +169,12 @@ pub struct PeerHello {
     /// The sender's version of Mainstay, for operators. Early releases do not send it.
     #[prost(string, tag = "10")]
     pub release: ::prost::alloc::string::String,
+    /// The data directory that the sender expects the receiver to have, or 0 if it knows none.
+    #[prost(uint64, tag = "11")]
+    pub to_store_id: u64,
+    /// The highest `durable_index` that the sender has had from that directory.
+    #[prost(uint64, tag = "12")]
+    pub to_durable_index: u64,
 }
 /// A Raft message. Each kind is a separate message, so that it only has the fields that it needs.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -529,6 +538,9 @@ pub struct DescribeRequest {
     /// 0 if the sender does not know its cluster yet.
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
+    /// A member to report on, usually the sender. It may be 0.
+    #[prost(uint64, tag = "2")]
+    pub subject_id: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DescribeResponse {
@@ -556,6 +568,17 @@ pub struct DescribeResponse {
     /// Whether the store still has data of a lower level.
     #[prost(bool, tag = "11")]
     pub is_converting: bool,
+    /// Whether the subject of the request was removed, and its data directory if a rejoin did that.
+    #[prost(bool, tag = "12")]
+    pub is_subject_removed: bool,
+    #[prost(uint64, tag = "13")]
+    pub replaced_store_id: u64,
+    /// Whether this member's data is known to be damaged or wrong.
+    #[prost(bool, tag = "14")]
+    pub is_damaged: bool,
+    /// Whether this member is about to stop for its rebuild.
+    #[prost(bool, tag = "15")]
+    pub is_leaving: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerMember {
@@ -597,6 +620,9 @@ pub struct KeyspaceHashResponse {
     /// The member has applied everything that was committed, and its store has never reached this revision.
     #[prost(bool, tag = "4")]
     pub behind: bool,
+    /// The member has received no copy of the state since all voters last agreed with it.
+    #[prost(bool, tag = "5")]
+    pub is_independent: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CopyStateRequest {
@@ -611,6 +637,28 @@ pub struct CopyStateRequest {
     /// Reject unless this member leads.
     #[prost(bool, tag = "4")]
     pub from_leader: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RejoinRequest {
+    #[prost(uint64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The id of the new data directory. Until that exists, the sender's peer port responds to each
+    /// call with UNAVAILABLE and with this id in the header `mainstay-store`.
+    #[prost(uint64, tag = "4")]
+    pub store_id: u64,
+    /// The data directory that the sender gives up, or 0. The cluster must know it.
+    #[prost(uint64, tag = "5")]
+    pub old_store_id: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RejoinResponse {
+    /// The id of the learner.
+    #[prost(uint64, tag = "1")]
+    pub member_id: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardLeaseKeepAliveRequest {
@@ -882,6 +930,29 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("mainstay.internal.Peer", "CopyState"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Asks the leader to replace a member that has lost its WAL with a learner. FAILED_PRECONDITION
+        /// means that asking again will not help.
+        pub async fn rejoin(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RejoinRequest>,
+        ) -> std::result::Result<tonic::Response<super::RejoinResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.internal.Peer/Rejoin",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.internal.Peer", "Rejoin"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Renews a lease on the leader. An error is the status that the client must get.
         pub async fn forward_lease_keep_alive(
             &mut self,
@@ -1065,6 +1136,12 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::CopyStateRequest>,
         ) -> std::result::Result<tonic::Response<Self::CopyStateStream>, tonic::Status>;
+        /// Asks the leader to replace a member that has lost its WAL with a learner. FAILED_PRECONDITION
+        /// means that asking again will not help.
+        async fn rejoin(
+            &self,
+            request: tonic::Request<super::RejoinRequest>,
+        ) -> std::result::Result<tonic::Response<super::RejoinResponse>, tonic::Status>;
         /// Renews a lease on the leader. An error is the status that the client must get.
         async fn forward_lease_keep_alive(
             &self,
@@ -1431,6 +1508,49 @@ pub mod peer_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.internal.Peer/Rejoin" => {
+                    #[allow(non_camel_case_types)]
+                    struct RejoinSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::RejoinRequest>
+                    for RejoinSvc<T> {
+                        type Response = super::RejoinResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RejoinRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::rejoin(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RejoinSvc(inner);
+                        let codec = crate::proto::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

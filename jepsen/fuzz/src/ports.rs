@@ -157,7 +157,7 @@ pub fn for_peers() -> Vec<Vec<u8>> {
         name: "m".to_owned(),
         ..Default::default()
     };
-    let batch = wire::PeerBatch { hello: Some(hello), messages: Vec::new() };
+    let batch = wire::PeerBatch { hello: Some(hello), ..Default::default() };
     let hash = wire::KeyspaceHashRequest { cluster_id, revision: 1, of_compaction: false };
     let lease = wire::ForwardLeaseTimeToLiveRequest { cluster_id, id: 7, keys: true };
     let copy = wire::CopyStateRequest { cluster_id, member_id: 5, ..Default::default() };

@@ -73,6 +73,7 @@ const EXPECTED: [(&str, &[&str], &[&str], &[&str]); 10] = [
             "ForwardLeaseTimeToLive",
             "ForwardMemberPromote",
             "PushProgress",
+            "Rejoin",
         ],
         &["CopyState"],
         &["Exchange", "TransferSnapshot"],

@@ -419,6 +419,7 @@ fn peer_batches_and_snapshot_chunks() {
     let heartbeat = internal::Heartbeat { commit: 5, round: 6 };
     let batch = internal::PeerBatch {
         hello: None,
+        durable_index: 0,
         messages: vec![internal::RaftEnvelope {
             from: 1,
             to: 2,

@@ -27,7 +27,7 @@ use madsim::task::NodeId;
 use madsim::time::TimeHandle;
 use mainstay_config as config;
 use mainstay_runtime::{Executor, Runtime};
-use mainstay_server::{LocalMember, StopReason};
+use mainstay_server::{LocalMember, StartError, StopReason};
 use mainstay_types::FormatLevel;
 use tokio::sync::oneshot;
 
@@ -53,6 +53,8 @@ pub enum End {
     Removed,
     /// It stopped because of this error.
     Failed(String),
+    /// It has ended to repair this problem, and starts again.
+    Repair(String),
     /// It refused to start, for this reason.
     Rejected(String),
     /// A scheduled crash killed it.
@@ -97,6 +99,7 @@ struct State {
     /// The cluster in the next process's command line.
     initial_cluster: String,
     initial_state: &'static str,
+    auto_repair: bool,
     /// The highest format level of the release that the next process runs.
     installed: FormatLevel,
     /// The same for the last process that was started.
@@ -192,6 +195,7 @@ impl World {
                 wanted: false,
                 initial_cluster: urls.join(","),
                 initial_state: "new",
+                auto_repair: true,
                 stop: None,
                 installed: release,
                 running: release,
@@ -356,6 +360,18 @@ impl World {
         let mut state = lock(&self.slots[i].state);
         state.initial_cluster = initial_cluster;
         state.initial_state = "existing";
+    }
+
+    /// Sets whether the next process in a slot repairs its data by itself.
+    pub fn set_auto_repair(&self, i: usize, is_on: bool) {
+        lock(&self.slots[i].state).auto_repair = is_on;
+    }
+
+    /// Returns the value of `--initial-cluster` that names these members.
+    pub fn cluster_flag(&self, names: &[String]) -> String {
+        let urls: Vec<String> =
+            names.iter().map(|it| format!("{it}={}", self.peer_url(it))).collect();
+        urls.join(",")
     }
 
     /// Lets the next process in a slot be one of a release whose newest format level is `level`.
@@ -599,6 +615,7 @@ impl World {
         ];
         let mut args = vec!["mainstay".to_owned()];
         args.extend(flags.map(|(flag, value)| format!("--{flag}={value}")));
+        args.push(format!("--auto-repair={}", lock(&slot.state).auto_repair));
         if let Some((mode, retention)) = &tuning.auto_compaction {
             args.push(format!("--auto-compaction-mode={mode}"));
             args.push(format!("--auto-compaction-retention={retention}"));
@@ -675,6 +692,7 @@ async fn serve(
         () = &mut stopped => return End::Stopped,
         started = starting => match started {
             Ok(server) => server,
+            Err(StartError::Stopped(StopReason::Repair(why))) => return End::Repair(why),
             Err(error) => return End::Rejected(error.to_string()),
         },
     };
@@ -698,6 +716,7 @@ async fn serve(
                 End::Removed
             }
             StopReason::Failed(error) => End::Failed(error),
+            StopReason::Repair(why) => End::Repair(why),
             StopReason::Stopped => End::Stopped,
         },
     }

@@ -13,6 +13,7 @@ mod from_archive;
 mod logging;
 mod memory;
 mod notify;
+mod repair;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -23,7 +24,8 @@ use mainstay_config::{self as config, ETCD_VERSION, LogFormat, LogLevel, LogLine
 use mainstay_gateway as gateway;
 use mainstay_runtime::Runtime;
 use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, cpus, stop_signal};
-use mainstay_server::{StopReason, start};
+use mainstay_server::{StartError, StopReason, start};
+use mainstay_store::datadir::DataDirPaths;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -36,6 +38,8 @@ const LOG: ProcessLog =
 enum End {
     Exit(u8),
     Signal(&'static str),
+    /// The program starts again, to repair its data directory.
+    Restart,
 }
 
 /// Reads the command line and the environment. Other programs may have set variables that are not valid UTF-8, and the
@@ -145,6 +149,10 @@ fn main() -> ExitCode {
     match end {
         End::Exit(code) => ExitCode::from(code),
         End::Signal(name) => die_of(name),
+        End::Restart => {
+            eprintln!("start the server again for its repair: {}", repair::start_again());
+            ExitCode::FAILURE
+        }
     }
 }
 
@@ -190,12 +198,14 @@ async fn run(runtime: Runtime, config: config::Config) -> End {
             return End::Exit(1);
         }
     }
+    repair::mark_crashes(&DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref()));
     let starting = start(config, runtime);
     let mut server = tokio::select! {
         biased;
         name = &mut signal => return End::Signal(name),
         started = starting => match started {
             Ok(server) => server,
+            Err(StartError::Stopped(StopReason::Repair(_))) => return End::Restart,
             Err(error) => {
                 if let Some(message) = error.log_message() {
                     logging::fatal(message, &error.to_string());
@@ -226,6 +236,10 @@ async fn run(runtime: Runtime, config: config::Config) -> End {
             StopReason::Failed(error) => {
                 logging::fatal("the member has stopped", &error);
                 End::Exit(1)
+            }
+            StopReason::Repair(_) => {
+                server.stop().await;
+                End::Restart
             }
             StopReason::Stopped => End::Exit(0),
         },

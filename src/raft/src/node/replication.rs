@@ -164,6 +164,11 @@ impl Node {
             return;
         }
         if !self.log.holds(prev) {
+            if prev.index <= self.commit {
+                // After a rejection, the leader would go back until it sends a snapshot.
+                self.out.violations.push(Violation::TruncatesCommitted { from, index: prev.index });
+                return;
+            }
             let hint = self.log.last_agreeable(prev);
             let response = AppendResponse::Reject { prev: prev.index, hint };
             self.say(from, Message::AppendResponse(response));

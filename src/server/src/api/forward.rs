@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_proto::internal as wire;
-use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime, timeout};
+use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime};
 use mainstay_store::auth::Principal;
 use mainstay_types::{ClusterId, FormatLevel, LeaseId, NodeId, Revision};
 use tokio::sync::Semaphore;
@@ -16,9 +16,6 @@ use super::status::read_back;
 use crate::common::ServeError;
 use crate::frontend::{HashOf, Levels, PeerCalls, PeerHash};
 use crate::transport::grpc::{Client, Transport};
-
-/// How long another member may take to hash its keys. It reads all of them.
-const HASH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A peer gets no further `PushProgress` call while this many are open.
 const PUSHES_MAX: usize = 16;
@@ -46,7 +43,7 @@ fn forwarded(status: &Status) -> ServeError {
 }
 
 /// Asks another member for the hash of its keys.
-pub(crate) async fn keyspace_hash(
+async fn keyspace_hash(
     mut client: Client,
     cluster_id: ClusterId,
     of: HashOf,
@@ -58,13 +55,8 @@ pub(crate) async fn keyspace_hash(
         of_compaction: matches!(of, HashOf::Compaction(_)),
     };
     let response = client.keyspace_hash(request).await?.into_inner();
-    if response.behind {
-        return Ok(PeerHash::Behind);
-    }
-    if !response.exact {
-        return Err(Status::unimplemented("an older release computes another kind of hash"));
-    }
-    Ok(PeerHash::Hash { hash: response.hash, compact_revision: response.compact_revision })
+    let wire::KeyspaceHashResponse { hash, compact_revision, is_independent, .. } = response;
+    Ok(PeerHash { hash: (!response.behind).then_some(hash), compact_revision, is_independent })
 }
 
 impl PeerCalls for Forward {
@@ -135,7 +127,8 @@ impl PeerCalls for Forward {
         let transport = self.transport.clone();
         Box::pin(async move {
             let mut client = transport.client(member).ok_or("there is no connection")?;
-            let request = wire::DescribeRequest { cluster_id: transport.cluster_id().0 };
+            let request =
+                wire::DescribeRequest { cluster_id: transport.cluster_id().0, subject_id: 0 };
             let found = transport.call(client.describe(request)).await;
             let found = found.map_err(|status| status.message().to_owned())?;
             if found.member_id != member.0 {
@@ -156,13 +149,11 @@ impl PeerCalls for Forward {
     ) -> BoxFuture<'static, Result<PeerHash, String>> {
         let transport = self.transport.clone();
         Box::pin(async move {
-            let client = transport.client(member).ok_or("there is no connection")?;
-            let (cluster_id, runtime) = (transport.cluster_id(), transport.runtime());
-            let call = keyspace_hash(client, cluster_id, of);
-            match timeout(runtime, HASH_TIMEOUT, call).await {
-                Ok(response) => response.map_err(|status| status.message().to_owned()),
-                Err(_) => Err("it took too long".to_owned()),
-            }
+            // A member that has just started has no connection yet.
+            let dial = || transport.dial_again(member, Duration::ZERO).ok();
+            let client = transport.client(member).or_else(dial).ok_or("there is no connection")?;
+            let response = keyspace_hash(client, transport.cluster_id(), of).await;
+            response.map_err(|status| status.message().to_owned())
         })
     }
 

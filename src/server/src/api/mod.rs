@@ -25,6 +25,7 @@ pub mod lease;
 pub mod lock;
 pub mod maintenance;
 pub(crate) mod peer;
+mod rejoin;
 mod send_timeout;
 mod snapshot;
 mod state_copy;

@@ -7,6 +7,7 @@
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use mainstay_config::ETCD_VERSION;
 use mainstay_proto::internal as wire;
@@ -21,12 +22,13 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::snapshot::{Arrivals, Target};
 use super::watch::Receiver;
-use super::{state_copy, status};
+use super::{rejoin, state_copy, status};
 use crate::common::ServeError;
 use crate::driver::Event;
 use crate::frontend::{HashOf, Levels, LocalMember, PeerHash};
+use crate::maintenance::corruption::clear_alarm;
 use crate::transport::grpc::{Back, Transport, serve_exchange};
-use crate::transport::{Inbox, TRANSFER_HEADER};
+use crate::transport::{Inbox, STORE_HEADER, TRANSFER_HEADER};
 
 /// The service.
 pub struct PeerApi {
@@ -90,8 +92,13 @@ impl Peer for PeerApi {
         &self,
         request: Request<Streaming<wire::SnapshotChunk>>,
     ) -> Result<Response<Self::TransferSnapshotStream>, Status> {
-        let id =
-            request.metadata().get(TRANSFER_HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
+        let number = |name| request.metadata().get(name)?.to_str().ok()?.parse::<u64>().ok();
+        // NB: A leader keeps sending to the address of a member whose directory an operator has restored.
+        let own = self.transport.store_of(self.local.id());
+        if number(STORE_HEADER).is_some_and(|expected| Some(expected) != own) {
+            return Err(Status::failed_precondition("the snapshot is for another data directory"));
+        }
+        let id = number(TRANSFER_HEADER);
         let id = id.ok_or_else(|| Status::invalid_argument("the transfer has no id"))?;
         Ok(Response::new(Box::pin(Receiver(self.arrivals.receive(id, request.into_inner())))))
     }
@@ -100,7 +107,9 @@ impl Peer for PeerApi {
         &self,
         request: Request<wire::DescribeRequest>,
     ) -> Result<Response<wire::DescribeResponse>, Status> {
-        self.same_cluster(request.into_inner().cluster_id)?;
+        let request = request.into_inner();
+        self.same_cluster(request.cluster_id)?;
+        let subject = NodeId(request.subject_id);
         let (reader, state) = (self.local.reader(), self.local.status());
         let (membership, levels) = (reader.members(), Levels::of(&self.local));
         let members = membership.members().map(|member| wire::PeerMember {
@@ -123,6 +132,13 @@ impl Peer for PeerApi {
             supported_level: levels.supported.get(),
             store_level: levels.store.get(),
             is_converting: levels.is_converting,
+            is_subject_removed: membership.is_removed(subject),
+            replaced_store_id: membership
+                .store_of(subject)
+                .filter(|_| membership.is_removed(subject))
+                .unwrap_or(0),
+            is_damaged: self.local.is_damaged(),
+            is_leaving: self.local.repairs().is_leaving.load(Ordering::SeqCst),
         }))
     }
 
@@ -139,15 +155,25 @@ impl Peer for PeerApi {
             HashOf::Revision(revision)
         };
         let response = self.local.hash_for_peer(of).await.map_err(|error| fail(&error))?;
-        Ok(Response::new(match response {
-            Some(PeerHash::Hash { hash, compact_revision }) => {
-                wire::KeyspaceHashResponse { hash, compact_revision, exact: true, behind: false }
-            }
-            Some(PeerHash::Behind) => {
-                wire::KeyspaceHashResponse { behind: true, ..wire::KeyspaceHashResponse::default() }
-            }
-            None => return Err(Status::out_of_range(status::COMPACTED)),
+        let PeerHash { hash, compact_revision, is_independent } =
+            response.ok_or_else(|| Status::out_of_range(status::COMPACTED))?;
+        Ok(Response::new(wire::KeyspaceHashResponse {
+            hash: hash.unwrap_or(0),
+            compact_revision,
+            exact: true,
+            behind: hash.is_none(),
+            is_independent,
         }))
+    }
+
+    async fn rejoin(
+        &self,
+        request: Request<wire::RejoinRequest>,
+    ) -> Result<Response<wire::RejoinResponse>, Status> {
+        let request = request.into_inner();
+        self.same_cluster(request.cluster_id)?;
+        let member_id = rejoin::replace(&self.local, &request).await?.0;
+        Ok(Response::new(wire::RejoinResponse { member_id }))
     }
 
     type CopyStateStream = Pin<Box<dyn Stream<Item = Result<wire::SnapshotChunk, Status>> + Send>>;
@@ -164,6 +190,11 @@ impl Peer for PeerApi {
         }
         if request.from_leader && self.local.status().leader != Some(own) {
             return Err(fail(&ServeError::NotLeader));
+        }
+        if self.local.status().leader.is_some() {
+            // The caller has given its store up, so writes may resume. After an error, the caller clears
+            // the alarm when it has the copy.
+            let _ = clear_alarm(&self.local, to).await;
         }
         let copy = self.local.driver().copy_state().await.map_err(|error| fail(&error))?;
         if copy.header().position.index < Index(request.least_index) {

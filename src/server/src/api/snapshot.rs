@@ -197,7 +197,7 @@ impl Arrival {
             self.unreadable(&error);
             Status::invalid_argument(error.to_string())
         })?;
-        let Target { local, events, stores, .. } = &self.target;
+        let Target { local, stores, .. } = &self.target;
         if let (None, Some(message)) = (&self.message, envelope) {
             let peer = local.metrics().known_peer(message.from);
             self.transfer = peer.map(|peer| Transfer::begin(&peer.snapshots_received));
@@ -210,6 +210,7 @@ impl Arrival {
             self.unreadable(&error);
             return Err(Status::failed_precondition(error.to_string()));
         }
+        local.repairs().show_received(&chunk);
         self.has_trailer |= matches!(chunk, Chunk::Trailer(_));
         let mut incoming = match self.incoming.take() {
             Some(incoming) => incoming,
@@ -218,9 +219,8 @@ impl Arrival {
                 let begun = Incoming::begin(
                     &runtime,
                     stores.clone(),
-                    space,
+                    space.reserve_bytes(),
                     local.cluster_id(),
-                    events.clone(),
                 );
                 match begun.await {
                     Ok(incoming) => incoming,
@@ -257,7 +257,7 @@ impl Arrival {
         let (Some(incoming), Some(message)) = (self.incoming.take(), self.message.take()) else {
             return Err(Status::invalid_argument("a snapshot without a header"));
         };
-        if let Err(error) = incoming.finish(message).await {
+        if let Err(error) = incoming.stage(message, &self.target.events).await {
             return Err(self.reject(error).await);
         }
         self.is_staged = true;

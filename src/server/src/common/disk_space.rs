@@ -69,7 +69,7 @@ pub struct Shares {
     pub segment_bytes: u64,
     /// If less than this is free, the disk is short. It is enough for one segment, and for the pages that a few
     /// batches of the store take before they free others.
-    reserve_bytes: u64,
+    pub(crate) reserve_bytes: u64,
     /// If at least this much is free again, the disk is not short any more.
     again_bytes: u64,
 }

@@ -5,6 +5,7 @@ pub(crate) mod authentication;
 pub(crate) mod disk_space;
 pub(crate) mod error;
 pub(crate) mod fair_queue;
+mod repairs;
 pub(crate) mod request_ids;
 pub(crate) mod status;
 pub(crate) mod store_cleanup;
@@ -15,11 +16,18 @@ pub use authentication::Credentials;
 pub(crate) use authentication::{Authentication, TokenKind};
 pub use disk_space::{DiskSpace, Shares};
 pub use error::ServeError;
+pub(crate) use repairs::Repairs;
 pub use status::NodeStatus;
 
 /// How to replace a member that must not vote again.
 pub(crate) const REPLACE: &str = "replace this member: run `mainstayctl member replace ID`, and start it with empty directories and \
      the settings that this command prints";
+
+/// What an operator can do about a directory with writes that its cluster lacks.
+pub(crate) const CHOOSE_HISTORY: &str = "There are two histories, and this directory may have the \
+    only copy of some writes, so it is never replaced automatically. To keep the history of the \
+    other members, move this data directory away and start again. To keep this one, stop the other \
+    members and start once with --force-new-cluster";
 
 /// Formats an id as etcd does in logs and metrics.
 pub(crate) fn hex(id: mainstay_types::NodeId) -> String {
@@ -38,4 +46,8 @@ pub enum StopReason {
     /// A write or a check of its data failed. Only a restart can find out what is on disk.
     #[error("{0}")]
     Failed(String),
+    /// It has recorded a problem with its data, which its next start repairs. The caller should start it
+    /// again at once.
+    #[error("{0}")]
+    Repair(String),
 }

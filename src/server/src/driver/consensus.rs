@@ -155,6 +155,7 @@ impl Consensus {
 
     /// Sends the messages of a [`Ready`], queues its writes, and keeps its promises until the writes are durable.
     pub(super) fn send_and_write(&mut self, ready: &mut Ready) {
+        self.transport.watermarks().raise(self.node.commit().min(self.node.persisted()));
         if !ready.messages_now.is_empty() {
             self.send(std::mem::take(&mut ready.messages_now));
         }

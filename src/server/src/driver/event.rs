@@ -6,6 +6,7 @@ use mainstay_raft::Envelope;
 use mainstay_runtime::Instant;
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::{Change, Member};
+use mainstay_store::datadir::repair::Finding;
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::storage::{FlushJob, StorageError};
 use mainstay_types::{Index, LeaseId, LogPosition, NodeId, Origin};
@@ -38,8 +39,8 @@ pub(crate) enum Event {
         after: Option<LeaseId>,
         reply: oneshot::Sender<Result<Vec<(Duration, LeaseId)>, ServeError>>,
     },
-    /// An operator changes the membership.
-    Member { change: Change, by: Principal, reply: MembersReply },
+    /// An operator or, without `by`, this member changes the membership.
+    Member { change: Change, by: Option<Principal>, reply: MembersReply },
     /// An operator wants the store to be defragmented.
     Defragment { reply: super::defragment::Reply },
     /// A run of the defragmentation has ended.
@@ -62,6 +63,8 @@ pub(crate) enum Event {
     ToldRemoved,
     /// This member cannot follow the cluster, because it does not understand an entry or a snapshot. The message says which.
     Unreadable(String),
+    /// This member must not go on with its data, for this reason.
+    Found(Finding, String),
     /// The WAL writer reports what is durable, or an error.
     Wal(WalReport),
     /// A file of this member was deleted, moved or replaced. The message names it.

@@ -14,8 +14,9 @@ use mainstay_metrics::Metrics;
 use mainstay_raft::{Node, SoftState};
 use mainstay_runtime::{Instant, latest};
 use mainstay_store::cluster::Membership;
+use mainstay_store::datadir::repair::Finding;
 use mainstay_store::machine::Reader;
-use mainstay_types::{LogPosition, NodeId};
+use mainstay_types::{LogPosition, NodeId, Term};
 use tracing::{error, info};
 
 use super::membership_logging::log_changes;
@@ -39,6 +40,10 @@ pub(super) struct MemberState {
     /// When this member learned of its removal.
     removed: Option<Instant>,
     failed: Option<StopReason>,
+    /// What the failure says about this member's data.
+    finding: Option<Finding>,
+    /// The term whose leader contradicts this member's committed entries, and since when.
+    contradicted: Option<(Term, Instant)>,
 }
 
 impl MemberState {
@@ -51,6 +56,8 @@ impl MemberState {
             leader_since: None,
             removed: None,
             failed: None,
+            finding: None,
+            contradicted: None,
         }
     }
 
@@ -139,6 +146,25 @@ impl MemberState {
         };
         error!(error = reason, "stopping: only a restart can tell what is on disk");
         self.failed.get_or_insert(StopReason::Failed(reason));
+    }
+
+    /// Stops this member, because it must not go on with its data.
+    pub(super) fn found(&mut self, finding: Finding, reason: String) {
+        if self.failed.is_none() {
+            error!(?finding, error = reason, "stopping because of the data of this member");
+            (self.finding, self.failed) = (Some(finding), Some(StopReason::Failed(reason)));
+        }
+    }
+
+    /// Returns the finding for which this member stops, if there is one.
+    pub(super) fn finding(&self) -> Option<Finding> {
+        self.finding
+    }
+
+    /// Notes that the leader of a term contradicts a committed entry. Returns for how long it has.
+    pub(super) fn contradicted(&mut self, term: Term, now: Instant) -> Duration {
+        self.contradicted.take_if(|(known, _)| *known != term);
+        now - self.contradicted.get_or_insert((term, now)).1
     }
 
     /// Returns the failure, if there was one.

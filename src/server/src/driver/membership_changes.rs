@@ -23,7 +23,7 @@ use mainstay_runtime::Instant;
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::Change;
 use mainstay_store::command::{Outcome, RequestId};
-use mainstay_store::machine::{Reader, conf_change_by};
+use mainstay_store::machine::{Reader, conf_change, conf_change_by};
 use mainstay_types::Term;
 
 use super::event::{MembersReply, MembersResult};
@@ -52,14 +52,17 @@ impl MembershipChanges {
         &mut self,
         id: RequestId,
         change: &Change,
-        by: &Principal,
+        by: Option<&Principal>,
         reply: MembersReply,
         deadline: Instant,
         term: Term,
     ) -> Proposal {
         assert!(self.waiting.iter().all(|waiter| waiter.id != id), "two callers wait for {id}");
         self.waiting.push(Waiter { id, reply, deadline, taken: Some(term) });
-        let payload = Payload::ConfChange(conf_change_by(change, id, by));
+        let payload = Payload::ConfChange(match by {
+            Some(client) => conf_change_by(change, id, client),
+            None => conf_change(change, Some(id)),
+        });
         Proposal { id: RequestIds::proposal(id), payload }
     }
 

@@ -69,6 +69,7 @@ use mainstay_raft::{self as raft, Entry, Envelope, Message, Role, SnapshotReques
 use mainstay_runtime::{Instant, Runtime, buggify, latest, timeout};
 use mainstay_store::auth;
 use mainstay_store::command::Op;
+use mainstay_store::datadir::repair::Finding;
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::machine::{Applied, Machine};
 use mainstay_store::wal::Wal;
@@ -101,7 +102,7 @@ use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
 use crate::common::status::NodeStatus;
 use crate::common::timeout_cause::TimeoutCause;
-use crate::common::{REPLACE, StopReason};
+use crate::common::{CHOOSE_HISTORY, StopReason};
 use crate::transport::Transport;
 
 /// The maximum number of events in one turn. It limits how long the first of them waits for the node's reaction.
@@ -249,12 +250,39 @@ impl Driver {
             self.serve_clients();
             is_done = self.turn();
         };
+        let reason = self.record_finding(reason).await;
         self.end(&reason);
-        if !matches!(reason, StopReason::Failed(_)) {
+        if matches!(reason, StopReason::Stopped | StopReason::Removed) {
             self.store_everything().await;
         }
         self.transfers.stopped();
         reason
+    }
+
+    /// Records what the end of this member says about its data. Returns the reason to publish.
+    async fn record_finding(&mut self, reason: StopReason) -> StopReason {
+        let (reader, repairs) = (self.applier.reader().clone(), self.settings.repairs.clone());
+        let is_damaged = reader.store().storage().damage().is_some();
+        let finding = match (&reason, self.member.finding()) {
+            // Only now is it certain that no client gets another write acknowledged.
+            (_, Some(Finding::Superseded)) if reader.has_writes() => Finding::Forked,
+            (_, Some(finding)) => finding,
+            (StopReason::Failed(_), _) if is_damaged => Finding::Unusable,
+            (StopReason::Removed, _) if reader.members().is_replaced(self.settings.id) => {
+                Finding::LostPromises
+            }
+            _ => return reason,
+        };
+        self.member.close_barrier();
+        let text = reason.to_string();
+        let recording = repairs.update(|record| record.note(finding, &text));
+        match timeout(&self.runtime, STORE_TIMEOUT, recording).await {
+            _ if finding == Finding::Forked => {
+                StopReason::Failed(format!("{text}. {CHOOSE_HISTORY}"))
+            }
+            Ok(Ok(())) if repairs.is_automatic => StopReason::Repair(text),
+            _ => StopReason::Failed(text),
+        }
     }
 
     /// Writes everything that this member has applied to the store's file. So the tools that read the directory of a
@@ -536,7 +564,7 @@ Event::Read { reply } => {
             }
             Event::Member { change, by, reply } => {
                 let term = self.consensus.node().term();
-                self.consensus.propose(self.pending_requests.propose_change(&change, &by, reply, now, term));
+                self.consensus.propose(self.pending_requests.propose_change(&change, by.as_ref(), reply, now, term));
             }
             Event::Defragment { reply } => {
                 self.defragmentation.request(reply, self.applier.reader());
@@ -564,6 +592,7 @@ Event::Read { reply } => {
             Event::Wal(WalReport::Read(read, entries)) => self.consensus.log_read(read, entries),
 Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
             Event::FilesGone(reason) => self.fail(&reason),
+            Event::Found(finding, reason) => self.member.found(finding, reason),
             Event::ApplyFinished(back) => {
                 let Some((entries, applied, took)) = self.applier.take_back(*back) else { return };
                 self.finish(&entries, applied, took);
@@ -679,12 +708,24 @@ Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
             self.with_machine(Task::Send(request));
         }
         for violation in ready.violations {
-            match violation {
-                raft::Violation::LostEntries { .. } => self.fail(&format!(
-                    "{violation} The data directory may be an older copy, so {REPLACE}"
-                )),
-                _ => error!(%violation, "a peer broke the protocol"),
+            self.on_violation(violation, now);
+        }
+    }
+
+    fn on_violation(&mut self, violation: raft::Violation, now: Instant) {
+        match violation {
+            raft::Violation::LostEntries { .. } => {
+                self.member.found(Finding::LostPromises, violation.to_string())
             }
+            raft::Violation::TruncatesCommitted { from, index } => {
+                // A deposed leader may lack a later commit, but it steps down within two election timeouts.
+                let limit = self.settings.heartbeat_interval * self.settings.election_ticks * 3;
+                if self.member.contradicted(self.consensus.node().term(), now) > limit {
+                    let text = format!("leader {:x} lacks the committed entry {}", from.0, index.0);
+                    self.member.found(Finding::Forked, text);
+                }
+            }
+            _ => error!(%violation, "a peer broke the protocol"),
         }
     }
 

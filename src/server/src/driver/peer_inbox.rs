@@ -1,16 +1,19 @@
 //! Receives messages and connection events from the transport, and passes them to the driver.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_raft::Envelope;
 use mainstay_runtime::{LogLimit, Runtime};
+use mainstay_store::datadir::repair::Finding;
 use mainstay_store::machine::Reader;
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
 use tokio::sync::mpsc;
 use tracing::warn;
 
 use super::event::Event;
-use crate::transport::{Hello, Inbox, REMOVED};
+use crate::common::Repairs;
+use crate::transport::{Hello, Inbox, OTHER_STORE, REMOVED};
 
 /// The message with which a member of another cluster is rejected.
 const OTHER_CLUSTER: &str = "cluster ID mismatch";
@@ -22,6 +25,8 @@ const REJECTION_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct PeerInbox {
     id: NodeId,
     cluster_id: ClusterId,
+    store_id: u64,
+    repairs: Arc<Repairs>,
     events: mpsc::UnboundedSender<Event>,
     reader: Reader,
     rejections: LogLimit,
@@ -32,32 +37,43 @@ impl PeerInbox {
     /// Makes the inbox of a driver that reads `events`.
     pub(crate) fn new(
         runtime: &Runtime,
-        id: NodeId,
-        cluster_id: ClusterId,
+        own: &Hello,
+        repairs: Arc<Repairs>,
         events: mpsc::UnboundedSender<Event>,
         reader: Reader,
         supported_level: FormatLevel,
     ) -> Self {
         let rejections = LogLimit::new(runtime, REJECTION_INTERVAL);
-        Self { id, cluster_id, events, reader, rejections, supported_level }
+        let Hello { member_id: id, cluster_id, store_id, .. } = *own;
+        Self { id, cluster_id, store_id, repairs, events, reader, rejections, supported_level }
     }
 
     /// Returns the reason why a peer may not send messages to this member, if there is one.
     fn rejection(&self, hello: &Hello) -> Option<&'static str> {
-        if hello.cluster_id != self.cluster_id {
-            return Some(OTHER_CLUSTER);
-        }
-        if hello.to != self.id {
-            return Some("the stream was meant for another member");
+        let mismatch = if hello.cluster_id != self.cluster_id {
+            Some(OTHER_CLUSTER)
+        } else if hello.to != self.id {
+            Some("the stream was meant for another member")
+        } else {
+            let is_other = hello.to_store_id.is_some_and(|expected| expected != self.store_id);
+            is_other.then_some("the stream was meant for another data directory of this member")
+        };
+        if mismatch.is_some() {
+            self.repairs.note_caller(hello.peer_urls.iter().cloned());
+            return mismatch;
         }
         let members = self.reader.members();
+        if members.is_replaced(hello.member_id) {
+            return Some(OTHER_STORE);
+        }
         if members.is_removed(hello.member_id) {
             return Some(REMOVED);
         }
         let known = members.store_of(hello.member_id);
-        known.is_some_and(|known| known != hello.store_id).then_some(
-            "the member lost its data directory and must be replaced: remove it, then add it anew",
-        )
+        known.filter(|known| *known != hello.store_id).map(|_| {
+            self.repairs.note_caller(hello.peer_urls.iter().cloned());
+            OTHER_STORE
+        })
     }
 }
 
@@ -102,6 +118,18 @@ impl Inbox for PeerInbox {
 
     fn unreadable(&self, what: String) {
         let _ = self.events.send(Event::Unreadable(what));
+    }
+
+    fn store_of(&self, member: NodeId) -> Option<u64> {
+        self.reader.members().store_of(member)
+    }
+
+    fn disputed(&self, url: &str) {
+        self.repairs.note_caller([url.to_owned()]);
+    }
+
+    fn rolled_back(&self, proof: String) {
+        let _ = self.events.send(Event::Found(Finding::LostPromises, proof));
     }
 
     fn removed(&self) {

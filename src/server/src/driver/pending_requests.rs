@@ -131,7 +131,7 @@ impl PendingRequests {
     pub(super) fn propose_change(
         &mut self,
         change: &Change,
-        by: &Principal,
+        by: Option<&Principal>,
         reply: MembersReply,
         now: Instant,
         term: Term,

@@ -9,7 +9,7 @@ use mainstay_metrics::Metrics;
 use mainstay_store::cluster::Membership;
 use mainstay_types::NodeId;
 
-use crate::common::{Authentication, DiskSpace};
+use crate::common::{Authentication, DiskSpace, Repairs};
 use crate::transport::PeerAddress;
 
 /// The configuration values that the driver uses.
@@ -53,6 +53,8 @@ pub(crate) struct Settings {
     pub(crate) lease_clock: mainstay_store::lease::ClockOptions,
     /// The state of the disk space. The WAL writer reports what it uses.
     pub(crate) disk_space: Arc<DiskSpace>,
+    /// The findings about this member's data.
+    pub(crate) repairs: Arc<Repairs>,
     /// The memory budget.
     pub(crate) budget: Budget,
     /// The counters of this member.

@@ -38,7 +38,6 @@ use tracing::{info, warn};
 use super::applying::Applier;
 use super::consensus::Consensus;
 use super::event::Event;
-use crate::common::disk_space::DiskSpace;
 use crate::common::store_cleanup::remove_when_closed;
 use crate::transport::snapshot;
 
@@ -242,7 +241,6 @@ pub(crate) struct Incoming {
     queue: VecDeque<(usize, oneshot::Receiver<Result<(), IncomingError>>)>,
     /// The limit for that memory. A larger piece waits until the queue is empty.
     queue_bytes_max: usize,
-    events: mpsc::UnboundedSender<Event>,
     directory: Directory,
 }
 
@@ -302,13 +300,12 @@ pub(crate) enum IncomingError {
 }
 
 impl Incoming {
-    /// Prepares a directory for the snapshot.
+    /// Prepares a directory for the snapshot. `reserve_bytes` is the reserve of the disk.
     pub(crate) async fn begin(
         runtime: &Runtime,
         stores: PathBuf,
-        disk_space: &DiskSpace,
+        reserve_bytes: u64,
         cluster_id: ClusterId,
-        events: mpsc::UnboundedSender<Event>,
     ) -> Result<Self, IncomingError> {
         if buggify!("snapshot_is_rejected") {
             return Err(IncomingError::Stopped);
@@ -317,7 +314,7 @@ impl Incoming {
         let disk = runtime.disk();
         let (same_disk, above) = (disk.clone(), stores.clone());
         // The snapshot may replace a larger store. So it may use a part of the reserve, and the log gets the rest.
-        let kept = disk_space.reserve_bytes() / 2;
+        let kept = reserve_bytes / 2;
         let check_space = Arc::new(move |bytes: u64| match same_disk.free_bytes(&above)? {
             free if free < bytes.saturating_add(kept) => Err(IncomingError::NoSpace(free)),
             _ => Ok(()),
@@ -342,7 +339,6 @@ impl Incoming {
             receiver: Arc::new(Mutex::new(Some(receiver))),
             queue: VecDeque::new(),
             queue_bytes_max: QUEUE_BYTES_MAX.min(dirty_bytes_max / 4),
-            events,
             directory,
         })
     }
@@ -380,22 +376,29 @@ impl Incoming {
         Ok(())
     }
 
-    /// Completes the snapshot and passes it to the driver. Returns once it is staged.
-    pub(crate) async fn finish(mut self, envelope: Envelope) -> Result<(), IncomingError> {
-        let Message::InstallSnapshot { meta } = &envelope.message else {
-            return Err(IncomingError::NoMessage);
-        };
-        let meta = meta.clone();
+    /// Completes and checks the store. It is durable then, and its directory belongs to the caller.
+    pub(crate) async fn finish(mut self) -> Result<Storage, IncomingError> {
         self.drain_to(0).await?;
         let slot = self.receiver.clone();
         let finish = move || slot.lock().ok()?.take().map(Receiver::finish);
         let storage = self.worker.ask(finish).await.flatten().ok_or(IncomingError::Stopped)??;
-        let (staged, is_staged) = oneshot::channel();
-        let arrived = Arrived { envelope, state: Staged { meta, storage }, staged };
-        self.events
-            .send(Event::SnapshotArrived(Box::new(arrived)))
-            .map_err(|_| IncomingError::Stopped)?;
         self.directory.keep();
+        Ok(storage)
+    }
+
+    /// Completes the snapshot and passes it to the driver. Returns once it is staged.
+    pub(crate) async fn stage(
+        self,
+        envelope: Envelope,
+        events: &mpsc::UnboundedSender<Event>,
+    ) -> Result<(), IncomingError> {
+        let Message::InstallSnapshot { meta } = &envelope.message else {
+            return Err(IncomingError::NoMessage);
+        };
+        let state = Staged { meta: meta.clone(), storage: self.finish().await? };
+        let (staged, is_staged) = oneshot::channel();
+        let arrived = Event::SnapshotArrived(Box::new(Arrived { envelope, state, staged }));
+        events.send(arrived).map_err(|_| IncomingError::Stopped)?;
         is_staged.await.map_err(|_| IncomingError::Stopped)
     }
 }
@@ -423,7 +426,7 @@ mod tests {
             receiver: Arc::new(Mutex::new(Some(receiver.unwrap()))),
             queue: VecDeque::new(),
             queue_bytes_max: QUEUE_BYTES_MAX,
-            events: mpsc::unbounded_channel().0,
+
             directory: Directory::default(),
         };
         incoming.take(Chunk::Tables(Vec::new())).await.unwrap();

@@ -103,7 +103,7 @@ impl<'a> Admin<'a> {
         let change = Change::Add { member: member.clone(), learners_max };
         let check =
             |members: &Membership| cluster::may_add(members, learner, &local.cluster().reachable());
-        let members = local.cluster().change_members(&change, &self.by, check).await?;
+        let members = local.cluster().change_members(&change, Some(&self.by), check).await?;
         Ok((member, members))
     }
 
@@ -115,7 +115,7 @@ impl<'a> Admin<'a> {
         let local = self.local;
         let check =
             |members: &Membership| cluster::may_remove(members, id, &local.cluster().reachable());
-        local.cluster().change_members(&Change::Remove(id), &self.by, check).await
+        local.cluster().change_members(&Change::Remove(id), Some(&self.by), check).await
     }
 
     /// Changes the peer URLs of a member. Returns all members.
@@ -129,7 +129,7 @@ impl<'a> Admin<'a> {
     ) -> Result<Vec<Member>, ServeError> {
         self.local
             .cluster()
-            .change_members(&Change::Update { id, peer_urls }, &self.by, |_| Ok(()))
+            .change_members(&Change::Update { id, peer_urls }, Some(&self.by), |_| Ok(()))
             .await
     }
 

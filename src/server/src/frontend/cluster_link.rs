@@ -34,16 +34,14 @@ pub enum HashOf {
 
 /// The response of another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PeerHash {
-    /// The hash, and the compact revision that it belongs to.
-    Hash {
-        /// The hash.
-        hash: u32,
-        /// The compact revision, or −1 if there is none.
-        compact_revision: i64,
-    },
-    /// The member has applied everything that was committed, and its store has never reached the revision.
-    Behind,
+pub struct PeerHash {
+    /// The hash. `None` means that the member has applied everything that was committed, and its store
+    /// has never reached the revision.
+    pub hash: Option<u32>,
+    /// The compact revision that the hash belongs to, or −1 if there is none.
+    pub compact_revision: i64,
+    /// Whether the member has received no copy of the state since all voters last agreed with it.
+    pub is_independent: bool,
 }
 
 /// The format levels of one member.
@@ -246,10 +244,12 @@ impl ClusterLink {
     /// Raft does not accept a change while there is no leader or while another change is pending. This method
     /// proposes the change again as long as the caller waits. Each time, `check` decides about the change again, because
     /// members may have left or lost their connections meanwhile.
-    pub(super) async fn change_members(
+    ///
+    /// `by` is the client that asks. Without one, the change is the member's own.
+    pub(crate) async fn change_members(
         &self,
         change: &Change,
-        by: &Principal,
+        by: Option<&Principal>,
         check: impl Fn(&Membership) -> Result<(), UnsafeChange>,
     ) -> Result<Vec<Member>, ServeError> {
         let deadline = self.runtime.now() + CHANGE_TIMEOUT;
@@ -257,7 +257,7 @@ impl ClusterLink {
             if self.facts.limits.strict_reconfig {
                 check(&self.facts.reader.members()).map_err(ServeError::UnsafeChange)?;
             }
-            let (change, by) = (change.clone(), by.clone());
+            let (change, by) = (change.clone(), by.cloned());
             if let Some(members) =
                 self.driver.ask(|reply| Event::Member { change, by, reply }).await?
             {
@@ -290,7 +290,7 @@ impl ClusterLink {
     }
 
     async fn try_promote(&self, id: NodeId, by: &Principal) -> Result<(), ServeError> {
-        let (matched, commit) = self.driver.ask(|reply| Event::Progress { of: id, reply }).await?;
+        let (matched, commit) = self.driver.progress(id).await?;
         let check = |members: &Membership| {
             // A learner that was added a moment ago may be in the membership but not yet among the leader's peers.
             // Such a learner is not in sync, but it is not an unknown member either (scenario
@@ -302,7 +302,7 @@ impl ClusterLink {
             cluster::may_promote(members, matched.or(absent), commit, strict)
         };
         check(&self.facts.reader.members()).map_err(ServeError::UnsafeChange)?;
-        self.change_members(&Change::Promote(id), by, check).await.map(drop)
+        self.change_members(&Change::Promote(id), Some(by), check).await.map(drop)
     }
 }
 

@@ -8,8 +8,9 @@ use mainstay_budget::Charge;
 use mainstay_runtime::Runtime;
 use mainstay_store::auth::Identity;
 use mainstay_store::command::{Command, Op, Outcome, Sender};
+use mainstay_store::datadir::repair::Finding;
 use mainstay_store::machine::snapshot;
-use mainstay_types::{NodeId, Origin};
+use mainstay_types::{Index, NodeId, Origin};
 use tokio::sync::{mpsc, oneshot};
 
 use super::facts::Facts;
@@ -129,7 +130,8 @@ impl DriverLink {
     /// # Errors
     /// When the member stops, or when its state is known to be wrong.
     pub(crate) async fn copy_state(&self) -> Result<snapshot::Sender, ServeError> {
-        if self.facts.status.borrow().is_corrupt {
+        let is_damaged = self.facts.reader.store().storage().damage().is_some();
+        if is_damaged || self.facts.status.borrow().is_corrupt {
             return Err(ServeError::CorruptMember);
         }
         self.ask(|reply| Event::CopyState { reply }).await
@@ -141,6 +143,17 @@ impl DriverLink {
     /// When the disk has no space for the copy, a disk error occurs, or the member stops.
     pub(crate) async fn defragment(&self) -> Result<(), ServeError> {
         self.ask(|reply| Event::Defragment { reply }).await
+    }
+
+    /// Records a finding about this member's data, and stops the member.
+    pub(crate) fn stop_for(&self, finding: Finding, reason: String) {
+        // An error means that the driver has stopped already.
+        let _ = self.events.send(Event::Found(finding, reason));
+    }
+
+    /// Returns the index up to which a peer's log matches, and the commit index. This member must lead.
+    pub(crate) async fn progress(&self, of: NodeId) -> Result<(Option<Index>, Index), ServeError> {
+        self.ask(|reply| Event::Progress { of, reply }).await
     }
 
     /// Transfers leadership to another voter. This member must lead.

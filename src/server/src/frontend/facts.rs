@@ -9,7 +9,7 @@ use mainstay_runtime::latest;
 use mainstay_store::machine::Reader;
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
 
-use crate::common::{DiskSpace, NodeStatus};
+use crate::common::{DiskSpace, NodeStatus, Repairs};
 
 /// The configuration values that request handlers use.
 #[derive(Clone, Debug)]
@@ -65,6 +65,7 @@ pub(crate) struct Facts {
     pub(crate) status: latest::Receiver<NodeStatus>,
     pub(crate) limits: Limits,
     pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) repairs: Arc<Repairs>,
     pub(crate) budget: Budget,
     pub(crate) metrics: Arc<Metrics>,
 }

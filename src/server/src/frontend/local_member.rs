@@ -25,7 +25,7 @@ use super::cluster_link::{ClusterLink, PeerCalls};
 use super::driver_link::DriverLink;
 use super::facts::{Facts, Limits};
 use super::stream_waker::{StreamWaker, wake_round_robin};
-use crate::common::{DiskSpace, NodeStatus, ServeError};
+use crate::common::{DiskSpace, NodeStatus, Repairs, ServeError};
 use crate::driver::Event;
 use crate::driver::leases::LEASES_PER_PAGE;
 
@@ -150,6 +150,15 @@ impl LocalMember {
     /// Returns the state of the disk space.
     pub fn disk_space(&self) -> &Arc<DiskSpace> {
         &self.facts().disk_space
+    }
+
+    pub(crate) fn repairs(&self) -> &Arc<Repairs> {
+        &self.facts().repairs
+    }
+
+    /// Tells whether this member's data is known to be damaged or wrong.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.reader().is_corrupt(self.id()) || self.reader().store().storage().damage().is_some()
     }
 
     /// Returns the runtime of this member.

@@ -16,6 +16,7 @@
 mod memory;
 mod network;
 mod page;
+pub(super) mod repairs;
 mod sending;
 
 use axum::extract::State;
@@ -56,6 +57,7 @@ pub(super) fn text(local: &LocalMember) -> String {
     process(&mut page, local);
     memory::budget(&mut page, local.budget());
     diagnosis(&mut page, local);
+    repairs::repairs(&mut page, local.repairs());
     page.into_text()
 }
 

@@ -18,13 +18,16 @@ pub mod short_bodies;
 pub mod status;
 mod stranded_etcd;
 
+use std::sync::Arc;
+
 use axum::Router;
-use axum::http::{Method, StatusCode, header};
+use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use mainstay_config::PROGRAM;
 
 use crate::api::maintenance::SERVER_VERSION;
+use crate::common::Repairs;
 use crate::frontend::LocalMember;
 
 /// Builds the routes of a metrics port. A client port has these routes, too.
@@ -39,6 +42,22 @@ pub fn routes(local: LocalMember) -> Router {
         .route("/metrics", any(metrics::metrics))
         .fallback(not_found)
         .with_state(local)
+}
+
+/// Builds the routes of a member that is being repaired. It is alive, and not ready.
+pub(crate) fn repair_routes(repairs: Arc<Repairs>) -> Router {
+    Router::new().fallback(move |uri: Uri| {
+        let is_serializable = uri.query().is_some_and(|it| it.contains("serializable=true"));
+        std::future::ready(match uri.path() {
+            "/metrics" => metrics::repairs::text(&repairs).into_response(),
+            "/livez" | "/livez/serializable_read" => "ok\n".into_response(),
+            "/health" if is_serializable => r#"{"health":"true","reason":""}"#.into_response(),
+            _ => {
+                let body = r#"{"health":"false","reason":"REPAIR IN PROGRESS"}"#;
+                (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
+            }
+        })
+    })
 }
 
 /// Builds the HTTP routes of a peer port, which also serves the peer protocol.

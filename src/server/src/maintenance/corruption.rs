@@ -1,7 +1,7 @@
 //! Finds members whose keys differ from those of the others, although they have applied the same log.
 //!
 //! Such a difference comes from a defect in the program or in the machine underneath. A damaged row usually does
-//! not get this far, because each row has a checksum, and the store stops the member.
+//! not get this far, because each row has a checksum.
 //!
 //! There are two checks. Every member runs both tasks, but only the leader does anything:
 //! - [`Check::Keys`] hashes all keys at the newest revision (`--corrupt-check-time`). It is on by default. The members
@@ -27,14 +27,15 @@
 //! - gives leadership to another member;
 //! - sends its state to nobody.
 //!
-//! `mainstayutl rebuild` replaces the state of such a member ([`rebuild`](crate::common::rebuild)).
+//! The named member then compares the keys itself, and may leave for a rebuild ([`super::repair`]).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use mainstay_metrics::stats::Verdict;
 use mainstay_raft::Role;
-use mainstay_runtime::{Executor, Runtime};
+use mainstay_runtime::{Runtime, timeout};
 use mainstay_store::cluster::alarms::CORRUPT;
 use mainstay_store::command::{AlarmAction, Op, Rejection};
 use mainstay_store::mvcc::{HashJob, HashKv};
@@ -45,6 +46,9 @@ use super::Periodic;
 use crate::common::error::ServeError;
 use crate::common::hex;
 use crate::frontend::{Chunked, HashOf, LocalMember, PeerHash};
+
+/// How long another member may take to hash its keys. It reads all of them.
+const HASH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The number of times that a round is repeated because of compactions.
 const ROUNDS_MAX: usize = 3;
@@ -94,6 +98,13 @@ impl LocalMember {
         }
     }
 
+    /// Returns the log index at which this member's store was copied from another one, unless all
+    /// voters have agreed with it since. Such a copy does not confirm its source.
+    pub(super) fn unconfirmed_copy(&self) -> Option<u64> {
+        let copied = self.reader().store().storage().loaded()?.index.0;
+        Some(copied).filter(|copied| *copied > self.repairs().record().confirmed)
+    }
+
     /// Hashes this member's keys for another member. Returns `None` if this member cannot compute that hash any more,
     /// or not yet.
     ///
@@ -114,13 +125,16 @@ impl LocalMember {
             },
         };
         let rejected = |rejection| ServeError::Rejected(rejection, store.revision());
+        let is_independent = self.unconfirmed_copy().is_none();
         match job {
             Ok(job) => {
                 let HashKv { hash, compact_revision, .. } =
                     self.hash(Origin::Internal, job).await?.map_err(rejected)?;
-                Ok(Some(PeerHash::Hash { hash, compact_revision }))
+                Ok(Some(PeerHash { hash: Some(hash), compact_revision, is_independent }))
             }
-            Err(Rejection::FutureRevision) => Ok(Some(PeerHash::Behind)),
+            Err(Rejection::FutureRevision) => {
+                Ok(Some(PeerHash { hash: None, compact_revision: 0, is_independent }))
+            }
             Err(Rejection::Compacted(_)) => Ok(None),
             Err(rejection) => Err(rejected(rejection)),
         }
@@ -185,15 +199,12 @@ pub(crate) async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdic
         if !are_connected || now < ends.max(rested) {
             continue;
         }
-        let (mut status, mut hashing) = (local.watch_status(), Duration::ZERO);
-        let hashed = tokio::select! {
-            biased;
-            // An error means that the driver has ended.
-            _ = status.wait_for(|status| status.stopped.is_some()) => return,
-            hashed = hash_keys(&local, &mut hashing) => hashed,
+        let mut hashing = Duration::ZERO;
+        let Some(hashed) = member.unless_stopped(hash_keys(&local, &mut hashing)).await else {
+            return;
         };
         let verdict = hashed.ok().flatten().and_then(|(responses, _)| {
-            let is_complete = voters.iter().all(|id| responses.hashes.contains_key(id));
+            let is_complete = responses.have_all_voters();
             Some(responses.verdict()).filter(|it| is_complete || *it != Verdict::Equal)
         });
         rested = local.runtime().now() + pause(LOOK_INTERVAL, hashing);
@@ -203,7 +214,7 @@ pub(crate) async fn observe(mut member: Periodic, publish: impl Fn(Option<Verdic
 }
 
 /// Returns the time until the next comparison. It limits the share of CPU and disk time, however large the store is.
-fn pause(interval: Duration, hashing: Duration) -> Duration {
+pub(super) fn pause(interval: Duration, hashing: Duration) -> Duration {
     interval.max(hashing.saturating_mul(PAUSE_PER_HASH))
 }
 
@@ -245,17 +256,30 @@ fn transferee(local: &LocalMember) -> Option<NodeId> {
 }
 
 /// The responses of the other members to one request.
-struct Responses {
+pub(crate) struct Responses {
     /// The hashes that can be compared. `None` stands for a store that never reached the revision.
     hashes: BTreeMap<NodeId, Option<u32>>,
     /// The number of members that should have responded.
     asked: usize,
     voters: Vec<NodeId>,
+    /// The peers that run the same release as this member, and whose stores are no mere copies.
+    witnesses: Vec<NodeId>,
 }
 
 impl Responses {
-    fn verdict(&self) -> Verdict {
+    pub(crate) fn verdict(&self) -> Verdict {
         Verdict::of(&self.hashes, &self.voters)
+    }
+
+    /// Tells whether a majority of independent voters contradicts this member, whose id is `own`.
+    pub(crate) fn refute(&self, own: NodeId) -> bool {
+        let mut hashes = self.hashes.clone();
+        hashes.retain(|id, _| *id == own || self.witnesses.contains(id));
+        matches!(Verdict::of(&hashes, &self.voters), Verdict::Wrong(wrong) if wrong.contains(&own))
+    }
+
+    pub(super) fn have_all_voters(&self) -> bool {
+        self.voters.iter().all(|id| self.hashes.contains_key(id))
     }
 
     fn are_complete(&self) -> bool {
@@ -263,42 +287,44 @@ impl Responses {
     }
 }
 
-/// Asks all other members for a hash. `own` is the hash of this member.
-async fn ask(local: &LocalMember, of: HashOf, own: HashKv) -> Responses {
+/// Asks the other members for a hash, each within `limit`. `own` is the hash of this member. Members
+/// that the alarm names are known to be wrong, so they are left out.
+pub(crate) async fn ask(
+    local: &LocalMember,
+    of: HashOf,
+    own: HashKv,
+    limit: Duration,
+) -> Responses {
     let members = local.reader().members();
-    let peers: Vec<NodeId> =
-        members.members().map(|member| member.id).filter(|id| *id != local.id()).collect();
+    let is_asked = |id: &NodeId| *id != local.id() && !local.reader().is_corrupt(*id);
+    let peers: Vec<NodeId> = members.members().map(|member| member.id).filter(is_asked).collect();
     let mut responses = Responses {
         hashes: BTreeMap::from([(local.id(), Some(own.hash))]),
         asked: peers.len(),
         voters: members.voters().collect(),
+        witnesses: Vec::new(),
     };
     // All members compute their hashes at the same time.
-    let calls: Vec<_> = peers
+    let calls = peers
         .iter()
-        .map(|peer| {
-            let (reply, response) = tokio::sync::oneshot::channel();
-            let call = local.cluster().keyspace_hash(*peer, of);
-            let task = async move { drop(reply.send(call.await)) };
-            local.runtime().spawn(Executor::Serve, "ask for a hash", task);
-            (*peer, response)
-        })
-        .collect();
-    for (peer, response) in calls {
+        .map(|peer| timeout(local.runtime(), limit, local.cluster().keyspace_hash(*peer, of)));
+    let results = join_all(calls).await;
+    for (peer, response) in peers.into_iter().zip(results) {
         let remote_peer_id = hex(peer);
-        match response.await.unwrap_or_else(|_| Err("the call ended".to_owned())) {
-            Ok(PeerHash::Hash { hash, compact_revision })
-                if compact_revision == own.compact_revision =>
-            {
-                responses.hashes.insert(peer, Some(hash));
+        match response.unwrap_or_else(|_| Err("context deadline exceeded".to_owned())) {
+            Ok(it) if it.hash.is_none() || it.compact_revision == own.compact_revision => {
+                responses.hashes.insert(peer, it.hash);
+                if it.is_independent && local.release_of(peer) == local.release_of(local.id()) {
+                    responses.witnesses.push(peer);
+                }
             }
-            Ok(PeerHash::Hash { compact_revision, .. }) => warn!(
+            Ok(PeerHash { compact_revision, .. }) => warn!(
                 "remote-peer-id" = remote_peer_id,
                 "leader-compact-revision" = own.compact_revision,
                 "remote-peer-compact-revision" = compact_revision,
                 "skipped a hash, because the compactions differ"
             ),
-            Ok(PeerHash::Behind) => drop(responses.hashes.insert(peer, None)),
+
             Err(error) => {
                 warn!("remote-peer-id" = remote_peer_id, error, "failed hash kv request");
             }
@@ -321,7 +347,7 @@ async fn compare_keys(local: &LocalMember, hashing: &mut Duration) -> Result<(),
 
 /// Gets the hashes of all members at the newest revision, unless compactions prevent it. Adds the time for this member's hashes
 /// to `hashing`.
-async fn hash_keys(
+pub(super) async fn hash_keys(
     local: &LocalMember,
     hashing: &mut Duration,
 ) -> Result<Option<(Responses, HashKv)>, ServeError> {
@@ -333,7 +359,7 @@ async fn hash_keys(
         let began = local.runtime().now();
         let own = local.hash(Origin::Internal, job).await?.map_err(rejected)?;
         *hashing += local.runtime().now() - began;
-        let responses = ask(local, HashOf::Revision(own.hash_revision), own).await;
+        let responses = ask(local, HashOf::Revision(own.hash_revision), own, HASH_TIMEOUT).await;
         let compact = store.compact_revision().map_or(-1, |compact| compact.0);
         if !responses.are_complete() && compact != own.compact_revision {
             continue;
@@ -341,7 +367,8 @@ async fn hash_keys(
         // NB: If this member lacks the last writes of an idle cluster, all hashes at its revision are equal.
         let is_idle = || local.reader().revision().0 == own.hash_revision;
         if responses.asked > 0 && responses.verdict() == Verdict::Equal && is_idle() {
-            let mut next = ask(local, HashOf::Revision(own.hash_revision + 1), own).await;
+            let mut next =
+                ask(local, HashOf::Revision(own.hash_revision + 1), own, HASH_TIMEOUT).await;
             next.hashes.insert(local.id(), None);
             if next.verdict() != Verdict::Equal {
                 local.read_barrier().await?;
@@ -363,7 +390,7 @@ async fn compare_compactions(local: &LocalMember, verified: &mut i64) -> Result<
         if own.hash_revision <= *verified {
             break;
         }
-        let responses = ask(local, HashOf::Compaction(own.hash_revision), own).await;
+        let responses = ask(local, HashOf::Compaction(own.hash_revision), own, HASH_TIMEOUT).await;
         checked += 1;
         let agreed = act(local, &responses, own).await?;
         if agreed && responses.are_complete() {
@@ -405,9 +432,30 @@ async fn act(local: &LocalMember, responses: &Responses, own: HashKv) -> Result<
     Ok(false)
 }
 
+/// Clears the alarm of a member that has given its wrong store up, if that alarm is on.
+pub(crate) async fn clear_alarm(local: &LocalMember, member: NodeId) -> Result<(), ServeError> {
+    if local.reader().is_corrupt(member) {
+        let action = AlarmAction::Deactivate;
+        local.propose(Op::Alarm { action, member: member.0, alarm: CORRUPT }).await?;
+        info!(member_id = hex(member), "cleared the alarm CORRUPT of a member that is rebuilt");
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_copy_does_not_confirm_its_source() {
+        let [a, b, c] = [1, 2, 3].map(NodeId);
+        let hashes = BTreeMap::from([(a, Some(1)), (b, Some(2)), (c, Some(2))]);
+        let mut responses =
+            Responses { hashes, asked: 2, voters: vec![a, b, c], witnesses: vec![b] };
+        assert!(!responses.refute(a));
+        responses.witnesses.push(c);
+        assert!(responses.refute(a) && !responses.refute(b));
+    }
 
     #[test]
     fn a_large_store_is_compared_less_often() {

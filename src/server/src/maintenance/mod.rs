@@ -3,6 +3,7 @@
 //! - [`auto_compaction`] and [`auto_defrag`] keep the store small.
 //! - [`disk_monitor`] checks the free disk space, and raises and clears the NOSPACE alarm.
 //! - [`corruption`] compares the keys of the members.
+//! - [`repair`] decides when the member stops for a repair, and promotes members that rejoin.
 //! - [`first_level`] raises a new cluster to the format level of its stores.
 //! - [`health_monitor`] logs why the member cannot do its work.
 
@@ -13,5 +14,6 @@ pub(crate) mod disk_monitor;
 pub(crate) mod first_level;
 pub(crate) mod health_monitor;
 mod periodic;
+pub(crate) mod repair;
 
 pub(crate) use periodic::Periodic;

@@ -35,13 +35,17 @@ impl Periodic {
 
     /// Returns the member after a pause, or `None` as soon as the member stops.
     pub(crate) async fn after(&mut self, pause: Duration) -> Option<LocalMember> {
-        let pause = self.runtime.sleep(pause);
+        self.unless_stopped(self.runtime.sleep(pause)).await?;
+        self.now()
+    }
+
+    /// Returns the result of some work, or `None` as soon as the member stops.
+    pub(crate) async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             // An error means that the driver has ended.
-            _ = self.status.wait_for(|status| status.stopped.is_some()) => return None,
-            () = pause => {}
+            _ = self.status.wait_for(|status| status.stopped.is_some()) => None,
+            done = work => Some(done),
         }
-        self.now()
     }
 }

@@ -9,7 +9,7 @@ use mainstay_config::{Config, Feature, texts};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Lock, Runtime, latest};
 use mainstay_store::command::Rejection;
-use mainstay_store::datadir::{self, Booted, DataDirPaths};
+use mainstay_store::datadir::{self, Booted};
 use mainstay_store::lease::ClockOptions;
 use mainstay_store::machine::Reader;
 use mainstay_store::watch::{BatchBuilder, CatchUpBatch, Hub, catch_up};
@@ -19,7 +19,9 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use super::{Certificates, StartError};
 use crate::api::METHODS;
 use crate::api::forward::Forward;
-use crate::common::{Authentication, DiskSpace, NodeStatus, Shares, TokenKind, disk_space};
+use crate::common::{
+    Authentication, DiskSpace, NodeStatus, Repairs, Shares, TokenKind, disk_space,
+};
 use crate::driver::{Driver, Event, PeerInbox, Settings};
 use crate::frontend::{ClientResources, DriverLink, Facts, Limits, LocalMember, PeerCalls};
 use crate::transport::grpc::Silence;
@@ -46,31 +48,33 @@ pub(super) fn assemble(
     runtime: &Runtime,
     booted: Booted,
     tls: &Certificates,
-    paths: &DataDirPaths,
+    repairs: &Arc<Repairs>,
     tokens: TokenKind,
 ) -> Result<(Assembled, Driver), StartError> {
+    let paths = &repairs.paths;
     let stores = paths.stores.clone();
     let Booted { id, cluster_id, boot, store_id, log, machine, restored, lock } = booted;
     let (events, own_events) = mpsc::unbounded_channel();
     let (requests, requested) = mpsc::unbounded_channel();
     let reader = machine.reader();
-    let inbox: Arc<dyn Inbox> = Arc::new(PeerInbox::new(
-        runtime,
-        id,
-        cluster_id,
-        events.clone(),
-        reader.clone(),
-        config.supported_level(),
-    ));
     let own = Hello {
         cluster_id,
         member_id: id,
         to: id,
+        to_store_id: None,
         name: config.name.clone(),
         peer_urls: texts(&config.initial_advertise_peer_urls),
         store_id,
         boot,
     };
+    let inbox: Arc<dyn Inbox> = Arc::new(PeerInbox::new(
+        runtime,
+        &own,
+        repairs.clone(),
+        events.clone(),
+        reader.clone(),
+        config.supported_level(),
+    ));
     let metrics = Arc::new(Metrics::new(METHODS, config.metrics_extensive));
     let budget = budget(config, runtime);
     let transport = Transport::new(
@@ -82,6 +86,9 @@ pub(super) fn assemble(
         budget.clone(),
         inbox.clone(),
     );
+    transport
+        .watermarks()
+        .restore(restored.entries.last().map_or(restored.base.index, |it| it.index));
     transport.set_peers(crate::driver::peer_addresses(&reader.members(), id));
     let unsynced = Arc::new(Notify::new());
     let mut hub = Hub::with_budget(reader.store().revision(), &budget, unsynced.clone());
@@ -144,6 +151,7 @@ pub(super) fn assemble(
             boot,
             lease_clock: ClockOptions::default(),
             disk_space: disk_space.clone(),
+            repairs: repairs.clone(),
             budget: budget.clone(),
             metrics: metrics.clone(),
             authentication: authentication.clone(),
@@ -158,8 +166,17 @@ pub(super) fn assemble(
         status,
     )?;
     let status = published.clone();
-    let facts =
-        Arc::new(Facts { id, cluster_id, reader, status, limits, disk_space, budget, metrics });
+    let facts = Arc::new(Facts {
+        id,
+        cluster_id,
+        reader,
+        status,
+        limits,
+        disk_space,
+        repairs: repairs.clone(),
+        budget,
+        metrics,
+    });
     let link = DriverLink::new(runtime, facts.clone(), events.clone(), requests, driver.ids());
     let peers: Arc<dyn PeerCalls> = Arc::new(Forward::new(transport.clone()));
     let resources = Arc::new(ClientResources::new(runtime, hub, authentication));

@@ -37,10 +37,14 @@ pub(super) async fn check_not_running(
     let urls: BTreeSet<String> = stored.into_iter().flatten().chain(given).collect();
     // Ask all at the same time, because the member may have moved away from several addresses.
     let asked = urls.into_iter().map(|url| async move {
-        let asked = describe(runtime, &url, tls.dial.as_ref(), Some(membership.cluster_id()));
+        let asked = describe(runtime, &url, tls.dial.as_ref(), None);
         let response = timeout(runtime, RESPONSE_TIMEOUT, asked).await;
         response
-            .is_ok_and(|response| response.is_ok_and(|found| found.member_id == own.0))
+            .is_ok_and(|response| {
+                response.is_ok_and(|found| {
+                    (found.cluster_id, found.member_id) == (membership.cluster_id().0, own.0)
+                })
+            })
             .then_some(url)
     });
     if let Some(url) = join_all(asked).await.into_iter().flatten().next() {

@@ -5,7 +5,7 @@
 //!
 //! The order is the same as in etcd:
 //! - Listen on all ports. If a port is in use, the start fails before it touches the disk.
-//! - Read the disk.
+//! - Read the disk, and repair it if necessary ([`recovery`]).
 //! - Serve peers.
 //! - Publish this member through the log.
 //! - Serve clients. By then, the member has applied everything that a quorum had committed before. So a restarted
@@ -28,9 +28,9 @@ use mainstay_runtime::{
 };
 use mainstay_store::cluster::Membership;
 use mainstay_store::datadir::force_new_cluster::stand_alone;
-use mainstay_store::datadir::{self, BootError, Booted, DataDirPaths, takeover};
+use mainstay_store::datadir::salvage::Loss;
+use mainstay_store::datadir::{self, BootError, Booted, DataDirPaths};
 use mainstay_store::storage::Storage;
-use mainstay_store::wal::WalOptions;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
@@ -39,19 +39,21 @@ use self::certificates::Certificates;
 use self::client_ports::{Traffic, client_ports};
 use self::corrupt_check::corrupt_check;
 use self::duplicate_member::check_not_running;
-use self::new_member::new_member;
+use self::early_ports::Port;
 use self::publish::publish;
-use self::rebuild::{clear_alarm, rebuild};
+use self::recovery::Recovery;
 use self::services::{client_grpc, client_http, http_service, peer_service};
 use self::tokens::token_kind;
 use crate::api::Api;
-use crate::common::{NodeStatus, Shares, StopReason};
+use crate::common::{CHOOSE_HISTORY, NodeStatus, Repairs, StopReason};
 use crate::driver::{Event, log_changes};
 use crate::frontend::LocalMember;
 use crate::http;
 use crate::maintenance::auto_compaction::{self, Retention};
 use crate::maintenance::corruption::{self, Check};
-use crate::maintenance::{Periodic, auto_defrag, disk_monitor, first_level, health_monitor};
+use crate::maintenance::{
+    Periodic, auto_defrag, disk_monitor, first_level, health_monitor, repair,
+};
 
 mod addresses;
 mod assemble;
@@ -60,10 +62,13 @@ mod client_ports;
 mod corrupt_check;
 mod discovery;
 mod duplicate_member;
+mod early_ports;
 mod expiry;
 mod new_member;
 mod publish;
 mod rebuild;
+mod recovery;
+mod rejoin;
 mod remedy;
 mod services;
 mod srv;
@@ -111,6 +116,15 @@ pub enum StartError {
     /// The log and the store do not belong together.
     #[error(transparent)]
     Restore(#[from] raft::RestoreError),
+    /// The directory is blank, and a cluster knows that this member has run before.
+    #[error("member {0:x} has already been bootstrapped, and its data directory is empty")]
+    Known(u64),
+    /// An earlier finding or a request keeps the member from using a part of its directory.
+    #[error("{1}")]
+    Recorded(Loss, String),
+    /// The directory has writes that its cluster lacks.
+    #[error("{0}. {CHOOSE_HISTORY}")]
+    Forked(String),
     /// A part of the data directory is lost or damaged.
     #[error("{error}. {remedy}")]
     DataLost {
@@ -144,6 +158,22 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// Returns the part of the data directory that this error reports as lost.
+    fn loss(&self) -> Option<Loss> {
+        match self {
+            Self::Boot(error) => error.loss(),
+            Self::Restore(_) | Self::Known(_) => Some(Loss::Promises),
+            Self::Recorded(loss, _) => Some(*loss),
+            _ => None,
+        }
+    }
+
+    /// Returns the error for an old directory of a member that has rejoined since.
+    fn replaced() -> Self {
+        let text = "this member has rejoined with another data directory, so this one is outdated";
+        Self::Recorded(Loss::Promises, text.to_owned())
+    }
+
     /// Returns the message of the log line with which etcd reports such a fatal error. `None` means that the log already
     /// contains the error.
     pub fn log_message(&self) -> Option<&'static str> {
@@ -280,7 +310,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         listen_peer_urls = ?texts(&config.listen_peer_urls),
         "configuring peer listeners"
     );
-    let mut peer_listeners = listen(&runtime.for_peers(), &config.listen_peer_urls).await?;
+    let peer_listeners = listen(&runtime.for_peers(), &config.listen_peer_urls).await?;
     info!(
         listen_client_urls = ?texts(&config.listen_client_urls),
         "configuring client listeners"
@@ -304,11 +334,35 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     startup_log::log_startup(&config, exists);
     let add_remedy =
         |error| remedy::add(error, &config, datadir::salvage::has_store(&*runtime.disk(), &paths));
-    let (booted, origin) = tokio::select! {
-        biased;
-        booted = boot(&config, &runtime, &paths, &tls) => booted.map_err(add_remedy)?,
-        () = turn_away(&mut peer_listeners) => unreachable!("it has no end"),
-    };
+    let (for_clients, for_peers) = connection_limits(runtime.descriptors_max());
+    let repairs = Arc::new(Repairs::new(&runtime, &paths, config.auto_repair, tls.dial.clone()));
+    let new_store_id = runtime.random_u64();
+    let (mut peer_sockets, mut metrics_sockets, mut client_sockets) =
+        (Vec::new(), Vec::new(), Vec::new());
+    for (url, listener) in config.listen_peer_urls.iter().zip(peer_listeners) {
+        let mut options = Options::new(Endpoint::Peer, tls.peer_security(url));
+        silence(&config).limit(&mut options.http2);
+        options.connections = for_peers.clone();
+        let mut socket = Port::new(listener, options);
+        socket.reject_peers(&runtime.for_peers(), &repairs, new_store_id);
+        peer_sockets.push(socket);
+    }
+    for (url, listener) in config.listen_metrics_urls.iter().zip(metrics_listeners) {
+        let mut options = Options::new(Endpoint::Metrics, tls.client_security(&[url]));
+        options.connections = for_clients.clone();
+        metrics_sockets.push(Port::new(listener, options));
+    }
+    for (port, listener) in client_ports.iter().zip(client_listeners) {
+        let mut options = port.options(&config);
+        options.connections = for_clients.clone();
+        client_sockets.push(Port::new(listener, options));
+    }
+    let probed = metrics_sockets.iter_mut().chain(&mut client_sockets).collect();
+    let recovery =
+        Recovery::new(&config, &runtime, &repairs, new_store_id, probed).map_err(add_remedy)?;
+    let (booted, origin) = boot(recovery, &tls).await.map_err(add_remedy)?;
+    // From now on, only the callers count that this member rejects.
+    repairs.take_callers();
     info!("bootstrap successfully");
     info!(current_rev = booted.machine.reader().revision().0, "kvstore restored");
     let version = booted.machine.reader().members().version().map(|version| version.to_string());
@@ -324,7 +378,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         && booted.machine.imported_from().is_none()
         && config.feature_gates.enabled(Feature::InitialCorruptCheck);
     let (member, driver) =
-        assemble(&config, &runtime, booted, &tls, &paths, tokens).map_err(add_remedy)?;
+        assemble(&config, &runtime, booted, &tls, &repairs, tokens).map_err(add_remedy)?;
     let local = member.local[0].clone();
     drop(runtime.spawn(Executor::Engine, "driver", async move {
         driver.run().await;
@@ -333,12 +387,11 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     expiry::monitor(&config, &tls, &local);
     start_corruption_checks(&config, &runtime, &local);
 
-    let (for_clients, for_peers) = connection_limits(runtime.descriptors_max());
+    start_repair_tasks(&local, store_id, origin);
+
     let mut peers = Vec::new();
-    for (url, listener) in config.listen_peer_urls.iter().zip(peer_listeners) {
-        let mut options = Options::new(Endpoint::Peer, tls.peer_security(url));
-        silence(&config).limit(&mut options.http2);
-        options.connections = for_peers.clone();
+    for (url, socket) in config.listen_peer_urls.iter().zip(peer_sockets) {
+        let (listener, mut options) = socket.hand_over().await;
         options.budget = Some(local.budget().clone());
         let service = peer_service(&runtime.for_peers(), &local, &member);
         info!(address = url.address(), "serving peer traffic");
@@ -351,9 +404,8 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         pages = pages.merge(http::status::routes(&local, hides_keys));
     }
     let mut metrics = Vec::new();
-    for (url, listener) in config.listen_metrics_urls.iter().zip(metrics_listeners) {
-        let mut options = Options::new(Endpoint::Metrics, tls.client_security(&[url]));
-        options.connections = for_clients.clone();
+    for (url, socket) in config.listen_metrics_urls.iter().zip(metrics_sockets) {
+        let (listener, mut options) = socket.hand_over().await;
         options.budget = Some(local.budget().clone());
         options.payers = Some(Api::payers_for_metrics());
         let routes = http::clean_paths::redirect(pages.clone());
@@ -371,20 +423,22 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         }),
         checked = async {
             if checks {
-                corrupt_check(&runtime, &local, &tls).await?;
+                corrupt_check(&local).await?;
             }
             publish(&config, &local, store_id).await;
             if local.reader().members().members().count() == 1 {
                 // Nobody has to be asked. After an error, the task below tries again.
                 let _ = first_level::attempt(&local).await;
             }
-            if origin == Origin::Rebuilt {
-                clear_alarm(&runtime, &paths, &local).await;
-            }
+            recovery::finish(&local).await;
             Ok::<(), StartError>(())
         } => checked?,
     }
     drop(runtime.spawn(Executor::Serve, "first-level", first_level::run(Periodic::new(&local))));
+    if repairs.record().times[0] != 0 {
+        let task = repair::release_quarantine(Periodic::new(&local));
+        drop(runtime.spawn(Executor::Serve, "quarantine", task));
+    }
     let rejections = LogLimit::new(&runtime, health_monitor::REPEAT_INTERVAL);
     let services = member.local.iter().map(|local| {
         let grpc = client_grpc(&config, local, tracer.clone(), rejections.clone());
@@ -394,11 +448,10 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     let (grpc, http): (Vec<_>, Vec<_>) = services.unzip();
     let threads = Threads::new(runtime.for_clients());
     let mut clients = Vec::new();
-    for (port, listener) in client_ports.iter().zip(client_listeners) {
-        let mut options = port.options(&config);
+    for (port, socket) in client_ports.iter().zip(client_sockets) {
+        let (listener, mut options) = socket.hand_over().await;
         options.budget = Some(local.budget().clone());
         options.payers = Some(services::client_api(&config, &local).payers());
-        options.connections = for_clients.clone();
         info!("ready to serve client requests");
         port.log();
         let http = http.iter().cloned();
@@ -483,27 +536,14 @@ fn connection_limits(descriptors: usize) -> (Arc<Connections>, Arc<Connections>)
     (Connections::at_most(descriptors - reserved), Connections::at_most(reserved * 2 / 3))
 }
 
-/// Closes every connection from a peer as long as this member does not know its own identity. Initial members that start
-/// together ask each other whether the cluster exists. Without this function, each of them would wait until its
-/// requests time out.
-async fn turn_away(listeners: &mut [Box<dyn Listener>]) {
-    let mut all: Vec<_> = listeners
-        .iter_mut()
-        .map(|listener| {
-            Box::pin(async move {
-                while let Ok(stream) = listener.accept().await {
-                    drop(stream);
-                }
-            })
-        })
-        .collect();
-    std::future::poll_fn(|cx| {
-        // After an error, stop accepting on this listener. The server that uses the listener later will get the
-        // error again.
-        all.retain_mut(|each| each.as_mut().poll(cx).is_pending());
-        std::task::Poll::<()>::Pending
-    })
-    .await;
+/// Starts the tasks that decide about repairs.
+fn start_repair_tasks(local: &LocalMember, store_id: u64, origin: Origin) {
+    let (runtime, member) = (local.runtime(), || Periodic::new(local));
+    let identity = repair::check_identity(member(), store_id, origin == Origin::New);
+    drop(runtime.spawn(Executor::Serve, "identity", identity));
+    drop(runtime.spawn(Executor::Serve, "damage", repair::watch_damage(member())));
+    drop(runtime.spawn(Executor::Serve, "divergence", repair::watch_divergence(member())));
+    drop(runtime.spawn(Executor::Serve, "promotion", repair::promote_rejoined(member())));
 }
 
 async fn stop_of(status: &mut latest::Receiver<NodeStatus>) -> StopReason {
@@ -616,57 +656,19 @@ enum Origin {
     New,
     /// It existed before.
     Restarted,
-    /// It existed before, and its state was replaced by a copy from another member.
-    Rebuilt,
 }
 
-/// Reads the member from the disk, and creates it first if there is none.
-async fn boot(
-    config: &Config,
-    runtime: &Runtime,
-    paths: &DataDirPaths,
-    tls: &Certificates,
-) -> Result<(Booted, Origin), StartError> {
-    let disk = &*runtime.disk();
-    datadir::reject_foreign(disk, paths)?;
+/// Reads the member from the disk, and checks that it may run.
+async fn boot(recovery: Recovery<'_>, tls: &Certificates) -> Result<(Booted, Origin), StartError> {
+    let Recovery { config, runtime, repairs, .. } = recovery;
+    let (disk, paths) = (&*runtime.disk(), &repairs.paths);
     if config.unsafe_no_fsync {
         warn!(
             "--unsafe-no-fsync is set: files are not synced, and a power loss or a crash of the machine \
              loses acknowledged writes or the whole data directory"
         );
     }
-    let lock = datadir::take(disk, paths)?;
-    let segment_bytes =
-        config.log_segment_bytes.unwrap_or_else(|| Shares::of(disk, paths).segment_bytes);
-    let log_options = WalOptions { segment_bytes, unsynced: config.unsafe_no_fsync };
-    takeover::keep_etcd_out(disk, paths)?;
-    let origin = if datadir::exists(disk, paths) {
-        info!(data_dir = %config.data_dir.display(), "server has already been initialized");
-        if config.discovery.is_some() {
-            warn!(
-                "discovery token is ignored since cluster already initialized; valid logs are found"
-            );
-        }
-        match rebuild(config, runtime, paths, log_options, tls).await? {
-            true => Origin::Rebuilt,
-            false => Origin::Restarted,
-        }
-    } else {
-        datadir::check_fresh(disk, paths)?;
-        info!(data_dir = %config.data_dir.display(), "Initialize and start etcd server");
-        let new_member = new_member(config, runtime, tls).await?;
-        let random = || runtime.random_u64();
-        let crash_point = |name| runtime.crash_point(name);
-        datadir::create(disk, paths, &new_member, log_options, random, crash_point)?;
-        info!(
-            cluster_id = hex(new_member.cluster_id.0),
-            local_member_id = hex(new_member.id.0),
-            "starting local member"
-        );
-        Origin::New
-    };
-    let mut booted = datadir::boot(disk, paths, lock, log_options, runtime.random_u64())?;
-    booted.machine.support_only(config.supported_level()).map_err(BootError::from)?;
+    let (mut booted, origin) = recovery.run().await?;
     log_members(&booted, origin);
     if origin != Origin::New && config.force_new_cluster {
         stand_alone(&mut booted)?;

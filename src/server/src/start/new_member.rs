@@ -1,12 +1,15 @@
 //! Determines the identity of a member that starts without data. Either it bootstraps its cluster, or it joins an
 //! existing one.
 //!
-//! In both cases, it asks the other members that its command line names. They can be members of Mainstay or of etcd.
-//! - A bootstrapping member must not have been started before. If another member knows that it was started before, the
-//!   bootstrapping member has lost its disk and therefore its votes. Then the start fails.
+//! In both cases, it asks the other members that its command line names, and those that call it. They
+//! can be members of Mainstay or of etcd.
+//! - If a cluster knows that this member has run before, the member has lost its disk and therefore
+//!   its votes. It records that, so that it never bootstraps alone, and it must rejoin.
+//! - A member whose flags name nobody else first listens for calls. The first node of kubeadm keeps
+//!   such flags when its cluster grows.
 //! - A bootstrapping member must not meet a running cluster that it does not belong to. Otherwise, it would bootstrap a
 //!   second cluster beside it. The section below says what it does instead.
-//! - A member that joins must be in the list of members, and it must not have been started before.
+//! - A member that joins must be in the list of members.
 //! - Nobody can form a cluster with members of etcd. An operator replaces them with `mainstayutl import`.
 //!
 //! # A bootstrapping member that meets another cluster
@@ -35,15 +38,20 @@ use mainstay_proto::internal::DescribeResponse;
 use mainstay_runtime::{Instant, Runtime, timeout};
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::cluster::{Member, level};
+use mainstay_store::datadir::repair::Finding;
 use mainstay_store::datadir::{self, NewMember};
 use mainstay_store::machine::bootstrap_entries;
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
 use tracing::warn;
 
+use super::StartError;
 use super::addresses::look_up;
 use super::discovery::join;
-use super::{Certificates, StartError};
+use super::recovery::Recovery;
 use crate::transport::grpc::{describe, target};
+
+/// The default of `--initial-cluster-token`.
+const DEFAULT_TOKEN: &str = "etcd-cluster";
 
 /// How long to wait for the response of a member of etcd.
 const ETCD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -68,14 +76,38 @@ struct PeerView {
     cluster_level: FormatLevel,
     store_level: FormatLevel,
     members: Vec<Member>,
+    /// The members that have published a data directory.
+    bound: Vec<NodeId>,
+}
+
+impl PeerView {
+    /// Returns the member of Mainstay that has run under this name and at these URLs.
+    fn predecessor(&self, name: &str, urls: &[String]) -> Option<NodeId> {
+        let id = datadir::find_self(&self.members, urls)?;
+        let member = self.members.iter().find(|member| member.id == id)?;
+        let has_run = self.bound.contains(&id) || !member.client_urls.is_empty();
+        (has_run && !self.is_etcd && (member.name == name || !member.is_started())).then_some(id)
+    }
 }
 
 /// Determines whether a member without data bootstraps or joins, and returns its identity.
-pub(super) async fn new_member(
-    config: &Config,
-    runtime: &Runtime,
-    tls: &Certificates,
-) -> Result<NewMember, StartError> {
+///
+/// # Errors
+/// [`StartError::Known`] if the member must rejoin instead.
+pub(super) async fn new_member(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
+    let found = determine(start).await;
+    if let Err(error @ StartError::Known(_)) = &found
+        && start.repairs.finding().is_none()
+    {
+        // After an error, the rejoin fails too.
+        let _ =
+            start.repairs.update(|record| record.note(Finding::Blank, &error.to_string())).await;
+    }
+    found
+}
+
+async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
+    let (config, runtime) = (start.config, start.runtime);
     let resolved = look_up(config, runtime).await;
     config.check_bootstrap(&resolved).map_err(StartError::Bootstrap)?;
     let member = |(name, urls): &(String, Vec<_>)| {
@@ -87,8 +119,19 @@ pub(super) async fn new_member(
         initial_members.iter().find(|member| member.name == config.name).map(|member| member.id);
     let own = own.expect("the check found this member among the initial members");
     let own_urls = texts(config.initial_self().unwrap_or_default());
+    if start.peer_urls().is_empty() {
+        start.listen().await;
+    }
+    let is_known = start.repairs.finding().is_some();
     match config.initial_cluster_state {
         ClusterState::New => {
+            // A discovery service rejects a member that has registered before.
+            if config.discovery.is_some()
+                && let Some(found) = ask_others(start, false).await
+                && let Some(id) = found.predecessor(&config.name, &own_urls)
+            {
+                return Err(known(id));
+            }
             let named: Vec<(String, Vec<String>)> = if let Some(discovery) = &config.discovery {
                 let members = join(runtime, discovery, own, &config.cluster_text()).await?;
                 members.into_iter().map(|urls| (String::new(), texts(&urls))).collect()
@@ -106,9 +149,26 @@ pub(super) async fn new_member(
             let (cluster_id, initial_members, entries) =
                 bootstrap_entries(&named, token).map_err(StartError::Bootstrap)?;
             // NB: With a discovery service, the flags do not name the others. So this member asks them only now.
-            let check =
-                |found: &PeerView| may_bootstrap(own, &initial_members.voters, cluster_id, found);
-            let running = wait_for_end(runtime, tls, &named, &own_urls, check).await?;
+            start.named.extend(named.iter().flat_map(|(_, urls)| urls.clone()));
+            let ids = &initial_members.voters;
+            let check = |found: &PeerView| {
+                // With a token of its own, an operator asks for another cluster at the same URLs.
+                let is_same = found.cluster_id == cluster_id
+                    || token == DEFAULT_TOKEN
+                    || found.members.iter().any(|member| ids.contains(&member.id));
+                match found.predecessor(&config.name, &own_urls) {
+                    Some(id) if is_same => Err(known(id)),
+                    _ => may_bootstrap(own, ids, cluster_id, found),
+                }
+            };
+            let running = wait_for_end(start, check).await?;
+            if is_known
+                && running
+                    .as_ref()
+                    .is_none_or(|found| found.members.iter().all(|member| member.id != own))
+            {
+                return Err(known(own));
+            }
             // NB: The cluster may have begun with an older release. A higher store would end the time in which it can go back.
             let level = running.map_or(FormatLevel::NEWEST, |found| found.store_level);
             Ok(NewMember {
@@ -119,20 +179,31 @@ pub(super) async fn new_member(
             })
         }
         ClusterState::Existing => {
-            let all = initial_members.iter().map(|member| &member.peer_urls);
-            let Some(found) = ask_others(runtime, tls, all, &own_urls, true).await else {
+            let mut found = ask_others(start, true).await;
+            if found.is_none() {
+                // The members in the flags may have left long ago.
+                start.listen().await;
+                found = ask_others(start, false).await;
+            }
+            let Some(found) = found else {
+                if is_known {
+                    return Err(known(own));
+                }
                 return Err(StartError::Bootstrap(
                     "cannot fetch cluster info from peer urls: could not retrieve cluster \
                      information from the given URLs"
                         .to_owned(),
                 ));
             };
+            if let Some(id) = found.predecessor(&config.name, &own_urls) {
+                return Err(known(id));
+            }
             suits(config, &found.members).map_err(StartError::Bootstrap)?;
             let id =
                 datadir::find_self(&found.members, &own_urls).expect("it was found a moment ago");
             let me = found.members.iter().find(|member| member.id == id);
             if me.is_some_and(|member| !member.client_urls.is_empty()) {
-                return Err(known(id));
+                return Err(started(id));
             }
             if found.is_etcd {
                 return Err(mixed(&found.url));
@@ -146,6 +217,11 @@ pub(super) async fn new_member(
 }
 
 fn known(id: NodeId) -> StartError {
+    StartError::Known(id.0)
+}
+
+/// Returns the error for a member that has run before, in a cluster of etcd or under another name.
+fn started(id: NodeId) -> StartError {
     StartError::Bootstrap(format!(
         "member {:x} has already been bootstrapped. Start it with its data directory. If that is lost, {}",
         id.0,
@@ -163,16 +239,12 @@ fn mixed(url: &str) -> StartError {
 /// Waits as long as `check` finds that another cluster runs at the URLs of the initial members. Returns the response of a
 /// member that runs already.
 async fn wait_for_end(
-    runtime: &Runtime,
-    tls: &Certificates,
-    initial_members: &[(String, Vec<String>)],
-    own: &[String],
+    start: &mut Recovery<'_>,
     check: impl Fn(&PeerView) -> Result<Option<String>, StartError>,
 ) -> Result<Option<PeerView>, StartError> {
-    let (mut seen, mut warned) = (None, None);
+    let (runtime, mut seen, mut warned) = (start.runtime, None, None);
     loop {
-        let all = initial_members.iter().map(|(_, urls)| urls);
-        let found = ask_others(runtime, tls, all, own, false).await;
+        let found = ask_others(start, false).await;
         let now = runtime.now();
         let is_due = |last: Option<Instant>, after| last.is_none_or(|last| now - last >= after);
         match found {
@@ -207,7 +279,7 @@ fn may_bootstrap(
     }
     let me = found.members.iter().find(|member| member.id == own);
     if me.is_some_and(|member| !member.client_urls.is_empty()) {
-        return Err(known(own));
+        return Err(started(own));
     }
     if found.cluster_id != cluster_id {
         // Nobody can publish URLs without a majority. So this peer is alone, and maybe it has wrong flags.
@@ -247,7 +319,7 @@ fn suits(config: &Config, members: &[Member]) -> Result<(), String> {
     Ok(())
 }
 
-/// Asks the other members for the list of members, and returns the newest one. `all` has the peer URLs of each member. It asks
+/// Asks the other members for the list of members, and returns the newest one. It asks
 /// all of them at the same time, so members that do not respond delay the start only once.
 ///
 /// A member that lags may not know yet that this member was added. It may even name another member at the same URL,
@@ -258,17 +330,16 @@ fn suits(config: &Config, members: &[Member]) -> Result<(), String> {
 ///
 /// A member that `joins` needs a response, so the log says why a peer gives none. Initial members often start before their
 /// peers.
-async fn ask_others<'m>(
-    runtime: &Runtime,
-    tls: &Certificates,
-    all: impl Iterator<Item = &'m Vec<String>>,
-    own: &[String],
-    joins: bool,
-) -> Option<PeerView> {
-    let others = all.filter(|urls| *urls != own).flatten();
-    let asked = others.map(|url| ask(runtime, tls, url, joins).boxed());
+async fn ask_others(start: &mut Recovery<'_>, joins: bool) -> Option<PeerView> {
+    let (urls, runtime, tls) = (start.peer_urls(), start.runtime, start.repairs.tls.as_ref());
+    let asked = urls.iter().map(|url| ask(runtime, tls, url, joins).boxed());
+    let (config, own_urls) = (start.config, start.own_urls());
+    // A cluster that has this URL by mistake calls too. It must not keep this member from starting.
+    let is_relevant = |found: &PeerView| {
+        start.named.contains(&found.url) || found.predecessor(&config.name, &own_urls).is_some()
+    };
     let mut newest: Option<PeerView> = None;
-    for response in join_all(asked).await.into_iter().flatten() {
+    for response in join_all(asked).await.into_iter().flatten().filter(is_relevant) {
         let rank = |response: &PeerView| (!response.is_etcd, response.applied_index);
         if newest.as_ref().is_none_or(|newest| rank(&response) > rank(newest)) {
             newest = Some(response);
@@ -278,12 +349,17 @@ async fn ask_others<'m>(
 }
 
 /// Asks the member at a URL for the members of its cluster.
-async fn ask(runtime: &Runtime, tls: &Certificates, url: &str, joins: bool) -> Option<PeerView> {
-    let error = match describe(runtime, url, tls.dial.as_ref(), None).await {
+async fn ask(
+    runtime: &Runtime,
+    tls: Option<&Arc<ClientTls>>,
+    url: &str,
+    joins: bool,
+) -> Option<PeerView> {
+    let error = match describe(runtime, url, tls, None).await {
         Ok(found) => return Some(peer_view(url, found)),
         Err(error) => error,
     };
-    let asked = ask_etcd(runtime, url, tls.dial.as_ref());
+    let asked = ask_etcd(runtime, url, tls);
     let response = timeout(runtime, ETCD_TIMEOUT, asked).await.ok().flatten();
     if joins && response.is_none() {
         warn!(address = url, error = error.message(), "failed to get cluster response");
@@ -292,6 +368,8 @@ async fn ask(runtime: &Runtime, tls: &Certificates, url: &str, joins: bool) -> O
 }
 
 fn peer_view(url: &str, found: DescribeResponse) -> PeerView {
+    let bound =
+        found.members.iter().filter(|it| it.store_id != 0).map(|it| NodeId(it.id)).collect();
     let members = found.members.into_iter().map(|member| Member {
         id: NodeId(member.id),
         peer_urls: member.peer_urls,
@@ -307,6 +385,7 @@ fn peer_view(url: &str, found: DescribeResponse) -> PeerView {
         cluster_level: FormatLevel::new(found.cluster_level),
         store_level: FormatLevel::new(found.store_level),
         members: members.collect(),
+        bound,
     }
 }
 
@@ -336,6 +415,7 @@ fn read_etcd(url: &str, head: &str, body: &[u8]) -> Option<PeerView> {
         cluster_level: FormatLevel::FIRST,
         store_level: FormatLevel::FIRST,
         members: serde_json::from_slice(body).ok()?,
+        bound: Vec::new(),
     })
 }
 

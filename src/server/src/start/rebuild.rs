@@ -1,168 +1,121 @@
-//! Copies the state of another member at the start, if the operator asked for it
-//! ([`server::rebuild`](mainstay_store::datadir::rebuild)).
+//! Replaces the store with a copy from another member ([`rebuild`]).
 //!
-//! The member asks the other members until one of them sends a complete copy. It begins with those that its flags name, and
-//! reads the old store only if they do not help. It prefers the leader. If nobody leads, any member will do, because a cluster
-//! may need this member for its quorum. A member that the alarm CORRUPT names refuses to send a copy.
+//! The member prefers the leader. If nobody leads, any member will do, because the cluster may need
+//! this one for its quorum. A member whose own data is damaged or wrong sends no copy.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mainstay_config::{Config, texts};
 use mainstay_proto::internal::CopyStateRequest;
-use mainstay_runtime::{LogLimit, Runtime, timeout};
-use mainstay_store::cluster::alarms::CORRUPT;
+use mainstay_runtime::timeout;
 use mainstay_store::codec::chunks::decode_chunk;
-use mainstay_store::command::{AlarmAction, Op};
-use mainstay_store::datadir::DataDirPaths;
-use mainstay_store::datadir::rebuild::{self, Copy, Identity};
-use mainstay_store::wal::WalOptions;
+use mainstay_store::datadir::read_store_id;
+use mainstay_store::datadir::rebuild::{self, Identity};
+use mainstay_store::datadir::repair::Repair;
+use mainstay_store::storage::{Storage, generations};
 use tonic::Status;
-use tracing::{info, warn};
+use tracing::info;
 
-use super::{Certificates, StartError, hex};
-use crate::common::ServeError;
-use crate::frontend::LocalMember;
+use super::recovery::{Obstacle, Recovery};
+use super::{StartError, hex};
+use crate::common::Shares;
+use crate::driver::Incoming;
 use crate::transport::STALL_MAX;
 use crate::transport::grpc::{client_at, show_life};
 
 /// How long to wait for the beginning of a copy.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause before the member asks all others again.
-const PAUSE: Duration = Duration::from_secs(1);
-
-/// How often the log repeats why a member did not send its state.
-const WARN_INTERVAL: Duration = Duration::from_secs(30);
-
-/// Copies the state if there is a request for it. Returns whether the alarm of this member may still be on because of its
-/// former state.
-pub(super) async fn rebuild(
-    config: &Config,
-    runtime: &Runtime,
-    paths: &DataDirPaths,
-    log_options: WalOptions,
-    tls: &Certificates,
-) -> Result<bool, StartError> {
-    let disk = runtime.disk();
-    if !rebuild::is_requested(&*disk, paths) {
-        return Ok(rebuild::is_noted(&*disk, paths));
-    }
-    let identity = rebuild::identity(&*disk, paths, log_options)?;
-    let own = texts(&config.initial_advertise_peer_urls);
-    let given = config.initial_cluster.iter().flat_map(|(_, urls)| texts(urls));
-    let mut urls: BTreeSet<String> = given.filter(|url| !own.contains(url)).collect();
-    info!(
-        "local-member-id" = hex(identity.id.0),
-        ?urls,
-        "rebuilding the store from another member"
-    );
-    let problems = LogLimit::new(runtime, WARN_INTERVAL);
-    let mut has_read_store = false;
-    loop {
-        for from_leader in [true, false] {
-            for url in &urls {
-                match copy(runtime, paths, tls, &identity, url, from_leader).await {
-                    Ok(()) => {
-                        info!(url, "rebuilt the store");
-                        return Ok(true);
-                    }
-                    Err(error) => problems.log(url, &error, |since, left_out| {
-                        warn!(
-                            url,
-                            error, since, left_out, "this member did not send a usable state"
-                        );
-                    }),
+impl Recovery<'_> {
+    /// Asks each peer once for a copy, until one sends it.
+    pub(super) async fn rebuild(&mut self, reason: &str) -> Result<(), Obstacle> {
+        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        // A rebuild needs an intact WAL and store id. So their errors never lead back here.
+        let store_id = read_store_id(disk, paths)?;
+        let identity = self.identity()?;
+        let mut peers = self.survey(Some(identity.id)).await?;
+        peers.retain(|(_, peer)| peer.cluster_id == identity.cluster_id.0);
+        let mut obstacle = "no other member responds".to_owned();
+        for (url, peer) in peers {
+            if peer.replaced_store_id == store_id {
+                return Err(Obstacle::Other(StartError::replaced()));
+            }
+            let own = peer.members.iter().find(|member| member.id == identity.id.0);
+            if peer.is_subject_removed && peer.replaced_store_id == 0 {
+                return Err(Obstacle::Other(StartError::Removed(identity.id.0)));
+            }
+            if own.is_none_or(|own| own.store_id != 0 && own.store_id != store_id) {
+                obstacle = format!("the member at {url} does not know this data directory");
+                continue;
+            }
+            match self.copy(&identity, &url).await {
+                Ok(storage) => {
+                    let dir = storage.dir();
+                    storage.close().wait();
+                    self.runtime.crash_point("copy_complete");
+                    rebuild::switch(disk, paths, &dir, self.runtime.random_u64())?;
+                    self.runtime.crash_point("store_rebuilt");
+                    info!(url, "rebuilt the store");
+                    return Ok(self.repaired(Repair::Rebuild, reason).await?);
+                }
+                Err(error) => {
+                    obstacle = format!("the member at {url} sent no usable state: {error}")
                 }
             }
         }
-        if !has_read_store {
-            has_read_store = true;
-            let known = rebuild::known_members(&*disk, paths);
-            let others = known.into_iter().filter(|member| member.id != identity.id);
-            urls.extend(others.flat_map(|member| member.peer_urls));
-        }
-        if urls.is_empty() {
-            return Err(StartError::Bootstrap(format!(
-                "cannot rebuild member {:x}: no other member is known; name one in --initial-cluster, or delete member/rebuild in \
-                 the data directory to cancel the request",
-                identity.id.0
-            )));
-        }
-        runtime.sleep(PAUSE).await;
+        Err(Obstacle::Temporary(obstacle))
     }
-}
 
-async fn copy(
-    runtime: &Runtime,
-    paths: &DataDirPaths,
-    tls: &Certificates,
-    identity: &Identity,
-    url: &str,
-    from_leader: bool,
-) -> Result<(), String> {
-    let text = |status: Status| status.message().to_owned();
-    let mut client = client_at(runtime, url, tls.dial.as_ref()).map_err(text)?;
-    let request = CopyStateRequest {
-        cluster_id: identity.cluster_id.0,
-        member_id: identity.id.0,
-        least_index: identity.base.0,
-        from_leader,
-    };
-    let late = |_| "it sends nothing".to_owned();
-    let response =
-        timeout(runtime, BEGIN_TIMEOUT, client.copy_state(request)).await.map_err(late)?;
-    let mut parts = response.map_err(text)?.into_inner();
-    let disk = runtime.disk();
-    let mut copy = Copy::begin(&*disk, paths, identity.cluster_id).map_err(|e| e.to_string())?;
-    let received = async {
-        loop {
-            let part = timeout(runtime, STALL_MAX, parts.message()).await.map_err(late)?;
-            let Some(part) = part.map_err(text)? else { return Ok(()) };
-            let (part, _) = decode_chunk(part).map_err(|error| error.to_string())?;
-            copy.take(part).map_err(|error| error.to_string())?;
+    /// Reads the identity from the WAL. That takes long, so the attempts share the result.
+    fn identity(&mut self) -> Result<Identity, Obstacle> {
+        if let Some(identity) = self.identity {
+            return Ok(identity);
         }
-    };
-    let received: Result<(), String> = tokio::select! {
-        biased;
-        received = received => received,
-        never = show_life(runtime, client) => never,
-    };
-    match received {
-        Ok(()) => {
-            runtime.crash_point("copy_complete");
-            copy.put_in_force().map_err(|error| error.to_string())?;
-            runtime.crash_point("store_rebuilt");
-            Ok(())
-        }
-        Err(error) => {
-            if let Err(error) = copy.discard() {
-                // The next start of this member deletes the directory.
-                warn!(%error, "an incomplete copy was not removed");
-            }
-            Err(error)
-        }
+        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        // This deletes the incomplete copies of earlier starts, if the current store is known.
+        let _ = generations::current(disk, &paths.stores);
+        Ok(*self.identity.insert(rebuild::identity(disk, paths, self.log_options)?))
     }
-}
 
-/// Clears the alarm CORRUPT of this member, whose data is right again. Repeats this until a leader takes it.
-pub(super) async fn clear_alarm(runtime: &Runtime, paths: &DataDirPaths, local: &LocalMember) {
-    let member = local.id();
-    while local.reader().is_corrupt(member) {
-        let action = AlarmAction::Deactivate;
-        match local.propose(Op::Alarm { action, member: member.0, alarm: CORRUPT }).await {
-            Ok(_) => info!(
-                alarm = "CORRUPT",
-                "cleared the alarm of this member, because its store is rebuilt"
-            ),
-            Err(ServeError::Stopped) => return,
-            Err(error) => {
-                warn!(%error, "the alarm CORRUPT of this member is still on");
-                runtime.sleep(PAUSE).await;
+    /// Receives the state of the member at a URL into a new generation.
+    async fn copy(
+        &self,
+        identity: &Identity,
+        url: &str,
+    ) -> Result<Storage, Box<dyn std::error::Error + Send + Sync>> {
+        let (runtime, disk, paths) = (self.runtime, &*self.runtime.disk(), &self.repairs.paths);
+        let text = |status: Status| status.message().to_owned();
+        let mut client = client_at(runtime, url, self.repairs.tls.as_ref()).map_err(text)?;
+        let request = CopyStateRequest {
+            cluster_id: identity.cluster_id.0,
+            member_id: identity.id.0,
+            least_index: identity.base.0,
+            from_leader: false,
+        };
+        let response = timeout(runtime, BEGIN_TIMEOUT, client.copy_state(request)).await?;
+        let mut parts = response.map_err(text)?.into_inner();
+        info!(
+            "local-member-id" = hex(identity.id.0),
+            url, "rebuilding the store from another member"
+        );
+        self.make_room()?;
+        let reserve_bytes = Shares::of(disk, paths).reserve_bytes;
+        let mut incoming =
+            Incoming::begin(runtime, paths.stores.clone(), reserve_bytes, identity.cluster_id)
+                .await?;
+        let received = async {
+            while let Some(part) =
+                timeout(runtime, STALL_MAX, parts.message()).await?.map_err(text)?
+            {
+                let (part, _) = decode_chunk(part)?;
+                self.repairs.show_received(&part);
+                incoming.take(part).await?;
             }
+            Ok(incoming.finish().await?)
+        };
+        tokio::select! {
+            biased;
+            received = received => received,
+            never = show_life(runtime, client) => never,
         }
-    }
-    if let Err(error) = rebuild::forget(&*runtime.disk(), paths) {
-        warn!(%error, "the next start of this member clears its alarm again");
     }
 }

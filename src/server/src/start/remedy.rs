@@ -10,12 +10,7 @@ use crate::common::REPLACE;
 
 /// Adds the remedy to an error that reports lost data.
 pub(super) fn add(error: StartError, config: &Config, has_store: bool) -> StartError {
-    let loss = match &error {
-        StartError::Boot(error) => error.loss(),
-        StartError::Restore(_) => Some(Loss::Promises),
-        _ => None,
-    };
-    match loss {
+    match error.loss() {
         Some(loss) => {
             StartError::DataLost { error: Box::new(error), remedy: remedy(loss, config, has_store) }
         }
@@ -23,7 +18,8 @@ pub(super) fn add(error: StartError, config: &Config, has_store: bool) -> StartE
     }
 }
 
-fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
+/// Returns the commands for a loss.
+pub(super) fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
     // This drops a slash at the end.
     let data_dir: PathBuf = config.data_dir.components().collect();
     let (old, new) = (path(&data_dir), word(&format!("{}.new", data_dir.display())));

@@ -52,7 +52,10 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::{info, warn};
 
 use super::queue::{self, Lane, Queues, WINDOW_BYTES_MAX};
-use super::{Hello, Inbox, PeerAddress, REMOVED, SIGN_OF_LIFE_INTERVAL, STALL_MAX, protocol};
+use super::watermarks::Watermarks;
+use super::{
+    Hello, Inbox, OTHER_STORE, PeerAddress, REMOVED, SIGN_OF_LIFE_INTERVAL, STALL_MAX, protocol,
+};
 use crate::common::hex;
 
 /// The header that names the lane of a stream.
@@ -62,7 +65,7 @@ const LANE_HEADER: &str = "mainstay-lane";
 const CONNECTION_BATCHES_MAX: usize = 2;
 
 /// The pause before a lost connection is dialled again: the first value, and the maximum.
-const REDIAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+pub(crate) const REDIAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// The time limit for a call to another member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -120,6 +123,7 @@ struct Inner {
     changes: AtomicU64,
     inbox: Arc<dyn Inbox>,
     queues: Arc<Queues>,
+    watermarks: Watermarks,
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     /// Members that have connected but are not yet in a configuration that this member knows.
     introduced: Mutex<BTreeMap<NodeId, PeerAddress>>,
@@ -148,8 +152,10 @@ impl Inner {
 
     /// Returns the hello for a stream to a peer.
     fn hello(&self, to: NodeId) -> wire::PeerHello {
-        let own = &self.own;
+        let (own, to_store_id) = (&self.own, self.inbox.store_of(to));
         wire::PeerHello {
+            to_store_id: to_store_id.unwrap_or(0),
+            to_durable_index: to_store_id.map_or(0, |id| self.watermarks.of_peer(id)),
             cluster_id: own.cluster_id.0,
             member_id: own.member_id.0,
             to_member_id: to.0,
@@ -167,6 +173,10 @@ impl Inner {
     fn admit(&self, wire: &wire::PeerHello) -> Result<NodeId, Status> {
         let hello = read_hello(wire);
         self.inbox.admit(&hello).map_err(Status::failed_precondition)?;
+        if let Err(proof) = self.watermarks.check(wire.to_durable_index) {
+            self.inbox.rolled_back(proof.clone());
+            return Err(Status::failed_precondition(proof));
+        }
         let supported = self.inbox.supported_level();
         if let Err(error) = level::check("cluster", protocol::cluster_level(wire), supported) {
             self.inbox.unreadable(error.to_string());
@@ -204,7 +214,9 @@ impl Inner {
     }
 
     /// Passes a peer's batch on to the inbox.
-    fn deliver(&self, from: NodeId, peer_metrics: &PeerMetrics, batch: wire::PeerBatch) {
+    fn deliver(&self, hello: &wire::PeerHello, peer_metrics: &PeerMetrics, batch: wire::PeerBatch) {
+        let from = NodeId(hello.member_id);
+        self.watermarks.note_peer(hello.store_id, batch.durable_index);
         peer_metrics.received_bytes.add_len(batch.encoded_len());
         let mut messages = Vec::with_capacity(batch.messages.len());
         for message in batch.messages {
@@ -246,6 +258,7 @@ fn read_hello(hello: &wire::PeerHello) -> Hello {
         cluster_id: ClusterId(hello.cluster_id),
         member_id: NodeId(hello.member_id),
         to: NodeId(hello.to_member_id),
+        to_store_id: Some(hello.to_store_id).filter(|id| *id != 0),
         name: hello.name.clone(),
         peer_urls: hello.peer_urls.clone(),
         store_id: hello.store_id,
@@ -255,7 +268,7 @@ fn read_hello(hello: &wire::PeerHello) -> Hello {
 
 fn encode_batch(messages: &[Envelope]) -> wire::PeerBatch {
     let messages = messages.iter().map(messages::encode).collect();
-    wire::PeerBatch { hello: None, messages }
+    wire::PeerBatch { messages, ..wire::PeerBatch::default() }
 }
 
 struct Peer {
@@ -307,6 +320,7 @@ impl Transport {
                 changes: AtomicU64::new(0),
                 inbox,
                 queues: Queues::new(budget),
+                watermarks: Watermarks::default(),
                 peers,
                 introduced,
                 backs,
@@ -355,7 +369,7 @@ impl Transport {
     }
 
     /// Returns a client with a connection of its own. The peer may be silent for `patience` longer than usual.
-    pub(super) fn dial_again(&self, id: NodeId, patience: Duration) -> Result<Client, Status> {
+    pub(crate) fn dial_again(&self, id: NodeId, patience: Duration) -> Result<Client, Status> {
         let Inner { runtime, tls, silence, peers, .. } = &*self.inner;
         // The control lane may still wait for its next attempt, or it has found a URL that works.
         let url = lock(peers).get(&id).and_then(|peer| {
@@ -381,6 +395,17 @@ impl Transport {
     /// Returns the cluster's id.
     pub(crate) fn cluster_id(&self) -> ClusterId {
         self.inner.own.cluster_id
+    }
+
+    /// Returns the data directory of a member, if it is known.
+    pub(crate) fn store_of(&self, id: NodeId) -> Option<u64> {
+        let own = &self.inner.own;
+        if id == own.member_id { Some(own.store_id) } else { self.inner.inbox.store_of(id) }
+    }
+
+    /// Returns the watermarks that travel with the messages.
+    pub(crate) fn watermarks(&self) -> &Watermarks {
+        &self.inner.watermarks
     }
 
     /// Returns the runtime.
@@ -450,16 +475,17 @@ fn limited(client: Client) -> Client {
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)
 }
 
-/// Asks the member at a URL for the members of the cluster. A member does this before it starts.
+/// Asks the member at a URL for the members of its cluster, and what has become of `subject`.
 pub async fn describe(
     runtime: &Runtime,
     url: &str,
     tls: Option<&Arc<ClientTls>>,
-    cluster_id: Option<ClusterId>,
+    subject: Option<NodeId>,
 ) -> Result<wire::DescribeResponse, Status> {
     let call = async {
         let mut client = client_at(runtime, url, tls)?;
-        let request = wire::DescribeRequest { cluster_id: cluster_id.map_or(0, |id| id.0) };
+        let request =
+            wire::DescribeRequest { cluster_id: 0, subject_id: subject.map_or(0, |id| id.0) };
         client.describe(request).await
     };
     in_time(runtime, call).await
@@ -517,7 +543,10 @@ impl Transport {
     pub(crate) fn set_peers(&self, mut addresses: BTreeMap<NodeId, PeerAddress>) {
         self.inner.changes.fetch_add(1, Ordering::Relaxed);
         let mut introduced = lock(&self.inner.introduced);
-        introduced.retain(|id, _| !addresses.contains_key(id));
+        // A member whose URL now belongs to another one was removed or replaced.
+        introduced.retain(|id, known| {
+            !addresses.contains_key(id) && addresses.values().all(|address| address != known)
+        });
         addresses.extend(introduced.iter().map(|(id, address)| (*id, address.clone())));
         drop(introduced);
         let mut peers = lock(&self.inner.peers);
@@ -583,10 +612,12 @@ impl Dialer {
                     if is_control || lock(&self.link).is_some() {
                         self.warn(&url, status);
                     }
-                    if status.code() == tonic::Code::FailedPrecondition
-                        && status.message() == REMOVED
-                    {
-                        self.inner.inbox.removed();
+                    match (status.code(), status.message()) {
+                        (tonic::Code::FailedPrecondition, REMOVED) => self.inner.inbox.removed(),
+                        (tonic::Code::FailedPrecondition, OTHER_STORE) => {
+                            self.inner.inbox.disputed(&url)
+                        }
+                        _ => {}
                     }
                 }
             }
@@ -633,6 +664,7 @@ impl Dialer {
                 next = next_batch(&mut self.messages, &back) => match next {
                     Some((place, mut batch)) => {
                         batch.hello = Some(self.inner.hello(self.id));
+                        batch.durable_index = self.inner.watermarks.own();
                         self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
                         place.send(Ok(batch));
                     }
@@ -657,7 +689,7 @@ impl Dialer {
         let room = buggify!("transport_waits_for_each_batch", 1, CONNECTION_BATCHES_MAX);
         let (batches, stream) = mpsc::channel(room);
         let hello =
-            wire::PeerBatch { hello: Some(self.inner.hello(self.id)), messages: Vec::new() };
+            wire::PeerBatch { hello: Some(self.inner.hello(self.id)), ..Default::default() };
         batches.try_send(hello).expect("the channel is new");
         let client = limited(PeerClient::new(channel.clone()));
         let mut opener = client.clone();
@@ -695,9 +727,9 @@ impl Dialer {
                 },
                 () = &mut control_lost => return Ok(()),
                 next = next_batch(&mut self.messages, &batches) => {
-                    let Some((place, batch)) = next.filter(|_| !buggify!("transport_hangs_up")) else {
-                        return Ok(());
-                    };
+                    let next = next.filter(|_| !buggify!("transport_hangs_up"));
+                    let Some((place, mut batch)) = next else { return Ok(()) };
+                    batch.durable_index = self.inner.watermarks.own();
                     self.peer_metrics.sent_bytes.add_len(batch.encoded_len());
                     place.send(batch);
                 }
@@ -725,14 +757,13 @@ impl Dialer {
     }
 
     /// Handles messages from the peer on the stream that this member has opened. Each such batch has a hello.
-    fn hear(&self, batch: wire::PeerBatch) {
+    fn hear(&self, mut batch: wire::PeerBatch) {
         // NB: A member that lost its data is rejected when it dials. Reject its messages here too.
-        let admitted = batch
-            .hello
-            .as_ref()
-            .is_some_and(|hello| hello.member_id == self.id.0 && self.inner.admit(hello).is_ok());
-        if admitted {
-            self.inner.deliver(self.id, &self.peer_metrics, batch);
+        if let Some(hello) = batch.hello.take()
+            && hello.member_id == self.id.0
+            && self.inner.admit(&hello).is_ok()
+        {
+            self.inner.deliver(&hello, &self.peer_metrics, batch);
         }
     }
 }
@@ -759,7 +790,7 @@ fn probe(runtime: &Runtime, mut client: PeerClient<Channel>, cluster_id: Cluster
     let runtime = runtime.clone();
     Box::pin(async move {
         let began = runtime.now();
-        let request = wire::DescribeRequest { cluster_id: cluster_id.0 };
+        let request = wire::DescribeRequest { cluster_id: cluster_id.0, subject_id: 0 };
         client.describe(request).await.ok().map(|_| runtime.now() - began)
     })
 }
@@ -837,7 +868,7 @@ pub(crate) async fn serve_exchange(
             if std::mem::replace(&mut changes, now) != now && inner.admit(&hello).is_err() {
                 break;
             }
-            inner.deliver(from, &peer_metrics, batch);
+            inner.deliver(&hello, &peer_metrics, batch);
         }
         // The peer may have opened a newer stream in the meantime.
         lock(&inner.backs).retain(|_, back| !back.batches.same_channel(&alive));

@@ -24,6 +24,7 @@ pub mod grpc;
 mod protocol;
 mod queue;
 pub(crate) mod snapshot;
+mod watermarks;
 
 use std::time::Duration;
 
@@ -45,6 +46,10 @@ pub(crate) const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(1);
 /// The header with the id of a snapshot's transfer.
 pub(crate) const TRANSFER_HEADER: &str = "mainstay-transfer";
 
+/// The header with the id of a data directory: the one that a snapshot is meant for, or the one that
+/// a rejoining member is about to create.
+pub(crate) const STORE_HEADER: &str = "mainstay-store";
+
 /// The address of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAddress {
@@ -61,6 +66,8 @@ pub struct Hello {
     pub member_id: NodeId,
     /// The member that the sender wants to reach. In the template of a hello, it is the sender's own id.
     pub to: NodeId,
+    /// The data directory that the sender expects there, if it knows one.
+    pub to_store_id: Option<u64>,
     /// Its name.
     pub name: String,
     /// The peer URLs of the sender.
@@ -79,6 +86,9 @@ pub trait Inbox: Send + Sync + 'static {
     /// # Errors
     /// The reason as a string. The peer gets this message.
     fn admit(&self, hello: &Hello) -> Result<(), &'static str>;
+
+    /// Returns the data directory of a member, if it has published one.
+    fn store_of(&self, member: NodeId) -> Option<u64>;
 
     /// Returns the highest format level that this member supports.
     fn supported_level(&self) -> FormatLevel;
@@ -101,7 +111,18 @@ pub trait Inbox: Send + Sync + 'static {
     /// A peer rejected this member's stream, because this member was removed from the cluster. This is
     /// permanent.
     fn removed(&self);
+
+    /// The peer at this URL knows this member by another data directory.
+    fn disputed(&self, url: &str);
+
+    /// A peer proves that this member's WAL has lost entries. The member must stop.
+    fn rolled_back(&self, proof: String);
 }
 
 /// The message with which a removed member is rejected.
 pub(crate) const REMOVED: &str = "removed member";
+
+/// The message with which a member is rejected whose id belongs to another data directory, or was
+/// replaced. Release 0.2.0 sends the same words.
+pub(crate) const OTHER_STORE: &str =
+    "the member lost its data directory and must be replaced: remove it, then add it anew";

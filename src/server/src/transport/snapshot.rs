@@ -17,7 +17,7 @@ use tokio::sync::{Notify, mpsc};
 use tonic::{Code, Request, Status};
 
 use super::grpc::{Batches, Transport, lock};
-use super::{RESUME_WITHIN, STALL_MAX, TRANSFER_HEADER};
+use super::{RESUME_WITHIN, STALL_MAX, STORE_HEADER, TRANSFER_HEADER};
 
 /// The pause before the sender dials again.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -93,6 +93,9 @@ impl Outgoing<'_> {
         let (parts, stream) = mpsc::channel(1);
         let mut request = Request::new(Batches(stream));
         request.metadata_mut().insert(TRANSFER_HEADER, self.id.into());
+        if let Some(store_id) = self.transport.store_of(self.envelope.to) {
+            request.metadata_mut().insert(STORE_HEADER, store_id.into());
+        }
         let mut reports = client.transfer_snapshot(request).await?.into_inner();
         let ended = || Status::unavailable("the receiver has ended the transfer");
         let from = reports.message().await?.ok_or_else(ended)?.chunks;

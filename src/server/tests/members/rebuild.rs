@@ -6,6 +6,7 @@ use mainstay_runtime::files::Files;
 use mainstay_store::cluster::alarms::CORRUPT;
 use mainstay_store::command::{AlarmAction, Op};
 use mainstay_store::datadir::DataDirPaths;
+use mainstay_store::datadir::repair::{Record, Repair};
 use mainstay_store::storage::generations;
 
 use super::*;
@@ -70,13 +71,15 @@ fn the_alarm_ends_although_the_member_was_killed_after_the_rebuild() {
         server.stop().await;
     });
     closed(dir);
-    // The member leaves this file when it uses the copy.
-    let note = &dir.join("member/rebuilt");
-    std::fs::write(note, "").expect("written");
+    // The member records this when it has switched to the copy.
+    let paths = &DataDirPaths::new(dir, None);
+    let record = Record { unfinished: Some(Repair::Rebuild), ..Record::default() };
+    record.write(&Files, paths).expect("written");
     run(|rt| async move {
         let server = start(config(dir, &[]), rt).await.expect("started");
         let local = server.local();
-        assert!(!local.reader().is_corrupt(local.id()) && !note.exists());
+        assert!(!local.reader().is_corrupt(local.id()));
+        assert_eq!(Record::read(&Files, paths).unfinished, None);
         server.stop().await;
     });
 }

@@ -37,8 +37,8 @@ async fn exchange(
     };
     let message = wire::RaftEnvelope { from: NEWER, to, term, kind: Some(kind) };
     let batches = [
-        wire::PeerBatch { hello: Some(hello), messages: Vec::new() },
-        wire::PeerBatch { hello: None, messages: vec![message] },
+        wire::PeerBatch { hello: Some(hello), ..Default::default() },
+        wire::PeerBatch { messages: vec![message], ..Default::default() },
     ];
     let batches = futures_util::stream::iter(batches).chain(futures_util::stream::pending());
     let options = ChannelOptions::new(Address::Unix(dir.join("m.sock")));

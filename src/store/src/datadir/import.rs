@@ -102,6 +102,7 @@ pub fn import(
     let mut revision = 0;
     let mut report = |rows: u64| log("importing", &json!({ "rows": rows }));
     let fill = |dir: &Path| -> Result<_, ImportError> {
+        super::repair::forget(disk, paths)?;
         super::set_first_level(disk, paths, level)?;
         let restored = backup::take_over(&image, dir, &member, level, &mut report)?;
         revision = restored.revision.0;

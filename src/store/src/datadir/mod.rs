@@ -2,6 +2,7 @@
 //!
 //! - [`import`] takes over the directory of a stopped etcd member, by the steps in [`takeover`].
 //! - [`rebuild`] replaces the state of a member with a copy from another one.
+//! - [`repair`] records what is wrong with the directory, and keeps the data from before a repair.
 //! - [`salvage`] saves the data of a member that cannot start.
 //! - [`presence`] notices that files of a running member are gone.
 //! - [`force_new_cluster`] makes a member the only one of its cluster.
@@ -30,7 +31,7 @@
 //! - A directory in which a backup was not restored completely is rejected too. Otherwise, the member would serve an
 //!   empty store instead of the backup.
 //! - A bootstrapping member is rejected if a running member knows that it has started before. Its disk was wiped and its votes
-//!   are lost, so it must be replaced.
+//!   are lost, so it must rejoin under a new id.
 //!
 //! # The owner of a directory
 //!
@@ -66,6 +67,7 @@ pub mod import;
 mod markers;
 pub mod presence;
 pub mod rebuild;
+pub mod repair;
 pub mod salvage;
 pub mod takeover;
 
@@ -298,7 +300,8 @@ pub fn exists(disk: &dyn Disk, paths: &DataDirPaths) -> bool {
     disk.list(&paths.log).is_ok_and(|names| names.iter().any(|name| wal::is_segment(name)))
 }
 
-/// Creates a new member on an empty disk. `random` and `crash_point` come from the runtime.
+/// Creates a new member on an empty disk. `random` and `crash_point` come from the runtime. The
+/// first result of `random` becomes the store id.
 pub fn create(
     disk: &dyn Disk,
     paths: &DataDirPaths,
@@ -325,7 +328,7 @@ pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -
 /// Tells whether a backup can be restored here, because no data would be lost. A start or a restore that was interrupted
 /// may have left files without data.
 pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
-    let own = ["lock", "log", "store", "store-id", FIRST_LEVEL];
+    let own = ["lock", "log", "store", "store-id", FIRST_LEVEL, repair::FILE];
     Ok(is_unused(disk, &paths.member, |name| own.contains(&name))
         && is_unused(disk, &paths.log, wal::is_without_data)
         && read_mark(disk, paths)? != *LOG_MARK)
@@ -350,6 +353,7 @@ pub fn restore<E: From<BootError>>(
 ) -> Result<(), E> {
     let store_id = random();
     let restored = write_store_id(disk, paths, store_id, RESTORE_MARK)
+        .and_then(|()| repair::forget(disk, paths))
         .and_then(|()| remove_store(disk, paths))
         .map_err(E::from)
         .and_then(|()| create_with(disk, paths, new_member, log_options, random, crash_point, fill))
@@ -636,7 +640,8 @@ fn mark_log(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     write().map_err(io(&path))
 }
 
-fn read_store_id(disk: &dyn Disk, paths: &DataDirPaths) -> Result<u64, BootError> {
+/// Reads the id of the data directory.
+pub fn read_store_id(disk: &dyn Disk, paths: &DataDirPaths) -> Result<u64, BootError> {
     let path = store_id_path(paths);
     let read = || {
         let file = disk.open(&path, OpenMode::Read)?;

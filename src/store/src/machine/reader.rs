@@ -79,6 +79,13 @@ impl Reader {
         self.shared.read().auth_bytes
     }
 
+    /// Tells whether any client has ever changed a key or a user, or holds a lease.
+    pub fn has_writes(&self) -> bool {
+        self.revision() > Revision(1)
+            || self.auth().revision() > 1
+            || self.with_leases(Leases::len) > 0
+    }
+
     /// Estimates the memory of the leases, with their deadlines on a leader.
     pub fn lease_bytes(&self) -> usize {
         256 * self.shared.read().leases.len()

@@ -325,7 +325,7 @@ async fn look_at(shell: &Shell, member: Member) -> Outcome<Seen> {
         return Ok(seen);
     }
     let client = shell.peer_client(seen.member.peer_urls.clone())?;
-    if client.describe(DescribeRequest { cluster_id: 0 }, Some(PROBE)).await.is_ok() {
+    if client.describe(DescribeRequest::default(), Some(PROBE)).await.is_ok() {
         seen.program = Program::Mainstay;
     }
     Ok(seen)

@@ -1,0 +1,64 @@
+//! What a repair needs from the process: a mark after a crash, and a new start.
+
+use std::ffi::{CString, c_int};
+use std::io;
+use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+use std::sync::OnceLock;
+
+use mainstay_store::datadir::DataDirPaths;
+use mainstay_store::datadir::repair::{self, CRASH_MARK_OFFSET};
+
+static RECORD: OnceLock<CString> = OnceLock::new();
+
+/// Leaves a mark in the data directory if the process crashes, so that the next start verifies the
+/// store. LMDB trusts its pages, and a sector that cannot be read through a map raises SIGBUS.
+pub fn mark_crashes(paths: &DataDirPaths) {
+    let Ok(path) = CString::new(repair::path(paths).into_os_string().into_vec()) else { return };
+    RECORD.get_or_init(|| path);
+    for signal in [libc::SIGSEGV, libc::SIGBUS, libc::SIGABRT, libc::SIGFPE] {
+        // SAFETY: All zeros are a valid `sigaction`, and the handler is async-signal-safe.
+        unsafe {
+            let mut action: libc::sigaction = std::mem::zeroed();
+            action.sa_sigaction = on_crash as extern "C" fn(c_int) as usize;
+            action.sa_flags = libc::SA_RESETHAND | libc::SA_ONSTACK;
+            libc::sigaction(signal, &action, std::ptr::null_mut());
+        }
+    }
+}
+
+/// Sets the mark, and lets the signal end the process.
+extern "C" fn on_crash(signal: c_int) {
+    // SAFETY: The path is a C string that lives for ever, and these calls are async-signal-safe. If
+    // the file does not exist, the write fails without an effect.
+    unsafe {
+        if let Some(path) = RECORD.get() {
+            let file = libc::open(path.as_ptr(), libc::O_WRONLY);
+            libc::pwrite(file, [1_u8].as_ptr().cast(), 1, CRASH_MARK_OFFSET as libc::off_t);
+        }
+        libc::raise(signal);
+    }
+}
+
+/// Replaces this process with a new start of the program, under the same process id. So a repair
+/// needs no supervisor, and does not wait for the back-off of one. It returns only after an error.
+pub fn start_again() -> io::Error {
+    // LMDB lets a new program inherit its file, whose disk space would then never become free.
+    for entry in std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten() {
+        let target = std::fs::read_link(entry.path()).unwrap_or_default();
+        if target.to_string_lossy().contains("/data.mdb")
+            && let Ok(file) = entry.file_name().to_string_lossy().parse()
+        {
+            // SAFETY: This only sets a flag, and fails if the descriptor is closed.
+            unsafe { libc::fcntl(file, libc::F_SETFD, libc::FD_CLOEXEC) };
+        }
+    }
+    let mut args = std::env::args_os();
+    match std::env::current_exe() {
+        Ok(program) => {
+            Command::new(program).arg0(args.next().unwrap_or_default()).args(args).exec()
+        }
+        Err(error) => error,
+    }
+}

@@ -1,0 +1,177 @@
+//! The state of this member's repairs, which the start, the driver and the periodic tasks share.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+use std::{fmt, io};
+
+use mainstay_net::tls::ClientTls;
+use mainstay_runtime::{LogLimit, Runtime};
+use mainstay_store::datadir::DataDirPaths;
+use mainstay_store::datadir::repair::{Finding, Record, Repair};
+use mainstay_store::machine::snapshot::Chunk;
+use tracing::{error, info};
+
+/// How often the log repeats the progress of a repair, or why it waits.
+const LOG_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The most URLs that are remembered of callers. Anybody on the peer port can name further ones.
+const CALLERS_MAX: usize = 32;
+
+/// See the module docs.
+pub(crate) struct Repairs {
+    runtime: Runtime,
+    pub(crate) paths: DataDirPaths,
+    /// The value of `--auto-repair`.
+    pub(crate) is_automatic: bool,
+    /// The settings with which a repair dials its peers.
+    pub(crate) tls: Option<Arc<ClientTls>>,
+    /// Set while this member decides whether to stop for its rebuild, and when it has decided to.
+    pub(crate) is_leaving: AtomicBool,
+    /// Held while the record is written.
+    writing: tokio::sync::Mutex<()>,
+    state: Mutex<State>,
+    log: LogLimit,
+}
+
+#[derive(Default)]
+struct State {
+    record: Record,
+    progress: Option<Progress>,
+    callers: BTreeSet<String>,
+}
+
+/// A repair that runs or waits.
+#[derive(Clone, Debug)]
+pub(crate) struct Progress {
+    pub(crate) repair: Repair,
+    /// The reason why the repair cannot go on at the moment.
+    pub(crate) obstacle: Option<String>,
+    /// The bytes of rows that have arrived.
+    pub(crate) received_bytes: u64,
+    /// The size of the sender's store, or 0. It includes the index, which is not sent.
+    pub(crate) expected_bytes: u64,
+}
+
+impl Repairs {
+    pub(crate) fn new(
+        runtime: &Runtime,
+        paths: &DataDirPaths,
+        is_automatic: bool,
+        tls: Option<Arc<ClientTls>>,
+    ) -> Self {
+        Self {
+            runtime: runtime.clone(),
+            paths: paths.clone(),
+            is_automatic,
+            tls,
+            is_leaving: AtomicBool::new(false),
+            writing: tokio::sync::Mutex::default(),
+            state: Mutex::default(),
+            log: LogLimit::new(runtime, LOG_INTERVAL),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("a panic with this lock held ends the process")
+    }
+
+    /// Reads the record from the disk. The caller must have locked the directory.
+    pub(crate) fn load(&self) {
+        self.state().record = Record::read(&*self.runtime.disk(), &self.paths);
+    }
+
+    pub(crate) fn record(&self) -> Record {
+        self.state().record.clone()
+    }
+
+    pub(crate) fn finding(&self) -> Option<Finding> {
+        self.state().record.finding
+    }
+
+    /// Changes the record and makes it durable. After an error, only this process knows the change.
+    pub(crate) async fn update(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
+        let _writing = self.writing.lock().await;
+        change(&mut self.state().record);
+        let (record, disk, paths) = (self.record(), self.runtime.disk(), self.paths.clone());
+        let worker = self.runtime.worker("repair");
+        let written = worker.ask(move || record.write(&*disk, &paths)).await;
+        written
+            .unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
+            .inspect_err(|error| error!(%error, "the file member/repair cannot be written"))
+    }
+
+    /// Returns the reason why this member must not begin a repair by itself, if there is one.
+    pub(crate) fn refusal(&self) -> Option<&'static str> {
+        if !self.is_automatic {
+            return Some("--auto-repair is off");
+        }
+        let text = "this member was repaired three times in a day, so check its disk and memory";
+        self.state().record.is_exhausted(self.runtime.wall().as_secs()).then_some(text)
+    }
+
+    pub(crate) fn progress(&self) -> Option<Progress> {
+        self.state().progress.clone()
+    }
+
+    /// Shows that a repair runs, or with `None`, that none does.
+    pub(crate) fn show(&self, repair: Option<Repair>) {
+        let new =
+            |repair| Progress { repair, obstacle: None, received_bytes: 0, expected_bytes: 0 };
+        self.state().progress = repair.map(new);
+    }
+
+    /// Shows and logs why a repair waits. `error` says what is wrong with this member.
+    pub(crate) fn show_obstacle(&self, repair: Repair, obstacle: &str, error: &str) {
+        self.log.log("obstacle", obstacle, |since, left_out| {
+            let repair = repair.name();
+            error!(
+                repair,
+                obstacle, error, since, left_out, "the repair of this member is waiting"
+            );
+        });
+        let obstacle = Some(obstacle.to_owned());
+        self.state().progress =
+            Some(Progress { repair, obstacle, received_bytes: 0, expected_bytes: 0 });
+    }
+
+    /// Counts a part of another member's state, if it arrives for a repair.
+    pub(crate) fn show_received(&self, chunk: &Chunk) {
+        let mut state = self.state();
+        let Some(progress) = &mut state.progress else { return };
+        progress.obstacle = None;
+        match chunk {
+            Chunk::Header(header) => {
+                (progress.received_bytes, progress.expected_bytes) = (0, header.store_bytes)
+            }
+            Chunk::Rows(rows) => {
+                progress.received_bytes +=
+                    rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>()
+            }
+            Chunk::Tables(_) | Chunk::Trailer(_) => {}
+        }
+        let Progress { received_bytes, expected_bytes, .. } = *progress;
+        self.log.log("progress", "", |_, _| {
+            info!(received_bytes, expected_bytes, "receiving the state for the repair")
+        });
+    }
+
+    /// Remembers the URLs of a peer that expects a member here which this process is not, or not yet.
+    pub(crate) fn note_caller(&self, urls: impl IntoIterator<Item = String>) {
+        let callers = &mut self.state().callers;
+        let room = CALLERS_MAX - callers.len();
+        callers.extend(urls.into_iter().take(room));
+    }
+
+    /// Returns the URLs of those peers, and forgets them.
+    pub(crate) fn take_callers(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.state().callers)
+    }
+}
+
+impl fmt::Debug for Repairs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.record().fmt(f)
+    }
+}

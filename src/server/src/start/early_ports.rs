@@ -1,0 +1,108 @@
+//! What the ports of a member do before the member can serve them.
+//!
+//! - The peer ports reject each call, and note who has called. So a member without data learns where
+//!   its cluster is, even if its flags name nobody.
+//! - During a repair, the other ports answer probes, or a supervisor would kill the member. They speak
+//!   only HTTP/1, so gRPC clients fail to connect and use another member.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use http::{Response, StatusCode};
+use mainstay_net::grpc::{Grpc, Split};
+use mainstay_net::{Options, Protocols, Serving, serve};
+use mainstay_proto::internal::PeerBatch;
+use mainstay_runtime::{Address, BoxFuture, Listener, Runtime, Stream};
+use tonic::codec::Codec as _;
+use tonic::{Status, Streaming};
+
+use super::services::http_service;
+use crate::common::Repairs;
+use crate::transport::STORE_HEADER;
+
+/// The most bytes that are read of a hello.
+const HELLO_BYTES_MAX: usize = 16 << 10;
+
+/// A listening socket, and the server that uses it for the time being.
+pub(super) struct Port {
+    socket: Socket,
+    options: Options,
+    early: Option<Serving>,
+}
+
+impl Port {
+    pub(super) fn new(listener: Box<dyn Listener>, options: Options) -> Self {
+        let socket = Socket { address: listener.local_addr(), listener: Arc::new(listener.into()) };
+        Self { socket, options, early: None }
+    }
+
+    /// Rejects the calls of peers. `store_id` is the id that a new data directory would get.
+    pub(super) fn reject_peers(
+        &mut self,
+        runtime: &Runtime,
+        repairs: &Arc<Repairs>,
+        store_id: u64,
+    ) {
+        let repairs = repairs.clone();
+        let calls =
+            Router::new().fallback(move |call: Request| reject(call, repairs.clone(), store_id));
+        let pages = Router::new().fallback(async || StatusCode::SERVICE_UNAVAILABLE);
+        let service = Split::new(Grpc::new(runtime, &["mainstay.internal.Peer"], calls), pages);
+        self.early =
+            Some(serve(runtime, Box::new(self.socket.clone()), self.options.clone(), service));
+    }
+
+    /// Answers probes, unless the port does so already.
+    pub(super) fn answer_probes(&mut self, runtime: &Runtime, repairs: &Arc<Repairs>) {
+        self.early.get_or_insert_with(|| {
+            let mut options = self.options.clone();
+            options.protocols = Protocols::Http1;
+            let service = http_service(runtime, crate::http::repair_routes(repairs.clone()));
+            serve(runtime, Box::new(self.socket.clone()), options, service)
+        });
+    }
+
+    /// Closes the early connections, and returns the socket and its options for the real server.
+    pub(super) async fn hand_over(self) -> (Box<dyn Listener>, Options) {
+        if let Some(early) = self.early {
+            early.shutdown(Duration::ZERO).await;
+        }
+        (Box::new(self.socket), self.options)
+    }
+}
+
+async fn reject(call: Request, repairs: Arc<Repairs>, store_id: u64) -> Response<Body> {
+    if call.uri().path().ends_with("/Exchange") {
+        let decoder = mainstay_proto::Codec::<(), PeerBatch>::default().decoder();
+        let mut batches =
+            Streaming::new_request(decoder, call.into_body(), None, Some(HELLO_BYTES_MAX));
+        if let Ok(Some(PeerBatch { hello: Some(hello), .. })) = batches.message().await {
+            repairs.note_caller(hello.peer_urls);
+        }
+    }
+    let state = if repairs.progress().is_some() { "being repaired" } else { "starting" };
+    let mut status = Status::unavailable(format!("the member is {state}"));
+    status.metadata_mut().insert(STORE_HEADER, store_id.into());
+    status.into_http()
+}
+
+/// A listener that stays open when one of its servers ends.
+#[derive(Clone)]
+struct Socket {
+    address: Address,
+    listener: Arc<tokio::sync::Mutex<Box<dyn Listener>>>,
+}
+
+impl Listener for Socket {
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
+        Box::pin(async { self.listener.lock().await.accept().await })
+    }
+
+    fn local_addr(&self) -> Address {
+        self.address.clone()
+    }
+}

@@ -1,0 +1,389 @@
+//! Opens the data directory, and first creates or repairs it if that is necessary.
+//!
+//! There are two repairs. If the WAL is intact, the member [rebuilds](super::rebuild) its store and
+//! keeps its id. If votes or entries may be lost, it [rejoins](super::rejoin) under a new id.
+//!
+//! Invariants:
+//! - Nothing is moved before the cluster has confirmed the repair, and nothing is deleted before the
+//!   member serves again.
+//! - A start that is killed at any point leaves a directory from which the next one goes on.
+//! - While a repair waits, the member tries its own data again. So an error that passes, such as a
+//!   volume that was away for all members, needs no operator.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use mainstay_config::{Config, texts};
+use mainstay_proto::internal::DescribeResponse;
+use mainstay_runtime::{Instant, Lock, Runtime};
+use mainstay_store::datadir::repair::{self, Finding, Record, Repair};
+use mainstay_store::datadir::salvage::{Loss, has_store};
+use mainstay_store::datadir::{self, BootError, Booted, NewMember, rebuild, takeover};
+use mainstay_store::storage::Table;
+use mainstay_store::wal::WalOptions;
+use mainstay_types::NodeId;
+use tracing::{info, warn};
+
+use super::early_ports::Port;
+use super::new_member::new_member;
+use super::remedy::remedy;
+use super::{Origin, StartError, hex};
+use crate::common::{Repairs, Shares};
+use crate::frontend::LocalMember;
+use crate::maintenance::corruption::clear_alarm;
+use crate::transport::grpc::{REDIAL, describe};
+
+/// The default of `--initial-advertise-peer-urls`.
+const DEFAULT_URL: &str = "http://localhost:2380";
+
+/// The pause between two attempts.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The most attempts of a repair before the member tries its own data again.
+const ATTEMPTS_MAX: u32 = 64;
+
+/// A start, until it has a member.
+pub(super) struct Recovery<'a> {
+    pub(super) config: &'a Config,
+    pub(super) runtime: &'a Runtime,
+    pub(super) repairs: &'a Arc<Repairs>,
+    pub(super) log_options: WalOptions,
+    /// The id that a new data directory gets. The peer ports show it.
+    pub(super) store_id: u64,
+    /// The peer URLs from the flags and from discovery.
+    pub(super) named: BTreeSet<String>,
+    /// The URLs of the peers that have called, or that another peer has listed.
+    heard: BTreeSet<String>,
+    /// What a rebuild has read from the WAL.
+    pub(super) identity: Option<rebuild::Identity>,
+    began: Instant,
+    probe_ports: Vec<&'a mut Port>,
+    lock: Arc<Lock>,
+    origin: Origin,
+}
+
+/// Why a repair has not happened.
+pub(super) enum Obstacle {
+    /// A later attempt may succeed.
+    Temporary(String),
+    /// Only an operator can help.
+    Permanent(String),
+    /// The repair has met another problem of the directory.
+    Other(StartError),
+}
+
+impl From<std::io::Error> for Obstacle {
+    fn from(error: std::io::Error) -> Self {
+        Self::Permanent(error.to_string())
+    }
+}
+
+impl From<BootError> for Obstacle {
+    fn from(error: BootError) -> Self {
+        Self::Other(error.into())
+    }
+}
+
+impl<'a> Recovery<'a> {
+    /// Locks the data directory.
+    pub(super) fn new(
+        config: &'a Config,
+        runtime: &'a Runtime,
+        repairs: &'a Arc<Repairs>,
+        store_id: u64,
+        probe_ports: Vec<&'a mut Port>,
+    ) -> Result<Self, StartError> {
+        let (disk, paths) = (&*runtime.disk(), &repairs.paths);
+        // `open` meets a loss again.
+        datadir::reject_foreign(disk, paths)
+            .or_else(|error| error.loss().map(drop).ok_or(error))?;
+        let lock = Arc::new(datadir::take(disk, paths)?);
+        takeover::keep_etcd_out(disk, paths)?;
+        repairs.load();
+        let segment_bytes =
+            config.log_segment_bytes.unwrap_or_else(|| Shares::of(disk, paths).segment_bytes);
+        Ok(Self {
+            config,
+            runtime,
+            repairs,
+            log_options: WalOptions { segment_bytes, unsynced: config.unsafe_no_fsync },
+            store_id,
+            heard: BTreeSet::new(),
+            named: config.initial_cluster.iter().flat_map(|(_, urls)| texts(urls)).collect(),
+            identity: None,
+            began: runtime.now(),
+            probe_ports,
+            lock,
+            origin: Origin::Restarted,
+        })
+    }
+
+    /// Returns the member. It waits as long as a necessary repair may still become possible.
+    pub(super) async fn run(mut self) -> Result<(Booted, Origin), StartError> {
+        self.review_record().await;
+        let Record { finding, reason, unfinished, .. } = self.repairs.record();
+        if unfinished.is_some() {
+            self.show(unfinished);
+        }
+        if let Some(Finding::Damaged | Finding::Unusable) = finding {
+            // If no peer can help, the member tries its own store below.
+            if let Err(error) = self.repair(StartError::Recorded(Loss::Store, reason), 1).await {
+                warn!(%error, "the store was not rebuilt");
+            }
+        }
+        let mut attempts = 0;
+        let booted = loop {
+            match self.open().await {
+                Ok(booted) => break booted,
+                // One failed read proves no damage.
+                Err(StartError::Boot(error)) if attempts == 0 && error.loss().is_some() => {
+                    warn!(%error, "reading the data directory once more");
+                    self.runtime.sleep(PAUSE / 10).await;
+                }
+                // Asking the peers costs little, unlike reading the data again.
+                Err(error @ StartError::Known(_)) => self.repair(error, 1).await?,
+                Err(error) => self.repair(error, attempts.max(1)).await?,
+            }
+            attempts = (attempts * 2).clamp(1, ATTEMPTS_MAX);
+        };
+        self.repairs.show(self.repairs.record().unfinished);
+        Ok((booted, self.origin))
+    }
+
+    /// Drops the findings that an operator has settled, and makes sure that the record has its file.
+    async fn review_record(&self) {
+        let (disk, paths) = (self.runtime.disk(), &self.repairs.paths);
+        if !datadir::exists(&*disk, paths) {
+            return;
+        }
+        info!(data_dir = %self.config.data_dir.display(), "server has already been initialized");
+        if self.config.discovery.is_some() {
+            warn!(
+                "discovery token is ignored since cluster already initialized; valid logs are found"
+            );
+        }
+        if self.repairs.finding().is_some() || !disk.exists(&repair::path(paths)) {
+            let is_settled = |finding: &mut Finding| {
+                *finding == Finding::Blank
+                    || (self.config.force_new_cluster && *finding > Finding::Unusable)
+            };
+            // A member must be able to start on a full disk.
+            let _ = self
+                .repairs
+                .update(|record| {
+                    record.finding.take_if(is_settled);
+                })
+                .await;
+        }
+    }
+
+    /// Reads the member from the disk, and creates it first if there is none.
+    async fn open(&mut self) -> Result<Booted, StartError> {
+        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        let Record { finding, reason, .. } = self.repairs.record();
+        match finding {
+            Some(Finding::Forked) => return Err(StartError::Forked(reason)),
+            _ if !datadir::exists(disk, paths) => {
+                datadir::check_fresh(disk, paths)?;
+                let member = new_member(self).await?;
+                self.repairs
+                    .update(|record| record.finding = None)
+                    .await
+                    .map_err(|error| BootError::Io { path: repair::path(paths), error })?;
+                self.create(&member)?;
+            }
+            Some(Finding::LostPromises | Finding::Superseded) => {
+                return Err(StartError::Recorded(Loss::Promises, reason));
+            }
+            Some(Finding::Diverged) => return Err(StartError::Recorded(Loss::Store, reason)),
+            _ if rebuild::is_requested(disk, paths) => {
+                let reason = "the file member/rebuild asks for a rebuild; delete it to cancel that";
+                return Err(StartError::Recorded(Loss::Store, reason.to_owned()));
+            }
+            _ => {}
+        }
+        let lock = Lock::new(self.lock.clone());
+        let mut booted =
+            datadir::boot(disk, paths, lock, self.log_options, self.runtime.random_u64())?;
+        booted.machine.support_only(self.config.supported_level()).map_err(BootError::from)?;
+        if booted.machine.reader().members().is_replaced(booted.id) {
+            return Err(StartError::replaced());
+        }
+        if self.repairs.finding().is_some() {
+            self.verify(booted.machine.reader()).await?;
+        }
+        Ok(booted)
+    }
+
+    /// Checks the whole store, and drops the finding if it is sound.
+    async fn verify(&mut self, reader: mainstay_store::machine::Reader) -> Result<(), StartError> {
+        info!(reason = self.repairs.record().reason, "verifying the store");
+        self.show(None);
+        let store = reader.store();
+        let damage = Table::ALL
+            .into_iter()
+            .find_map(|table| store.storage().verify(table).err())
+            .map(|error| error.to_string());
+        match (damage, self.repairs.finding()) {
+            (Some(reason), Some(Finding::Unusable)) => {
+                return Err(StartError::Recorded(Loss::Store, reason));
+            }
+            (Some(_), Some(Finding::Damaged)) => {}
+            // If the store has noted damage, the running member records it and leaves when it can.
+            // After an error, the next start verifies again.
+            _ => drop(self.repairs.update(|record| record.finding = None).await),
+        }
+        Ok(())
+    }
+
+    /// Tries to repair the loss that an error reports. `Ok` means that the caller should open the
+    /// directory again.
+    async fn repair(&mut self, mut error: StartError, mut attempts: u32) -> Result<(), StartError> {
+        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        while attempts > 0 {
+            let Some(loss) = error.loss() else { return Err(error) };
+            let repair = if loss == Loss::Promises { Repair::Rejoin } else { Repair::Rebuild };
+            let (reason, is_requested) = (error.to_string(), rebuild::is_requested(disk, paths));
+            let forced = self.config.force_new_cluster.then_some("--force-new-cluster is set");
+            let refusal = self
+                .repairs
+                .refusal()
+                .or(forced)
+                .filter(|_| !(is_requested && repair == Repair::Rebuild));
+            if refusal.is_none() && self.repairs.progress().is_none_or(|it| it.repair != repair) {
+                warn!(repair = repair.name(), reason, "this member needs a repair");
+                self.show(Some(repair));
+            }
+            let result = match refusal {
+                Some(refusal) => Err(Obstacle::Permanent(refusal.to_owned())),
+                None if repair == Repair::Rejoin => self.rejoin(&reason).await,
+                None => self.rebuild(&reason).await,
+            };
+            let remedy = remedy(loss, self.config, has_store(disk, paths));
+            match result {
+                Ok(()) => break,
+                Err(Obstacle::Other(other)) => error = other,
+                Err(Obstacle::Permanent(why)) => {
+                    let remedy = format!("There is no automatic repair: {why}. {remedy}");
+                    return Err(StartError::DataLost { error: Box::new(error), remedy });
+                }
+                Err(Obstacle::Temporary(why)) => {
+                    self.repairs.show_obstacle(repair, &why, &format!("{reason}. {remedy}"));
+                    self.runtime.sleep(PAUSE).await;
+                    attempts -= 1;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Answers probes from now on, and shows this repair.
+    fn show(&mut self, repair: Option<Repair>) {
+        self.probe_ports.iter_mut().for_each(|port| port.answer_probes(self.runtime, self.repairs));
+        self.repairs.show(repair);
+    }
+
+    /// Creates a member in a directory that has none.
+    pub(super) fn create(&mut self, member: &NewMember) -> Result<(), BootError> {
+        let (runtime, mut store_id) = (self.runtime, Some(self.store_id));
+        info!(data_dir = %self.config.data_dir.display(), "Initialize and start etcd server");
+        let random = || store_id.take().unwrap_or_else(|| runtime.random_u64());
+        let crash_point = |name| runtime.crash_point(name);
+        datadir::create(
+            &*runtime.disk(),
+            &self.repairs.paths,
+            member,
+            self.log_options,
+            random,
+            crash_point,
+        )?;
+        let (cluster_id, local_member_id) = (hex(member.cluster_id.0), hex(member.id.0));
+        info!(cluster_id, local_member_id, "starting local member");
+        (self.origin, self.identity) = (Origin::New, None);
+        Ok(())
+    }
+
+    /// Deletes the quarantine of an earlier repair, if the member has served since.
+    pub(super) fn make_room(&self) -> std::io::Result<()> {
+        if self.repairs.record().unfinished.is_none() {
+            repair::release(&*self.runtime.disk(), &self.repairs.paths, u64::MAX)?;
+        }
+        Ok(())
+    }
+
+    /// Records that the directory is usable again.
+    pub(super) async fn repaired(&self, repair: Repair, reason: &str) -> std::io::Result<()> {
+        let now = self.runtime.wall().as_secs();
+        let change = |record: &mut Record| {
+            (record.finding, record.unfinished, record.confirmed) = (None, Some(repair), 0);
+            record.count(repair, reason, now);
+        };
+        self.repairs.update(change).await?;
+        rebuild::end_request(&*self.runtime.disk(), &self.repairs.paths)
+    }
+
+    /// Returns the URLs of all peers that this start has heard of.
+    pub(super) fn peer_urls(&mut self) -> Vec<String> {
+        self.heard.extend(self.repairs.take_callers());
+        let own = [self.own_urls(), texts(self.config.initial_self().unwrap_or_default())].concat();
+        self.named.union(&self.heard).filter(|url| !own.contains(url)).cloned().collect()
+    }
+
+    /// Returns this member's peer URLs. `--initial-cluster` may spell them with other host names.
+    pub(super) fn own_urls(&self) -> Vec<String> {
+        let listed = self.config.initial_self().map(texts).filter(|urls| *urls != [DEFAULT_URL]);
+        listed.unwrap_or_else(|| texts(&self.config.initial_advertise_peer_urls))
+    }
+
+    /// Waits until a further peer has called, or until each running one must have. Nobody dials the
+    /// default URL from another machine, so a member with that URL does not wait.
+    pub(super) async fn listen(&mut self) {
+        let (known, until) = (self.peer_urls().len(), self.began + 2 * REDIAL.1);
+        while self.own_urls() != [DEFAULT_URL]
+            && self.runtime.now() < until
+            && self.peer_urls().len() == known
+        {
+            self.runtime.sleep(REDIAL.0).await;
+        }
+    }
+
+    /// Asks all peers about their cluster and about `subject`. Returns the responses with their URLs,
+    /// beginning with the leader and then the most advanced member.
+    pub(super) async fn survey(
+        &mut self,
+        subject: Option<NodeId>,
+    ) -> Result<Vec<(String, DescribeResponse)>, Obstacle> {
+        if self.peer_urls().is_empty() {
+            self.listen().await;
+        }
+        let (urls, tls) = (self.peer_urls(), self.repairs.tls.as_ref());
+        if urls.is_empty() {
+            return Err(Obstacle::Permanent("no other member is known".to_owned()));
+        }
+        let responses =
+            join_all(urls.iter().map(|url| describe(self.runtime, url, tls, subject))).await;
+        let mut peers: Vec<_> =
+            urls.into_iter().zip(responses).filter_map(|(url, it)| Some((url, it.ok()?))).collect();
+        peers.sort_by_key(|(_, it)| (it.leader_id != it.member_id, u64::MAX - it.applied_index));
+        let members = peers.iter().flat_map(|(_, peer)| &peer.members);
+        self.heard.extend(members.flat_map(|member| member.peer_urls.clone()));
+        Ok(peers)
+    }
+}
+
+/// Completes the repair of a member that has caught up. A member that rejoins serves no clients
+/// before it votes again, because a learner would reject their requests.
+pub(super) async fn finish(local: &LocalMember) {
+    let Some(repair) = local.repairs().record().unfinished else { return };
+    while clear_alarm(local, local.id()).await.is_err()
+        || local.reader().members().rejoining().contains(&local.id())
+    {
+        local.runtime().sleep(PAUSE / 10).await;
+    }
+    // After an error, the next start comes here again.
+    let _ = local.repairs().update(|record| record.unfinished = None).await;
+    local.repairs().show(None);
+    info!(repair = repair.name(), local_member_id = hex(local.id().0), "repaired this member");
+}

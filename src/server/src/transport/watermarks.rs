@@ -1,0 +1,64 @@
+//! Notices that this member's directory was rolled back, before the member votes with it.
+//!
+//! An old copy of a directory is valid in itself. But each batch of messages tells how far the
+//! sender's WAL is durable and committed, and such entries never go away. Peers remember that
+//! index, and return it in their hellos.
+//!
+//! Left out: a peer forgets the index when it restarts.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use mainstay_types::Index;
+
+use super::grpc::lock;
+
+/// The watermarks of this member and of its peers.
+#[derive(Default)]
+pub(crate) struct Watermarks {
+    /// The end of this member's WAL at its start.
+    restored: AtomicU64,
+    own: AtomicU64,
+    /// The highest watermark of each peer, by its store id.
+    peers: Mutex<BTreeMap<u64, u64>>,
+}
+
+impl Watermarks {
+    /// Sets the end of the WAL at the start. Call it before any peer is connected.
+    pub(crate) fn restore(&self, last: Index) {
+        self.restored.store(last.0, Ordering::SeqCst);
+    }
+
+    /// Notes that this member's WAL is durable and committed up to an index.
+    pub(crate) fn raise(&self, to: Index) {
+        self.own.fetch_max(to.0, Ordering::SeqCst);
+    }
+
+    pub(super) fn own(&self) -> u64 {
+        self.own.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn note_peer(&self, store_id: u64, index: u64) {
+        let mut peers = lock(&self.peers);
+        let known = peers.entry(store_id).or_default();
+        *known = index.max(*known);
+    }
+
+    pub(super) fn of_peer(&self, store_id: u64) -> u64 {
+        lock(&self.peers).get(&store_id).copied().unwrap_or(0)
+    }
+
+    /// Checks the watermark that a peer remembers of this member.
+    pub(super) fn check(&self, remembered: u64) -> Result<(), String> {
+        let last = self.own().max(self.restored.load(Ordering::SeqCst));
+        if remembered <= last {
+            return Ok(());
+        }
+        Err(mainstay_raft::Violation::LostEntries {
+            acknowledged: Index(remembered),
+            last: Index(last),
+        }
+        .to_string())
+    }
+}

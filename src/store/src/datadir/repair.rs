@@ -1,0 +1,257 @@
+//! What a member has found out about its own data, and the old data that a repair keeps.
+//!
+//! The file `member/repair` has the [`Record`] in its first sector, and the crash mark after it. The
+//! file exists from the first start and is overwritten in place, so a full disk can take a finding.
+//!
+//! A repair moves the old files into a folder `quarantine` within their own directory, because the
+//! WAL and the store may be on different volumes.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use mainstay_runtime::{Disk, OpenMode};
+use serde::{Deserialize, Serialize};
+
+use super::{BootError, DataDirPaths};
+use crate::wal;
+
+/// The name of the file in `member/`.
+pub(super) const FILE: &str = "repair";
+
+/// The name of the folders with the data from before the last repair.
+pub const QUARANTINE: &str = "quarantine";
+
+/// The size of the record. A disk writes one sector completely or not at all.
+const RECORD_BYTES: usize = 512;
+
+/// The offset of the byte that the handler of a fatal signal sets to 1.
+pub const CRASH_MARK_OFFSET: u64 = RECORD_BYTES as u64;
+
+/// A longer reason is cut off, so that the record always fits its sector.
+const REASON_CHARS_MAX: usize = 220;
+
+/// What is wrong with a data directory. A later variant overrides an earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Finding {
+    /// The directory has no member, and a running cluster knows that it had one.
+    Blank,
+    /// The process has crashed. That proves no damage, so the next start verifies the store.
+    Crashed,
+    /// A part of the store cannot be read. The member can serve the rest until its rebuild.
+    Damaged,
+    /// The store is so damaged that the member cannot go on with it.
+    Unusable,
+    /// The keys differ from those of the majority. The member never uses this store again.
+    Diverged,
+    /// The WAL lacks promises that the member has made. It never votes under its id again.
+    LostPromises,
+    /// The cluster has another directory for this member, and this one holds nothing of value.
+    Superseded,
+    /// The directory has writes that its cluster lacks. Only an operator can choose a history.
+    Forked,
+}
+
+/// A kind of repair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Repair {
+    /// The store is replaced with a copy from a peer. The member keeps its id.
+    Rebuild,
+    /// The member starts from nothing, under a new id.
+    Rejoin,
+    /// A damaged part of the WAL is dropped, because the store covers it.
+    WalSkip,
+}
+
+impl Repair {
+    /// All kinds, in the order of [`Record::counts`].
+    pub const ALL: [Self; 3] = [Self::Rebuild, Self::Rejoin, Self::WalSkip];
+
+    /// Returns the name for logs and metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Rebuild => "rebuild",
+            Self::Rejoin => "rejoin",
+            Self::WalSkip => "wal_skip",
+        }
+    }
+}
+
+/// The findings and repairs that a restart must not forget.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// The most severe finding that no repair has resolved.
+    pub finding: Option<Finding>,
+    /// The cause of the finding or of the last repair, for operators.
+    pub reason: String,
+    /// The repair after which the member has not served yet.
+    pub unfinished: Option<Repair>,
+    /// The number of repairs of each kind.
+    pub counts: [u32; 3],
+    /// The times of the last three repairs in seconds since the Unix epoch, newest first, or 0.
+    pub times: [u64; 3],
+    /// The log index of the last received copy of the state that all voters have agreed with.
+    pub confirmed: u64,
+}
+
+impl Record {
+    /// Reads the record, with the finding that a crash mark implies. A missing or damaged file
+    /// counts as an empty record, because it must not keep a member with intact data from starting.
+    pub fn read(disk: &dyn Disk, paths: &DataDirPaths) -> Self {
+        let mut bytes = [0; RECORD_BYTES + 1];
+        let _ =
+            disk.open(&path(paths), OpenMode::Read).and_then(|file| file.read_at(&mut bytes, 0));
+        let (json, sum) = bytes[..RECORD_BYTES].split_at(RECORD_BYTES - 4);
+        let json = Some(json).filter(|json| crc32c::crc32c(json).to_be_bytes() == sum);
+        let mut record: Self =
+            json.and_then(|it| serde_json::from_slice(it).ok()).unwrap_or_default();
+        match record.finding {
+            _ if bytes[RECORD_BYTES] != 1 => {}
+            None | Some(Finding::Blank) => record.note(Finding::Crashed, "the process has crashed"),
+            Some(_) => record.note(Finding::Unusable, "reading the store crashes the process"),
+        }
+        record
+    }
+
+    /// Makes the record durable, and clears the crash mark.
+    pub fn write(&self, disk: &dyn Disk, paths: &DataDirPaths) -> io::Result<()> {
+        let is_plain = |c: &char| (' '..='~').contains(c) && !"\"\\".contains(*c);
+        let reason = self.reason.chars().filter(is_plain).take(REASON_CHARS_MAX).collect();
+        let mut bytes = serde_json::to_vec(&Self { reason, ..self.clone() })?;
+        assert!(bytes.len() <= RECORD_BYTES - 4, "a record has {} bytes", bytes.len());
+        bytes.resize(RECORD_BYTES - 4, b' ');
+        bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
+        bytes.push(0);
+        let path = path(paths);
+        let mode = if disk.exists(&path) { OpenMode::Write } else { OpenMode::Create };
+        let file = disk.open(&path, mode)?;
+        file.write_at(&bytes, 0)?;
+        file.sync_data()?;
+        disk.sync_dir(&paths.member)
+    }
+
+    /// Adds a finding, unless a more severe one is known.
+    pub fn note(&mut self, finding: Finding, reason: &str) {
+        if Some(finding) > self.finding {
+            (self.finding, self.reason) = (Some(finding), reason.to_owned());
+        }
+    }
+
+    /// Counts a repair at `now`, in seconds since the Unix epoch.
+    pub fn count(&mut self, repair: Repair, reason: &str, now: u64) {
+        self.counts[repair as usize] += 1;
+        self.times = [now, self.times[0], self.times[1]];
+        reason.clone_into(&mut self.reason);
+    }
+
+    /// Tells whether there were three repairs within a day. Then the machine is probably faulty.
+    pub fn is_exhausted(&self, now: u64) -> bool {
+        self.times.iter().all(|time| *time != 0 && time.abs_diff(now) < 24 * 3600)
+    }
+}
+
+/// Returns the path of the record.
+pub fn path(paths: &DataDirPaths) -> PathBuf {
+    paths.member.join(FILE)
+}
+
+/// Removes the record, because a restore or an import brings other data.
+pub(super) fn forget(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+    let path = path(paths);
+    if !disk.exists(&path) {
+        return Ok(());
+    }
+    disk.remove_file(&path).and_then(|()| disk.sync_dir(&paths.member)).map_err(super::io(&path))
+}
+
+/// Moves the WAL and the store into quarantine, under a `tag` that no other repair has. Afterwards,
+/// a new member can be created here. The caller must have recorded that the old one must not start.
+pub fn quarantine_member(disk: &dyn Disk, paths: &DataDirPaths, tag: u64) -> io::Result<()> {
+    quarantine(disk, &paths.log, tag, wal::is_segment)?;
+    quarantine(disk, &paths.stores, tag, |_| true)
+}
+
+/// Moves the chosen entries of a directory into its quarantine.
+pub(super) fn quarantine(
+    disk: &dyn Disk,
+    dir: &Path,
+    tag: u64,
+    is_chosen: impl Fn(&str) -> bool,
+) -> io::Result<()> {
+    let mut names = disk.list(dir)?;
+    names.retain(|name| name != QUARANTINE && is_chosen(name));
+    if names.is_empty() {
+        return Ok(());
+    }
+    let target = dir.join(QUARANTINE).join(format!("{tag:016x}"));
+    disk.create_dir_all(&target)?;
+    disk.sync_dir(&dir.join(QUARANTINE))?;
+    disk.sync_dir(dir)?;
+    for name in names {
+        disk.rename(&dir.join(&name), &target.join(&name))?;
+    }
+    disk.sync_dir(&target)?;
+    disk.sync_dir(dir)
+}
+
+/// Deletes the quarantine on each disk that has less than `free_bytes_min` free. Returns whether
+/// any quarantine is left.
+pub fn release(disk: &dyn Disk, paths: &DataDirPaths, free_bytes_min: u64) -> io::Result<bool> {
+    let mut is_left = false;
+    for dir in [&paths.log, &paths.stores].map(|dir| dir.join(QUARANTINE)) {
+        if disk.exists(&dir) && disk.free_bytes(&dir)? <= free_bytes_min {
+            tracing::info!(path = %dir.display(), "deleting the data from before the last repair");
+            disk.remove_dir_all(&dir)?;
+        }
+        is_left |= disk.exists(&dir);
+    }
+    Ok(is_left)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::tests::disk::MemDisk;
+
+    fn directory() -> (MemDisk, DataDirPaths) {
+        let (disk, paths) = (MemDisk::default(), DataDirPaths::new(Path::new("/d"), None));
+        disk.create_dir_all(&paths.member).expect("a directory");
+        (disk, paths)
+    }
+
+    #[test]
+    fn the_largest_record_fits_its_sector() {
+        let (disk, paths) = directory();
+        let record = Record {
+            finding: Some(Finding::LostPromises),
+            reason: "x\"\u{e9}\n".repeat(1000),
+            unfinished: Some(Repair::Rebuild),
+            counts: [u32::MAX; 3],
+            times: [u64::MAX; 3],
+            confirmed: u64::MAX,
+        };
+        record.write(&disk, &paths).expect("written");
+        let reason = "x".repeat(REASON_CHARS_MAX);
+        assert_eq!(Record::read(&disk, &paths), Record { reason, ..record });
+    }
+
+    #[test]
+    fn only_a_second_crash_condemns_the_store() {
+        let (disk, paths) = directory();
+        for expected in [Finding::Crashed, Finding::Unusable] {
+            Record::read(&disk, &paths).write(&disk, &paths).expect("written");
+            let file = disk.open(&path(&paths), OpenMode::Write).expect("it exists");
+            file.write_at(&[1], CRASH_MARK_OFFSET).expect("marked");
+            assert_eq!(Record::read(&disk, &paths).finding, Some(expected));
+        }
+    }
+
+    #[test]
+    fn three_repairs_exhaust_a_member_only_within_one_day() {
+        let mut record = Record::default();
+        for now in [1_000, 2_000, 3_000] {
+            assert!(!record.is_exhausted(now));
+            record.count(Repair::Rebuild, "", now);
+        }
+        assert!(record.is_exhausted(87_399) && !record.is_exhausted(87_400));
+    }
+}
