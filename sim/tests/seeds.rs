@@ -92,6 +92,8 @@ fn the_fixed_seeds_hold() {
         "settled-permissions",
         "rollback",
         "finalized-upgrade",
+        "self-repair",
+        "stale-flags",
     ] {
         assert!(happened(situation) > 0, "{situation} came about in no seed");
     }

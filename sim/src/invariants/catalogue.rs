@@ -213,6 +213,12 @@ pub const CHECKS: &[Check] = &[
         "Raft, §5.1",
         "a wiped voter does not come back under its old id",
     ),
+    check(
+        "L1",
+        "self-repair",
+        "docs/repair.md",
+        "a member with a working disk returns without an operator, and writes go on meanwhile",
+    ),
     check("L1", "equal-hash", "etcd's corruption check", "HashKV is equal on all members"),
     check("L1", "one-owner", "etcd's lock service", "a lock never has two owners at a time"),
     check(

@@ -1,5 +1,5 @@
 //! Faults of disks that break their contract. Each one hits one member of a healthy cluster, and no other fault
-//! happens meanwhile. So the other members can replace the damaged one.
+//! happens meanwhile. So the damaged member can repair itself.
 
 use std::time::Duration;
 
@@ -13,23 +13,30 @@ use crate::world::Phase;
 impl Injection {
     /// Reads fail while a process starts. The process must report this, and must start once reads work again.
     pub(super) async fn read_error(&mut self, i: usize) -> bool {
+        // The member may take the errors for damage, and rejoin.
+        let nemesis = self.nemesis.clone();
+        let Ok(_change) = nemesis.membership.try_lock() else { return false };
         let disk = self.world().slots[i].disk.clone();
         let before = disk.counters().errors;
         let until = self.world().time.elapsed() + self.length + Duration::from_secs(30);
         lock(&self.nemesis.excused).insert(i, until);
+        lock(&self.nemesis.damaged).insert(i);
         self.world().kill(i).await;
         disk.fail_reads(self.rng.between(1, 30));
         self.world().start(i).await;
         self.nemesis.hold(self.length).await;
         disk.spare();
+        if self.slots().len() > 1 {
+            self.await_repair(i).await;
+        }
         disk.counters().errors > before
     }
 
     /// The disk damages a member's log without an error. A closed log proves where it ends, so the member must not
-    /// start with less. It reports the damage and is replaced.
+    /// start with less. It repairs itself. If it cannot, an operator replaces it.
     ///
     /// A log that was not closed cannot tell a damaged last write from a torn one. So this injection happens alone,
-    /// and a member that crashes during it is replaced at once.
+    /// and a member that crashes during it loses its disk.
     pub(super) async fn damage(&mut self, fault: Fault) -> Option<bool> {
         let nemesis = self.nemesis.clone();
         let _change = nemesis.membership.try_lock().ok()?;
@@ -41,6 +48,7 @@ impl Injection {
         let status = self.nemesis.admin().status(&name).await.ok()?;
         let id = status.header?.member_id;
         let disk = self.world().slots[i].disk.clone();
+        let heals = self.can_heal(i).await;
         // An earlier scheduled crash must not happen between the damage and the closing of the log.
         self.world().disarm(i);
         lock(&self.nemesis.scheduled).remove(&i);
@@ -65,6 +73,21 @@ impl Injection {
             Fault::TruncatedFile => disk.cut_log(noise),
             _ => {}
         }
+        if heals {
+            if !whole {
+                disk.spare();
+                self.world().wipe(i).await;
+            }
+            lock(&self.nemesis.barred).remove(&i);
+            self.world().start(i).await;
+            // The start reads the directory at once. Damage that has not happened by then is called off.
+            sleep(Duration::from_millis(50)).await;
+            disk.spare();
+            self.await_repair(i).await;
+            lock(&self.nemesis.removed).remove(&i);
+            return Some(disk.counters().damages > before);
+        }
+        self.world().set_auto_repair(i, false);
         let harmed = disk.counters().damages > before || fault == Fault::CorruptRead;
         let rejected = !whole || (harmed && self.refuses_to_start(i).await);
         let corrupt_read = fault == Fault::CorruptRead;
@@ -82,6 +105,7 @@ impl Injection {
         } else {
             self.world().start(i).await;
             self.wait_until_it_serves(i).await;
+            self.world().set_auto_repair(i, true);
             lock(&self.nemesis.removed).remove(&i);
         }
         Some(disk.counters().damages > before)

@@ -15,7 +15,8 @@ use crate::world::admin::Admin;
 const CHANGE_LIMIT: Duration = Duration::from_secs(120);
 
 impl Injection {
-    /// Loses a member's disk, checks that the member is not accepted under its old id, and replaces it.
+    /// Loses a member's disk. Either the member rejoins by itself, or its repairs are off. Then it must
+    /// not be accepted under its old id, and an operator replaces it.
     pub(super) async fn wipe(&mut self) -> Option<()> {
         let nemesis = self.nemesis.clone();
         let _change = nemesis.membership.try_lock().ok()?;
@@ -27,6 +28,15 @@ impl Injection {
         let mut admin = self.nemesis.admin();
         let status = admin.status(&name).await.ok()?;
         let id = status.header?.member_id;
+        if self.can_heal(i).await && self.rng.below(3) > 0 {
+            self.world().wipe(i).await;
+            // A member with `--initial-cluster-state=existing` exits while it reaches nobody.
+            lock(&self.nemesis.removed).insert(i);
+            self.await_repair(i).await;
+            lock(&self.nemesis.removed).remove(&i);
+            return Some(());
+        }
+        self.world().set_auto_repair(i, false);
         lock(&self.nemesis.removed).insert(i);
         self.world().wipe(i).await;
         lock(&self.nemesis.members).retain(|other| *other != name);
@@ -143,6 +153,7 @@ impl Injection {
         // Another injection may have started the process with its old command line. Then it bootstrapped a directory,
         // which must go.
         self.world().wipe(i).await;
+        self.world().set_auto_repair(i, true);
         self.world().prepare_to_join(i, cluster.join(","));
         self.world().start(i).await;
         if listed.iter().any(|m| m.id == id && m.is_learner) {

@@ -16,6 +16,7 @@ mod machines;
 mod membership;
 mod outside;
 mod rare;
+mod repair;
 mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,6 +54,8 @@ pub struct Nemesis {
     failing: Mutex<BTreeMap<usize, Duration>>,
     /// Slots whose member was removed or is joining. Such a process may end by itself, or refuse to start.
     removed: Mutex<BTreeSet<usize>>,
+    /// Slots whose data was damaged. In any other slot, a repair is a false alarm.
+    damaged: Mutex<BTreeSet<usize>>,
     /// Slots whose process only the present injection may start.
     barred: Mutex<BTreeSet<usize>>,
     /// How often a slot's process refused to start.
@@ -86,6 +89,7 @@ impl Nemesis {
             excused: Mutex::default(),
             failing: Mutex::default(),
             removed: Mutex::default(),
+            damaged: Mutex::default(),
             barred: Mutex::default(),
             rejections: Mutex::default(),
             scheduled: Mutex::default(),
@@ -153,6 +157,9 @@ impl Nemesis {
         }
         if plan.rare.undialled {
             self.begin_undialled().await;
+        }
+        if plan.rare.repair {
+            injections.push(self.begin_repair().await);
         }
         *lock(&self.over) = self.world.time.elapsed() + plan.fault_duration;
         if plan.rare.foreign_cluster {
@@ -250,9 +257,10 @@ impl Nemesis {
                 }
             }
             End::Removed if removed => {}
+            End::Repair(_) if removed || lock(&self.damaged).contains(&i) => {}
             End::Failed(_) | End::Rejected(_) if excused || removed => {}
             End::Failed(_) if lock(&self.failing).get(&i).is_some_and(|until| *until > now) => {}
-            End::Stopped | End::Removed | End::Failed(_) | End::Rejected(_) => {
+            End::Stopped | End::Removed | End::Failed(_) | End::Repair(_) | End::Rejected(_) => {
                 let text = format!("{name} ended by itself, and no fault explains it: {end:?}");
                 self.found.add(Violation::new("unexplained-end", text));
             }

@@ -285,7 +285,7 @@ kinds! {
         WriteError = "write-error",
         /// A sync fails.
         SyncError = "sync-error",
-        /// A disk is lost; the member is removed, and another takes its place.
+        /// A disk is lost. The member rejoins, or an operator replaces it.
         Wipe = "wipe",
         /// A member is added as a learner, promoted, and another removed.
         Grow = "grow",

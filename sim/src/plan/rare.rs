@@ -37,6 +37,8 @@ pub struct Rare {
     pub old_release: bool,
     /// These members are upgraded and rolled back, and at some time the upgrade is finalized.
     pub upgrade: bool,
+    /// One member loses data just before the other faults begin, so they hit its repair.
+    pub repair: bool,
 }
 
 impl Rare {
@@ -70,11 +72,12 @@ impl Rare {
         rare.undialled = fault_level == FaultLevel::Fair && one_in(4, "undialled at first");
         rare.old_release = one_in(3, "old release");
         rare.upgrade = rare.old_release && !one_in(4, "no upgrade");
+        rare.repair = !rare.old_release && one_in(2, "repair");
         rare
     }
 
     /// Returns the name of each situation, whether the run has it, and its description.
-    fn situations(&self) -> [(&'static str, bool, &'static str); 12] {
+    fn situations(&self) -> [(&'static str, bool, &'static str); 13] {
         [
             ("foreign-cluster", self.foreign_cluster, "another cluster calls"),
             ("returning", self.returning, "a removed member returns"),
@@ -87,6 +90,7 @@ impl Rare {
             ("restless", self.restless, "leadership moves without a reason"),
             ("old-release", self.old_release, "the members begin at the first format level"),
             ("upgrade", self.upgrade, "they are upgraded"),
+            ("repair", self.repair, "a member repairs itself"),
             ("users", self.users, "users and permissions change"),
         ]
     }

@@ -19,6 +19,7 @@ mod membership;
 mod new_token;
 mod read_then_watch;
 mod renewal_behind_slow_write;
+mod repair;
 mod slow_links;
 mod slow_snapshot;
 mod snapshot;
@@ -42,7 +43,7 @@ use crate::runtime::time::sleep;
 use crate::workload::history::History;
 use crate::workload::number;
 use crate::world::admin::Admin;
-use crate::world::{Phase, World};
+use crate::world::{End, Phase, World};
 
 /// A scenario's result.
 pub type Held = Result<Report, Box<Failure>>;
@@ -63,6 +64,19 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("removed-leader-thrown-away", membership::removed_leader::run),
     ("promoted-too-soon", membership::learner::promoted_too_soon),
     ("damaged-store", disks::damaged_store::run),
+    ("repair-grown-cluster", repair::grown_cluster),
+    ("repair-unheard-first-member", repair::unheard_first_member),
+    ("repair-no-quorum", repair::no_quorum),
+    ("repair-forgotten-vote", repair::forgotten_vote),
+    ("repair-old-request", repair::old_request),
+    ("repair-rolled-back-leader", repair::rolled_back_leader),
+    ("repair-only-copy", repair::only_copy),
+    ("repair-wiped-majority", repair::wiped_majority),
+    ("repair-unmounted-volume", repair::unmounted_volume),
+    ("repair-removed-member", repair::removed_member),
+    ("repair-faulty-machine", repair::faulty_machine),
+    ("repair-interrupted-rebuild", repair::interrupted_rebuild),
+    ("repair-interrupted-rejoin", repair::interrupted_rejoin),
     ("forgotten-write", disks::forgotten_write::run),
     ("slow-snapshot", slow_snapshot::run),
     ("large-write-on-slow-link", slow_links::large_write),
@@ -176,16 +190,28 @@ impl Scene {
     async fn all_serve(&mut self, limit: Duration) -> Act {
         let until = self.world.time.elapsed() + limit;
         loop {
+            self.restart_for_repairs().await;
             let phases: Vec<Phase> =
                 self.names.iter().map(|name| self.world.phase(self.at(name))).collect();
             if phases.iter().all(|phase| *phase == Phase::Serving) {
                 return Ok(());
             }
-            let ended = phases.iter().any(|phase| matches!(phase, Phase::Ended(_)));
+            let ended = phases
+                .iter()
+                .any(|phase| matches!(phase, Phase::Ended(end) if !matches!(end, End::Repair(_))));
             if ended || self.world.time.elapsed() > until {
                 return must(false, format!("the members do not serve: {phases:?}"));
             }
             sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Starts the members again that have ended for a repair, as the program does by itself.
+    async fn restart_for_repairs(&self) {
+        for i in 0..self.world.slots.len() {
+            if matches!(self.world.phase(i), Phase::Ended(End::Repair(_))) {
+                self.world.supervise(i).await;
+            }
         }
     }
 

@@ -113,6 +113,9 @@ impl Prober {
 /// Checks a response, and returns what is wrong with it.
 fn judge(target: &str, form: Form, status: u16, body: &str) -> Result<(), String> {
     let right = match (form, status) {
+        // A member has few pages while it is being repaired, and it must still count as alive.
+        (_, 503) if body.contains("REPAIR IN PROGRESS") => !target.starts_with("/livez"),
+        (Form::Metrics, 200) if body.starts_with("# HELP mainstay_repairs_total") => true,
         (Form::Health, 200) => body == r#"{"health":"true","reason":""}"#,
         (Form::Health, 503) => is_reason(target, body),
         (Form::Checks(_), 200) if !target.contains("verbose") => body == "ok\n",

@@ -8,6 +8,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mainstay_store::datadir::repair::QUARANTINE;
+
 use super::HostDisk;
 use crate::runtime::trace::lock;
 
@@ -72,20 +74,53 @@ impl HostDisk {
 
     /// Chooses one of the segments of the log.
     fn a_segment(&self, noise: u64) -> Option<PathBuf> {
+        let mut found = self.files();
+        found.retain(|path| path.extension().is_some_and(|extension| extension == "raft"));
+        let at = noise % found.len().max(1) as u64;
+        found.into_iter().nth(usize::try_from(at).expect("an index fits"))
+    }
+
+    /// Lists the files in order, without those in quarantine.
+    fn files(&self) -> Vec<PathBuf> {
         let (mut found, mut dirs) = (Vec::new(), vec![self.root.clone()]);
         while let Some(dir) = dirs.pop() {
             for entry in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
                 let path = entry.path();
-                if path.is_dir() {
-                    dirs.push(path);
-                } else if path.extension().is_some_and(|extension| extension == "raft") {
+                if !path.is_dir() {
                     found.push(path);
+                } else if !path.ends_with(QUARANTINE) {
+                    dirs.push(path);
                 }
             }
         }
         found.sort();
-        let at = noise % found.len().max(1) as u64;
-        found.into_iter().nth(usize::try_from(at).expect("an index fits"))
+        found
+    }
+
+    /// Cuts the store of a stopped member off, so that at most LMDB's meta pages are left.
+    pub fn cut_store(&self, noise: u64) {
+        for path in self.files().into_iter().filter(|path| path.ends_with("data.mdb")) {
+            let mut bytes = std::fs::read(&path).expect("a store is read");
+            bytes.truncate([0, 100, 4096, 8192][(noise % 4) as usize]);
+            std::fs::write(&path, bytes).expect("a store is written");
+        }
+        lock(&self.state).counters.damages += 1;
+    }
+
+    /// Returns all files, like the snapshot of a volume.
+    pub fn save(&self) -> Vec<(PathBuf, Vec<u8>)> {
+        let read = |path: PathBuf| (path.clone(), std::fs::read(path).expect("a file is read"));
+        // Closing LMDB's lock file would release the locks of a running member.
+        self.files().into_iter().filter(|path| !path.ends_with("lock.mdb")).map(read).collect()
+    }
+
+    /// Replaces all files of a stopped member with the result of [`HostDisk::save`].
+    pub fn roll_back(&self, saved: &[(PathBuf, Vec<u8>)]) {
+        self.wipe();
+        for (path, bytes) in saved {
+            std::fs::create_dir_all(path.parent().expect("a file has one")).expect("it is made");
+            std::fs::write(path, bytes).expect("a file is written");
+        }
     }
 
     /// Removes all planned damage that has not happened yet.

@@ -1,5 +1,5 @@
-//! A voter loses its disk. The others reject it under its old id, because it has forgotten its votes. A
-//! replacement makes the cluster complete again.
+//! A voter with `--auto-repair=false` loses its disk. The others reject it under its old id, because
+//! it has forgotten its votes. A replacement makes the cluster complete again.
 
 use std::time::Duration;
 
@@ -34,6 +34,7 @@ async fn lose(scene: &mut Scene, of_leader: bool) -> Act {
     scene.world.wipe(i).await;
     scene.put_until_done(&others[0], "without", Duration::from_secs(10)).await?;
 
+    scene.world.set_auto_repair(i, false);
     scene.world.start(i).await;
     let mut end = None;
     for _ in 0..200 {

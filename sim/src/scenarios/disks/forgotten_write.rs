@@ -1,6 +1,5 @@
 //! A disk loses a write of the log but reports success, and the machine dies before it writes anything more. So
-//! nothing on the disk shows that an entry is missing. The leader notices it. The member stops, and the others
-//! continue.
+//! nothing on the disk shows that an entry is missing. The leader notices it. The member rejoins.
 
 use std::time::Duration;
 
@@ -47,7 +46,7 @@ async fn forget(scene: &mut Scene) -> Act {
     scene.world.start(third).await;
 
     let phase = scene.end_of(i, Duration::from_secs(10)).await;
-    let Phase::Ended(End::Failed(why) | End::Rejected(why)) = &phase else {
+    let Phase::Ended(End::Repair(why)) = &phase else {
         return must(
             false,
             format!("a member has lost acknowledged data, but continues: {phase:?}"),
@@ -58,8 +57,6 @@ async fn forget(scene: &mut Scene) -> Act {
         format!("a member has lost acknowledged data, but stops with another reason: {why}"),
     )?;
 
-    // This disk is known to be damaged.
-    scene.world.wipe(i).await;
-    scene.names.retain(|name| *name != victim);
+    scene.all_serve(Duration::from_secs(60)).await?;
     scene.put_until_done(&leader, "after", Duration::from_secs(10)).await.map(drop)
 }

@@ -16,12 +16,12 @@ use crate::runtime::time::sleep;
 use crate::scenarios::{Act, Held, Scene, calm, must, play};
 use crate::world::{COMPARING_SEED, End, Phase};
 
-/// One of two followers has the wrong value.
+/// One of two followers has the wrong value, and repairs itself.
 pub(crate) fn of_follower(options: &Options) -> Held {
     play(calm(3, COMPARING_SEED), options, async |scene| compare(scene, false).await)
 }
 
-/// The leader has the wrong value.
+/// The leader has the wrong value. Its repairs are off, so an operator asks for the rebuild.
 pub(crate) fn of_leader(options: &Options) -> Held {
     play(calm(3, COMPARING_SEED), options, async |scene| compare(scene, true).await)
 }
@@ -40,6 +40,7 @@ async fn compare(scene: &mut Scene, leads: bool) -> Act {
 
     scene.world.stop(i, Duration::from_secs(30)).await;
     corrupt(scene, i)?;
+    scene.world.set_auto_repair(i, !leads);
     scene.world.start(i).await;
     scene.all_serve(Duration::from_secs(30)).await?;
     if leads {
@@ -50,6 +51,12 @@ async fn compare(scene: &mut Scene, leads: bool) -> Act {
     let named = wait_for_alarms(scene, &leader, |alarms| !alarms.is_empty()).await?;
     let corrupt = pb::AlarmMember { member_id: id, alarm: pb::AlarmType::Corrupt.into() };
     must(named == [corrupt], format!("the alarms name {named:?} instead of {id}"))?;
+    if !leads {
+        let end = scene.end_of(i, Duration::from_secs(5)).await;
+        must(matches!(end, Phase::Ended(End::Repair(_))), format!("it does not leave: {end:?}"))?;
+        scene.world.kill(i).await;
+        return rebuild(scene, &victim, &leader).await;
+    }
     sleep(Duration::from_secs(3)).await;
     let read = scene.admin.all_keys(&victim, 0).await;
     let rejected =
@@ -62,14 +69,20 @@ async fn compare(scene: &mut Scene, leads: bool) -> Act {
     scene.world.stop(i, Duration::from_secs(30)).await;
     let request = scene.world.slots[i].disk.root().join("data/member/rebuild");
     must(std::fs::write(request, "").is_ok(), "the request for a rebuild cannot be written")?;
+    rebuild(scene, &victim, &leader).await
+}
+
+/// Starts a member that must rebuild its store, and lets it crash once.
+async fn rebuild(scene: &mut Scene, victim: &str, leader: &str) -> Act {
+    let i = scene.at(victim);
     scene.world.start(i).await;
     scene.world.die_at_point(i, "store_rebuilt", 0, None);
     let end = scene.end_of(i, Duration::from_secs(30)).await;
     must(end == Phase::Ended(End::Crashed), format!("no crash after the copy: {end:?}"))?;
     scene.world.supervise(i).await;
     scene.all_serve(Duration::from_secs(30)).await?;
-    wait_for_alarms(scene, &leader, |alarms| alarms.is_empty()).await?;
-    scene.put_until_done(&victim, "after", Duration::from_secs(10)).await.map(drop)
+    wait_for_alarms(scene, leader, |alarms| alarms.is_empty()).await?;
+    scene.put_until_done(victim, "after", Duration::from_secs(10)).await.map(drop)
 }
 
 /// Waits until the list of alarms is as wanted, and returns it.

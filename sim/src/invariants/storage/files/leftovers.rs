@@ -31,6 +31,7 @@ impl Inventory {
             let parts: Vec<&str> = file.split('/').collect();
             match parts.as_slice() {
                 ["lock" | "store-id" | "level-3"] | ["log", "lock"] | ["store", "CURRENT"] => {}
+                ["repair"] | [_, "quarantine", ..] => {}
                 // After an import, the files of etcd stay, and keep etcd from starting.
                 ["taken-over"] | ["snap", "db"] => {}
                 ["snap", "db.before-import"] | ["snap", "db", "README"] => {}

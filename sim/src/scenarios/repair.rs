@@ -1,0 +1,369 @@
+//! Members repair themselves, and the schedules in which a careless repair would lose writes.
+
+use std::time::Duration;
+
+use mainstay_runtime::files::Files;
+use mainstay_store::datadir::DataDirPaths;
+use mainstay_store::datadir::repair::{QUARANTINE, Record};
+
+use super::{Act, Held, Scene, calm, must, play};
+use crate::invariants::Violation;
+use crate::run::Options;
+use crate::runtime::disk::Persistence;
+use crate::runtime::time::sleep;
+use crate::runtime::trace::lock;
+use crate::world::{End, Phase};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// The cluster grows from one member, as with kubeadm. Then each member loses its disk, the first one
+/// twice, and starts with the flags that it had when it joined.
+pub(super) fn grown_cluster(options: &Options) -> Held {
+    play(calm(3, 30), options, async |scene| {
+        scene.grow().await?;
+        for i in [0, 1, 2, 0] {
+            scene.world.wipe(i).await;
+            sleep(Duration::from_secs(5)).await;
+            scene.returns(i).await?;
+        }
+        Ok(())
+    })
+}
+
+/// The first member bootstraps again, because it hears nobody. Without a write, it rejoins at the
+/// first contact. With one, it stops for good.
+pub(super) fn unheard_first_member(options: &Options) -> Held {
+    play(calm(3, 31), options, async |scene| {
+        scene.grow().await?;
+        for writes in [false, true] {
+            scene.world.wipe(0).await;
+            scene.cut(0, &[1, 2]);
+            scene.world.start(0).await;
+            scene.all_serve(LIMIT).await?;
+            must(!writes || scene.admin.put("m1", "stray", "").await.is_ok(), "a put fails")?;
+            scene.world.network.heal_all();
+            if writes {
+                scene.is_forked(0).await?;
+            } else {
+                let end = scene.end_of(0, Duration::from_secs(10)).await;
+                must(matches!(end, Phase::Ended(End::Repair(_))), format!("it goes on: {end:?}"))?;
+            }
+            scene.returns(0).await?;
+        }
+        Ok(())
+    })
+}
+
+/// A and B commit x. B is wiped, and A stops. With B's vote, C would lead without x.
+pub(super) fn no_quorum(options: &Options) -> Held {
+    play(calm(3, 32), options, async |scene| {
+        let [a, b, c] = scene.begin().await?;
+        scene.world.kill(c).await;
+        scene.write(a).await?;
+        scene.world.wipe(b).await;
+        scene.world.kill(a).await;
+        scene.world.start(c).await;
+        sleep(Duration::from_secs(1)).await;
+        scene.world.start(b).await;
+        scene.waits(b).await?;
+        // Its next start hears nobody, and must remember that it has a cluster.
+        scene.world.kill(c).await;
+        scene.world.kill(b).await;
+        scene.world.start(b).await;
+        scene.waits(b).await?;
+        scene.world.start(c).await;
+        scene.returns(a).await
+    })
+}
+
+/// In a cluster of five, the vote of C is still on its way when C is wiped. Whatever C learns from the
+/// others, it must not vote under that id again.
+pub(super) fn forgotten_vote(options: &Options) -> Held {
+    play(calm(5, 33), options, async |scene| {
+        let [a, b, c] = scene.begin().await?;
+        let (candidate, old) = (scene.id(&scene.name(b)).await, scene.id(&scene.name(c)).await);
+        let (from, to) = (scene.world.slots[c].host, scene.world.slots[b].host);
+        scene.world.network.slow(from, to, Duration::from_secs(1));
+        let moved = scene.admin.move_leader(&scene.name(a), candidate).await;
+        must(moved.is_ok(), format!("leadership does not move: {moved:?}"))?;
+        scene.world.wipe(c).await;
+        scene.world.network.slow(from, to, Duration::ZERO);
+        scene.returns(c).await?;
+        must(scene.id(&scene.name(c)).await != old, "the wiped member has its old id")
+    })
+}
+
+/// The proposals of B are not committed yet when B is wiped, and its new directory counts requests
+/// from the beginning. The checker would notice a response that belongs to another request.
+pub(super) fn old_request(options: &Options) -> Held {
+    play(calm(3, 34), options, async |scene| {
+        let [a, b, c] = scene.begin().await?;
+        let (name, until) = (scene.name(b), scene.world.time.elapsed() + Duration::from_secs(2));
+        let old = scene.id(&name).await;
+        for i in [a, c] {
+            lock(&scene.world.slots[i].machine).disk.log_stalled_until = until;
+        }
+        scene.admin.set_timeout(Duration::from_millis(100));
+        for _ in 0..5 {
+            must(!scene.put(&name, "pending").await, "a put needs no quorum")?;
+        }
+        scene.admin.set_timeout(Duration::from_secs(5));
+        scene.world.wipe(b).await;
+        scene.returns(b).await?;
+        must(scene.id(&name).await != old, "the new directory has the old id")
+    })
+}
+
+/// A and B commit x while C is cut off. A is rolled back, and reaches only C. But C remembers how far
+/// the log of A was.
+pub(super) fn rolled_back_leader(options: &Options) -> Held {
+    play(calm(3, 35), options, async |scene| {
+        let [a, b, c] = scene.begin().await?;
+        let saved = scene.world.slots[a].disk.save();
+        scene.write(a).await?;
+        sleep(Duration::from_secs(1)).await;
+        scene.cut(c, &[a, b]);
+        sleep(Duration::from_secs(10)).await;
+        scene.write(a).await?;
+        scene.world.kill(a).await;
+        scene.world.slots[a].disk.roll_back(&saved);
+        scene.world.network.heal_all();
+        scene.cut(b, &[a, c]);
+        scene.world.start(a).await;
+        scene.waits(a).await?;
+        scene.world.network.heal_all();
+        scene.returns(a).await
+    })
+}
+
+/// A and B commit x. B is rolled back while A and C are down, so B and C go on without x.
+pub(super) fn only_copy(options: &Options) -> Held {
+    play(calm(3, 36), options, async |scene| {
+        let [a, b, c] = scene.begin().await?;
+        scene.world.kill(c).await;
+        let saved = scene.world.slots[b].disk.save();
+        must(scene.admin.put(&scene.name(a), "x", "lost").await.is_ok(), "a put fails")?;
+        scene.world.kill(b).await;
+        scene.world.stop(a, LIMIT).await;
+        scene.world.slots[b].disk.roll_back(&saved);
+        scene.world.start(b).await;
+        scene.world.start(c).await;
+        scene.write(b).await?;
+        scene.world.start(a).await;
+        scene.is_forked(a).await?;
+        scene.returns(a).await
+    })
+}
+
+/// B and C are wiped while A is down, and bootstrap with their old flags.
+pub(super) fn wiped_majority(options: &Options) -> Held {
+    play(calm(3, 37), options, async |scene| {
+        let [a, b, c] = scene.begin().await?;
+        scene.unrecorded = true;
+        scene.world.stop(a, LIMIT).await;
+        scene.world.wipe(b).await;
+        scene.world.wipe(c).await;
+        scene.world.start(b).await;
+        scene.world.start(c).await;
+        scene.write(b).await?;
+        scene.world.start(a).await;
+        scene.is_forked(a).await?;
+        scene.returns(a).await
+    })
+}
+
+/// A volume is not mounted, so the member rejoins on another disk. Then the volume is back.
+pub(super) fn unmounted_volume(options: &Options) -> Held {
+    play(calm(3, 38), options, async |scene| {
+        let [_, b, _] = scene.begin().await?;
+        scene.world.kill(b).await;
+        let volume = scene.world.slots[b].disk.save();
+        scene.world.wipe(b).await;
+        scene.returns(b).await?;
+        scene.world.kill(b).await;
+        scene.world.slots[b].disk.roll_back(&volume);
+        scene.returns(b).await?;
+        must(scene.paths(b).stores.join(QUARANTINE).exists(), "the old store was not kept")
+    })
+}
+
+/// An operator has removed a member. Neither damage nor an empty directory brings it back.
+pub(super) fn removed_member(options: &Options) -> Held {
+    play(calm(3, 39), options, async |scene| {
+        let [a, b, _] = scene.begin().await?;
+        let id = scene.id(&scene.name(b)).await;
+        scene.world.kill(b).await;
+        scene.settle().await;
+        must(scene.admin.member_remove(&scene.name(a), id).await.is_ok(), "it is not removed")?;
+        scene.world.slots[b].disk.cut_store(0);
+        scene.refuses(b, "permanently removed").await?;
+        std::fs::remove_dir_all(scene.paths(b).log).expect("the log is there");
+        scene.refuses(b, "no member with this name").await?;
+        scene.world.wipe(b).await;
+        scene.refuses(b, "permanently removed").await?;
+        scene.names.remove(b);
+        Ok(())
+    })
+}
+
+/// A store is damaged again and again. The fourth repair has to wait for the next day.
+pub(super) fn faulty_machine(options: &Options) -> Held {
+    play(calm(3, 42), options, async |scene| {
+        let [_, b, _] = scene.begin().await?;
+        for repairs in 0..4 {
+            scene.world.kill(b).await;
+            scene.world.slots[b].disk.cut_store(repairs);
+            if repairs == 3 {
+                scene.refuses(b, "three times in a day").await?;
+                scene.skip_a_day(b);
+            }
+            scene.returns(b).await?;
+        }
+        Ok(())
+    })
+}
+
+pub(super) fn interrupted_rebuild(options: &Options) -> Held {
+    play(calm(3, 43), options, async |scene| interrupt(scene, false).await)
+}
+
+pub(super) fn interrupted_rejoin(options: &Options) -> Held {
+    play(calm(3, 44), options, async |scene| interrupt(scene, true).await)
+}
+
+/// Takes the power in each disk call of a repair, until the repair is recorded before that call.
+async fn interrupt(scene: &mut Scene, loses_log: bool) -> Act {
+    let [_, b, _] = scene.begin().await?;
+    for (call, model) in (1..).zip(Persistence::ALL.into_iter().cycle()) {
+        let id = scene.id(&scene.name(b)).await;
+        scene.world.power_loss(b, Persistence::All).await;
+        scene.skip_a_day(b);
+        if loses_log {
+            std::fs::write(scene.paths(b).member.join("store-id"), "").expect("it is there");
+        } else {
+            scene.world.slots[b].disk.cut_store(3);
+        }
+        let before = scene.record(b).counts;
+        scene.world.start(b).await;
+        scene.world.die_in_call(b, call, Some(model));
+        let end = scene.end_of(b, LIMIT).await;
+        must(end == Phase::Ended(End::Crashed), format!("no crash in call {call}: {end:?}"))?;
+        scene.world.power_loss(b, model).await;
+        let is_recorded = scene.record(b).counts != before;
+        scene.returns(b).await?;
+        let is_new = scene.id(&scene.name(b)).await != id;
+        must(is_new == loses_log, format!("the wrong repair followed a crash in call {call}"))?;
+        if is_recorded {
+            return must(call > 20, format!("a repair has only {call} calls"));
+        }
+    }
+    unreachable!("the calls have no end")
+}
+
+impl Scene {
+    fn name(&self, i: usize) -> String {
+        self.world.slots[i].name.clone()
+    }
+
+    fn paths(&self, i: usize) -> DataDirPaths {
+        DataDirPaths::new(&self.world.slots[i].disk.root().join("data"), None)
+    }
+
+    pub(super) fn record(&self, i: usize) -> Record {
+        Record::read(&Files, &self.paths(i))
+    }
+
+    fn skip_a_day(&self, i: usize) {
+        lock(&self.world.slots[i].machine).clock.offset_ms += 25 * 3_600_000;
+    }
+
+    fn cut(&self, one: usize, others: &[usize]) {
+        for other in others {
+            let (one, other) = (self.world.slots[one].host, self.world.slots[*other].host);
+            self.world.network.cut(one, other);
+            self.world.network.cut(other, one);
+        }
+    }
+
+    async fn write(&mut self, i: usize) -> Act {
+        self.put_until_done(&self.name(i), "x", LIMIT).await.map(drop)
+    }
+
+    /// Starts the cluster and writes a key. Returns the leader and two followers.
+    async fn begin(&mut self) -> Result<[usize; 3], Violation> {
+        self.raise().await?;
+        self.write(0).await?;
+        sleep(Duration::from_secs(3)).await;
+        let leader = self.leader().await?;
+        Ok([0, 1, 2].map(|offset| (self.at(&leader) + offset) % self.names.len()))
+    }
+
+    /// Starts one member, writes a key, and adds the others. Each one's flags name no later member.
+    async fn grow(&mut self) -> Act {
+        let later = self.names.split_off(1);
+        self.world.prepare_bootstrap(0, self.world.cluster_flag(&self.names));
+        self.raise().await?;
+        self.write(0).await?;
+        for name in later {
+            self.settle().await;
+            let added = self.admin.member_add("m1", &self.world.peer_url(&name), false).await;
+            must(added.is_ok(), format!("{name} was not added: {added:?}"))?;
+            self.names.push(name.clone());
+            self.world.prepare_to_join(self.at(&name), self.world.cluster_flag(&self.names));
+            self.raise().await?;
+        }
+        Ok(())
+    }
+
+    /// Starts a member. As soon as it serves, it must have the data, and all members must be voters.
+    async fn returns(&mut self, i: usize) -> Act {
+        self.world.start(i).await;
+        self.all_serve(LIMIT).await?;
+        let read = self.admin.get(&self.name(i), "x").await;
+        must(read.as_ref().is_ok_and(|it| it.count == 1), format!("the key is gone: {read:?}"))?;
+        let members = self.admin.member_list(&self.name(i)).await.unwrap_or_default();
+        let voters = members.iter().filter(|member| !member.is_learner).count();
+        must(voters == self.names.len(), format!("the members are {members:?}"))?;
+        self.write(i).await
+    }
+
+    /// The member must wait for a quorum, say so, and count as alive.
+    async fn waits(&mut self, i: usize) -> Act {
+        for _ in 0..30 {
+            sleep(Duration::from_secs(1)).await;
+            self.restart_for_repairs().await;
+        }
+        for (page, status, text) in
+            [("/livez", 200, "ok"), ("/readyz", 503, "REPAIR"), ("/metrics", 200, "no quorum")]
+        {
+            let got = self.admin.probe(&self.name(i), page).await;
+            let is_right = got.as_ref().is_ok_and(|it| it.0 == status && it.1.contains(text));
+            must(is_right, format!("a member that must wait responds to {page} with {got:?}"))?;
+        }
+        Ok(())
+    }
+
+    /// Starts a member, unless it runs. It must end with this message.
+    async fn refuses(&mut self, i: usize, text: &str) -> Act {
+        self.world.start(i).await;
+        let end = self.end_of(i, LIMIT).await;
+        self.world.kill(i).await;
+        let has_text = matches!(&end, Phase::Ended(End::Rejected(why) | End::Failed(why)) if why.contains(text));
+        must(has_text, format!("the member does not end with {text:?}: {end:?}"))
+    }
+
+    /// The member must stop and keep its data, also if its later starts hear nobody. Then an operator
+    /// gives its history up.
+    async fn is_forked(&mut self, i: usize) -> Act {
+        self.refuses(i, "two histories").await?;
+        self.cut(i, &[(i + 1) % 3, (i + 2) % 3]);
+        for _ in 0..2 {
+            self.refuses(i, "two histories").await?;
+        }
+        must(self.record(i).counts == [0; 3], "the only copy was repaired")?;
+        self.world.network.heal_all();
+        self.world.wipe(i).await;
+        self.settle().await;
+        Ok(())
+    }
+}
