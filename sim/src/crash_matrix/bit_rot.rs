@@ -288,7 +288,7 @@ fn asked(machine: &Machine, reference: &Reference) -> Seen {
     let wrong = seen
         .iter()
         .zip(wanted)
-        .find(|(seen, wanted)| seen != wanted && !seen.contains("Err(Damaged)"));
+        .find(|(seen, wanted)| seen != wanted && !seen.contains("Err(Damage"));
     match wrong {
         Some((seen, wanted)) => Seen::Wrong(format!("{seen} instead of {wanted}")),
         None if seen.len() != wanted.len() => Seen::Wrong("responses are missing".to_owned()),
@@ -297,7 +297,9 @@ fn asked(machine: &Machine, reference: &Reference) -> Seen {
 }
 
 fn go_on(machine: &mut Machine, reference: &Reference) -> Seen {
-    machine.apply(&reference.entries);
+    if reference.entries.iter().any(|entry| machine.try_apply(entry).is_err()) {
+        return Seen::Noticed;
+    }
     let (storage, store) = (machine.storage(), machine.reader().store());
     if storage.begin_flush().is_some_and(|job| job.run().is_err()) {
         return Seen::Noticed;

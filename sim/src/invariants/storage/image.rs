@@ -1,7 +1,7 @@
 //! The disk of a stopped member, read into plain data.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
+
 use std::path::Path;
 use std::sync::Arc;
 
@@ -82,20 +82,16 @@ impl Tables {
     pub fn read(storage: &Storage) -> Self {
         let mut tables = Self::default();
         for table in Table::ALL {
-            // Damaged data would panic, and so end the thread that reads it.
-            if let Err(error) = storage.verify(table) {
-                tables.unread.push(error.to_string());
-                continue;
-            }
-            let view = storage.view();
-            let rows = view.scan(table, Bound::Unbounded, Bound::Unbounded);
+            let rows = storage.view().read_table(table).unwrap_or_else(|damage| {
+                tables.unread.push(damage.to_string());
+                Vec::new()
+            });
             for (key, value) in rows {
                 if let Err(error) = tables.take(table, &key, &value) {
                     tables.unread.push(error);
                 }
                 if ALIKE.contains(&table) {
-                    let row = (Bytes::copy_from_slice(&key), value.to_bytes());
-                    tables.alike.entry(table).or_default().push(row);
+                    tables.alike.entry(table).or_default().push((key, value));
                 }
             }
         }

@@ -1,5 +1,5 @@
-//! A bit of a value flips in a member's store. The member rejects a read of this value and stops, because nobody
-//! can trust its other responses any more. The other members continue.
+//! A bit of a value flips in a member's store. The member rejects a read of this value, and the
+//! other members continue.
 
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::invariants::Violation;
 use crate::run::Options;
 use crate::runtime::time::sleep;
 use crate::scenarios::{Act, Held, Scene, calm, must, padding, play};
-use crate::world::{End, Phase};
+use crate::world::Phase;
 
 pub(crate) fn run(options: &Options) -> Held {
     play(calm(3, 12), options, async |scene| bit_rot(scene).await)
@@ -40,9 +40,8 @@ async fn bit_rot(scene: &mut Scene) -> Act {
     must(rejected, format!("a damaged value was not rejected: {read:?}"))?;
 
     let phase = scene.end_of(i, Duration::from_secs(5)).await;
-    let stopped =
-        matches!(&phase, Phase::Ended(End::Failed(why)) if why.contains("the store is damaged"));
-    must(stopped, format!("a member with a damaged store did not stop: {phase:?}"))?;
+    must(!matches!(phase, Phase::Ended(_)), format!("a read has stopped the member: {phase:?}"))?;
+    scene.world.stop(i, Duration::from_secs(30)).await;
 
     // This disk is known to be damaged.
     scene.world.wipe(i).await;

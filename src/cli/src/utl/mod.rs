@@ -25,16 +25,14 @@ mod import;
 mod rebuild;
 mod snapshot;
 
-use std::any::Any;
 use std::ffi::OsString;
 use std::io::Write;
-use std::panic::{self, AssertUnwindSafe};
 use std::path::Path;
 
 use clap::{ArgMatches, ColorChoice, Command};
 use mainstay_config::ETCD_VERSION;
 use mainstay_runtime::{Disk, Runtime};
-use mainstay_store::storage::{Storage, StorageOptions, UNREADABLE, generations};
+use mainstay_store::storage::{Storage, StorageOptions, generations};
 
 use crate::ctl::cli::{self, Args, duration, text};
 use crate::ctl::completion;
@@ -90,7 +88,7 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
         Err(error) => return cli::report(&error, args),
     };
     let disk = &*runtime.disk();
-    let outcome = unless_damaged(|| match matches.subcommand() {
+    let outcome = match matches.subcommand() {
         Some(("defrag", sub_matches)) => defrag::run(runtime, sub_matches),
         Some(("migrate", sub_matches)) => defrag::run_migration(disk, sub_matches),
         Some(("hashkv", sub_matches)) => hashkv::run(disk, sub_matches),
@@ -104,7 +102,7 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
         Some(("version", _)) => Ok(version().into_bytes()),
         Some(("completion", sub_matches)) => completion::script(sub_matches, self::definition()),
         _ => Ok(definition.render_help().to_string().into_bytes()),
-    });
+    };
     let printed = outcome.and_then(|bytes| {
         let failed = |error| Failure::new(exit::ERROR, format!("write stdout: {error}"));
         std::io::stdout().lock().write_all(&bytes).map_err(failed)
@@ -116,27 +114,6 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
             failure.code
         }
     }
-}
-
-/// Runs a command. A view of a damaged store panics, and this makes an error of that.
-fn unless_damaged(command: impl FnOnce() -> Outcome<Vec<u8>>) -> Outcome<Vec<u8>> {
-    fn damage(payload: &dyn Any) -> Option<&String> {
-        payload.downcast_ref::<String>().filter(|text| text.starts_with(UNREADABLE))
-    }
-    let hook = panic::take_hook();
-    panic::set_hook(Box::new(move |info| {
-        if damage(info.payload()).is_none() {
-            hook(info);
-        }
-    }));
-    panic::catch_unwind(AssertUnwindSafe(command)).unwrap_or_else(|payload| {
-        match damage(&*payload) {
-            Some(text) => {
-                Err(failed(format!("{text}. Use the directory of another member, or a backup")))
-            }
-            None => panic::resume_unwind(payload),
-        }
-    })
 }
 
 /// Returns the help for a group of commands.

@@ -227,8 +227,9 @@ impl Peer for PeerApi {
         let (ttl, granted_ttl) = found.map_or((-1, 0), |(millis, lease)| {
             (i64::try_from(millis / 1000).unwrap_or(i64::MAX), lease.granted_seconds)
         });
-        let keys =
-            if request.keys && ttl >= 0 { self.local.reader().lease_keys(id) } else { Vec::new() };
+        let reader = self.local.reader();
+        let keys = if request.keys && ttl >= 0 { reader.lease_keys(id) } else { Ok(Vec::new()) };
+        let keys = keys.map_err(|damage| Status::data_loss(damage.to_string()))?;
         Ok(Response::new(wire::ForwardLeaseTimeToLiveResponse { ttl, granted_ttl, keys }))
     }
 

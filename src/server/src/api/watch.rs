@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
-use mainstay_budget::{Charge, Shortage};
+use mainstay_budget::Charge;
 use mainstay_metrics::WatchResponses;
 use mainstay_net as net;
 use mainstay_net::grpc::zero_copy::{Messages, Parts};
@@ -593,10 +593,10 @@ impl Session {
                 backlog.charge.split(if are_charged { event.charged(prev_kv) } else { 0 });
             let bytes = match self.encode(&event, prev_kv, &mut charge).await? {
                 Ok(bytes) => bytes,
-                Err(shortage) => {
+                Err(error) => {
                     // The rest must not be sent later.
                     while events.next().is_some() && are_charged {}
-                    let reason = status::as_message(&fail(shortage.into()));
+                    let reason = status::as_message(&fail(error));
                     return self.cancel(draft.head.watch_id, reason, backlog).await;
                 }
             };
@@ -630,12 +630,17 @@ impl Session {
         event: &Encoded,
         prev_kv: bool,
         charge: &mut Charge,
-    ) -> Result<Result<Bytes, Shortage>, Gone> {
+    ) -> Result<Result<Bytes, ServeError>, Gone> {
         loop {
+            let mut failed = None;
             // Like etcd, leave out a previous value that a compaction has deleted in the meantime.
-            let previous = || self.watchers.previous(event.event());
+            let mut previous =
+                || self.watchers.previous(event.event()).map_err(|it| failed = Some(it)).ok()?;
             let extend = || previous().map(|previous| with_previous(event.wire(), previous));
             let extended = prev_kv.then(|| event.extended(extend)).flatten();
+            if let Some(error) = failed {
+                return Ok(Err(error));
+            }
             let bytes = extended.unwrap_or_else(|| event.wire().clone());
             let needed = bytes.len() + EVENT_BYTES;
             if charge.try_cover(needed) {
@@ -646,7 +651,7 @@ impl Session {
                 .await?
             {
                 Ok(more) => charge.merge(more),
-                Err(shortage) => return Ok(Err(shortage)),
+                Err(shortage) => return Ok(Err(shortage.into())),
             }
         }
     }

@@ -74,7 +74,6 @@ impl WorkerPool {
                 return;
             };
             // A panic on a worker normally ends the process. But a panic in a request should end only that request.
-            // If the store is damaged, the driver finds out about it and stops the member in an orderly way.
             let work = std::panic::AssertUnwindSafe(work);
             if let Ok(done) = std::panic::catch_unwind(work) {
                 let _ = reply.send(done);

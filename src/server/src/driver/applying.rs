@@ -30,7 +30,7 @@ use mainstay_raft::{Entry, Payload, SnapshotRequest};
 use mainstay_runtime::{Instant, Runtime, Worker, buggify};
 use mainstay_store::command::Command;
 use mainstay_store::machine::snapshot::Sender;
-use mainstay_store::machine::{Applied, Changes, Machine, MachineError, Reader};
+use mainstay_store::machine::{Applied, ApplyError, Changes, Machine, MachineError, Reader};
 use mainstay_store::storage::Storage;
 use mainstay_store::watch::Hub;
 use mainstay_types::{Index, LogPosition};
@@ -236,6 +236,9 @@ impl Applier {
                 match machine.try_apply(&page[0]) {
                     Ok(long) => (applied, done) = (long, 1),
                     // The member stops, so it does not need the machine back.
+                    Err(error @ ApplyError::Damaged(_)) => {
+                        return drop(events.send(Event::ApplyFailed(error.to_string())));
+                    }
                     Err(error) => return drop(events.send(Event::Unreadable(error.to_string()))),
                 }
             }

@@ -65,6 +65,8 @@ pub(crate) enum Event {
     Unreadable(String),
     /// This member must not go on with its data, for this reason.
     Found(Finding, String),
+    /// An entry needs damaged data. The worker does not return the machine.
+    ApplyFailed(String),
     /// The WAL writer reports what is durable, or an error.
     Wal(WalReport),
     /// A file of this member was deleted, moved or replaced. The message names it.

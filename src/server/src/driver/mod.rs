@@ -298,7 +298,12 @@ impl Driver {
                     Some(Event::Wal(WalReport::Durable(tickets, marked))) => {
                         self.consensus.written(tickets, marked)
                     }
-                    Some(Event::Unreadable(_) | Event::Wal(WalReport::Failed(_))) | None => return,
+                    Some(
+                        Event::Unreadable(_)
+                        | Event::ApplyFailed(_)
+                        | Event::Wal(WalReport::Failed(_)),
+                    )
+                    | None => return,
                     // Everybody who waits for a response already has one.
                     Some(_) => {}
                 }
@@ -425,9 +430,8 @@ impl Driver {
         let store = reader.store();
         store.storage().fit_read_ahead(self.settings.cache_bytes);
         store.storage().fit_caches(self.settings.budget.limit(Pool::Log));
-        let damage = store.damage().map(ToString::to_string);
-        if let Some(damage) = damage.or_else(|| store.storage().damage().map(str::to_owned)) {
-            self.fail(&format!("the store is damaged: {damage}"));
+        if let Some(why) = store.storage().poisoned() {
+            self.fail(why);
         }
         self.propose_again();
     }
@@ -607,7 +611,7 @@ Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
                 }
             }
             Event::Flushed(Err(error)) => self.fail(&error.to_string()),
-            Event::CompactionStepDone(Err(error)) => self.fail(&error),
+            Event::CompactionStepDone(Err(error)) | Event::ApplyFailed(error) => self.fail(&error),
             Event::SnapshotSent { to, ok, at } => {
                 self.snapshots.sent(to, ok, at, &mut self.consensus);
             }

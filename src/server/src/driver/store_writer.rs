@@ -101,20 +101,22 @@ pub(crate) struct CompactionStepDone {
     is_disk_tight: bool,
 }
 
-/// Returns the progress of the physical compaction. Corruption in the store stops the member, like a failed write.
+/// Returns the progress of the physical compaction. Damage ends it, but the member goes on.
 fn compaction_outcome(
     done: Result<Result<CompactionProgress, Corruption>, StorageError>,
 ) -> Result<CompactionProgress, String> {
     match done {
         Ok(Ok(progress)) => Ok(progress),
-        Ok(Err(damage)) => Err(damage.to_string()),
+        Ok(Err(_)) | Err(StorageError::Corruption(_)) => Ok(CompactionProgress::Idle),
         Err(error) => Err(error.to_string()),
     }
 }
 
 /// Tells whether there are rows to delete or to convert. Each step of a compaction also converts some.
 fn has_steps(reader: &Reader) -> bool {
-    reader.store().compaction_pending() || reader.store().storage().is_converting()
+    let store = reader.store();
+    store.storage().damage().is_none()
+        && (store.compaction_pending() || store.storage().is_converting())
 }
 
 /// The result of a turn.

@@ -788,8 +788,12 @@ impl Handle {
             let (auth, who, leases) = (auth.clone(), who.clone(), leases.to_vec());
             let reader = self.local.reader().clone();
             let check = move || {
-                let key_from = |id, from: &[u8]| reader.lease_key_from(id, from);
-                leases.into_iter().try_for_each(|id| check(&auth, &who, id, &key_from))
+                let is_damaged = std::cell::Cell::new(false);
+                let key_from = |id, from: &[u8]| {
+                    reader.lease_key_from(id, from).map_err(|_| is_damaged.set(true)).ok()?
+                };
+                leases.into_iter().try_for_each(|id| check(&auth, &who, id, &key_from))?;
+                if is_damaged.get() { Err(Rejection::Damaged) } else { Ok(()) }
             };
             let checked = if is_short { check() } else { self.chunk(caller, check).await? };
             checked.map_err(|rejection| self.rejected(rejection))?;
@@ -840,7 +844,7 @@ impl Handle {
         let (who, version) = (self.identify(caller, &auth)?, auth.version());
         let read = move || {
             // Somebody may have attached another key since the check.
-            let keys = reader.lease_keys(id);
+            let keys = reader.lease_keys(id).map_err(|_| Rejection::Damaged)?;
             let key_from =
                 |_, from: &[u8]| keys.get(keys.partition_point(|key| key < from)).cloned();
             auth.permits_lease_read(&who, id, &key_from).map(|()| (keys, charge))

@@ -13,6 +13,7 @@ use std::time::Duration;
 use mainstay_budget::Budget;
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Runtime, latest};
+use mainstay_store::command::Rejection;
 use mainstay_store::command::{Op, Outcome};
 use mainstay_store::lease::{self, Lease, Leases};
 use mainstay_store::machine::Reader;
@@ -220,6 +221,9 @@ impl LocalMember {
         while self.reader().store().finished_compaction() < Some(target) {
             if self.facts().status.borrow().stopped.is_some() {
                 return Err(ServeError::Stopped);
+            }
+            if self.reader().store().storage().damage().is_some() {
+                return Err(ServeError::Rejected(Rejection::Damaged, self.reader().revision()));
             }
             if held >= COMPACTION_HELD_MAX {
                 info!(

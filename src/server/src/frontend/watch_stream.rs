@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstay_budget::{Charge, Claim, Shortage};
 use mainstay_runtime::{Executor, Runtime, yield_now};
 use mainstay_store::auth::Known;
-use mainstay_store::command::{Event, KeyValue};
+use mainstay_store::command::{Event, KeyValue, Rejection};
 use mainstay_store::watch::{Hub, Need, RegisterError, Registered, StreamId, Taken, WatchSpec};
 use mainstay_types::Revision;
 use tokio::sync::{Notify, oneshot};
@@ -176,12 +176,16 @@ impl WatchStream {
     ///
     /// If memory is short, the stream is woken when there is some. It loses events if this future is dropped.
     pub async fn take(&self, bytes_max: usize) -> (Taken, Vec<(i64, ServeError)>) {
-        let (mut taken, too_large) = self.take_with_memory(bytes_max);
+        let (mut taken, too_large, unreadable) = self.take_with_memory(bytes_max);
         let mut ended = self.recheck_permissions().await;
         if let Some((id, shortage)) = too_large
             && self.cancel(id).is_some()
         {
             ended.insert(ended.partition_point(|(other, _)| *other < id), (id, shortage.into()));
+        }
+        if let Some(id) = unreadable {
+            let damaged = ServeError::Rejected(Rejection::Damaged, Revision(0));
+            ended.insert(ended.partition_point(|(other, _)| *other < id), (id, damaged));
         }
         if !ended.is_empty() {
             let has_ended = |id: i64| ended.binary_search_by_key(&id, |(id, _)| *id).is_ok();
@@ -190,8 +194,9 @@ impl WatchStream {
         (taken, ended)
     }
 
-    /// Takes from the hub, and gets the memory that it asks for. Also returns a watcher whose next events can never fit.
-    fn take_with_memory(&self, bytes_max: usize) -> (Taken, Option<(i64, Shortage)>) {
+    /// Takes from the hub, and gets the memory that it asks for. Also returns a watcher whose next events can never fit,
+    /// and one that has ended because its history is damaged.
+    fn take_with_memory(&self, bytes_max: usize) -> (Taken, Option<(i64, Shortage)>, Option<i64>) {
         let mut wait = self.wait.lock().expect("a panic with this lock held ends the process");
         let outcome = wait.as_mut().and_then(|it| Some((it.need, it.granted.try_recv().ok()?)));
         wait.take_if(|_| outcome.is_some());
@@ -202,14 +207,15 @@ impl WatchStream {
             None => {}
         }
         let taken = hub.take(self.id, bytes_max);
+        let unreadable = hub.cancel_unreadable(self.id);
         drop(hub);
         if let Some((need, shortage)) = refused.filter(|(need, _)| taken.need == Some(*need)) {
-            return (taken, Some((need.watch_id, shortage)));
+            return (taken, Some((need.watch_id, shortage)), unreadable);
         }
         if taken.need != wait.as_ref().map(|it| it.need) {
             *wait = taken.need.map(|need| self.start_waiting(need));
         }
-        (taken, None)
+        (taken, None, unreadable)
     }
 
     fn start_waiting(&self, need: Need) -> Wait {
@@ -283,7 +289,11 @@ impl WatchStream {
     }
 
     /// Returns the key-value pair that an event replaced, unless a compaction has removed it.
-    pub fn previous(&self, event: &Event) -> Option<KeyValue> {
-        self.handle.local.reader().store().previous(event).ok().flatten()
+    ///
+    /// # Errors
+    /// If the pair is damaged.
+    pub fn previous(&self, event: &Event) -> Result<Option<KeyValue>, ServeError> {
+        let previous = self.handle.local.reader().store().previous(event);
+        previous.map_err(|rejection| ServeError::Rejected(rejection, Revision(0)))
     }
 }

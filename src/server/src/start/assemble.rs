@@ -264,8 +264,8 @@ fn read_history(reader: &Reader, from: Revision) -> Result<CatchUpBatch, Revisio
             Ok(batch.finish(next).compacted_at(compact))
         }
         Err(Rejection::Compacted(revision)) => Err(revision),
-        // The store is damaged. It has already told the driver, so the member is stopping.
-        Err(_) => Ok(CatchUpBatch::new(Vec::new(), from.next())),
+        // The store is damaged. A batch without a revision ends the watcher.
+        Err(_) => Ok(CatchUpBatch::new(Vec::new(), from)),
     }
 }
 

@@ -16,6 +16,7 @@ use super::{BootError, Booted};
 use crate::cluster::Change;
 use crate::codec::records;
 use crate::command::{Command, Op, RequestId};
+use crate::machine::ApplyError;
 use crate::machine::conf_change;
 use crate::wal::WalBatch;
 
@@ -77,4 +78,13 @@ pub fn stand_alone(booted: &mut Booted) -> Result<(), BootError> {
     let voters = &restored.conf_state.voters;
     assert!(voters.iter().eq([&own]), "{voters:?} are left where only {own} should be");
     Ok(())
+}
+
+impl From<ApplyError> for BootError {
+    fn from(error: ApplyError) -> Self {
+        match error {
+            ApplyError::Unknown(unknown) => unknown.into(),
+            ApplyError::Damaged(damage) => Self::Storage(damage.into()),
+        }
+    }
 }

@@ -168,7 +168,9 @@ impl Source {
             let found = wal::salvage(disk, dir, cluster.0, store).map_err(BootError::from)?;
             let entries: Vec<_> =
                 found.into_iter().map_while(|record| records::entry(record).ok()).collect();
-            machine.apply(&entries);
+            for entry in &entries {
+                machine.try_apply(entry).map_err(BootError::from)?;
+            }
         }
         let file = disk.open(backup, OpenMode::CreateNew).map_err(io(backup))?;
         let (mut steps, mut offset) = (Backup::new(&machine.reader())?, 0);

@@ -7,7 +7,7 @@ use mainstay_runtime::buggify;
 use mainstay_types::{FormatLevel, Index, LeaseId, LogPosition, Term};
 
 use super::reader::{lease_key_from, lease_keys, lease_keys_up_to, leased_keys};
-use super::{Applied, Changes, Machine, UnknownEntry, conf, tables};
+use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, tables};
 use crate::auth::{self, Auth, Identity};
 use crate::cluster::{self, Alarm, ChangeError, MembershipError, Version, alarms, level};
 use crate::command::{
@@ -15,8 +15,8 @@ use crate::command::{
     LeaseRemaining, Op, Outcome, Rejection, RequestId, Sender, Txn, TxnOp,
 };
 use crate::lease::{self, Change, GrantError};
-use crate::mvcc::{Defer, Finished, LeaseChange, Store, Writer};
-use crate::storage::Write;
+use crate::mvcc::{Corruption, Defer, Finished, LeaseChange, Store, Writer};
+use crate::storage::{Damage, Write};
 
 /// The least work that applying an entry takes in a simulation.
 const ENTRY_WORK: usize = 50;
@@ -35,11 +35,12 @@ impl Machine {
     /// Applies one committed entry, however long that takes.
     ///
     /// # Errors
-    /// If this program does not fully understand the entry. Then nothing has changed, and the member must stop.
+    /// If this program does not fully understand the entry, or if it needs damaged data. Then the
+    /// entry has changed nothing, and the member must stop.
     ///
     /// # Panics
-    /// If an entry is missing before this one, or if the store is damaged.
-    pub fn try_apply(&mut self, entry: &Entry) -> Result<Applied, UnknownEntry> {
+    /// If an entry is missing before this one.
+    pub fn try_apply(&mut self, entry: &Entry) -> Result<Applied, ApplyError> {
         let (applied, _, unknown) = self.apply_while(std::slice::from_ref(entry), false);
         unknown.map_or(Ok(applied), Err)
     }
@@ -48,6 +49,7 @@ impl Machine {
     /// have written about a megabyte. Returns how
     /// many were applied. This number differs between members, but the effect of an entry never depends on it. It also stops
     /// before an entry that this program does not understand, which [`Machine::try_apply`] then reports.
+    /// After damage, it returns no results at all, and that call reports the damage.
     ///
     /// # Panics
     /// As [`Machine::try_apply`].
@@ -60,7 +62,7 @@ impl Machine {
         &mut self,
         entries: &[Entry],
         short: bool,
-    ) -> (Applied, usize, Option<UnknownEntry>) {
+    ) -> (Applied, usize, Option<ApplyError>) {
         let mut applied = Applied::default();
         let (mut done, mut unknown) = (entries.len(), None);
         let (store, lazy_delete_keys_min) =
@@ -95,7 +97,7 @@ impl Machine {
             step.position = entry.position();
             mainstay_runtime::work::count(ENTRY_WORK);
             let ran = step.run(&entry.payload, short);
-            if ran != Ok(true) {
+            if ran != Ok(true) || store.halted().is_some() {
                 done = at;
                 unknown = ran.err().map(|why| UnknownEntry { position: entry.position(), why });
                 break;
@@ -104,12 +106,16 @@ impl Machine {
         }
         step.commit_group();
         drop(step);
+        if let Some(damage) = store.halted() {
+            self.applied = store.storage().applied();
+            return (Applied::default(), 0, Some(ApplyError::Damaged(damage.clone())));
+        }
         applied.position = self.applied;
         applied.revision = store.revision();
         if buggify!("machine_checks_itself") {
             self.check();
         }
-        (applied, done, unknown)
+        (applied, done, unknown.map(ApplyError::from))
     }
 }
 
@@ -142,7 +148,12 @@ fn leased_if_lazy(store: &Store, delete: &DeleteRange, least: u64) -> Option<Vec
         && !delete.prev_kv
         && store.about(&delete.range) >= buggify!("deletion_is_deferred", 0, least)
         && store.storage().unfinished() < LAZY_DELETES_MAX;
-    if may { leased_keys(store, &delete.range, LEASED_KEYS_MAX) } else { None }
+    if may { or_halt(store, leased_keys(store, &delete.range, LEASED_KEYS_MAX)) } else { None }
+}
+
+/// Returns the result of a read. After damage, it halts the store, so the result has no effect.
+fn or_halt<T: Default>(store: &Store, read: Result<T, Damage>) -> T {
+    read.map_err(|damage| store.halt(damage)).unwrap_or_default()
 }
 
 /// Tells whether an operation may share a commit with the entries around it (see `mvcc/write/group.rs`).
@@ -192,6 +203,9 @@ impl Step<'_> {
     /// # Errors
     /// If this program does not understand the entry. Other members may understand it, so it must not be skipped.
     fn run(&mut self, payload: &Payload, short: bool) -> Result<bool, String> {
+        if self.is_halted() {
+            return Ok(false);
+        }
         match payload {
             Payload::Empty => self.commit_tables(Vec::new()),
             Payload::ConfChange(change) => {
@@ -230,6 +244,10 @@ impl Step<'_> {
         Ok(true)
     }
 
+    fn is_halted(&self) -> bool {
+        self.store.halted().is_some()
+    }
+
     fn may_take_long(&self, op: &Op) -> bool {
         let keys = match op {
             Op::DeleteRange(delete) => self.store.about(&delete.range),
@@ -262,6 +280,9 @@ impl Step<'_> {
         if let Err(rejection) = self.authorise(command) {
             self.commit_tables(Vec::new());
             return self.rejected(rejection);
+        }
+        if self.is_halted() {
+            return self.rejected(Rejection::Damaged);
         }
         if let Some(rejection) = self.gate(&command.op) {
             return self.reject_gated(&command.op, rejection);
@@ -339,8 +360,9 @@ impl Step<'_> {
             return Ok(());
         }
         let who = Identity { user: command.user.clone(), revision: command.auth_revision };
-        let (op, keys) =
-            (&command.op, |lease, from: &[u8]| lease_key_from(self.store, lease, from));
+        let (op, keys) = (&command.op, |lease, from: &[u8]| {
+            or_halt(self.store, lease_key_from(self.store, lease, from))
+        });
         match command.sender {
             Sender::Member => Ok(()),
             Sender::Client { credential } => auth.permits_client(&who, credential, op, &keys),
@@ -394,6 +416,9 @@ impl Step<'_> {
             writer.respond_later();
         }
         let outcome = write(writer, &|id| self.machine.shared.read().leases.get(id).is_some());
+        if self.store.halted().is_some() {
+            return outcome;
+        }
         self.read_bytes += match &outcome {
             Outcome::Put { prev, .. } => KeyValue::weight(prev.as_slice()),
             Outcome::DeleteRange { prevs, .. } => KeyValue::weight(prevs),
@@ -409,7 +434,9 @@ impl Step<'_> {
 
     /// Commits the entries of the group, if there is one.
     fn commit_group(&mut self) {
-        if let Some(writer) = self.group.take() {
+        if let Some(writer) = self.group.take()
+            && !self.is_halted()
+        {
             self.commit(writer.finish(), Vec::new());
         }
     }
@@ -433,6 +460,9 @@ impl Step<'_> {
         writes: Vec<Write>,
         change: impl FnOnce() -> G,
     ) {
+        if self.is_halted() {
+            return;
+        }
         let Finished { mut set, events, lazily_deleted, revision, lease_changes, publish } =
             finished;
         for change in &lease_changes {
@@ -496,13 +526,16 @@ impl Step<'_> {
     /// Ends leases and deletes their keys. The leases are handled in the given order, and the keys of each
     /// lease in byte order. All deletes have the same revision. Readers see the leases and their keys go together.
     fn end_leases(&mut self, ids: &[LeaseId]) {
-        let keys: Vec<_> = ids.iter().flat_map(|id| lease_keys(self.store, *id)).collect();
+        let keys: Vec<_> =
+            ids.iter().flat_map(|id| or_halt(self.store, lease_keys(self.store, *id))).collect();
         let writes = ids.iter().map(|id| lease::Leases::removal(*id)).collect();
         self.out.leases.extend(ids.iter().map(|id| Change::Revoked(*id)));
         let shared = self.machine.shared.clone();
         let mut writer = self.store.writer(self.position);
         let deleted = writer.delete_keys(&keys);
-        assert_eq!(usize::try_from(deleted), Ok(keys.len()), "a key on a lease was not alive");
+        if usize::try_from(deleted) != Ok(keys.len()) {
+            return self.store.halt(Corruption::LeaseKeys(ids[0]));
+        }
         self.commit_with(writer.finish(), writes, || {
             let mut state = shared.write();
             for id in ids {

@@ -28,7 +28,7 @@
 //! - **Every entry changes the position**, in the same change set as its effect. This includes entries without
 //!   effect.
 //! - A rejected command or a rejected membership change only changes the position.
-//! - If every member would meet the same problem, it is an outcome. Damage makes the member panic.
+//! - If every member would meet the same problem, it is an outcome. Damage is an [`ApplyError`].
 //! - **No entry is skipped or applied in part.** The position stays before an entry that this program does not fully
 //!   understand ([`UnknownEntry`]), so a newer release can apply the entry.
 //! - The data in memory and the stored tables are equal at every position.
@@ -67,7 +67,7 @@ use crate::cluster::level::{self, UnsupportedLevel};
 use crate::cluster::membership::RowError;
 use crate::command::{Event, Outcome, Rejection, RequestId};
 use crate::mvcc::{LazyDeleted, StoreError};
-use crate::storage::Storage;
+use crate::storage::{Damage, Storage};
 use crate::{auth, lease};
 
 /// The options of the machine.
@@ -106,6 +106,23 @@ pub enum MachineError {
         /// The applied position.
         applied: LogPosition,
     },
+}
+
+impl From<Damage> for MachineError {
+    fn from(damage: Damage) -> Self {
+        Self::Store(damage.into())
+    }
+}
+
+/// Why a committed entry cannot be applied. The member must stop.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    /// The entry needs a newer release.
+    #[error(transparent)]
+    Unknown(#[from] UnknownEntry),
+    /// The entry needs damaged data. The storage is poisoned.
+    #[error("the store is damaged: {0}")]
+    Damaged(Damage),
 }
 
 /// This program does not fully understand a committed entry.

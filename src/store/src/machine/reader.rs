@@ -15,7 +15,7 @@ use crate::command::KeyRange;
 use crate::lease::{self, Leases};
 use crate::mvcc::WriteCost;
 use crate::mvcc::{LeaseChange, Store};
-use crate::storage::Table;
+use crate::storage::{Damage, Table};
 
 /// A reader of the machine's current state. It is cheap to clone, and any thread may have one.
 ///
@@ -127,7 +127,7 @@ impl Reader {
     }
 
     /// Returns the keys of a lease in byte order.
-    pub fn lease_keys(&self, id: LeaseId) -> Vec<Bytes> {
+    pub fn lease_keys(&self, id: LeaseId) -> Result<Vec<Bytes>, Damage> {
         lease_keys(&self.store(), id)
     }
 
@@ -144,7 +144,9 @@ impl Reader {
             // A view keeps old pages in use, so each one reads only some keys.
             let (view, start) = (store.storage().view(), after.take());
             let start = start.as_deref().map_or(as_slice(&from), Bound::Excluded);
-            for (row, _) in view.scan(Table::LeaseKeys, start, as_slice(&to)).take(1000) {
+            for entry in view.try_scan(Table::LeaseKeys, start, as_slice(&to)).take(1000) {
+                // Whoever reads the keys will meet the damage again.
+                let Ok((row, _)) = entry else { return sum };
                 sum += weight(row.len());
                 if sum > most {
                     return sum;
@@ -158,32 +160,40 @@ impl Reader {
     }
 
     /// Finds the first key of a lease that does not come before `from`.
-    pub fn lease_key_from(&self, id: LeaseId, from: &[u8]) -> Option<Bytes> {
+    pub fn lease_key_from(&self, id: LeaseId, from: &[u8]) -> Result<Option<Bytes>, Damage> {
         lease_key_from(&self.store(), id, from)
     }
 }
 
 /// Reads the keys of a lease in byte order.
-pub(super) fn lease_keys(store: &Store, id: LeaseId) -> Vec<Bytes> {
+pub(super) fn lease_keys(store: &Store, id: LeaseId) -> Result<Vec<Bytes>, Damage> {
     let (from, to) = lease::keys::rows(id);
     let view = store.storage().view();
-    let rows = view.scan(Table::LeaseKeys, as_slice(&from), as_slice(&to));
-    rows.filter_map(|(row, _)| Some(Bytes::copy_from_slice(lease::keys::parse(&row)?.1))).collect()
+    let rows = view.try_scan(Table::LeaseKeys, as_slice(&from), as_slice(&to));
+    rows.filter_map(|entry| entry.map(|(row, _)| key_of(&row)).transpose()).collect()
+}
+
+fn key_of(row: &[u8]) -> Option<Bytes> {
+    Some(Bytes::copy_from_slice(lease::keys::parse(row)?.1))
 }
 
 /// Finds the first key of a lease that does not come before `from`.
-pub(super) fn lease_key_from(store: &Store, id: LeaseId, from: &[u8]) -> Option<Bytes> {
+pub(super) fn lease_key_from(
+    store: &Store,
+    id: LeaseId,
+    from: &[u8],
+) -> Result<Option<Bytes>, Damage> {
     let (from, (_, to)) = (lease::keys::row(id, from), lease::keys::rows(id));
     let view = store.storage().view();
-    let (row, _) = view.scan(Table::LeaseKeys, Bound::Included(&from), as_slice(&to)).next()?;
-    Some(Bytes::copy_from_slice(lease::keys::parse(&row)?.1))
+    let first = view.try_scan(Table::LeaseKeys, Bound::Included(&from), as_slice(&to)).next();
+    Ok(first.transpose()?.and_then(|(row, _)| key_of(&row)))
 }
 
 /// Counts the keys of a lease up to a limit.
 pub(super) fn lease_keys_up_to(store: &Store, id: LeaseId, most: u64) -> u64 {
     let (from, to) = lease::keys::rows(id);
     let view = store.storage().view();
-    let rows = view.scan(Table::LeaseKeys, as_slice(&from), as_slice(&to));
+    let rows = view.try_scan(Table::LeaseKeys, as_slice(&from), as_slice(&to));
     (0..=most).zip(rows).count() as u64
 }
 
@@ -192,13 +202,14 @@ pub(super) fn leased_keys(
     store: &Store,
     range: &KeyRange,
     most: usize,
-) -> Option<Vec<LeaseChange>> {
+) -> Result<Option<Vec<LeaseChange>>, Damage> {
     let view = store.storage().view();
     let (mut leased, mut passed) = (Vec::new(), 0);
-    for (row, _) in view.scan(Table::LeaseKeys, Bound::Unbounded, Bound::Unbounded) {
+    for entry in view.try_scan(Table::LeaseKeys, Bound::Unbounded, Bound::Unbounded) {
+        let (row, _) = entry?;
         passed += 1;
         if passed > most {
-            return None;
+            return Ok(None);
         }
         if let Some((from, key)) = lease::keys::parse(&row)
             && range.contains(key)
@@ -207,7 +218,7 @@ pub(super) fn leased_keys(
             leased.push(LeaseChange { key, from, to: LeaseId(0) });
         }
     }
-    Some(leased)
+    Ok(Some(leased))
 }
 
 fn as_slice(bound: &Bound<[u8; 8]>) -> Bound<&[u8]> {

@@ -2,7 +2,6 @@
 //!
 //! Only the thread that applies entries changes the tables. It holds the lock only for the moment of a change.
 
-use std::ops::Bound;
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
@@ -15,8 +14,8 @@ use crate::auth::Auth;
 use crate::cluster::membership::RowError;
 use crate::cluster::{Alarms, Membership, level};
 use crate::lease::Leases;
-use crate::mvcc::{Store, StoreError};
-use crate::storage::{Storage, Table, View, Write};
+use crate::mvcc::Store;
+use crate::storage::{Damage, Storage, Table, View, Write};
 
 /// In table `Cluster`: Raft's configuration, in etcd's JSON form.
 pub(super) const ROW_CONF_STATE: &[u8] = b"confState";
@@ -64,31 +63,25 @@ impl LockedState {
 impl State {
     /// Reads the small tables of a store.
     pub fn load(storage: Storage) -> Result<Self, MachineError> {
-        storage.verify(Table::Leases).map_err(StoreError::from)?;
         let store = Store::open(storage)?;
         let view = store.storage().view();
-        let leases = Leases::load(rows(&view, Table::Leases)).map_err(damaged(Table::Leases))?;
-        let alarms = Alarms::load(rows(&view, Table::Alarms)).map_err(damaged(Table::Alarms))?;
+        let leases = Leases::load(view.read_table(Table::Leases)?.into_iter())
+            .map_err(damaged(Table::Leases))?;
+        let alarms = Alarms::load(view.read_table(Table::Alarms)?.into_iter())
+            .map_err(damaged(Table::Alarms))?;
         let tables = [Table::Members, Table::MembersRemoved, Table::Cluster];
-        let membership =
-            Membership::load(tables.into_iter().flat_map(|table| {
-                rows(&view, table).map(move |(key, value)| (table, key, value))
-            }))?;
+        let membership = Membership::load(rows(&view, tables)?)?;
         let tables = [Table::Auth, Table::AuthUsers, Table::AuthRoles];
-        let auth = Auth::load(
-            tables
-                .into_iter()
-                .flat_map(|table| rows(&view, table).map(move |(key, value)| (table, key, value))),
-        )
-        .map_err(|(table, key)| RowError { table, key })?;
-        let conf_state = match view.get(Table::Cluster, ROW_CONF_STATE) {
+        let auth =
+            Auth::load(rows(&view, tables)?).map_err(|(table, key)| RowError { table, key })?;
+        let conf_state = match view.try_get(Table::Cluster, ROW_CONF_STATE)? {
             None => ConfState::default(),
             Some(row) => {
                 let key = Bytes::from_static(ROW_CONF_STATE);
                 decode_conf_state(&row).ok_or(RowError { table: Table::Cluster, key })?
             }
         };
-        let imported = match view.get(Table::Cluster, ROW_IMPORTED) {
+        let imported = match view.try_get(Table::Cluster, ROW_IMPORTED)? {
             None => None,
             Some(row) => {
                 let key = Bytes::from_static(ROW_IMPORTED);
@@ -149,10 +142,14 @@ impl State {
     /// Asserts that there is exactly one row for each existing key with a lease.
     fn check_lease_keys(&self) {
         let view = self.store.storage().view();
-        let attached: Vec<Bytes> = rows(&view, Table::LeaseKeys).map(|(key, _)| key).collect();
+        let Ok(attached) = view.read_table(Table::LeaseKeys) else { return };
+        let attached: Vec<Bytes> = attached.into_iter().map(|(key, _)| key).collect();
         drop(view);
         let all = crate::command::Range::newest(crate::command::KeyRange::all());
-        let kvs = self.store.range(&all).expect("the newest revision can be read").kvs;
+        let kvs = match self.store.range(&all) {
+            Err(crate::command::Rejection::Damaged) => return,
+            read => read.expect("the newest revision can be read").kvs,
+        };
         let mut wanted: Vec<Bytes> = kvs
             .iter()
             .filter(|kv| kv.lease.0 != 0)
@@ -201,9 +198,15 @@ struct ConfStateRecord {
     learners: Vec<u64>,
 }
 
-fn rows<'v>(view: &'v View<'_>, table: Table) -> impl Iterator<Item = (Bytes, Bytes)> + use<'v> {
-    let scan = view.scan(table, Bound::Unbounded, Bound::Unbounded);
-    scan.map(|(key, value)| (Bytes::copy_from_slice(&key), value.to_bytes()))
+fn rows(
+    view: &View<'_>,
+    tables: [Table; 3],
+) -> Result<std::vec::IntoIter<(Table, Bytes, Bytes)>, Damage> {
+    let mut rows = Vec::new();
+    for table in tables {
+        rows.extend(view.read_table(table)?.into_iter().map(|(key, value)| (table, key, value)));
+    }
+    Ok(rows.into_iter())
 }
 
 fn damaged(table: Table) -> impl Fn(Bytes) -> RowError {

@@ -168,11 +168,13 @@ impl PhysicalCompaction {
             deleting: compact,
             ..Self::default()
         };
-        for (key, stored) in view.scan_prefix(Table::Meta, META_COMPACTION) {
+        let meta = view.read_table(Table::Meta)?;
+        let with_prefix = |prefix| meta.iter().filter(move |it| it.0.starts_with(prefix)).cloned();
+        for (key, stored) in with_prefix(META_COMPACTION) {
             let (previous, _) = parse(&key, &stored)?;
             physical_compaction.pending.push_back((suffix(META_COMPACTION, &key)?, previous));
         }
-        for (key, stored) in view.scan_prefix(Table::Meta, META_HASH) {
+        for (key, stored) in with_prefix(META_HASH) {
             let revision = suffix(META_HASH, &key)?;
             let (previous, hash) = parse(&key, &stored)?;
             let hash = hash.ok_or(Corruption::Meta("compaction hash"))?;
@@ -238,7 +240,7 @@ impl PhysicalCompaction {
 
 /// Returns the last compaction whose rows are all removed in this view.
 pub(super) fn finished_compaction_in(view: &View<'_>) -> Result<Option<Revision>, Corruption> {
-    match view.get(Table::Meta, META_FINISHED_COMPACTION) {
+    match view.try_get(Table::Meta, META_FINISHED_COMPACTION)? {
         Some(stored) => Ok(parse(META_FINISHED_COMPACTION, &stored)?.0),
         None => Ok(None),
     }
@@ -320,12 +322,17 @@ impl Store {
     /// Does one step of physical compaction in a maintenance transaction on the storage worker. It reads about `rows_max`
     /// rows and deletes at most twice as many.
     ///
-    /// If a row is damaged. The member must stop then.
+    /// # Errors
+    /// If the store is damaged. Nothing is removed from such a store any more.
     pub fn compaction_step(
         &self,
         txn: &mut WriteTxn<'_>,
         rows_max: usize,
     ) -> Result<CompactionProgress, Corruption> {
+        // A step whose transaction has failed leaves the state in memory ahead of the file.
+        if let Some(damage) = self.storage().damage() {
+            return Err(damage.clone().into());
+        }
         // NB: Take this lock before the lock of the compaction state, in the same order as a commit.
         let present = Present::of(&self.inner.published());
         let (target, previous, work) = {
@@ -473,6 +480,9 @@ impl Store {
         from: &RowKey,
     ) -> CompactionProgress {
         let next = txn.repack(from, false);
+        if txn.has_failed() {
+            return CompactionProgress::More;
+        }
         let mut physical_compaction = self.inner.physical_compaction();
         if let Some(next) = next {
             physical_compaction.work = Some(Work::Repack(next));

@@ -240,6 +240,8 @@ impl Store {
         let read_view = entered.read_view(entered.revision);
         // Applying the command will find any damage again.
         let found = read_view.find(key).ok().flatten();
-        found.and_then(|found| read_view.row_data(found.id)).map_or(0, |row| COPIES * row.len())
+        found
+            .and_then(|found| read_view.row_data(found.id).ok()?)
+            .map_or(0, |row| COPIES * row.len())
     }
 }

@@ -132,8 +132,9 @@ impl Rows {
         let mut seen = 0;
         let (from, to) =
             (codec::row_key(self.next), codec::row_key(RowId::new(self.last.next(), 0)));
-        let rows = entered.view.scan(Table::Rows, Bound::Included(&from), Bound::Excluded(&to));
-        for (key, stored) in rows.take(BATCH_KEYS) {
+        let rows = entered.view.try_scan(Table::Rows, Bound::Included(&from), Bound::Excluded(&to));
+        for entry in rows.take(BATCH_KEYS) {
+            let (key, stored) = entry.map_err(Corruption::from)?;
             let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
             let row = decode_row(id, &stored)?;
             self.gap_check.see(id)?;

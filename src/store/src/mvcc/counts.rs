@@ -27,7 +27,7 @@ use bytes::Bytes;
 use mainstay_runtime::buggify;
 
 use super::count_check::CountCheck;
-use super::read_view::Direction;
+use super::read_view::{Corruption, Direction};
 use crate::command::RangeEnd;
 
 /// A bucket is split if it has more keys than this, including dead ones.
@@ -329,7 +329,7 @@ impl Counts {
     pub(super) fn changes<'a>(
         &self,
         deltas: impl Iterator<Item = (&'a Bytes, Delta)>,
-    ) -> Vec<Change> {
+    ) -> Result<Vec<Change>, Corruption> {
         let mut changes: Vec<Change> = Vec::new();
         let mut end: Option<&Bytes> = None;
         for (key, delta) in deltas {
@@ -347,20 +347,20 @@ impl Counts {
             now.live = now
                 .live
                 .checked_add_signed(i32::from(delta.live))
-                .expect("a bucket does not lose more keys than it has");
+                .ok_or_else(|| Corruption::Count(change.fence.clone()))?;
             now.dead = now.dead.saturating_add_signed(i32::from(delta.dead));
         }
-        changes
+        Ok(changes)
     }
 
     /// Returns the new numbers of the buckets after the deletion of a range, and the number of deleted keys. `count` counts
     /// the existing keys of a part of a bucket. `start` must be before `end`.
-    pub(super) fn without<E>(
+    pub(super) fn without(
         &self,
         start: &Bytes,
         end: &RangeEnd,
-        count: impl Fn(&Bytes, &RangeEnd) -> Result<u64, E>,
-    ) -> Result<(Vec<Change>, u64), E> {
+        count: impl Fn(&Bytes, &RangeEnd) -> Result<u64, Corruption>,
+    ) -> Result<(Vec<Change>, u64), Corruption> {
         // No key is empty, and `"\0"` is the first possible key.
         let least: &[u8] = if start[..] == [0] { &[] } else { start };
         let (mut changes, mut deleted) = (Vec::new(), 0);
@@ -389,7 +389,7 @@ impl Counts {
                 deleted += gone;
                 let gone = u32::try_from(gone).expect("a bucket is small");
                 let live = bucket.live.checked_sub(gone);
-                let live = live.expect("a bucket does not lose more keys than it has");
+                let live = live.ok_or_else(|| Corruption::Count(bucket.fence.clone()))?;
                 let dead = bucket.dead.saturating_add(gone);
                 let now = Some(Numbers { live, dead });
                 changes.push(Change { fence: bucket.fence.clone(), now });
@@ -432,14 +432,14 @@ impl Counts {
     /// [`split_look`](Self::split_look) keys of the bucket after `changes` in ascending order, each with whether it exists.
     /// If the bucket has more keys, returns the fence of the last piece, which may be too large.
     ///
-    /// # Panics
+    /// # Errors
     /// If the count of the bucket cannot be the number of its existing keys. Then the counts were wrong.
     pub(super) fn split(
         &self,
         changes: &mut Vec<Change>,
         fence: &Bytes,
         keys: &[(Bytes, bool)],
-    ) -> Option<Bytes> {
+    ) -> Result<Option<Bytes>, Corruption> {
         let before = self.take_numbers(changes, fence);
         // The last key may have others behind it. Its bucket gets all that were not looked at.
         let (keys, rest) = match keys.split_last() {
@@ -466,13 +466,15 @@ impl Counts {
             changes.push(Change { fence: fence.clone(), now: Some(Numbers { live: 0, dead: 0 }) });
         }
         let fits = if rest.is_some() { sum.live <= before.live } else { sum.live == before.live };
-        assert!(fits, "the bucket at {fence:?} has {} keys, not {}", sum.live, before.live);
+        if !fits {
+            return Err(Corruption::Live { found: sum.live.into(), counted: before.live.into() });
+        }
         if let Some(last) = rest {
             let live = before.live - sum.live;
             let now = Numbers { live, dead: before.dead.saturating_sub(sum.dead) };
             changes.push(Change { fence: last.clone(), now: Some(now) });
         }
-        rest.cloned()
+        Ok(rest.cloned())
     }
 
     /// Returns how many keys the caller of [`split`](Self::split) has to pass at most.
@@ -693,7 +695,8 @@ mod tests {
                 };
                 deltas.insert(key.clone(), delta);
             }
-            let changes = self.counts.changes(deltas.iter().map(|(key, delta)| (key, *delta)));
+            let changes =
+                self.counts.changes(deltas.iter().map(|(key, delta)| (key, *delta))).unwrap();
             self.take(changes);
         }
 
@@ -715,7 +718,7 @@ mod tests {
                 let mut keys = self.stretch(&fence, &end);
                 keys.truncate(self.counts.split_look());
                 let mut changes = Vec::new();
-                self.counts.split(&mut changes, &fence, &keys);
+                self.counts.split(&mut changes, &fence, &keys).unwrap();
                 self.take(changes);
             }
             if let Some((left, right, end)) = self.counts.next_small() {
@@ -836,7 +839,7 @@ mod tests {
                 let keys = world.stretch(&fence, &end);
                 assert!(keys.len() <= 500, "a bucket has {} keys", keys.len());
                 let mut changes = Vec::new();
-                world.counts.split(&mut changes, &fence, &keys);
+                world.counts.split(&mut changes, &fence, &keys).unwrap();
                 world.take(changes);
             }
         }

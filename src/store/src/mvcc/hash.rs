@@ -307,9 +307,10 @@ impl Rows {
         let from = codec::row_key(start);
         let upto = if self.learning { self.revision } else { self.present.revision };
         let to = codec::row_key(RowId::new(upto.next(), 0));
-        let rows = entered.view.scan(Table::Rows, Bound::Included(&from), Bound::Excluded(&to));
+        let rows = entered.view.try_scan(Table::Rows, Bound::Included(&from), Bound::Excluded(&to));
         let mut seen = 0;
-        for (key, stored) in rows.take(rows_max) {
+        for entry in rows.take(rows_max) {
+            let (key, stored) = entry?;
             let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("row key"))?;
             let row = decode_row(id, &stored)?;
             self.gap_check.see(id)?;

@@ -104,10 +104,11 @@ impl Store {
         }
         let mut copier = Copier::default();
         let from = codec::row_key(RowId::new(start, 0));
-        let rows = entered.view.scan(Table::Rows, Bound::Included(&from), Bound::Unbounded);
+        let rows = entered.view.try_scan(Table::Rows, Bound::Included(&from), Bound::Unbounded);
         let solid = compact.unwrap_or_default().max(Revision(1));
         let (mut revisions, mut last) = (0, None::<RowId>);
-        for (count, (key, stored)) in rows.enumerate() {
+        for (count, entry) in rows.enumerate() {
+            let (key, stored) = entry.map_err(|damage| self.damaged(damage.into()))?;
             let read = next_event(&key, stored, &mut copier);
             let (id, event) = read.map_err(|damage| self.damaged(damage))?;
             if last.is_none_or(|last| last.main != id.main) {
@@ -161,7 +162,7 @@ fn previous_in(
     // The event does not create the key, so the key existed before.
     let mut lived = true;
     while let Some(id) = prev {
-        let Some(data) = read_view.row_data(id) else {
+        let Some(data) = read_view.row_data(id)? else {
             read_view.compacted_away(id, lived)?;
             return Ok(None);
         };

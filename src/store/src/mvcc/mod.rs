@@ -42,7 +42,7 @@
 //! - Some data differs between members: which compacted rows are already removed, where the fences of the
 //!   counts are, and how chains are linked. This data never affects a result, a hash or a revision.
 //! - Every row and every entry of the index has a checksum, which also covers its key. A wrong checksum is
-//!   [`Corruption`]. It stops the member, and nothing is served from the damaged data.
+//!   [`Corruption`]. The read fails, and nothing is served from the damaged data.
 //! - Missing data is damage too. Above the compact revision, each revision must have rows. The chain of a key
 //!   names its rows. If a read needs a row that is missing, the row must have been a tombstone that compaction
 //!   removed. A walk over keys and a hash must find as many keys as are counted. If a lookup of a single key

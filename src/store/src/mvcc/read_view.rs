@@ -22,10 +22,9 @@ use super::codec::{self, Body, KeyState, Row};
 use super::count_check::{Audit, CountCheck};
 use super::counts::Delta;
 use crate::command::{KeyRange, KeyValue, RangeEnd, RowId};
-use crate::storage::{Data, Table, View, is_crossed};
+use crate::storage::{Damage, Data, Table, View, is_crossed};
 
-/// A stored row, key or count is wrong. The member must stop, because its data is not reliable any more. Its
-/// peers have the correct data.
+/// A stored row, key or count is wrong. The peers of this member have the correct data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Corruption {
     /// A row has a wrong checksum or encoding.
@@ -50,7 +49,7 @@ pub enum Corruption {
         /// The row that is about to be written.
         next: RowId,
     },
-    /// A count has a wrong checksum.
+    /// A count has a wrong checksum, or it does not fit the keys.
     #[error("the store's key count at {0:?} is damaged")]
     Count(Bytes),
     /// Keys are missing, or there are keys that were never written.
@@ -64,6 +63,21 @@ pub enum Corruption {
     /// A value about the whole store is damaged.
     #[error("the store's {0} is damaged")]
     Meta(&'static str),
+    /// The keys of a lease are not those that name it.
+    #[error("the store's list of the keys of lease {0} is wrong")]
+    LeaseKeys(LeaseId),
+    /// The storage below has found damage.
+    #[error(transparent)]
+    Storage(#[from] Damage),
+}
+
+impl From<Corruption> for Damage {
+    fn from(corruption: Corruption) -> Self {
+        match corruption {
+            Corruption::Storage(damage) => damage,
+            other => Self::new(other),
+        }
+    }
 }
 
 /// The uncommitted writes of a transaction.
@@ -159,7 +173,7 @@ impl<'v> ReadView<'v, '_> {
     /// Returns the newest state of a key, which may be newer than the read view's revision.
     pub(super) fn state(&self, key: &[u8]) -> Result<Option<KeyState>, Corruption> {
         let stored =
-            || self.view.get(Table::Keys, key).map(|it| decode_state(key, &it)).transpose();
+            || self.view.try_get(Table::Keys, key)?.map(|it| decode_state(key, &it)).transpose();
         let Some(pending) = self.pending else { return stored() };
         if let Some(found) = pending.keys.get(key) {
             return Ok(Some(found.state.clone()));
@@ -191,12 +205,12 @@ impl<'v> ReadView<'v, '_> {
         // oldest.
         let mut here = state.chain.anchors.iter().rev().find(beyond).copied().unwrap_or(state.id);
         let (next, data) = loop {
-            let data = self.row_data(here).ok_or(Corruption::MissingRow(here))?;
+            let data = self.row_data(here)?.ok_or(Corruption::MissingRow(here))?;
             let row = decode_row(here, data.as_slice())?;
             match (row.chain.anchors.iter().rev().find(beyond), row.prev) {
                 (Some(anchor), _) => here = *anchor,
                 (None, Some(prev)) if prev >= end => here = prev,
-                (None, Some(prev)) => match self.row_data(prev) {
+                (None, Some(prev)) => match self.row_data(prev)? {
                     Some(data) => break (prev, data),
                     None => {
                         let lived = row.follows_living().ok_or(Corruption::Row(here))?;
@@ -226,13 +240,13 @@ impl<'v> ReadView<'v, '_> {
     }
 
     /// Looks up a row.
-    pub(super) fn row_data(&self, id: RowId) -> Option<Data<'v>> {
+    pub(super) fn row_data(&self, id: RowId) -> Result<Option<Data<'v>>, Corruption> {
         if let Some(pending) = self.pending
             && let Ok(at) = pending.rows.binary_search_by_key(&id, |(id, _)| *id)
         {
-            return Some(Data::Shared(&pending.rows[at].1));
+            return Ok(Some(Data::Shared(&pending.rows[at].1)));
         }
-        self.view.get(Table::Rows, &codec::row_key(id))
+        Ok(self.view.try_get(Table::Rows, &codec::row_key(id))?)
     }
 
     /// Reads the key-value pair of a found key.
@@ -245,11 +259,10 @@ impl<'v> ReadView<'v, '_> {
     }
 
     fn row_of(&self, found: &Found<'v>) -> Result<Data<'v>, Corruption> {
-        found
-            .row
-            .clone()
-            .or_else(|| self.row_data(found.id))
-            .ok_or(Corruption::MissingRow(found.id))
+        match &found.row {
+            Some(row) => Ok(row.clone()),
+            None => self.row_data(found.id)?.ok_or(Corruption::MissingRow(found.id)),
+        }
     }
 
     /// Passes the value of a found key to `read`, without a copy.
@@ -276,8 +289,8 @@ impl<'v> ReadView<'v, '_> {
             return Ok(());
         }
         let mut stored = match direction {
-            Direction::Up => self.view.scan(Table::Keys, from, to),
-            Direction::Down => self.view.scan_rev(Table::Keys, from, to),
+            Direction::Up => self.view.try_scan(Table::Keys, from, to),
+            Direction::Down => self.view.try_scan_rev(Table::Keys, from, to),
         };
         let mut written = self
             .pending
@@ -290,7 +303,8 @@ impl<'v> ReadView<'v, '_> {
         };
         let before = |a: &[u8], b: &[u8]| if direction == Direction::Up { a < b } else { a > b };
         let mut head = next_written();
-        for (key, value) in &mut stored {
+        for entry in &mut stored {
+            let (key, value) = entry?;
             let key = key.as_slice();
             let mut overridden = false;
             while let Some((mine, pending)) = head

@@ -227,7 +227,7 @@ impl Scan {
             && copier.bytes < bytes_max
             && let Some(id) = selection.next()
         {
-            let row = read_view.row_data(id).ok_or(Corruption::MissingRow(id))?;
+            let row = read_view.row_data(id)?.ok_or(Corruption::MissingRow(id))?;
             let mut kv = copier.key_value(id, row)?;
             if request.keys_only {
                 kv.value = Bytes::new();

@@ -22,7 +22,7 @@ use super::counts::{self, Counts};
 use super::read_view::{self, Corruption, ReadView};
 use super::recent::{self, Recent};
 use crate::command::{KeyRange, Rejection, Txn, TxnOp};
-use crate::storage::{ChangeSet, Deferred, Storage, StorageError, Table, View, Write};
+use crate::storage::{ChangeSet, Damage, Deferred, Storage, StorageError, Table, View, Write};
 
 /// In `Meta`: the current revision as a big-endian i64.
 pub(super) const META_REVISION: &[u8] = b"mvcc/revision";
@@ -50,6 +50,12 @@ pub enum StoreError {
     Storage(#[from] StorageError),
 }
 
+impl From<Damage> for StoreError {
+    fn from(damage: Damage) -> Self {
+        Self::Corruption(damage.into())
+    }
+}
+
 /// Keys and values in many versions, on top of [`Storage`]. Clones share one store.
 #[derive(Clone)]
 pub struct Store {
@@ -70,7 +76,8 @@ pub(super) struct Inner {
     pub holds: AtomicUsize,
     /// The revisions of long reads, with the number of reads.
     readings: Mutex<BTreeMap<Revision, usize>>,
-    damage: OnceLock<Corruption>,
+    /// See [`Store::halt`].
+    halted: OnceLock<Damage>,
 }
 
 /// The data that readers need in addition to the tables.
@@ -138,30 +145,29 @@ impl Store {
     /// # Errors
     /// If the data that it reads is damaged.
     pub fn open(storage: Storage) -> Result<Self, StoreError> {
-        storage.verify(Table::Counts)?;
         let view = storage.view();
-        let revision = match view.get(Table::Meta, META_REVISION) {
+        let revision = match view.try_get(Table::Meta, META_REVISION)? {
             None => FIRST,
             Some(stored) => {
                 parse_revision(META_REVISION, &stored).ok_or(Corruption::Meta("revision"))?
             }
         };
-        let compact = match view.get(Table::Meta, META_COMPACT) {
+        let compact = match view.try_get(Table::Meta, META_COMPACT)? {
             None => None,
             Some(stored) => {
                 let compact = parse_revision(META_COMPACT, &stored);
                 Some(compact.ok_or(Corruption::Meta("compact revision"))?)
             }
         };
-        let keyless = match view.get(Table::Meta, META_KEYLESS) {
+        let keyless = match view.try_get(Table::Meta, META_KEYLESS)? {
             None => None,
             Some(stored) => {
                 let keyless = parse_revision(META_KEYLESS, &stored);
                 Some(keyless.ok_or(Corruption::Meta("row without a key"))?)
             }
         };
-        let newest = view.scan_rev(Table::Rows, Bound::Unbounded, Bound::Unbounded).next();
-        let newest = match newest {
+        let newest = view.try_scan_rev(Table::Rows, Bound::Unbounded, Bound::Unbounded).next();
+        let newest = match newest.transpose()? {
             None => FIRST,
             Some((key, stored)) => {
                 let id = codec::parse_row_key(&key).ok_or(Corruption::Meta("newest row"))?;
@@ -194,7 +200,7 @@ impl Store {
             keyless,
             holds: AtomicUsize::new(0),
             readings: Mutex::default(),
-            damage: OnceLock::new(),
+            halted: OnceLock::new(),
         };
         Ok(Self { inner: Arc::new(inner) })
     }
@@ -266,9 +272,21 @@ impl Store {
                 }))
     }
 
-    /// Returns the first damage that a read has found. The member must stop then.
-    pub fn damage(&self) -> Option<&Corruption> {
-        self.inner.damage.get()
+    /// Returns the first damage, if this module has found it.
+    #[cfg(test)]
+    pub(crate) fn damage(&self) -> Option<&Corruption> {
+        self.inner.storage.damage()?.downcast_ref()
+    }
+
+    /// Records damage that keeps an entry from being applied, and poisons the storage. The caller
+    /// must drop the changes and the outcome of that entry, and apply no further one.
+    pub(crate) fn halt(&self, damage: impl Into<Damage>) {
+        self.inner.storage.poison(self.inner.halted.get_or_init(|| damage.into()).clone());
+    }
+
+    /// Returns the damage that was passed to [`Store::halt`].
+    pub(crate) fn halted(&self) -> Option<&Damage> {
+        self.inner.halted.get()
     }
 
     /// Applies a change set to the tables and publishes the new revision, counts and so on. The set comes from
@@ -286,6 +304,7 @@ impl Store {
         change: impl FnOnce() -> G,
     ) {
         let position = set.position;
+        assert_eq!(self.halted(), None, "{position} is committed after damage");
         let prepared = self.inner.storage.prepare(set);
         let gained = publish.recent.gained();
         let _guard = change();
@@ -335,7 +354,7 @@ impl Store {
         assert!(keyless <= *compact, "the row without a key is at {keyless:?}, after {compact:?}");
         assert!(compact.is_none_or(|c| c <= *revision), "{compact:?} is compacted at {revision}");
         let view = self.inner.storage.view();
-        let stored = |key| view.get(Table::Meta, key).and_then(|row| parse_revision(key, &row));
+        let stored = |key| parse_revision(key, &view.try_get(Table::Meta, key).ok()??);
         let found = stored(META_REVISION).unwrap_or(FIRST);
         assert!(found == *revision, "the stored revision is {found}, not {revision}");
         let found = stored(META_COMPACT);
@@ -384,9 +403,7 @@ impl Inner {
     }
 
     pub(super) fn damaged(&self, damage: Corruption) -> Rejection {
-        if self.damage.set(damage.clone()).is_ok() {
-            tracing::error!(%damage, "the store is damaged; this member must stop");
-        }
+        self.storage.report_damage(damage.into());
         Rejection::Damaged
     }
 }
@@ -441,7 +458,8 @@ pub(super) fn revision_write(key: &'static [u8], revision: Revision) -> Write {
 /// Reads the stored counts.
 fn stored_counts(view: &View<'_>) -> Result<Counts, Corruption> {
     let mut buckets = Vec::new();
-    for (fence, stored) in view.scan(Table::Counts, Bound::Unbounded, Bound::Unbounded) {
+    for entry in view.try_scan(Table::Counts, Bound::Unbounded, Bound::Unbounded) {
+        let (fence, stored) = entry?;
         let damaged = || Corruption::Count(Bytes::copy_from_slice(&fence));
         let live = codec::decode_count(&fence, &stored).ok_or_else(damaged)?;
         // The first fence is the empty key. It is stored as `"\0"`, because a table cannot have an empty key.

@@ -9,7 +9,7 @@
 //!   begin with 0.
 //! - A rejected operation leaves the writer unchanged.
 //! - An entry that changes no key does not increase the revision.
-//! - Damage is not an outcome. If an entry cannot be applied because of damage, the member panics. Otherwise,
+//! - Damage is not an outcome. If an entry meets damage, the writer halts the store. Otherwise,
 //!   its state would differ from that of the other members.
 
 mod deleting;
@@ -203,6 +203,7 @@ impl Writer<'_> {
                 Ok(more) => deleted += more,
                 Err(failure) => {
                     self.rejected(failure);
+                    break;
                 }
             }
         }
@@ -261,7 +262,10 @@ impl Writer<'_> {
             lazily_deleted = Some(lazy_delete.lazily_deleted.clone());
             publish.deferred = Some(lazy_delete.deferred(self.store.storage()));
         } else if changed {
-            (publish.counts, publish.recent) = self.counted();
+            match self.counted() {
+                Ok(counted) => (publish.counts, publish.recent) = counted,
+                Err(damage) => self.store.halt(damage),
+            }
         }
         if changed {
             self.view = None;
@@ -332,7 +336,7 @@ impl Writer<'_> {
 
     /// Returns the effect of this entry on the counts. The writer also maintains the buckets: it splits
     /// buckets that are too large, or merges two small ones.
-    fn counted(&mut self) -> (Vec<counts::Change>, recent::Changes) {
+    fn counted(&mut self) -> Result<(Vec<counts::Change>, recent::Changes), Corruption> {
         let many = self.pending.keys.len() > BATCH_KEYS;
         if many {
             // Counting many keys takes a while, and others may need a view.
@@ -341,7 +345,7 @@ impl Writer<'_> {
         let keys = &self.pending.keys;
         let deltas = || keys.iter().filter_map(|(key, written)| Some((key, written.delta()?)));
         if deltas().next().is_none() {
-            return Default::default();
+            return Ok(Default::default());
         }
         let revision = self.revision();
         let recent = recent::Changes::new(revision, deltas);
@@ -349,10 +353,10 @@ impl Writer<'_> {
         if self.store.inner.physical_compaction().take_sweep() {
             published.counts.start_sweep();
         }
-        let mut changes = published.counts.changes(deltas());
+        let mut changes = published.counts.changes(deltas())?;
         // The maintenance of the buckets reads their keys, and nobody should wait for a deferred deletion.
         if self.store.storage().unfinished() > 0 {
-            return (changes, recent);
+            return Ok((changes, recent));
         }
         if many {
             self.view = Some(self.store.storage().view());
@@ -365,8 +369,8 @@ impl Writer<'_> {
             self.walk_keys(&fence, end.clone(), &mut |key, state| {
                 keys.push((Bytes::copy_from_slice(key), !state.tombstone));
                 if keys.len() < published.counts.split_look() { Flow::Go } else { Flow::Stop }
-            });
-            let last = published.counts.split(&mut changes, &fence, &keys);
+            })?;
+            let last = published.counts.split(&mut changes, &fence, &keys)?;
             rest = last.map(|fence| (fence, end));
             has_split = true;
         }
@@ -375,10 +379,10 @@ impl Writer<'_> {
             self.walk_keys(&left, end, &mut |_, _| {
                 keys += 1;
                 if keys < published.counts.merge_look() { Flow::Go } else { Flow::Stop }
-            });
+            })?;
             published.counts.merge(&mut changes, &left, &right, keys);
         }
-        (changes, recent)
+        Ok((changes, recent))
     }
 
     fn walk_keys(
@@ -386,14 +390,10 @@ impl Writer<'_> {
         start: &Bytes,
         end: RangeEnd,
         visit: &mut dyn FnMut(&[u8], KeyState) -> Flow,
-    ) {
+    ) -> Result<(), Corruption> {
         let range = span(start.clone(), end);
         let (from, to) = range.bounds();
-        if let Err(damage) =
-            self.read_view().walk(from, to, Direction::Up, |key, state| Ok(visit(key, state)))
-        {
-            self.rejected(damage.into());
-        }
+        self.read_view().walk(from, to, Direction::Up, |key, state| Ok(visit(key, state)))
     }
 
     fn read_view(&self) -> ReadView<'_, '_> {
@@ -419,8 +419,8 @@ impl Writer<'_> {
         match failure {
             Failure::Rejected(rejection) => Outcome::Rejected(rejection, self.revision()),
             Failure::Damaged(damage) => {
-                self.store.damaged(damage.clone());
-                panic!("an entry cannot be applied: {damage}");
+                self.store.halt(damage);
+                Outcome::Rejected(Rejection::Damaged, self.revision())
             }
         }
     }
@@ -439,7 +439,7 @@ impl Writer<'_> {
         }
         let old = match alive {
             Some(alive) if prev_kv || put.ignore_value => {
-                let data = read_view.row_data(alive.id).ok_or(Corruption::MissingRow(alive.id))?;
+                let data = read_view.row_data(alive.id)?.ok_or(Corruption::MissingRow(alive.id))?;
                 Some(Copier::default().key_value(alive.id, data)?)
             }
             _ => None,

@@ -127,13 +127,13 @@ impl BulkLoader {
     }
 
     /// Returns the value that was added for a key, whether it is already written or not.
-    pub fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
+    pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if table == Table::Keys && !self.seen.as_ref().is_some_and(|seen| seen.may_contain(key)) {
-            return None;
+            return Ok(None);
         }
         match self.batch.get(table, key) {
-            Some(value) => value.clone(),
-            None => self.storage.view().get(table, key).map(|data| data.to_bytes()),
+            Some(value) => Ok(value.clone()),
+            None => Ok(self.storage.view().try_get(table, key)?.map(|data| data.to_bytes())),
         }
     }
 

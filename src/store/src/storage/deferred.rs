@@ -27,6 +27,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use bytes::Bytes;
 use mainstay_types::LogPosition;
 
+use super::error::Damage;
 use super::overlay::{ChangeSet, Memtable, Write};
 use super::schema::Table;
 
@@ -80,7 +81,7 @@ impl Drop for Counted {
     }
 }
 
-type Compute = Box<dyn FnOnce() -> Vec<Write> + Send>;
+type Compute = Box<dyn FnOnce() -> Result<Vec<Write>, Damage> + Send>;
 
 /// The deferred part of a change set. See the documentation of the module.
 pub struct Deferred {
@@ -88,7 +89,7 @@ pub struct Deferred {
     /// The estimated memory of the writes.
     pub(super) bytes: usize,
     compute: Mutex<Option<(Compute, Counted)>>,
-    computed: OnceLock<Memtable>,
+    computed: OnceLock<Result<Memtable, Damage>>,
 }
 
 impl Deferred {
@@ -113,11 +114,11 @@ impl Deferred {
     }
 
     /// Returns the writes. The first call computes them, and others wait for it.
-    pub(super) fn writes(&self) -> &Memtable {
-        self.computed.get_or_init(|| {
+    pub(super) fn writes(&self) -> Result<&Memtable, Damage> {
+        let computed = self.computed.get_or_init(|| {
             let compute = self.compute.lock().unwrap_or_else(PoisonError::into_inner).take();
             let (compute, _counted) = compute.expect("an earlier call did not fail");
-            let writes = compute();
+            let writes = compute()?;
             debug_assert!(
                 writes.iter().all(|Write { table, key, .. }| {
                     let at = Bound::Included(&key[..]);
@@ -128,8 +129,9 @@ impl Deferred {
             );
             let mut generation = Memtable::default();
             generation.add(ChangeSet { position: LogPosition::default(), writes });
-            generation
-        })
+            Ok(generation)
+        });
+        computed.as_ref().map_err(Damage::clone)
     }
 }
 

@@ -184,7 +184,7 @@ impl Storage {
     /// any more.
     pub fn copy_piece(&self, bytes_max: usize) -> Result<Copied, StorageError> {
         self.shared.check_poison()?;
-        if self.repack_for_copy()? {
+        if self.repack_for_copy().inspect_err(|_| self.abandon_copy())? {
             return Ok(Copied::Piece);
         }
         let mut defrag = self.shared.defrag();
@@ -194,8 +194,7 @@ impl Storage {
         let mut left = bytes_max.max(2 * changed);
         loop {
             let bytes = left.min(bytes_max.max(TRANSACTION_BYTES));
-            copy.add_rows(&lmdb, bytes)
-                .inspect_err(|error| self.shared.poison_if_damaged(error))?;
+            copy.add_rows(&lmdb, bytes).inspect_err(|error| self.shared.report_if_damage(error))?;
             copy.loader.write(|_| ())?;
             left -= bytes;
             if left == 0 || copy.tables.is_empty() {
@@ -248,7 +247,7 @@ impl Storage {
         }
         let copy = copy.loader.finish_as(durable, before, loaded)?;
         let new = copy.shared.read().lmdb.clone();
-        check_rows(&lmdb, &new).inspect_err(|error| self.shared.poison_if_damaged(error))?;
+        check_rows(&lmdb, &new).inspect_err(|error| self.shared.report_if_damage(error))?;
         drop((lmdb, new));
         self.shared.crash_point("copy_before_switch");
         // The disk may be full. So nothing that needs space comes after this.
@@ -332,13 +331,6 @@ fn check_rows(store: &Lmdb, copy: &Lmdb) -> Result<(), StorageError> {
 impl OpenStore {
     pub(super) fn defrag(&self) -> MutexGuard<'_, Defrag> {
         self.defrag.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Damage that a copy finds stops the member, as when a client's read finds it.
-    fn poison_if_damaged(&self, error: &StorageError) {
-        if let StorageError::Corruption(_) = error {
-            self.poison(error);
-        }
     }
 
     /// Tells whether a copy needs the changes of the next commit.

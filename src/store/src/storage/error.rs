@@ -1,7 +1,41 @@
 //! The errors of the store, with messages for operators.
 
+use std::error::Error;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
+
+/// A finding that the store does not contain what was written to it.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Damage(Arc<dyn Error + Send + Sync>);
+
+impl Damage {
+    /// Makes a finding from an error or a description.
+    pub fn new(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self(cause.into().into())
+    }
+
+    /// Returns the error that has revealed the damage, if it has this type.
+    #[cfg(test)]
+    pub(crate) fn downcast_ref<E: Error + 'static>(&self) -> Option<&E> {
+        self.0.downcast_ref()
+    }
+}
+
+impl PartialEq for Damage {
+    fn eq(&self, other: &Self) -> bool {
+        self.to_string() == other.to_string()
+    }
+}
+
+impl Eq for Damage {}
+
+impl From<Damage> for StorageError {
+    fn from(damage: Damage) -> Self {
+        Self::Corruption(damage.to_string())
+    }
+}
 
 /// Why the store could not be opened, written or completed.
 #[derive(Debug, thiserror::Error)]

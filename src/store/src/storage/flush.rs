@@ -46,8 +46,6 @@ impl FlushJob {
             }
             (state.lmdb.clone(), state.durable)
         };
-        // This may take a while, and the transaction should not.
-        self.batch.iter().for_each(|layer| layer.complete());
         match self.store(&lmdb, previous) {
             Ok(committed) => {
                 self.shared.crash_point("flush_committed");
@@ -67,6 +65,8 @@ impl FlushJob {
     }
 
     fn store(&self, lmdb: &Lmdb, previous: LogPosition) -> Result<Committed, StorageError> {
+        // This may take a while, and the transaction should not.
+        self.batch.iter().try_for_each(|layer| layer.complete())?;
         let layers = Vec::from_iter(self.batch.iter().map(|layer| &**layer));
         self.shared.sweep_before(&layers)?;
         let mut txn = lmdb.writer()?;

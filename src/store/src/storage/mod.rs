@@ -24,7 +24,9 @@
 //! - A view shows whole change sets only, and all up to [`View::applied`].
 //! - LMDB always contains whole change sets up to the stored position, never a part of a change set.
 //! - A generation leaves the overlay only under the write lock, after its commit is visible.
-//! - After a failed write, sync or read of LMDB, nothing more is written ([`StorageError::Poisoned`]). Views
+//! - A read or a maintenance transaction that meets damage fails, and [`Storage::damage`] keeps the
+//!   first finding. The store goes on.
+//! - After a failed flush, write or sync, nothing more is written ([`StorageError::Poisoned`]). Views
 //!   continue to work with the existing data. Only a restart can find out what is on disk.
 //! - Opening a store reads only the small tables ([`Table::SMALL`]), the structure of the trees (`pages.rs`) and the
 //!   journal. Damage in these is an error.
@@ -77,11 +79,11 @@ use deferred::Unfinished;
 pub use deferred::{Deferred, Part};
 pub use defrag::Copied;
 use defrag::Defrag;
-pub use error::StorageError;
+pub use error::{Damage, StorageError};
 use file_length::check_length;
 pub use flush::FlushJob;
 pub use lmdb::{Closing, closing};
-use lmdb::{Found, Lmdb, Order, RawTxn};
+use lmdb::{Found, Lmdb, RawTxn};
 use mainstay_runtime::buggify;
 use mainstay_types::{Index, LogPosition};
 use outcome::Running;
@@ -98,7 +100,7 @@ use schema::{
     OLD_PACKED_VERSION, PACKED_VERSION, format_row,
 };
 pub(crate) use view::is_crossed;
-pub use view::{Data, KeptView, UNREADABLE, View};
+pub use view::{Data, KeptView, View};
 pub use writeback::before_sync;
 
 /// A function that is called with a name between two effects. See the crash points of the runtime.
@@ -157,7 +159,7 @@ struct OpenStore {
     state: RwLock<State>,
     poisoned: OnceLock<String>,
     /// The first error that has revealed damage.
-    damage: OnceLock<String>,
+    damage: OnceLock<Damage>,
     crash_point: Option<CrashPoint>,
     /// NB: Never take this lock while you hold the one of the state.
     defrag: Mutex<Defrag>,
@@ -301,21 +303,6 @@ impl Storage {
         for table in Table::SMALL {
             lmdb.verify(&reader, table)?;
         }
-        // A start reads the newest row through a view, which would panic.
-        match packed {
-            Some(_) => drop(
-                lmdb.physical(&reader)
-                    .scan(Bound::Unbounded, Bound::Unbounded, Order::Descending)?
-                    .next()?,
-            ),
-            None => drop(lmdb.cursor(
-                &reader,
-                Table::Rows,
-                Bound::Unbounded,
-                Bound::Unbounded,
-                Order::Descending,
-            )?),
-        }
         let meta = |key| lmdb.get(&reader, Table::Meta, key);
         if meta(META_LOADING)?.is_some() && !loading {
             return Err(StorageError::Incomplete(dir.to_owned()));
@@ -427,8 +414,7 @@ impl Storage {
         self.shared.read().loaded
     }
 
-    /// Reads a whole table from LMDB and returns an error if it is damaged. Use this before the table is loaded
-    /// into memory, because a view would panic.
+    /// Reads a whole table from LMDB and returns an error if it is damaged.
     pub fn verify(&self, table: Table) -> Result<(), StorageError> {
         let lmdb = self.shared.read().lmdb.clone();
         let reader = lmdb.reader()?;
@@ -460,7 +446,7 @@ impl Storage {
         &self,
         parts: Vec<Part>,
         bytes: usize,
-        compute: impl FnOnce() -> Vec<Write> + Send + 'static,
+        compute: impl FnOnce() -> Result<Vec<Write>, Damage> + Send + 'static,
     ) -> Deferred {
         Deferred::new(&self.shared.unfinished, parts, bytes, Box::new(compute))
     }
@@ -649,9 +635,20 @@ impl Storage {
         self.shared.poisoned.get().map(String::as_str)
     }
 
-    /// Returns the damage that any thread has found in LMDB. The member must stop then, even if it has nothing to write.
-    pub fn damage(&self) -> Option<&str> {
-        self.shared.damage.get().map(String::as_str)
+    /// Returns the first damage that anybody has found. The store still serves what it can read.
+    pub fn damage(&self) -> Option<&Damage> {
+        self.shared.damage.get()
+    }
+
+    /// Records damage, unless there is an earlier finding. This does not stop the store.
+    pub fn report_damage(&self, damage: Damage) {
+        self.shared.report_damage(damage);
+    }
+
+    /// Records damage that keeps an entry from being applied. The store then rejects all writes.
+    pub(crate) fn poison(&self, damage: Damage) {
+        self.report_damage(damage.clone());
+        self.shared.poison(&damage.into());
     }
 
     /// Returns the directory of the environment.
@@ -704,9 +701,20 @@ impl OpenStore {
 
     /// Stores the first error. After this, the store rejects all writes.
     fn poison(&self, error: &StorageError) {
+        // NB: Whoever sees the poison must also see the damage that has caused it.
+        self.report_if_damage(error);
         let _ = self.poisoned.set(error.to_string());
-        if let StorageError::Corruption(damage) = error {
-            let _ = self.damage.set(damage.clone());
+    }
+
+    fn report_damage(&self, damage: Damage) {
+        if self.damage.set(damage.clone()).is_ok() {
+            tracing::error!(%damage, "the store is damaged");
+        }
+    }
+
+    fn report_if_damage(&self, error: &StorageError) {
+        if let StorageError::Corruption(what) = error {
+            self.report_damage(Damage::new(what.as_str()));
         }
     }
 
@@ -751,7 +759,11 @@ impl OpenStore {
         };
         let committed =
             lmdb.writer().and_then(|txn| self.commit(&lmdb, txn, "maintenance_before_commit", f));
-        let (result, committed) = committed.inspect_err(|error| self.poison(error))?;
+        let (result, committed) = committed.inspect_err(|error| match error {
+            // The transaction was aborted, so the file is as it was.
+            StorageError::Corruption(_) => self.report_if_damage(error),
+            _ => self.poison(error),
+        })?;
         let mut state = self.write();
         let old = Arc::ptr_eq(&state.lmdb, &lmdb).then(|| state.announce(committed));
         drop(state);

@@ -27,6 +27,7 @@ use mainstay_types::LogPosition;
 
 use super::LARGE_SET;
 use super::deferred::Deferred;
+use super::error::Damage;
 use super::schema::{RESERVED, Table};
 
 /// One write to one table.
@@ -80,7 +81,7 @@ pub struct Memtable {
     tables: [BTreeMap<Bytes, Option<Bytes>>; Table::COUNT],
     bytes: usize,
     last: Option<LogPosition>,
-    /// If there is a deferred part, the memtable has nothing else.
+    /// If there is a deferred part, the memtable has nothing else. See [`Self::resolve`].
     deferred: Option<Arc<Deferred>>,
 }
 
@@ -91,9 +92,21 @@ impl Memtable {
     }
 
     /// Computes a deferred part, if nobody has done that.
-    pub(super) fn complete(&self) {
-        if let Some(deferred) = &self.deferred {
-            deferred.writes();
+    pub(super) fn complete(&self) -> Result<(), Damage> {
+        self.deferred.as_ref().map_or(Ok(()), |deferred| deferred.writes().map(drop))
+    }
+
+    /// Returns the memtable to read between two keys: the computed deferred part, or this one.
+    #[inline]
+    pub(super) fn resolve(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> Result<&Self, Damage> {
+        match &self.deferred {
+            Some(deferred) if deferred.meets(table, from, to) => deferred.writes(),
+            _ => Ok(self),
         }
     }
 
@@ -179,27 +192,18 @@ impl Memtable {
     /// Returns the value that this memtable has for a key. `Some(None)` means that the key was removed.
     #[inline]
     pub(super) fn get(&self, table: Table, key: &[u8]) -> Option<&Option<Bytes>> {
-        if self.deferred.is_some() {
-            let at = Bound::Included(key);
-            return self.range(table, at, at).next().map(|(_, value)| value);
-        }
         self.tables[table.slot()].get(key)
     }
 
     /// Returns the entries of a table between two bounds. The lower bound must not be above the upper one.
     pub(super) fn range(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Entries<'_> {
-        match &self.deferred {
-            Some(deferred) if deferred.meets(table, from, to) => {
-                deferred.writes().range(table, from, to)
-            }
-            _ => self.tables[table.slot()].range::<[u8], _>((from, to)),
-        }
+        self.tables[table.slot()].range::<[u8], _>((from, to))
     }
 
     /// Returns all entries of a table in ascending order.
     pub(super) fn table(&self, table: Table) -> &BTreeMap<Bytes, Option<Bytes>> {
         match &self.deferred {
-            Some(deferred) => deferred.writes().table(table),
+            Some(deferred) => deferred.writes().expect("a flush completes it first").table(table),
             None => &self.tables[table.slot()],
         }
     }

@@ -8,9 +8,9 @@
 //! A view keeps the layers of the overlay and the read transaction, and releases the lock at once. So no change waits for
 //! a view for more than some microseconds (`overlay.rs`).
 //!
-//! Reads return no errors. If LMDB cannot read one of its pages, the store is damaged, and no result would be
-//! reliable. The store then rejects all further writes, and the reading thread panics.
+//! A read that meets damage returns it and records it in the store. Other reads go on.
 
+use std::cell::Cell;
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, Deref};
@@ -20,7 +20,7 @@ use bytes::Bytes;
 use mainstay_types::LogPosition;
 
 use super::OpenStore;
-use super::error::StorageError;
+use super::error::{Damage, StorageError};
 use super::lmdb::{Cursor, Lmdb, Order, ReadTxn};
 use super::overlay::{Entries, Layers};
 use super::packed::{ChangeBuffer, Changes, KeyScan, RowKey, RowScan};
@@ -102,6 +102,8 @@ pub struct View<'s> {
     applied: LogPosition,
     /// `None` only while being dropped.
     txn: Option<ReadTxn>,
+    /// LMDB rejects all reads of a transaction after some errors, so it must not be used again.
+    has_failed: Cell<bool>,
     /// Views stay on their thread. So no task can hold one while it waits.
     _local: PhantomData<*const ()>,
 }
@@ -109,7 +111,16 @@ pub struct View<'s> {
 impl<'s> View<'s> {
     pub(super) fn new(shared: &'s OpenStore) -> Self {
         let (layers, buffer, lmdb, applied, txn) = shared.now();
-        Self { shared, layers, buffer, lmdb, applied, txn: Some(txn), _local: PhantomData }
+        Self {
+            shared,
+            layers,
+            buffer,
+            lmdb,
+            applied,
+            txn: Some(txn),
+            has_failed: Cell::new(false),
+            _local: PhantomData,
+        }
     }
 
     fn txn(&self) -> &ReadTxn {
@@ -123,68 +134,112 @@ impl<'s> View<'s> {
 
     /// Looks up a key. In a packed store, it may still find a row that [`Storage::maintenance`](super::Storage) or a batch has deleted.
     #[inline]
-    pub fn get(&self, table: Table, key: &[u8]) -> Option<Data<'_>> {
+    pub fn try_get(&self, table: Table, key: &[u8]) -> Result<Option<Data<'_>>, Damage> {
+        self.lookup(table, key).map_err(|error| self.failed(error))
+    }
+
+    #[inline]
+    fn lookup(&self, table: Table, key: &[u8]) -> Result<Option<Data<'_>>, StorageError> {
+        let at = Bound::Included(key);
         for layer in self.layers.iter().rev() {
-            if let Some(said) = layer.get(table, key) {
-                return said.as_ref().map(Data::Shared);
+            if let Some(said) = layer.resolve(table, at, at)?.get(table, key) {
+                return Ok(said.as_ref().map(Data::Shared));
             }
         }
         if let Some(buffer) = &self.buffer {
             let physical = self.lmdb.physical(self.txn());
             if table == Table::Rows {
-                return self.shared.must_read(physical.row(key, &self.lmdb.cache));
+                return physical.row(key, &self.lmdb.cache);
             } else if !buffer.is_empty()
                 && let Some(change) = buffer.get(table, key)
             {
-                return change.map(Data::Mapped);
+                return Ok(change.map(Data::Mapped));
             } else if table == Table::Keys
-                && let Some(value) = self.shared.must_read(physical.key(key))
+                && let Some(value) = physical.key(key)?
             {
-                return Some(Data::Mapped(value));
+                return Ok(Some(Data::Mapped(value)));
             }
         }
-        let found = self.lmdb.get(self.txn(), table, key);
-        self.shared.must_read(found).map(Data::Mapped)
+        Ok(self.lmdb.get(self.txn(), table, key)?.map(Data::Mapped))
+    }
+
+    /// Records the error of a read. A read only follows pages in memory, so any error is damage.
+    #[cold]
+    fn failed(&self, error: StorageError) -> Damage {
+        let damage = match error {
+            StorageError::Corruption(what) => Damage::new(what),
+            other => Damage::new(other),
+        };
+        self.has_failed.set(true);
+        self.shared.report_damage(damage.clone());
+        damage
     }
 
     /// Scans a table in ascending order. If the lower bound is above the upper one, there are no entries.
-    pub fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Scan<'_> {
+    pub fn try_scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Scan<'_> {
         Scan::new(self, table, from, to, Order::Ascending)
     }
 
-    /// Scans a table in descending order. The entries are the same as those of [`View::scan`].
-    pub fn scan_rev(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Scan<'_> {
+    /// Scans a table in descending order. The entries are the same as those of [`View::try_scan`].
+    pub fn try_scan_rev(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Scan<'_> {
         Scan::new(self, table, from, to, Order::Descending)
     }
 
     /// Returns the key of the next block after the row `after`. It is one byte, followed by the key of the block's last row.
     ///
     /// If the block has only rows after `after` and up to `last`, it also returns the value that [`SentBlock`](super::SentBlock) reads.
-    pub fn block_after(&self, after: &[u8], last: &[u8]) -> Option<(Bytes, Option<Bytes>)> {
-        self.buffer.as_ref()?;
-        self.shared.must_read(self.lmdb.physical(self.txn()).export(after, last))
+    pub fn block_after(
+        &self,
+        after: &[u8],
+        last: &[u8],
+    ) -> Result<Option<(Bytes, Option<Bytes>)>, Damage> {
+        if self.buffer.is_none() {
+            return Ok(None);
+        }
+        self.lmdb.physical(self.txn()).export(after, last).map_err(|error| self.failed(error))
     }
 
     /// Returns the keys and sizes of the rows after the row `after`, up to the end of a block. It decompresses nothing. The result is
     /// empty if no further rows are packed.
-    pub fn packed_rows_after(&self, after: &[u8]) -> Vec<(RowKey, u64)> {
-        let sizes = self.buffer.as_ref().map(|_| self.lmdb.physical(self.txn()).row_sizes(after));
-        sizes.map(|sizes| self.shared.must_read(sizes)).unwrap_or_default()
+    pub fn packed_rows_after(&self, after: &[u8]) -> Result<Vec<(RowKey, u64)>, Damage> {
+        if self.buffer.is_none() {
+            return Ok(Vec::new());
+        }
+        self.lmdb.physical(self.txn()).row_sizes(after).map_err(|error| self.failed(error))
     }
 
-    /// Returns all keys with a prefix in ascending order.
-    pub fn scan_prefix<'v>(
-        &'v self,
-        table: Table,
-        prefix: &'v [u8],
-    ) -> impl Iterator<Item = (Data<'v>, Data<'v>)> + use<'v, 's> {
-        self.scan(table, Bound::Included(prefix), Bound::Unbounded)
-            .take_while(move |(key, _)| key.starts_with(prefix))
+    /// Copies all entries of a table that fits into memory.
+    pub fn read_table(&self, table: Table) -> Result<Vec<(Bytes, Bytes)>, Damage> {
+        let entries = self.try_scan(table, Bound::Unbounded, Bound::Unbounded);
+        entries.map(|entry| entry.map(|(key, value)| (key.to_bytes(), value.to_bytes()))).collect()
     }
 }
 
-/// The beginning of the message with which a view panics on damage.
-pub const UNREADABLE: &str = "cannot read the store: ";
+/// Reads for tests whose stores are intact.
+#[cfg(test)]
+impl View<'_> {
+    pub(crate) fn get(&self, table: Table, key: &[u8]) -> Option<Data<'_>> {
+        self.try_get(table, key).expect("the store is intact")
+    }
+
+    pub(crate) fn scan(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> std::vec::IntoIter<Entry<'_>> {
+        Vec::from_iter(self.try_scan(table, from, to).map(|it| it.expect("intact"))).into_iter()
+    }
+
+    pub(crate) fn scan_rev(
+        &self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> std::vec::IntoIter<Entry<'_>> {
+        Vec::from_iter(self.try_scan_rev(table, from, to).map(|it| it.expect("intact"))).into_iter()
+    }
+}
 
 /// The state at one moment, for a later view on any thread. It does not keep the store open.
 pub struct KeptView {
@@ -216,6 +271,7 @@ impl KeptView {
             lmdb,
             applied,
             txn: Some(txn),
+            has_failed: Cell::new(false),
             _local: PhantomData,
         })
     }
@@ -223,7 +279,7 @@ impl KeptView {
 
 impl Drop for View<'_> {
     fn drop(&mut self) {
-        if let Some(txn) = self.txn.take() {
+        if let Some(txn) = self.txn.take().filter(|_| !self.has_failed.get()) {
             self.lmdb.give_back(txn);
         }
     }
@@ -244,14 +300,20 @@ pub(super) fn outlive_views(is_shared: impl Fn() -> bool) {
 }
 
 /// A scan of one table. It merges ordered sources, and the newest one wins.
+/// It ends after an error.
 pub struct Scan<'v> {
-    shared: &'v OpenStore,
+    view: &'v View<'v>,
+    /// The damage at the beginning of the scan, until it is returned.
+    damage: Option<Damage>,
     /// The sources above LMDB's tree that have further entries, the newest first.
     layers: Vec<Layer<'v>>,
     stored: Option<Cursor<'v>>,
     stored_head: Option<(&'v [u8], &'v [u8])>,
     order: Order,
 }
+
+/// A key and its value.
+type Entry<'v> = (Data<'v>, Data<'v>);
 
 /// A key, with its value or with `None` for a deletion.
 type Head<'v> = (Data<'v>, Option<Data<'v>>);
@@ -273,22 +335,21 @@ enum Source<'v> {
 
 impl<'v> Source<'v> {
     #[inline]
-    fn next(&mut self, order: Order, shared: &OpenStore) -> Option<Head<'v>> {
-        match self {
+    fn next(&mut self, order: Order) -> Result<Option<Head<'v>>, StorageError> {
+        Ok(match self {
             Self::Memtable(entries) => {
-                let (key, value) =
-                    if order == Order::Ascending { entries.next() } else { entries.next_back() }?;
-                Some((Data::Mapped(key), value.as_ref().map(Data::Shared)))
+                let entry =
+                    if order == Order::Ascending { entries.next() } else { entries.next_back() };
+                entry.map(|(key, value)| (Data::Mapped(key), value.as_ref().map(Data::Shared)))
             }
             Self::Buffer(changes) => changes
                 .next(order)
                 .map(|(_, key, value)| (Data::Mapped(key), value.map(Data::Mapped))),
-            Self::Rows(rows) => shared.must_read(rows.next()).map(|(key, row)| (key, Some(row))),
+            Self::Rows(rows) => rows.next()?.map(|(key, row)| (key, Some(row))),
             Self::Keys(keys) => {
-                let (key, value) = shared.must_read(keys.next())?;
-                Some((Data::Assembled(key), Some(Data::Mapped(value))))
+                keys.next()?.map(|(key, value)| (Data::Assembled(key), Some(Data::Mapped(value))))
             }
-        }
+        })
     }
 }
 
@@ -300,61 +361,80 @@ impl<'v> Scan<'v> {
         to: Bound<&[u8]>,
         order: Order,
     ) -> Self {
-        let (shared, layers) = (view.shared, Vec::new());
-        let mut scan = Self { shared, layers, stored: None, stored_head: None, order };
-        if is_crossed(from, to) {
-            return scan;
+        let layers = Vec::new();
+        let mut scan = Self { view, damage: None, layers, stored: None, stored_head: None, order };
+        if !is_crossed(from, to)
+            && let Err(error) = scan.open(table, from, to)
+        {
+            scan.damage = Some(scan.fail(error));
         }
+        scan
+    }
+
+    fn open(
+        &mut self,
+        table: Table,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+    ) -> Result<(), StorageError> {
+        let (view, order) = (self.view, self.order);
         for layer in view.layers.iter().rev() {
-            scan.add(Source::Memtable(layer.range(table, from, to)));
+            self.add(Source::Memtable(layer.resolve(table, from, to)?.range(table, from, to)))?;
         }
         match &view.buffer {
             Some(_) if table == Table::Rows => {
-                let rows = view.lmdb.physical(view.txn()).scan(from, to, order);
-                scan.add(Source::Rows(Box::new(shared.must_read(rows))));
-                return scan;
+                let rows = view.lmdb.physical(view.txn()).scan(from, to, order)?;
+                return self.add(Source::Rows(Box::new(rows)));
             }
             Some(buffer) => {
-                scan.add(Source::Buffer(buffer.range(table, from, to)));
+                self.add(Source::Buffer(buffer.range(table, from, to)))?;
                 if table == Table::Keys {
-                    let keys = view.lmdb.physical(view.txn()).scan_keys(from, to, order);
-                    scan.add(Source::Keys(Box::new(shared.must_read(keys))));
+                    let keys = view.lmdb.physical(view.txn()).scan_keys(from, to, order)?;
+                    self.add(Source::Keys(Box::new(keys)))?;
                 }
             }
             None => {}
         }
-        let cursor = view.lmdb.cursor(view.txn(), table, from, to, order);
-        scan.stored = Some(view.shared.must_read(cursor));
-        scan.advance_stored();
-        scan
+        self.stored = Some(view.lmdb.cursor(view.txn(), table, from, to, order)?);
+        self.advance_stored()
     }
 
-    fn add(&mut self, mut rest: Source<'v>) {
-        if let Some(head) = rest.next(self.order, self.shared) {
+    /// Ends the scan.
+    #[cold]
+    fn fail(&mut self, error: StorageError) -> Damage {
+        self.layers.clear();
+        self.stored_head = None;
+        self.view.failed(error)
+    }
+
+    fn add(&mut self, mut rest: Source<'v>) -> Result<(), StorageError> {
+        if let Some(head) = rest.next(self.order)? {
             self.layers.push(Layer { rest, head });
         }
+        Ok(())
     }
 
     /// Takes the head of a layer. It removes the layer after its last entry.
     #[inline]
-    fn advance(&mut self, at: usize) -> Head<'v> {
+    fn advance(&mut self, at: usize) -> Result<Head<'v>, StorageError> {
         let Layer { rest, head } = &mut self.layers[at];
-        match rest.next(self.order, self.shared) {
+        Ok(match rest.next(self.order)? {
             Some(next) => std::mem::replace(head, next),
             None => self.layers.remove(at).head,
-        }
+        })
     }
 
     #[inline]
-    fn advance_stored(&mut self) {
+    fn advance_stored(&mut self) -> Result<(), StorageError> {
         self.stored_head = match &mut self.stored {
-            Some(cursor) => self.shared.must_read(cursor.next()),
+            Some(cursor) => cursor.next()?,
             None => None,
         };
+        Ok(())
     }
 
     /// Returns the next entry if the overlay takes part. Several sources may have the same key.
-    fn next_merged(&mut self) -> Option<(Data<'v>, Data<'v>)> {
+    fn next_merged(&mut self) -> Result<Option<Entry<'v>>, StorageError> {
         let order = self.order;
         let before = |a: &[u8], b: &[u8]| match order {
             Order::Ascending => a < b,
@@ -373,44 +453,48 @@ impl<'v> Scan<'v> {
             }
             // The caller does not see the stored row now, but its key has decided that the overlay comes first.
             if let Some(cursor) = &mut self.stored {
-                self.shared.must_read(cursor.check_current());
+                cursor.check_current()?;
             }
             // Skip the entries that older sources have for this key.
             for older in (newest + 1..self.layers.len()).rev() {
                 if self.layers[older].head.0 == self.layers[newest].head.0 {
-                    self.advance(older);
+                    self.advance(older)?;
                 }
             }
-            let (key, value) = self.advance(newest);
+            let (key, value) = self.advance(newest)?;
             if self.stored_head.is_some_and(|(stored, _)| key == *stored) {
-                self.advance_stored();
+                self.advance_stored()?;
             }
             if let Some(value) = value {
-                return Some((key, value));
+                return Ok(Some((key, value)));
             }
         }
     }
 
     #[inline]
-    fn next_stored(&mut self) -> Option<(Data<'v>, Data<'v>)> {
-        let (key, value) = self.stored_head?;
-        self.advance_stored();
-        Some((Data::Mapped(key), Data::Mapped(value)))
+    fn next_stored(&mut self) -> Result<Option<Entry<'v>>, StorageError> {
+        let Some((key, value)) = self.stored_head else { return Ok(None) };
+        self.advance_stored()?;
+        Ok(Some((Data::Mapped(key), Data::Mapped(value))))
     }
 }
 
 impl<'v> Iterator for Scan<'v> {
-    type Item = (Data<'v>, Data<'v>);
+    type Item = Result<Entry<'v>, Damage>;
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        match self.layers.len() {
+        let next = match self.layers.len() {
             0 => self.next_stored(),
             1 if self.stored_head.is_none() && self.layers[0].head.1.is_some() => {
-                let (key, value) = self.advance(0);
-                Some((key, value?))
+                self.advance(0).map(|(key, value)| Some((key, value?)))
             }
             _ => self.next_merged(),
+        };
+        match next {
+            Ok(Some(entry)) => Some(Ok(entry)),
+            Ok(None) => self.damage.take().map(Err),
+            Err(error) => Some(Err(self.fail(error))),
         }
     }
 }
@@ -430,7 +514,7 @@ impl OpenStore {
     /// Returns the newest state: the overlay, and a transaction that sees everything below it.
     fn now(&self) -> (Layers, Option<Arc<ChangeBuffer>>, Arc<Lmdb>, LogPosition, ReadTxn) {
         let state = self.read();
-        let txn = self.must_read(state.lmdb.reader());
+        let txn = state.lmdb.reader().expect("there are more slots for readers than views");
         (
             state.overlay.layers(),
             state.packed.as_ref().map(|it| it.buffer.clone()),
@@ -438,17 +522,5 @@ impl OpenStore {
             state.applied,
             txn,
         )
-    }
-
-    /// Returns the result of a read. If the read failed, the store is poisoned, and this thread panics.
-    #[inline]
-    fn must_read<T>(&self, read: Result<T, StorageError>) -> T {
-        match read {
-            Ok(value) => value,
-            Err(error) => {
-                self.poison(&error);
-                panic!("{UNREADABLE}{error}");
-            }
-        }
     }
 }

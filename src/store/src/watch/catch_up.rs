@@ -244,6 +244,24 @@ impl Hub {
         need.filter(|_| next <= self.revision)
     }
 
+    /// Tells the stream for which a plan was made that its history cannot be read.
+    fn give_up(&mut self, plan: &Plan) {
+        let Some((id, _, watchers)) = plan.streams.first() else { return };
+        let Some(stream) = self.streams.get_mut(id) else { return };
+        stream.unreadable = watchers.first().map(|watcher| watcher.key);
+        stream.wake();
+        self.turns.file(*id, stream, false);
+    }
+
+    /// Ends the watcher of a stream whose history cannot be read, and returns its id. Call this
+    /// after each [`Hub::take`].
+    pub fn cancel_unreadable(&mut self, id: StreamId) -> Option<i64> {
+        let key = self.streams.get_mut(&id)?.unreadable.take()?;
+        self.after_taking(id);
+        let watch_id = self.watchers.find(key)?.spec.id;
+        self.cancel(id, watch_id).then_some(watch_id)
+    }
+
     /// Returns the batch in memory if it has the history for a plan, and drops it otherwise.
     fn kept_for(&mut self, plan: &mut Plan) -> Option<Arc<CatchUpBatch>> {
         let kept = self.kept.take().filter(|it| (it.from..it.batch.next).contains(&plan.from))?;
@@ -260,7 +278,8 @@ impl Hub {
 /// if there was nothing to do. The caller repeats this until then and sleeps until it is woken.
 ///
 /// `read` gets a revision and returns at least one whole revision of history from there on. If the compact
-/// revision is higher, it returns that instead.
+/// revision is higher, it returns that instead. If the history is damaged, it returns a batch that
+/// ends where it begins. The watcher then ends, because it must not skip a revision.
 pub fn catch_up(
     hub: &Mutex<Hub>,
     read: impl FnOnce(Revision) -> Result<CatchUpBatch, Revision>,
@@ -273,6 +292,10 @@ pub fn catch_up(
     drop(locked);
     let (from, younger, is_new) = (plan.from, plan.younger, kept.is_none());
     let history = kept.map_or_else(|| read(from).map(Arc::new), Ok);
+    if history.as_ref().is_ok_and(|batch| batch.next == from) {
+        lock().give_up(&plan);
+        return true;
+    }
     let supply = plan.select(history.as_deref().map_err(|compact| *compact));
     let mut locked = lock();
     locked.supply(supply);

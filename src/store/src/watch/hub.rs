@@ -140,6 +140,8 @@ pub(super) struct Stream {
     woken: bool,
     /// Whether the client is gone. The stream stays until its watchers are removed.
     pub closed: bool,
+    /// A watcher whose history cannot be read. The stream gets no history until it has ended it.
+    pub unreadable: Option<WatcherKey>,
     /// Whether the queue has the maximum amount of history. Its watchers get no more until the client has taken
     /// some.
     pub full: bool,
@@ -171,7 +173,11 @@ impl Stream {
 
     /// Tells whether the stream can get history now.
     pub fn waits(&self) -> bool {
-        !self.unsynced.is_empty() && !self.full && self.need.is_none() && !self.closed
+        !self.unsynced.is_empty()
+            && !self.full
+            && self.need.is_none()
+            && !self.closed
+            && self.unreadable.is_none()
     }
 }
 
@@ -276,6 +282,7 @@ impl Hub {
             next_id: 0,
             woken: false,
             closed: false,
+            unreadable: None,
             full: false,
             need: None,
             credit: claim.charge(0),

@@ -410,6 +410,22 @@ fn briefly<T>(call: impl FnOnce() -> T) -> T {
     result
 }
 
+#[test]
+fn a_watcher_whose_history_is_damaged_ends_and_the_others_go_on() {
+    let (mut hub, mut store, (_budget, account)) =
+        (hub_with_small_slices(), Store::new(), account(64 << 20));
+    put(&mut hub, &mut store, 1, 1);
+    hub.expire_guards();
+    let stream = watch_all(&mut hub, &account.claim(0), 1, 1);
+    hub.register(stream, WatchSpec::new(KeyRange::all())).expect("a watcher");
+    assert!(round(&mut hub, |from| Ok(CatchUpBatch::new(Vec::new(), from))));
+    assert!(hub.plan().is_none(), "the damage is not read again and again");
+    assert_eq!([(); 2].map(|()| hub.cancel_unreadable(stream)), [Some(0), None]);
+    put(&mut hub, &mut store, 1, 1);
+    assert_eq!(count_events(&hub.take(stream, 1 << 20)), 1);
+    hub.check();
+}
+
 fn hub_with_small_slices() -> Hub {
     Hub::new(Revision(1), HubOptions { slice: 32, ..HubOptions::default() }, Arc::new(Silent))
 }

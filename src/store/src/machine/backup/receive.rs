@@ -135,7 +135,7 @@ pub(super) fn take_rows(
         let id = RowId::new(main, sub);
         gap_check.see(id)?;
         let key = RowImporter::key_of(&value).map_err(damaged)?;
-        let before = loader.get(Table::Keys, key);
+        let before = loader.get(Table::Keys, key)?;
         let imported =
             importer.import(id, tombstone, &value, before.as_deref()).map_err(damaged)?;
         let (was, is) = (known(imported.lease_before), known(imported.lease));

@@ -96,7 +96,7 @@ impl Backup {
         let hold = store.hold_compaction();
         let view = hold.view();
         let mut facts = StoredFacts::default();
-        for (key, value) in scan(&view, Table::Meta) {
+        for (key, value) in scan(&view, Table::Meta)? {
             facts.take(&key, &value)?;
         }
         let small = small_buckets(&view, &facts)?;
@@ -185,7 +185,6 @@ impl Backup {
         each: impl FnMut(EtcdRow<'_>),
     ) -> Result<bool, Corruption> {
         self.read_rows(measures, each).inspect_err(|damage| {
-            // The member must stop, as after every read that finds damage.
             self.store.damaged(damage.clone());
         })
     }
@@ -205,7 +204,7 @@ impl Backup {
             each(row);
             key.clone_into(&mut self.after);
         };
-        let mut packed = view.packed_rows_after(&after);
+        let mut packed = view.packed_rows_after(&after)?;
         packed.retain(|(key, _)| key[..] <= self.last);
         if measures && !packed.is_empty() {
             for (key, bytes) in packed {
@@ -216,8 +215,9 @@ impl Backup {
                 Some((last, _)) => (&last[..], usize::MAX, usize::MAX),
                 None => (&self.last[..], VIEW_ROWS_MAX, VIEW_BYTES),
             };
-            let rows = view.scan(Table::Rows, Bound::Excluded(&after), Bound::Included(last));
-            for (key, stored) in rows.take(buggify!("backup_reads_each_row", 1, rows_max)) {
+            let rows = view.try_scan(Table::Rows, Bound::Excluded(&after), Bound::Included(last));
+            for entry in rows.take(buggify!("backup_reads_each_row", 1, rows_max)) {
+                let (key, stored) = entry?;
                 if measures {
                     take(&key, EtcdRow::measure(&key, stored.len())?);
                 } else {
@@ -249,9 +249,8 @@ fn begin(mut writer: Writer) -> Writer {
     writer
 }
 
-fn scan<'v>(view: &'v View<'_>, table: Table) -> impl Iterator<Item = (Bytes, Bytes)> + use<'v> {
-    let scan = view.scan(table, Bound::Unbounded, Bound::Unbounded);
-    scan.map(|(key, value)| (Bytes::copy_from_slice(&key), value.to_bytes()))
+fn scan(view: &View<'_>, table: Table) -> Result<std::vec::IntoIter<(Bytes, Bytes)>, Corruption> {
+    Ok(view.read_table(table)?.into_iter())
 }
 
 /// Reads all buckets except `key` from one view.
@@ -259,34 +258,34 @@ fn small_buckets(
     view: &View<'_>,
     facts: &StoredFacts,
 ) -> Result<Vec<(&'static [u8], BTreeMap<Bytes, Bytes>)>, BackupError> {
-    let leases = Leases::load(scan(view, Table::Leases));
+    let leases = Leases::load(scan(view, Table::Leases)?);
     let leases = leases.map_err(|_| BackupError::Table(Table::Leases))?;
     let leases = leases.iter().map(|(id, lease)| {
         let stored = leasepb::Lease { id: id.0, ttl: lease.granted_seconds, remaining_ttl: 0 };
         (Bytes::copy_from_slice(&id.0.to_be_bytes()), stored.encode_to_vec().into())
     });
-    let alarms = Alarms::load(scan(view, Table::Alarms));
+    let alarms = Alarms::load(scan(view, Table::Alarms)?);
     let alarms = alarms.map_err(|_| BackupError::Table(Table::Alarms))?;
     let alarms = alarms.list(0).into_iter().map(|alarm| {
         let stored = etcdserverpb::AlarmMember { member_id: alarm.member, alarm: alarm.kind };
         (Bytes::from(stored.encode_to_vec()), Bytes::new())
     });
-    let version = view.get(Table::Cluster, ROW_VERSION);
+    let version = view.try_get(Table::Cluster, ROW_VERSION).map_err(Corruption::from)?;
     let cluster = version.map(|version| (Bytes::from_static(ROW_VERSION), version.to_bytes()));
     Ok(vec![
         (rows::ALARM, alarms.collect()),
-        (rows::AUTH, scan(view, Table::Auth).collect()),
-        (rows::AUTH_ROLES, scan(view, Table::AuthRoles).collect()),
-        (rows::AUTH_USERS, scan(view, Table::AuthUsers).collect()),
+        (rows::AUTH, scan(view, Table::Auth)?.collect()),
+        (rows::AUTH_ROLES, scan(view, Table::AuthRoles)?.collect()),
+        (rows::AUTH_USERS, scan(view, Table::AuthUsers)?.collect()),
         (rows::CLUSTER, cluster.into_iter().collect()),
         (rows::LEASE, leases.collect()),
-        (rows::MEMBERS, scan(view, Table::Members).collect()),
-        (rows::MEMBERS_REMOVED, scan(view, Table::MembersRemoved).collect()),
-        (rows::META, meta(view, facts)),
+        (rows::MEMBERS, scan(view, Table::Members)?.collect()),
+        (rows::MEMBERS_REMOVED, scan(view, Table::MembersRemoved)?.collect()),
+        (rows::META, meta(view, facts)?),
     ])
 }
 
-fn meta(view: &View<'_>, facts: &StoredFacts) -> BTreeMap<Bytes, Bytes> {
+fn meta(view: &View<'_>, facts: &StoredFacts) -> Result<BTreeMap<Bytes, Bytes>, Corruption> {
     let LogPosition { index, term } = view.applied();
     let mut meta = BTreeMap::new();
     let mut put = |key, value: &[u8]| {
@@ -295,7 +294,7 @@ fn meta(view: &View<'_>, facts: &StoredFacts) -> BTreeMap<Bytes, Bytes> {
     put(rows::CONSISTENT_INDEX, &index.0.to_be_bytes());
     put(rows::TERM, &term.0.to_be_bytes());
     put(rows::STORAGE_VERSION, STORAGE_VERSION.as_bytes());
-    if let Some(conf_state) = view.get(Table::Cluster, ROW_CONF_STATE) {
+    if let Some(conf_state) = view.try_get(Table::Cluster, ROW_CONF_STATE)? {
         put(rows::CONF_STATE, &conf_state);
     }
     // If physical compaction has not finished, etcd completes the compaction at its first start.
@@ -305,5 +304,5 @@ fn meta(view: &View<'_>, facts: &StoredFacts) -> BTreeMap<Bytes, Bytes> {
     if let Some(finished_compaction) = facts.finished_compaction {
         put(rows::FINISHED_COMPACTION, &rows::revision_fact(finished_compaction));
     }
-    meta
+    Ok(meta)
 }

@@ -262,7 +262,7 @@ impl Begun {
         }
         self.gap_check.see(row.id())?;
         let key = row.key().clone();
-        let before = loader.get(Table::Keys, &key);
+        let before = loader.get(Table::Keys, &key)?;
         let indexed = row.index(before.as_deref())?;
         for write in lease::keys::moved(&key, indexed.lease_before, indexed.lease) {
             loader.add(write)?;
@@ -303,7 +303,8 @@ pub(in crate::machine) fn count_keys<E: From<Corruption> + From<StorageError>>(
             _ => Bound::Unbounded,
         };
         let most = mainstay_runtime::buggify!("snapshot_counts_each_key", 1, VIEW_KEYS_MAX);
-        for (key, entry) in view.scan(Table::Keys, from, Bound::Unbounded).take(most) {
+        for entry in view.try_scan(Table::Keys, from, Bound::Unbounded).take(most) {
+            let (key, entry) = entry.map_err(StorageError::from)?;
             writes.extend(counts.add(&key, &entry)?);
             last = Some(Bytes::copy_from_slice(&key));
         }

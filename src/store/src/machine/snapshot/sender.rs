@@ -10,7 +10,7 @@ use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, stays};
 use crate::cluster::level::PACKED;
 use crate::machine::Machine;
 use crate::mvcc::{self, CompactionGuard, Corruption, GapCheck, ImportedRow, Store};
-use crate::storage::{SentBlock, Table};
+use crate::storage::{Damage, SentBlock, Table};
 
 /// The approximate size of a part in bytes. A part with one large row may be larger.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -91,21 +91,21 @@ impl Sender {
         let view = store.storage().view();
         assert!(view.applied() == header.position, "entries are applied while a snapshot begins");
         let mut tables = Vec::new();
-        for table in SMALL_TABLES {
-            for (key, value) in view.scan(table, Bound::Unbounded, Bound::Unbounded) {
+        let read = SMALL_TABLES.into_iter().try_for_each(|table| {
+            for (key, value) in view.read_table(table)? {
                 if !stays(table, &key) {
-                    let key = Bytes::copy_from_slice(&key);
-                    tables.push(TableRow { table, key, value: value.to_bytes() });
+                    tables.push(TableRow { table, key, value });
                 }
             }
-        }
+            Ok::<_, Damage>(())
+        });
+        let stage = if read.is_ok() { Stage::Header } else { Stage::Done };
         drop(view);
         let last = mvcc::last_row_key(header.revision);
         let tally = Tally::begin(&header);
         let next = Bound::Unbounded;
         let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
-        let cursor =
-            Cursor { chunks: 0, tally, stage: Stage::Header, table_rows: 0, next, gap_check };
+        let cursor = Cursor { chunks: 0, tally, stage, table_rows: 0, next, gap_check };
         Self { store, hold, header, tables, last, cursor, earlier: VecDeque::new() }
     }
 
@@ -117,7 +117,7 @@ impl Sender {
     /// Returns the next part, or `None` after the trailer. This reads from the disk, so do not call it on a
     /// thread that must not wait.
     ///
-    /// If a row is damaged or missing, this member must stop. The snapshot then ends without a trailer, so nobody installs it.
+    /// If a row is damaged or missing, the snapshot ends without a trailer, so nobody installs it.
     pub fn next_chunk(&mut self) -> Option<Chunk> {
         let before = self.cursor.clone();
         let chunk = self.read_chunk()?;
@@ -209,7 +209,7 @@ impl Sender {
         while self.header.level >= PACKED && bytes < CHUNK_BYTES * 3 / 4 {
             let after =
                 if let Bound::Excluded(after) = &self.cursor.next { &after[..] } else { &[] };
-            let Some((key, value)) = view.block_after(after, &self.last) else { break };
+            let Some((key, value)) = view.block_after(after, &self.last)? else { break };
             let Some(value) = value else {
                 return Ok((blocks, key.slice(1..).min(self.last.clone())));
             };
@@ -231,7 +231,8 @@ impl Sender {
         let mut rows = Vec::new();
         let mut bytes = 0;
         let most = buggify!("snapshot_reads_each_row", 1, VIEW_ROWS_MAX);
-        for (key, value) in view.scan(Table::Rows, from, Bound::Included(last)).take(most) {
+        for entry in view.try_scan(Table::Rows, from, Bound::Included(last)).take(most) {
+            let (key, value) = entry?;
             self.cursor.gap_check.see(ImportedRow::read(&key, &value)?.id())?;
             let (key, value) = (Bytes::copy_from_slice(&key), value.to_bytes());
             bytes += key.len() + value.len() + ROW_OVERHEAD;

@@ -67,7 +67,8 @@ fn told(machine: &Machine) -> Vec<String> {
     let store = reader.store();
     let kvs = store.range(&Range::newest(KeyRange::all())).unwrap();
     let leases = reader.leases().into_iter().map(|it| (it.id, it.granted_seconds));
-    let leases: Vec<_> = leases.map(|(id, ttl)| (id, ttl, reader.lease_keys(id))).collect();
+    let leases: Vec<_> =
+        leases.map(|(id, ttl)| (id, ttl, reader.lease_keys(id).unwrap())).collect();
     let mut lines = vec![
         format!("{} {:?} {}", store.revision(), store.compact_revision(), store.live_keys()),
         format!("{kvs:?}"),
@@ -171,7 +172,7 @@ fn backups_of_etcd_make_a_machine_with_the_same_keys() {
         assert_eq!(reader.store().live_keys(), status(&image(file)).unwrap().keys);
         let [lease] = reader.leases()[..] else { panic!("one lease was granted") };
         assert_eq!(
-            (lease.granted_seconds, reader.lease_keys(lease.id)),
+            (lease.granted_seconds, reader.lease_keys(lease.id).unwrap()),
             (3600, vec![bytes("leased")])
         );
         // It goes on from there.

@@ -1,7 +1,7 @@
 //! Flips random bits in the used pages of stores with small keys, leases and users, one bit at a time.
 //!
 //! Each damaged store has to serve reads, send a snapshot, save a backup, defragment itself, and apply more entries. Each of
-//! these may fail, but none may succeed with a wrong result. A flip in a leaf happens after the start for every second seed,
+//! these may fail, but none may panic or give a wrong result. A flip in a leaf happens after the start for every second seed,
 //! because a start reads the leaves of small tables only.
 //!
 //! Half of the stores are packed.
@@ -15,7 +15,6 @@
 use std::collections::BTreeMap;
 use std::ops::Range as Seeds;
 use std::os::unix::fs::FileExt as _;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use mainstay_raft::Entry;
@@ -86,7 +85,7 @@ fn run(seeds: Seeds<u64>) {
     }
 }
 
-/// The results of all reads. `None` stands for an error or a panic.
+/// The results of all reads. `None` stands for an error.
 type Results = Vec<Option<String>>;
 
 /// Something that a member does. It returns no results if it fails.
@@ -196,7 +195,10 @@ impl Sample {
             if machine.applied().index.next() != self.later[0].index {
                 return "one commit behind".to_owned();
             }
-            let Some(results) = attempt(|| trial(self, &mut machine)) else {
+            let (results, storage) = (trial(self, &mut machine), machine.storage());
+            assert!(name == "writes" || storage.poisoned().is_none(), "{name}, seed {seed}");
+            let Some(results) = results else {
+                assert!(storage.damage().is_some(), "{name}, seed {seed}");
                 verdict = "noticed";
                 continue;
             };
@@ -231,7 +233,7 @@ fn random_op(rng: &mut StdRng) -> Op {
 }
 
 fn attempt<T>(work: impl FnOnce() -> Option<T>) -> Option<T> {
-    catch_unwind(AssertUnwindSafe(work)).ok()?
+    work()
 }
 
 fn open(storage: Storage) -> Option<Machine> {
@@ -258,7 +260,7 @@ fn ask(machine: &Machine) -> Results {
         results.push(range(Range { revision: compact.0 + 1, ..some() }));
     }
     results.extend(
-        (1..=8).map(|id| attempt(|| Some(format!("{:?}", reader.lease_keys(LeaseId(id)))))),
+        (1..=8).map(|id| attempt(|| Some(format!("{:?}", reader.lease_keys(LeaseId(id)).ok()?)))),
     );
     let all = Budget { revisions: usize::MAX, bytes: usize::MAX };
     results.push(attempt(|| Some(format!("{:?}", store.history(compact.next(), all).ok()?))));
@@ -297,10 +299,10 @@ fn defragment(machine: &Machine) -> Option<Results> {
 fn go_on(machine: &mut Machine, entries: &[Entry]) -> Option<Results> {
     let mut results = Vec::new();
     for entry in entries {
-        let outcome =
-            attempt(|| Some(format!("{:?}", told(&[machine.apply(std::slice::from_ref(entry))]))));
-        let has_stopped = outcome.as_ref().is_none_or(|outcome| outcome.contains("Damaged"));
-        results.push(outcome.filter(|_| !has_stopped));
+        let outcome = attempt(|| Some(format!("{:?}", told(&[machine.try_apply(entry).ok()?]))));
+        let has_stopped = outcome.is_none();
+        assert_eq!(machine.storage().poisoned().is_some(), has_stopped);
+        results.push(outcome);
         if has_stopped {
             return Some(results);
         }

@@ -214,6 +214,7 @@ impl Interpreter for World {
                     for lease in reader.leases() {
                         let keys: Vec<String> = reader
                             .lease_keys(lease.id)
+                            .unwrap()
                             .iter()
                             .map(|k| k.escape_ascii().to_string())
                             .collect();

@@ -108,7 +108,7 @@ fn a_snapshot_of_packed_rows_has_their_blocks() {
         let rows = view.scan(Table::Rows, Bound::Unbounded, Bound::Unbounded);
         (view.block_after(&[], &[0xff]), Vec::from_iter(rows.map(|(key, _)| key.to_bytes())))
     };
-    assert!(keys(&storage).0.is_some());
+    assert!(keys(&storage).0.unwrap().is_some());
     assert_eq!(keys(&storage), keys(&world.machine().storage()));
 }
 

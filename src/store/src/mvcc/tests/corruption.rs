@@ -1,9 +1,13 @@
 //! A damaged store must report the damage and must not serve damaged data.
 
-use mainstay_types::{LeaseId, Revision};
+use mainstay_raft::{Entry, Payload};
+use mainstay_types::{Index, LeaseId, Revision, Term};
 
 use super::{Member, bytes};
-use crate::command::{DeleteRange, KeyRange, Op, Outcome, Put, Range, Rejection, RowId};
+use crate::command::{
+    Command, DeleteRange, KeyRange, Op, Outcome, Put, Range, Rejection, RequestId, RowId,
+};
+use crate::machine::{Machine, MachineOptions};
 use crate::mvcc::{Budget, Corruption, StoreError};
 use crate::storage::{Storage, Table};
 
@@ -171,12 +175,44 @@ fn a_corrupt_index_entry_is_noticed() {
 }
 
 #[test]
-fn applying_over_damage_ends_the_member() {
-    let mut member = harmed(Table::Keys, 0, flip);
-    let result =
-        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| member.apply(put("a", "5"))));
-    assert!(result.is_err());
-    assert!(member.store().damage().is_some());
+fn applying_over_damage_poisons_the_store_and_reading_does_not() {
+    let member = harmed(Table::Keys, 0, flip);
+    assert_eq!(member.store().get(b"a"), Err(Rejection::Damaged));
+    assert_eq!(member.store().storage().poisoned(), None);
+    assert!(fail_to_apply(&member).contains("entry for key"));
+}
+
+/// Applies a put of `a` between two others, and returns the error.
+fn fail_to_apply(member: &Member) -> String {
+    let storage = member.store().storage();
+    let mut machine = Machine::open(storage.clone(), MachineOptions::default()).expect("it opens");
+    let before = machine.applied().index.0;
+    let entries = [(1, "c"), (2, "a"), (3, "c")].map(|(n, key)| {
+        let command = Command::unmarked(RequestId::anonymous(n), put(key, "5"));
+        Entry {
+            term: Term(9),
+            index: Index(before + n),
+            payload: Payload::Command(command.encode()),
+        }
+    });
+    let (applied, done) = machine.apply_inline(&entries);
+    assert!(done == 0 && applied.outcomes.is_empty() && applied.events.is_empty());
+    assert!(storage.applied().index < entries[1].index);
+    assert!(storage.poisoned().is_some() && storage.damage().is_some());
+    machine.try_apply(&entries[0]).expect_err("the store is damaged").to_string()
+}
+
+#[test]
+fn damage_ends_a_physical_compaction_but_not_the_writes() {
+    let mut member = harmed(Table::Rows, 1, flip);
+    member.apply(Op::Compact { revision: 5, physical: false });
+    member.flush();
+    let store = member.store().clone();
+    let step = store.storage().maintenance(|txn| store.compaction_step(txn, 100));
+    assert!(matches!(step, Ok(Err(_))) && store.compaction_pending());
+    member.apply(put("d", "5"));
+    member.flush();
+    assert!(store.storage().damage().is_some() && store.storage().poisoned().is_none());
 }
 
 #[test]
@@ -210,13 +246,12 @@ fn an_empty_key_is_rejected_at_apply() {
 }
 
 #[test]
-#[should_panic(expected = "key b\"a\" has row r4.0, but the next row is r2.0")]
 fn a_key_from_a_later_state_stops_the_member() {
     let later = harmed(Table::Keys, 0, |_| {});
     let state =
         later.store().storage().view().get(Table::Keys, b"a").expect("it exists").to_bytes();
-    let mut member = Member::new();
+    let member = Member::new();
     let write = |txn: &mut crate::storage::WriteTxn<'_>| txn.put(Table::Keys, b"a", &state);
     member.store().storage().maintenance(write).expect("the transaction commits");
-    member.apply(put("a", "1"));
+    assert!(fail_to_apply(&member).contains("has row r4.0, but the next row is r3.0"));
 }

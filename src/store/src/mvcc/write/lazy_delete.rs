@@ -7,8 +7,6 @@
 //! - The rows and states are those of an ordinary deletion ([`Writer::delete_range`]).
 //! - The number of rows is the number in the outcome. Otherwise, the store is damaged.
 
-use std::sync::Weak;
-
 use bytes::{Bytes, BytesMut};
 use mainstay_types::Revision;
 
@@ -16,9 +14,8 @@ use super::deleting::ROWS_BUFFER;
 use super::{Failure, LeaseChange, Writer, next_row};
 use crate::command::{DeleteRange, KeyRange, KeyValue, RangeEnd, RowId};
 use crate::mvcc::read_view::{ALL_ROWS, Copier, Corruption, Direction, Flow, ReadView, span};
-use crate::mvcc::store::Inner;
 use crate::mvcc::{codec, counts};
-use crate::storage::{Deferred, KeptView, Part, Storage, Table, View, Write};
+use crate::storage::{Damage, Deferred, KeptView, Part, Storage, Table, View, Write};
 
 /// The estimated memory for the row and the new state of one key.
 const KEY_BYTES: usize = 400;
@@ -39,7 +36,6 @@ pub(super) struct LazyDelete {
     /// The revision of the deletion.
     main: Revision,
     before: KeptView,
-    store: Weak<Inner>,
 }
 
 impl Writer<'_> {
@@ -75,9 +71,8 @@ impl Writer<'_> {
         if keys > 0 {
             let main = self.base.next();
             let before = self.store.storage().keep_view();
-            let store = std::sync::Arc::downgrade(&self.store.inner);
             let lazily_deleted = LazyDeleted { range: range.clone(), keys };
-            self.lazy_delete = Some(LazyDelete { lazily_deleted, counts, main, before, store });
+            self.lazy_delete = Some(LazyDelete { lazily_deleted, counts, main, before });
             self.lease_changes = leased;
         }
         Ok(keys)
@@ -114,15 +109,9 @@ impl LazyDelete {
         storage.defer(vec![rows, keys], count * KEY_BYTES, move || self.writes(count))
     }
 
-    fn writes(self, count: usize) -> Vec<Write> {
-        let Self { lazily_deleted, main, before, store, .. } = self;
-        let writes = before.read(|view| writes(view, &lazily_deleted.range, main, count));
-        writes.unwrap_or_else(|damage| {
-            if let Some(store) = store.upgrade() {
-                store.damaged(damage.clone());
-            }
-            panic!("a deletion cannot be completed: {damage}");
-        })
+    fn writes(self, count: usize) -> Result<Vec<Write>, Damage> {
+        let Self { lazily_deleted, main, before, .. } = self;
+        Ok(before.read(|view| writes(view, &lazily_deleted.range, main, count))?)
     }
 }
 

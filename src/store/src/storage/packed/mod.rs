@@ -279,6 +279,11 @@ impl<'e> WriteTxn<'e> {
         self.outcome.clone()
     }
 
+    /// Tells whether a step has failed, so that nothing will be committed.
+    pub fn has_failed(&self) -> bool {
+        self.raw.keep(Ok(())).is_none()
+    }
+
     /// Tells whether the store has the packed format.
     pub fn is_packed(&self) -> bool {
         self.packed.is_some()

@@ -158,7 +158,7 @@ fn a_row_that_a_scan_does_not_find_is_reported() {
     }
     let error = storage.finish_copy(|_| Ok(()), || Ok(())).err().expect("damage");
     assert!(error.to_string().contains("table keys has 9 rows, and 8 of them"), "{error}");
-    assert!(storage.damage().is_some(), "the member stops");
+    assert!(storage.damage().is_some() && storage.poisoned().is_none());
 }
 
 /// Keys for both sides of every border between pieces, and long keys that share rows and layers.

@@ -3,7 +3,6 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::storage::view::Scan;
 
 /// Keys for every rule of storage: short keys, keys at the length limit of LMDB, and long keys with and without
 /// a common beginning.
@@ -77,7 +76,7 @@ fn writable(table: usize, key: &Bytes) -> bool {
 }
 
 /// Returns the entries of a scan, without the rows that belong to storage itself.
-fn shown<'v>(table: usize, scan: Scan<'v>) -> Vec<(Bytes, Bytes)> {
+fn shown<'v>(table: usize, scan: std::vec::IntoIter<(Data<'v>, Data<'v>)>) -> Vec<(Bytes, Bytes)> {
     scan.map(|(key, value)| (key.to_bytes(), value.to_bytes()))
         .filter(|(key, _)| writable(table, key))
         .collect()
