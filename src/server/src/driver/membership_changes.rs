@@ -34,6 +34,8 @@ struct Waiter {
     id: RequestId,
     reply: MembersReply,
     deadline: Instant,
+    /// Whether the change removes this member.
+    is_leaving: bool,
     /// The term in which Raft accepted the change. `None` if a snapshot was installed since, which may contain the change.
     taken: Option<Term>,
 }
@@ -58,7 +60,8 @@ impl MembershipChanges {
         term: Term,
     ) -> Proposal {
         assert!(self.waiting.iter().all(|waiter| waiter.id != id), "two callers wait for {id}");
-        self.waiting.push(Waiter { id, reply, deadline, taken: Some(term) });
+        let is_leaving = matches!(change, Change::Remove(member) if *member == id.member);
+        self.waiting.push(Waiter { id, reply, deadline, is_leaving, taken: Some(term) });
         let payload = Payload::ConfChange(match by {
             Some(client) => conf_change_by(change, id, client),
             None => conf_change(change, Some(id)),
@@ -110,6 +113,16 @@ impl MembershipChanges {
             self.held.push((reply, result));
         } else {
             let _ = reply.send(result);
+        }
+    }
+
+    /// Responds to those who wanted this member removed, because a peer has applied that. This
+    /// member may never learn that the entry is committed.
+    pub(crate) fn told_removed(&mut self, reader: &Reader) {
+        for waiter in self.waiting.extract_if(.., |waiter| waiter.is_leaving) {
+            let members = reader.members();
+            let others = members.members().filter(|member| member.id != waiter.id.member);
+            let _ = waiter.reply.send(Ok(Some(others.cloned().collect())));
         }
     }
 

@@ -585,7 +585,10 @@ Event::Read { reply } => {
             Event::CopyState { reply } => self.with_machine(Task::Copy(reply)),
             Event::Messages(messages) => self.receive(messages),
             Event::Unreachable(peer) => { self.messages_lost(peer); self.consensus.peer_unreachable(peer); }
-            Event::ToldRemoved => self.member.removed(now),
+            Event::ToldRemoved => {
+                self.member.removed(now);
+                self.pending_requests.told_removed(self.applier.reader());
+            }
             Event::Unreadable(what) => self.fail(&format!(
                 "{what}. Another member probably runs a newer release. Upgrade this member to that release"
             )),

@@ -230,6 +230,11 @@ impl PendingRequests {
         self.membership_changes.snapshot_installed();
     }
 
+    /// Handles a peer's report that this member was removed.
+    pub(super) fn told_removed(&mut self, reader: &Reader) {
+        self.membership_changes.told_removed(reader);
+    }
+
     /// Tells whether responses about membership changes are held back, because this leader was removed.
     pub(super) fn holds_responses(&self) -> bool {
         self.membership_changes.holds()
