@@ -20,6 +20,7 @@ mod new_token;
 mod read_then_watch;
 mod renewal_behind_slow_write;
 mod repair;
+mod sick_member;
 mod slow_links;
 mod slow_snapshot;
 mod snapshot;
@@ -84,6 +85,9 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("interrupted-snapshot", slow_links::interrupted_snapshot),
     ("long-entry", long_entry::run),
     ("hanging-log", hanging_log::run),
+    ("hanging-receiver", sick_member::hanging_receiver),
+    ("hanging-machine", sick_member::hanging_machine),
+    ("hanging-majority", sick_member::hanging_majority),
     ("renewal-behind-slow-write", renewal_behind_slow_write::run),
     ("read-then-watch", read_then_watch::run),
     ("consistent-list", consistent_list::run),

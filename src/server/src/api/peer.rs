@@ -196,8 +196,8 @@ impl Peer for PeerApi {
             // the alarm when it has the copy.
             let _ = clear_alarm(&self.local, to).await;
         }
-        let copy = self.local.driver().copy_state().await.map_err(|error| fail(&error))?;
-        if copy.header().position.index < Index(request.least_index) {
+        let copy = self.local.driver().copy_state(to).await.map_err(|error| fail(&error))?;
+        if copy.sender.header().position.index < Index(request.least_index) {
             return Err(Status::failed_precondition("this member is behind the one that asks"));
         }
         Ok(Response::new(Box::pin(Receiver(state_copy::stream(&self.local, copy, to)))))

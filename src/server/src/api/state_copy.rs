@@ -9,6 +9,7 @@ use mainstay_types::{NodeId, Origin};
 use tokio::sync::mpsc;
 use tonic::Status;
 
+use crate::driver::event::StateCopy;
 use crate::frontend::{Chunked, LocalMember};
 use crate::transport::STALL_MAX;
 
@@ -18,7 +19,7 @@ const PARTS_MAX: usize = 2;
 /// Starts to send a copy. It fetches the next part only when the other member has read an earlier one.
 pub(super) fn stream(
     local: &LocalMember,
-    copy: Sender,
+    StateCopy { sender: copy, mut cancelled }: StateCopy,
     to: NodeId,
 ) -> mpsc::Receiver<Result<wire::SnapshotChunk, Status>> {
     let (parts, stream) = mpsc::channel(PARTS_MAX);
@@ -33,6 +34,7 @@ pub(super) fn stream(
             let part = Ok(encode_chunk(part, &envelope));
             tokio::select! {
                 biased;
+                _ = &mut cancelled => return,
                 sent = parts.send(part) => if sent.is_err() {
                     return;
                 },

@@ -27,6 +27,9 @@ pub struct NodeStatus {
     pub leader_changes: u64,
     /// Whether the alarm CORRUPT names this member. Then it neither serves reads nor leads.
     pub is_corrupt: bool,
+    /// Whether entries wait for a quorum or for this member's WAL, and none has become durable for
+    /// as long as a request may wait. Reads still work then, because heartbeats need no disk.
+    pub(crate) is_stalled: bool,
     /// Whether a read barrier would open at once. This member is the only one, and it has applied all committed entries, with
     /// one of its own term (Ongaro 2014, §6.4). The driver clears this before anybody can learn of another commit.
     pub(crate) barrier_is_open: bool,
@@ -49,6 +52,7 @@ impl NodeStatus {
             applied,
             leader_changes: 0,
             is_corrupt: false,
+            is_stalled: false,
             barrier_is_open: false,
             is_draining: false,
             stopped: None,

@@ -28,21 +28,21 @@ use std::time::Duration;
 use mainstay_metrics::Metrics;
 use mainstay_raft::{Entry, Payload, SnapshotRequest};
 use mainstay_runtime::{Instant, Runtime, Worker, buggify};
+use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
 use mainstay_store::command::Command;
-use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::machine::{Applied, ApplyError, Changes, Machine, MachineError, Reader};
 use mainstay_store::storage::Storage;
 use mainstay_store::watch::Hub;
-use mainstay_types::{Index, LogPosition};
+use mainstay_types::{Index, LogPosition, NodeId};
 use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
 use super::Settings;
-use super::event::Event;
+use super::compaction_turn::Backlog;
+use super::event::{CopyReply, Event};
 use super::snapshots::Opened;
 use super::store_writer::StoreWriter;
 use crate::common::apply_metrics;
-use crate::common::error::ServeError;
 
 /// A task that needs the machine.
 pub(super) enum Task {
@@ -53,7 +53,7 @@ pub(super) enum Task {
     /// Send a snapshot to a peer.
     Send(SnapshotRequest),
     /// Start a copy of the state for a member that asked for it.
-    Copy(oneshot::Sender<Result<Sender, ServeError>>),
+    Copy(NodeId, CopyReply),
 }
 
 /// Entries that the worker has applied, and the machine that the worker returns with them.
@@ -159,6 +159,21 @@ impl Applier {
     /// Returns the part that writes the store's file.
     pub(super) fn store_writer(&mut self) -> &mut StoreWriter {
         &mut self.store_writer
+    }
+
+    /// Returns the state of the store's physical compaction.
+    pub(super) fn backlog(&self, settings: &Settings) -> Backlog {
+        let (store, disk) = (self.reader.store(), &settings.disk_space);
+        let quota = settings.quota_bytes.unwrap_or(u64::MAX).min(store.storage().bytes_max());
+        let in_quota = quota.saturating_sub(store.storage().quota_bytes());
+        let on_disk = disk.free_bytes().unwrap_or(u64::MAX).saturating_sub(disk.reserve_bytes());
+        let is_full = self.reader.is_automatic(Alarm { kind: NOSPACE, member: settings.id.0 });
+        Backlog {
+            newest: store.compact_revision(),
+            finished: store.finished_compaction(),
+            moved: self.store_writer.compaction_moved(),
+            room: if is_full { 0 } else { in_quota.min(on_disk) },
+        }
     }
 
     /// Tells whether the worker has the machine.

@@ -23,6 +23,16 @@ pub(crate) type MembersResult = Result<Option<Vec<Member>>, ServeError>;
 /// The channel to the caller that waits for them.
 pub(crate) type MembersReply = oneshot::Sender<MembersResult>;
 
+/// A copy of the state for another member.
+pub(crate) struct StateCopy {
+    pub(crate) sender: Sender,
+    /// Completes when the copy has to be dropped. Keep it for as long as the sender.
+    pub(crate) cancelled: oneshot::Receiver<()>,
+}
+
+/// The channel to the caller that waits for it.
+pub(crate) type CopyReply = oneshot::Sender<Result<StateCopy, ServeError>>;
+
 /// One event.
 pub(crate) enum Event {
     /// A client or the member itself proposes a command.
@@ -50,8 +60,10 @@ pub(crate) enum Event {
     Progress { of: NodeId, reply: oneshot::Sender<Result<(Option<Index>, Index), ServeError>> },
     /// An operator transfers leadership.
     Transfer { to: NodeId, reply: oneshot::Sender<Result<(), ServeError>> },
+    /// This voter has applied the entries after `stalled_at`, for which this leader waits.
+    Successor { to: NodeId, stalled_at: Index },
     /// Another member replaces its state with a copy of this member's state.
-    CopyState { reply: oneshot::Sender<Result<Sender, ServeError>> },
+    CopyState { to: NodeId, reply: CopyReply },
     /// Messages from peers have arrived.
     Messages(Vec<Envelope>),
     /// A peer cannot be reached, and messages to it were lost.

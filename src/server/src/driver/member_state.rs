@@ -16,10 +16,12 @@ use mainstay_runtime::{Instant, latest};
 use mainstay_store::cluster::Membership;
 use mainstay_store::datadir::repair::Finding;
 use mainstay_store::machine::Reader;
-use mainstay_types::{LogPosition, NodeId, Term};
+use mainstay_types::{Index, LogPosition, NodeId, Term};
 use tracing::{error, info};
 
+use super::Settings;
 use super::membership_logging::log_changes;
+use super::stalls::Stall;
 use crate::common::StopReason;
 use crate::common::disk_space::DiskSpace;
 use crate::common::status::NodeStatus;
@@ -44,6 +46,9 @@ pub(super) struct MemberState {
     finding: Option<Finding>,
     /// The term whose leader contradicts this member's committed entries, and since when.
     contradicted: Option<(Term, Instant)>,
+    log_stall: Stall,
+    /// Whether that stall was longer than a request may wait, at the last tick.
+    is_stall_long: bool,
 }
 
 impl MemberState {
@@ -58,6 +63,8 @@ impl MemberState {
             failed: None,
             finding: None,
             contradicted: None,
+            log_stall: Stall::default(),
+            is_stall_long: false,
         }
     }
 
@@ -172,9 +179,17 @@ impl MemberState {
         self.failed.as_ref()
     }
 
+    /// Notes that a heartbeat interval has passed.
+    pub(super) fn tick(&mut self, node: &Node, settings: &Settings) {
+        self.log_stall.tick(written(node), node.last().index);
+        let lasted = settings.heartbeat_interval * self.log_stall.ticks(written(node));
+        self.is_stall_long = lasted > settings.request_timeout;
+    }
+
     /// Publishes the state. The driver does this before it sends responses.
     pub(super) fn publish(&self, node: &Node, applied: LogPosition) {
         self.status.send_if_modified(|published| {
+            published.is_stalled = self.is_stall_long && self.log_stall.ticks(written(node)) > 0;
             let was_corrupt = std::mem::replace(&mut published.is_corrupt, self.is_corrupt);
             published.update(node, applied, self.own) | (was_corrupt != self.is_corrupt)
         });
@@ -217,4 +232,9 @@ impl MemberState {
             "this member was removed and does not know it"
         );
     }
+}
+
+/// Returns the last entry that is durable both on a quorum and on this member.
+fn written(node: &Node) -> Index {
+    node.commit().min(node.persisted())
 }

@@ -31,10 +31,13 @@
 //! - [`pending_requests`] keeps the callers that wait. [`replies`] delivers their responses.
 //! - [`retention`] decides which entries stay on disk for lagging peers.
 //! - [`transfer`] hands leadership over. [`member_state`] knows why a member ends.
+//! - [`stalls`] lets a leader give way if it applies nothing.
 //! - [`snapshots`] transfers snapshots between members. [`defragment`] replaces the store with a compact copy.
+//! - [`compaction_turn`] keeps those transfers from filling the store.
 //! - [`imported`] brings members that were taken over from etcd to one state.
 
 mod applying;
+mod compaction_turn;
 mod consensus;
 mod defragment;
 pub(crate) mod event;
@@ -54,6 +57,7 @@ mod requests;
 mod retention;
 mod settings;
 mod snapshots;
+mod stalls;
 mod store_writer;
 mod sync_pacer;
 mod transfer;
@@ -70,7 +74,6 @@ use mainstay_runtime::{Instant, Runtime, buggify, latest, timeout};
 use mainstay_store::auth;
 use mainstay_store::command::Op;
 use mainstay_store::datadir::repair::Finding;
-use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::machine::{Applied, Machine};
 use mainstay_store::wal::Wal;
 use mainstay_store::watch::Hub;
@@ -94,6 +97,7 @@ use self::member_state::MemberState;
 use self::pending_requests::PendingRequests;
 use self::requests::{Admitted, Load};
 use self::snapshots::{Arrived, Opened, Snapshots, Staged};
+use self::stalls::Handover;
 use self::store_writer::StoreWriter;
 use self::transfer::Transfers;
 use self::wal_writer::{WalReport, WalWriter};
@@ -136,6 +140,7 @@ pub(crate) struct Driver {
     /// Set while this member was imported from etcd and does not have the state of the cluster.
     imported: Option<Imported>,
     transfers: Transfers,
+    handover: Handover,
     member: MemberState,
     next_tick: Instant,
 }
@@ -205,6 +210,7 @@ impl Driver {
             consensus: Consensus::new(node, wal, transport, metrics, memory),
             imported: machine.imported_from().map(Imported::new),
             transfers: Transfers::default(),
+            handover: Handover::new(settings.election_ticks, events.clone()),
             member: MemberState::new(settings.id, &machine.reader(), status),
             next_tick: runtime.now(),
             applier: Applier::new(runtime, machine, hub, store_writer, events, &settings),
@@ -418,6 +424,11 @@ impl Driver {
             connected: self.consensus.transport().connected(),
         });
         self.transfers.expire(now);
+        self.member.tick(self.consensus.node(), &self.settings);
+        if self.imported.is_none() {
+            self.handover.tick(&self.consensus, self.applier.reader());
+        }
+        self.snapshots.tick(&mut self.applier, &self.settings);
         self.seek_state(now);
         if self.file_check.start_if_due(now) {
             self.consensus.check_wal_files();
@@ -582,7 +593,10 @@ Event::Read { reply } => {
             Event::Transfer { to, reply } => {
                 self.transfers.start(to, reply, now, &self.settings, &mut self.consensus);
             }
-            Event::CopyState { reply } => self.with_machine(Task::Copy(reply)),
+            Event::Successor { to, stalled_at } => {
+                self.handover.give_way(to, stalled_at, &mut self.consensus);
+            }
+            Event::CopyState { to, reply } => self.with_machine(Task::Copy(to, reply)),
             Event::Messages(messages) => self.receive(messages),
             Event::Unreachable(peer) => { self.messages_lost(peer); self.consensus.peer_unreachable(peer); }
             Event::ToldRemoved => {
@@ -766,14 +780,18 @@ Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
             match task {
                 Task::Apply(entries) => self.apply(entries),
                 Task::Install(opened) => self.install(opened),
+                Task::Send(_) | Task::Copy(..)
+                    if self.snapshots.yields(&self.applier, &self.settings) =>
+                {
+                    self.snapshots.defer(task);
+                }
                 Task::Send(request) => self.snapshots.send(
                     request,
                     self.member.is_corrupt(),
                     &mut self.applier,
                     &mut self.consensus,
                 ),
-                // An error means that the other member has given up.
-                Task::Copy(reply) => drop(reply.send(Ok(Sender::new(self.applier.machine())))),
+                Task::Copy(to, reply) => self.snapshots.copy(to, reply, &mut self.applier),
             }
         }
     }

@@ -17,6 +17,7 @@
 //! - A replaced store is deleted when its last reader is done. Nothing else waits for that.
 //! - An arriving snapshot does not take the disk space that the log needs.
 //! - Each peer gets one transfer at a time. It ends when it stalls, or when this member does not lead any more.
+//! - Each peer gets one copy at a time. No transfer or copy runs during a [`CompactionTurn`].
 //!
 //! [`consensus`](super::consensus) keeps the entries after a sent snapshot, and lets the log start again after an installed
 //! one.
@@ -35,9 +36,11 @@ use mainstay_types::{ClusterId, Index, NodeId};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
-use super::applying::Applier;
+use super::Settings;
+use super::applying::{Applier, Task};
+use super::compaction_turn::CompactionTurn;
 use super::consensus::Consensus;
-use super::event::Event;
+use super::event::{CopyReply, Event, StateCopy};
 use crate::common::store_cleanup::remove_when_closed;
 use crate::transport::snapshot;
 
@@ -77,6 +80,11 @@ pub(super) struct Snapshots {
     metrics: Arc<Metrics>,
     /// The running transfers. Dropping the value cancels one.
     sending: BTreeMap<NodeId, Option<oneshot::Sender<()>>>,
+    /// The same for the copies that peers have asked for.
+    copies: BTreeMap<NodeId, oneshot::Sender<()>>,
+    turn: CompactionTurn,
+    /// The transfers and copies that wait for the end of the turn.
+    deferred: Vec<Task>,
     problems: Arc<LogLimit>,
     staged: Option<Staged>,
 }
@@ -96,6 +104,9 @@ impl Snapshots {
             events,
             metrics,
             sending: BTreeMap::new(),
+            copies: BTreeMap::new(),
+            turn: CompactionTurn::default(),
+            deferred: Vec::new(),
             problems: Arc::new(LogLimit::new(runtime, WARN_INTERVAL)),
             staged: None,
         }
@@ -136,7 +147,7 @@ impl Snapshots {
                 (runtime.now(), Transfer::begin(&metrics.peer(to).snapshots_sent));
             let sent = tokio::select! {
                 biased;
-                _ = cancelled => Err("this member does not lead any more".to_owned()),
+                _ = cancelled => Err("this member has cancelled the transfer".to_owned()),
                 sent = snapshot::send(&transport, envelope, sender, reading) => {
                     sent.map_err(|status| status.message().to_owned())
                 }
@@ -156,6 +167,41 @@ impl Snapshots {
         drop(self.runtime.for_peers().spawn(Executor::Serve, "send snapshot", task));
     }
 
+    /// Starts a copy for a peer, and ends its earlier one.
+    pub(super) fn copy(&mut self, to: NodeId, reply: CopyReply, applier: &mut Applier) {
+        let (cancel, cancelled) = oneshot::channel();
+        if reply.send(Ok(StateCopy { sender: Sender::new(applier.machine()), cancelled })).is_ok() {
+            self.copies.insert(to, cancel);
+        }
+    }
+
+    /// Tells whether the deletion of compacted rows has its turn. If so, all transfers end.
+    pub(super) fn yields(&mut self, applier: &Applier, settings: &Settings) -> bool {
+        self.copies.retain(|_, cancel| !cancel.is_closed());
+        let is_sending = !self.copies.is_empty() || self.sending.values().any(Option::is_some);
+        let yields = (is_sending || self.turn.is_pending())
+            && self.turn.update(applier.backlog(settings), is_sending, self.runtime.now());
+        if yields && is_sending {
+            warn!("cancelled the snapshots for peers, because compacted rows must be deleted");
+            self.copies.clear();
+            self.sending.values_mut().for_each(|cancel| *cancel = None);
+        }
+        yields
+    }
+
+    /// Lets a transfer or a copy wait for the end of the turn.
+    pub(super) fn defer(&mut self, task: Task) {
+        self.deferred.retain(|task| !matches!(task, Task::Copy(_, reply) if reply.is_closed()));
+        self.deferred.push(task);
+    }
+
+    /// Begins or ends a turn, if that is due.
+    pub(super) fn tick(&mut self, applier: &mut Applier, settings: &Settings) {
+        if !self.yields(applier, settings) {
+            self.deferred.drain(..).for_each(|task| applier.add(task));
+        }
+    }
+
     /// Returns the worker that reads for peers.
     pub(super) fn reading(&self) -> Worker {
         self.reading.clone()
@@ -163,6 +209,7 @@ impl Snapshots {
 
     /// Ends all transfers. Their receivers would ignore the snapshot of an earlier leader.
     pub(super) fn cancel_transfers(&mut self) {
+        self.deferred.retain(|task| !matches!(task, Task::Send(_)));
         self.sending.values_mut().for_each(|cancel| *cancel = None);
     }
 

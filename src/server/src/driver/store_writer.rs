@@ -73,6 +73,8 @@ pub(crate) struct StoreWriter {
     compaction_at: Option<Instant>,
     /// When the first step of the current compaction began.
     compacting_since: Option<Instant>,
+    /// When a compaction step last made progress.
+    compaction_moved: Instant,
     trim: Option<Index>,
     /// Whether the last job was a batch. Then a due compaction step comes next, so that constant writes cannot starve it.
     has_flushed: bool,
@@ -160,6 +162,7 @@ impl StoreWriter {
             busy: false,
             compaction_at: Some(Instant::default()),
             compacting_since: None,
+            compaction_moved: Instant::default(),
             trim: None,
             has_flushed: false,
             compact_revision: None,
@@ -263,6 +266,7 @@ impl StoreWriter {
         compactions.rows.add(done.rows);
         if done.is_last || done.progress == CompactionProgress::More {
             compactions.step.observe(done.took);
+            self.compaction_moved = now;
         }
         if done.is_last
             && let Some(since) = self.compacting_since.take()
@@ -270,6 +274,11 @@ impl StoreWriter {
             compactions.total.observe(now - since);
         }
         done.is_last
+    }
+
+    /// Returns when a compaction step last made progress.
+    pub(crate) fn compaction_moved(&self) -> Instant {
+        self.compaction_moved
     }
 
     /// Returns the time when the next batch or compaction step is due.

@@ -8,7 +8,7 @@
 //! backup, and new backups wait. A client that reads its backup without pauses keeps it. When nobody reads, the deletion has
 //! [`TURN_MAX`]. If that is not enough, for example because the disk is full, backups go on.
 //!
-//! Left out: snapshots for other members. The leader sends one at a time to each of them, and they have limits of their own.
+//! Left out: snapshots for other members. `driver/compaction_turn.rs` has their limits.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;

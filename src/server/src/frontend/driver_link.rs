@@ -9,13 +9,13 @@ use mainstay_runtime::Runtime;
 use mainstay_store::auth::Identity;
 use mainstay_store::command::{Command, Op, Outcome, Sender};
 use mainstay_store::datadir::repair::Finding;
-use mainstay_store::machine::snapshot;
 use mainstay_types::{Index, NodeId, Origin};
 use tokio::sync::{mpsc, oneshot};
 
 use super::facts::Facts;
 use crate::common::error::ServeError;
 use crate::common::request_ids::RequestIds;
+use crate::driver::event::StateCopy;
 use crate::driver::replies::Reply;
 use crate::driver::{Event, Proposed};
 
@@ -129,12 +129,12 @@ impl DriverLink {
     ///
     /// # Errors
     /// When the member stops, or when its state is known to be wrong.
-    pub(crate) async fn copy_state(&self) -> Result<snapshot::Sender, ServeError> {
+    pub(crate) async fn copy_state(&self, to: NodeId) -> Result<StateCopy, ServeError> {
         let is_damaged = self.facts.reader.store().storage().damage().is_some();
         if is_damaged || self.facts.status.borrow().is_corrupt {
             return Err(ServeError::CorruptMember);
         }
-        self.ask(|reply| Event::CopyState { reply }).await
+        self.ask(|reply| Event::CopyState { to, reply }).await
     }
 
     /// Replaces this member's store with a compact copy, while the member serves.

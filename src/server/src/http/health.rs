@@ -27,6 +27,10 @@ fn values<'q>(query: Option<&'q str>, name: &str) -> Vec<&'q str> {
 async fn read_one_key(local: &LocalMember, serializable: bool) -> Result<(), String> {
     if !serializable {
         local.read_barrier().await.map_err(|e| status::status(&e).message().to_owned())?;
+        // In etcd, the read itself fails then. Probes rely on that, and know no further check.
+        if local.status().is_stalled {
+            return Err("mainstay: writes do not become durable".to_owned());
+        }
     }
     let range = Range { limit: 1, ..Range::newest(KeyRange::One(Bytes::from_static(b"a"))) };
     local

@@ -69,6 +69,7 @@ fn look(local: &LocalMember, now: Instant) -> impl Iterator<Item = Found> + use<
     let (metrics, election_timeout) = (local.metrics(), local.limits().election_timeout);
     let found = [
         no_leader(local),
+        stalled_writes(local),
         slow_disk("slow disk of the log", &metrics.log_waits, election_timeout / 2, now),
         slow_disk("slow disk of the store", &metrics.store_waits, STORE_WAIT_MAX, now),
         full_disk(local),
@@ -98,6 +99,15 @@ fn no_leader(local: &LocalMember) -> Option<Found> {
     // An ordinary election takes up to two timeouts.
     let grace = local.limits().election_timeout * 2;
     Some(Found { problem: "no leader", reason, grace, waited: None })
+}
+
+fn stalled_writes(local: &LocalMember) -> Option<Found> {
+    let status = local.status();
+    (status.is_stalled && status.leader.is_some()).then(|| Found {
+        problem: "stalled writes",
+        reason: "no entry becomes durable; the disk of this member or a majority may hang".into(),
+        ..Found::default()
+    })
 }
 
 fn slow_disk(problem: &'static str, waits: &Waits, limit: Duration, now: Instant) -> Option<Found> {

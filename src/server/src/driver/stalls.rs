@@ -1,0 +1,174 @@
+//! Notices that entries wait and nothing moves. An idle or merely slow member has no stall.
+//!
+//! Heartbeats do not wait for the machine, so nobody would replace a leader whose store or worker
+//! hangs. Such a leader gives way by itself ([`Handover`]). The core does the same for the WAL.
+//!
+//! Two rules keep leadership from going back and forth if all members are overloaded:
+//! - The successor must have applied and stored everything that the leader has committed.
+//! - A leader that has given way and then recovers waits twice as long the next time.
+
+use std::time::Duration;
+
+use futures_util::future::select_ok;
+use mainstay_proto::internal::DescribeRequest;
+use mainstay_raft::Role;
+use mainstay_runtime::Executor;
+use mainstay_store::machine::Reader;
+use mainstay_types::{Index, NodeId};
+use tokio::sync::mpsc;
+use tracing::warn;
+
+use super::consensus::Consensus;
+use super::event::Event;
+use crate::common::hex;
+
+/// The time that a successor gets to apply the entries that were committed last.
+const APPLY_TIME: Duration = Duration::from_millis(500);
+
+/// A leader whose log has no room for proposals gives way after this many election timeouts.
+const BLOCKING_ELECTIONS: u32 = 3;
+
+/// The same while its followers can still write. Leases and membership changes wait meanwhile.
+const STALLED_ELECTIONS: u32 = 15;
+
+/// After this many election timeouts without a stall, a member forgets that it has given way.
+const CALM_ELECTIONS: u32 = 600;
+
+/// The waits grow by at most this factor.
+const BACKOFF_MAX: u32 = 16;
+
+/// Counts the ticks for which an index has stayed below its goal without moving. A suspended
+/// process has no ticks, so a pause is no stall.
+#[derive(Default)]
+pub(super) struct Stall {
+    at: Index,
+    ticks: u32,
+}
+
+impl Stall {
+    /// Notes that a heartbeat interval has passed.
+    pub(super) fn tick(&mut self, at: Index, goal: Index) {
+        let ticks = if at < goal { self.ticks(at).saturating_add(1) } else { 0 };
+        *self = Self { at, ticks };
+    }
+
+    /// Returns the length of the stall, if the index is now `at`.
+    pub(super) fn ticks(&self, at: Index) -> u32 {
+        if at == self.at { self.ticks } else { 0 }
+    }
+}
+
+/// Decides when a leader that applies nothing looks for a successor.
+pub(super) struct Handover {
+    events: mpsc::UnboundedSender<Event>,
+    election_ticks: u32,
+    stall: Stall,
+    /// Whether this member has given way during the current stall.
+    has_given_way: bool,
+    backoff: u32,
+    calm_ticks: u32,
+}
+
+impl Handover {
+    pub(super) fn new(election_ticks: u32, events: mpsc::UnboundedSender<Event>) -> Self {
+        let stall = Stall::default();
+        Self { events, election_ticks, stall, has_given_way: false, backoff: 1, calm_ticks: 0 }
+    }
+
+    /// Notes that a heartbeat interval has passed. The driver may then get [`Event::Successor`].
+    pub(super) fn tick(&mut self, consensus: &Consensus, reader: &Reader) {
+        let node = consensus.node();
+        let (applied, commit) = (node.applied(), node.commit());
+        let is_blocking = !consensus.memory().room(node).large;
+        if !self.is_due(applied, commit, is_blocking) || node.role() != Role::Leader {
+            return;
+        }
+        let is_fit = |(id, matched): &(NodeId, Index)| {
+            node.conf_state().is_voter(*id) && *matched >= commit && !reader.is_corrupt(*id)
+        };
+        let ask = |(id, _)| {
+            let transport = consensus.transport().clone();
+            Box::pin(async move {
+                let mut client = transport.client(id).ok_or(())?;
+                transport.runtime().sleep(APPLY_TIME).await;
+                let found = transport.call(client.describe(DescribeRequest::default())).await;
+                found.is_ok_and(|found| found.applied_index >= commit.0).then_some(id).ok_or(())
+            })
+        };
+        let asked: Vec<_> = node.matched().filter(is_fit).map(ask).collect();
+        let events = self.events.clone();
+        drop(consensus.transport().runtime().spawn(
+            Executor::Serve,
+            "find successor",
+            async move {
+                if !asked.is_empty()
+                    && let Ok((to, _)) = select_ok(asked).await
+                {
+                    // An error means that the driver has ended.
+                    let _ = events.send(Event::Successor { to, stalled_at: applied });
+                }
+            },
+        ));
+    }
+
+    /// Transfers leadership, unless the stall has ended meanwhile.
+    pub(super) fn give_way(&mut self, to: NodeId, stalled_at: Index, consensus: &mut Consensus) {
+        let node = consensus.node();
+        if node.role() == Role::Leader && node.applied() == stalled_at {
+            warn!(to = hex(to), "giving leadership away, because this member applies no entries");
+            self.has_given_way = true;
+            consensus.transfer_to(to);
+        }
+    }
+
+    fn is_due(&mut self, applied: Index, commit: Index, is_blocking: bool) -> bool {
+        if self.stall.ticks(applied) == 0 && std::mem::take(&mut self.has_given_way) {
+            self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
+        }
+        self.stall.tick(applied, commit);
+        let ticks = self.stall.ticks(applied);
+        let elections = ticks / self.election_ticks;
+        let is_calm = elections < BLOCKING_ELECTIONS;
+        self.calm_ticks = if is_calm { self.calm_ticks.saturating_add(1) } else { 0 };
+        if self.calm_ticks / self.election_ticks >= CALM_ELECTIONS {
+            self.backoff = 1;
+        }
+        let limit = if is_blocking { BLOCKING_ELECTIONS } else { STALLED_ELECTIONS };
+        // The node rejects proposals during a transfer, so the attempts have pauses between them.
+        elections >= limit * self.backoff
+            && ticks.is_multiple_of(BLOCKING_ELECTIONS * self.election_ticks)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn handover() -> Handover {
+        Handover::new(10, mpsc::unbounded_channel().0)
+    }
+
+    /// Returns the ticks until a leader that stays at this entry of 1,000 looks for a successor.
+    fn wait(handover: &mut Handover, applied: u64, is_blocking: bool) -> Option<u32> {
+        (1..10_000).find(|_| handover.is_due(Index(applied), Index(1000), is_blocking))
+    }
+
+    #[test]
+    fn an_idle_or_slow_leader_stays() {
+        assert_eq!(wait(&mut handover(), 1000, true), None);
+        let mut slow = handover();
+        assert!(!(0..10_000).any(|tick| slow.is_due(Index(tick / 29), Index(1000), true)));
+    }
+
+    #[test]
+    fn a_leader_that_recovers_waits_longer_until_it_has_been_calm() {
+        let mut handover = handover();
+        assert_eq!(wait(&mut handover, 1, false), Some(150));
+        for (applied, ticks) in [(2, 30), (2, 30), (3, 60), (4, 120)] {
+            assert_eq!(wait(&mut handover, applied, true), Some(ticks));
+            handover.has_given_way = true;
+        }
+        assert_eq!(wait(&mut handover, 1000, true), None);
+        assert_eq!(wait(&mut handover, 5, true), Some(30));
+    }
+}
