@@ -24,7 +24,8 @@
 //! - The disk is synchronous. Only worker jobs and the start of a member use it, never a task that serves
 //!   requests.
 //! - Nagle's algorithm is off for all streams.
-//! - Every lookup in [`Resolver`] asks anew. Nothing is cached, because the results decide which peers may connect.
+//! - A lookup of a host or an address outlives its caller, so that a retry gets the answer. Only
+//!   slow answers are kept for a noticeable time, because answers decide which peers may connect.
 //!
 //! Left out: UDP, asynchronous files, process control, and signals, which only a `main` function needs.
 //! Channels, `Notify` and `select!` (always with `biased;`) come from tokio directly, because they need no
@@ -54,6 +55,7 @@ pub mod files;
 pub mod latest;
 mod limits;
 mod log_limit;
+mod lookups;
 mod memory;
 mod process;
 pub mod secp521r1;

@@ -48,6 +48,7 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
 use super::files::Files;
 use super::limits::{Limits, no_thread};
+use super::lookups::Lookups;
 use super::{
     Address, BoxFuture, Disk, Executor, Instant, Job, Listener, Process, Resolver, Runtime,
     Service, Stream, System, TaskHandle, Worker, dns, yielding,
@@ -136,6 +137,8 @@ struct Shared {
     peers: Handle,
     engine: Handle,
     random: Mutex<StdRng>,
+    addresses: Mutex<Lookups<SocketAddr>>,
+    names: Mutex<Lookups<String>>,
     cpus: usize,
     descriptors_max: usize,
     /// Each worker thread has a clone. The receiver notices when the last one is dropped.
@@ -191,6 +194,8 @@ impl Tokio {
                 peers: peers.handle.clone(),
                 engine: engine.handle.clone(),
                 random: Mutex::new(seeded_by_the_kernel()?),
+                addresses: Mutex::default(),
+                names: Mutex::default(),
                 cpus: cpus(),
                 descriptors_max,
                 worker_alive: Mutex::new(Some(worker_alive)),
@@ -322,15 +327,12 @@ impl Drop for AbortOnPanic {
 impl Resolver for Tokio {
     fn resolve<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
         Box::pin(async move {
-            if let Ok(literal) = host.parse() {
-                return Ok(vec![literal]);
-            }
-            Ok(lookup_host((host, 0)).await?.map(|found| found.ip()).collect())
+            Ok(self.addresses_of(host, 0).await?.iter().map(SocketAddr::ip).collect())
         })
     }
 
     fn names_of(&self, address: IpAddr) -> BoxFuture<'_, io::Result<Vec<String>>> {
-        Box::pin(dns::names_of(address))
+        Box::pin(self.look_up(|shared| &shared.names, address.to_string(), dns::names_of(address)))
     }
 
     fn services<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<Service>>> {
@@ -459,6 +461,35 @@ impl System for Tokio {
 }
 
 impl Tokio {
+    /// Returns the answer of a running or recent lookup, or else runs `lookup` in its own task.
+    async fn look_up<T: Clone + Send + 'static>(
+        &self,
+        kind: fn(&Shared) -> &Mutex<Lookups<T>>,
+        name: String,
+        lookup: impl Future<Output = io::Result<Vec<T>>> + Send + 'static,
+    ) -> io::Result<Vec<T>> {
+        let (reply, answer) = oneshot::channel();
+        if lock(kind(&self.shared)).join(&name, reply, self.now()) {
+            let runtime = self.clone();
+            self.shared.peers.spawn(async move {
+                let result = lookup.await;
+                lock(kind(&runtime.shared)).finish(name, result, runtime.now());
+            });
+        }
+        answer.await.map_err(io::Error::other)?
+    }
+
+    async fn addresses_of(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+        if let Ok(literal) = host.parse() {
+            return Ok(vec![SocketAddr::new(literal, port)]);
+        }
+        let asked = (host.to_owned(), 0);
+        let lookup = async { Ok(lookup_host(asked).await?.collect()) };
+        let mut found = self.look_up(|shared| &shared.addresses, host.to_owned(), lookup).await?;
+        found.iter_mut().for_each(|address| address.set_port(port));
+        Ok(found)
+    }
+
     async fn open_port(&self, at: &Address) -> io::Result<AnyListener> {
         match at {
             Address::Tcp { host, port } => {
@@ -485,8 +516,8 @@ impl Tokio {
         match to {
             Address::Tcp { host, port } => {
                 let host = if host.is_empty() { "localhost" } else { host.as_str() };
-                let found = lookup_host((host, *port)).await?.map(canonical).collect();
-                tuned(connect_any(self.source, found).await?)
+                let found = self.addresses_of(host, *port).await?.into_iter().map(canonical);
+                tuned(connect_any(self.source, found.collect()).await?)
             }
             Address::Unix(path) => Ok(AnyStream::Unix(UnixStream::connect(path).await?)),
         }

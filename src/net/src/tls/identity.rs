@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use mainstay_runtime::Resolver;
 use rustls::server::ParsedCertificate;
 use rustls_pki_types::{CertificateDer, ServerName};
@@ -185,9 +186,12 @@ pub(super) async fn check_address(
 
 /// Tells whether one of the names has this address. A wildcard has none.
 async fn has_address(dns: &dyn Resolver, names: &[String], address: IpAddr) -> bool {
-    for name in names.iter().filter(|name| !name.starts_with("*.")) {
+    // Slow lookups must not add up, because the handshake has a time limit.
+    let names = names.iter().filter(|name| !name.starts_with("*."));
+    let mut lookups: FuturesUnordered<_> = names.map(|name| dns.resolve(name)).collect();
+    while let Some(found) = lookups.next().await {
         // A name without an address does not match.
-        let found = dns.resolve(name).await.unwrap_or_default();
+        let found = found.unwrap_or_default();
         if found.iter().any(|found| found.to_canonical() == address) {
             return true;
         }
@@ -311,5 +315,6 @@ mod tests {
         assert_eq!(check(&silent("10.0.0.1"), &["a.test"], "10.0.0.1"), Some(Ok(())));
         assert_eq!(check(&silent("a.test"), &["a.test"], "10.0.0.2"), Some(Ok(())));
         assert_eq!(check(&silent("a.test"), &["a.test"], "10.0.0.3"), None);
+        assert_eq!(check(&silent("b.test"), &["b.test", "a.test"], "10.0.0.1"), Some(Ok(())));
     }
 }

@@ -70,6 +70,9 @@ pub(crate) const REDIAL: (Duration, Duration) = (Duration::from_millis(50), Dura
 /// The time limit for a call to another member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The time limit for the lookup of a member's name, before a call that is not repeated.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// How often the log repeats a problem with a peer.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -482,6 +485,10 @@ pub async fn describe(
     tls: Option<&Arc<ClientTls>>,
     subject: Option<NodeId>,
 ) -> Result<wire::DescribeResponse, Status> {
+    // A slow name server must not make a running member look absent. The call reuses the answer.
+    if let (Address::Tcp { host, .. }, _) = target(url, tls)? {
+        drop(timeout(runtime, LOOKUP_TIMEOUT, runtime.resolve(&host)).await);
+    }
     let call = async {
         let mut client = client_at(runtime, url, tls)?;
         let request =
