@@ -7,6 +7,9 @@
 //! respond yet, so a response comes from another process. Such URLs are those in the flags and those in the data. The
 //! latter lead to the original if the copy has other flags.
 //!
+//! Separate clusters with the same peer URLs have the same ids, for example two single members with
+//! the default URL on one host. So only a process with the same store id counts.
+//!
 //! Not covered: an original that does not respond, because it is frozen or cannot be reached at these URLs.
 
 use std::collections::BTreeSet;
@@ -31,6 +34,7 @@ pub(super) async fn check_not_running(
     tls: &Certificates,
     membership: &Membership,
     own: NodeId,
+    store_id: u64,
 ) -> Result<(), StartError> {
     let stored = membership.member(own).map(|member| member.peer_urls.clone());
     let given = texts(&config.initial_advertise_peer_urls);
@@ -39,13 +43,14 @@ pub(super) async fn check_not_running(
     let asked = urls.into_iter().map(|url| async move {
         let asked = describe(runtime, &url, tls.dial.as_ref(), None);
         let response = timeout(runtime, RESPONSE_TIMEOUT, asked).await;
-        response
-            .is_ok_and(|response| {
-                response.is_ok_and(|found| {
-                    (found.cluster_id, found.member_id) == (membership.cluster_id().0, own.0)
-                })
-            })
-            .then_some(url)
+        let found = response.ok()?.ok()?;
+        let is_same = (found.cluster_id, found.member_id) == (membership.cluster_id().0, own.0);
+        let has_same_store = match found.members.iter().find(|member| member.id == own.0) {
+            Some(member) if member.store_id != 0 => member.store_id == store_id,
+            // That process has not published its store id, so a copy of it has not either.
+            _ => membership.store_of(own).is_none(),
+        };
+        (is_same && has_same_store).then_some(url)
     });
     if let Some(url) = join_all(asked).await.into_iter().flatten().next() {
         return Err(StartError::DuplicateMember {
@@ -95,7 +100,7 @@ mod tests {
             };
             let tls = Certificates::load(&config, &rt).expect("no certificates");
             let membership = Membership::new(ClusterId(1));
-            let checked = check_not_running(&config, &rt, &tls, &membership, NodeId(1));
+            let checked = check_not_running(&config, &rt, &tls, &membership, NodeId(1), 1);
             let (checked, ()) = tokio::join!(checked, all_wait);
             checked.expect("nobody responds");
         });

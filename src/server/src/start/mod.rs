@@ -680,7 +680,7 @@ async fn boot(recovery: Recovery<'_>, tls: &Certificates) -> Result<(Booted, Ori
     let given = texts(&config.initial_advertise_peer_urls);
     datadir::check_owner(paths, &membership, booted.id, (&config.name, &given))?;
     if origin != Origin::New && !config.force_new_cluster {
-        check_not_running(config, runtime, tls, &membership, booted.id).await?;
+        check_not_running(config, runtime, tls, &membership, booted.id, booted.store_id).await?;
     }
     let storage = booted.machine.storage();
     defragment(config, disk, paths, &storage);

@@ -201,12 +201,17 @@ fn two_processes_are_never_one_member() {
         run(|rt| async move { start(config, rt).await.expect("it is alone").stop().await });
     };
     runs_alone(member("a", "1"));
-    // Initial members with the same flags have the same id, as if one directory were a copy of the other.
+    let mut copying = std::process::Command::new("cp");
+    assert!(copying.current_dir(&dir).args(["-r", "a", "b"]).status().expect("cp").success());
+    // A member with the same flags has the same ids, but it is no copy.
+    runs_alone(member("c", "1"));
+    let separate = member("c", "3");
     let (original, copy) = (member("b", "1"), member("a", "2"));
     run(|rt| async move {
         let original = start(original, rt.clone()).await.expect("started");
         let rejected = start(copy, rt.clone()).await.err().expect("it is already running");
         assert!(matches!(rejected, StartError::DuplicateMember { .. }), "{rejected}");
+        start(separate, rt.clone()).await.expect("it has another store").stop().await;
         original.stop().await;
     });
     runs_alone(member("a", "2"));
