@@ -70,7 +70,7 @@ impl Disk for Files {
     }
 
     fn exists(&self, path: &Path) -> bool {
-        path.exists()
+        path.try_exists().unwrap_or_else(|error| error.kind() != io::ErrorKind::NotADirectory)
     }
 
     fn file_id(&self, path: &Path) -> io::Result<FileId> {
@@ -100,13 +100,32 @@ impl Disk for Files {
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
-        let stat = rustix::fs::statvfs(dir)?;
-        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+        space(dir, |stat| stat.f_bavail)
     }
 
     fn size_bytes(&self, dir: &Path) -> io::Result<u64> {
-        let stat = rustix::fs::statvfs(dir)?;
-        Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
+        space(dir, |stat| stat.f_blocks)
+    }
+}
+
+/// Returns a number of blocks in bytes. A file system without a size, such as ramfs, has no limit.
+fn space(dir: &Path, blocks: fn(&rustix::fs::StatVfs) -> u64) -> io::Result<u64> {
+    match rustix::fs::statvfs(dir) {
+        Ok(stat) if stat.f_blocks > 0 => Ok(blocks(&stat).saturating_mul(stat.f_frsize)),
+        Ok(_) | Err(rustix::io::Errno::NOSYS) => Ok(u64::MAX),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Converts the error of a read to `InvalidData` if it means that the disk has lost the data.
+/// Other errors, such as a lack of memory, stay as they are.
+pub fn read_error(error: io::Error) -> io::Error {
+    use rustix::io::Errno;
+    match Errno::from_io_error(&error) {
+        Some(Errno::IO | Errno::BADMSG) => io::Error::new(io::ErrorKind::InvalidData, error),
+        #[cfg(target_os = "linux")]
+        Some(Errno::UCLEAN) => io::Error::new(io::ErrorKind::InvalidData, error),
+        _ => error,
     }
 }
 
@@ -139,6 +158,10 @@ impl DiskFile for std::fs::File {
     fn len(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }
+
+    fn id(&self) -> io::Result<FileId> {
+        self.metadata().map(|stat| FileId { device: stat.dev(), inode: stat.ino() })
+    }
 }
 
 #[cfg(test)]
@@ -153,6 +176,17 @@ mod tests {
         assert_eq!(Files.lock(&path).expect_err("held").kind(), io::ErrorKind::WouldBlock);
         drop(held);
         Files.lock(&path).expect("free again");
+    }
+
+    #[test]
+    fn an_open_file_may_get_another_number_but_must_not_be_replaced() {
+        let dir = tempfile::tempdir().expect("dir");
+        let (path, earlier) = (dir.path().join("f"), FileId::default());
+        let file = Files.open(&path, OpenMode::CreateNew).expect("create");
+        earlier.check_open(&Files, &path, &*file).expect("it is the same file");
+        Files.remove_file(&path).expect("remove");
+        Files.open(&path, OpenMode::CreateNew).expect("create");
+        earlier.check_open(&Files, &path, &*file).expect_err("it is another file");
     }
 
     #[test]
@@ -182,5 +216,11 @@ mod tests {
         Files.sync_dir(Path::new("/proc")).expect("it cannot be synced, and that is no error");
         Files.remove_dir_all(&sub).expect("rm");
         assert!(!Files.exists(&sub));
+    }
+
+    #[test]
+    fn a_file_system_without_a_size_is_not_full() {
+        assert_eq!(Files.free_bytes(Path::new("/proc")).ok(), Some(u64::MAX));
+        assert_eq!(Files.size_bytes(Path::new("/proc")).ok(), Some(u64::MAX));
     }
 }

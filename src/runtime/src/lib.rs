@@ -508,7 +508,8 @@ pub trait Disk: Send + Sync + 'static {
     /// Makes the names in a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Tells whether the path exists.
+    /// Tells whether the path may exist. An error, such as a missing permission, proves no absence.
+    /// The next use of the path reports it.
     fn exists(&self, path: &Path) -> bool;
 
     /// Returns the identity of the file that a path names now. The default only tells existing files from missing ones.
@@ -544,6 +545,11 @@ pub trait DiskFile: Send + 'static {
     /// Returns the length.
     fn len(&self) -> io::Result<u64>;
 
+    /// Returns the identity that the file has now. See [`Disk::file_id`].
+    fn id(&self) -> io::Result<FileId> {
+        Ok(FileId::default())
+    }
+
     /// Tells whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
@@ -562,7 +568,9 @@ impl Lock {
     }
 }
 
-/// The identity of a file. It survives a rename, and a copy has another one.
+/// The identity of a file. A copy has another one.
+///
+/// NB: Some FUSE file systems give a file a new number after a rename, or while nobody has it open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileId {
     /// The file system.
@@ -572,13 +580,23 @@ pub struct FileId {
 }
 
 impl FileId {
+    /// Like [`FileId::check`], for an open file whose number may have changed.
+    pub fn check_open(self, disk: &dyn Disk, path: &Path, file: &dyn DiskFile) -> io::Result<()> {
+        self.check(disk, path).or_else(|error| file.id().map_err(|_| error)?.check(disk, path))
+    }
+
     /// Checks that `path` still names this file. Writes to an open file succeed after it was deleted, moved or replaced,
     /// but the next start does not find them.
     pub fn check(self, disk: &dyn Disk, path: &Path) -> io::Result<()> {
+        use io::ErrorKind::{Interrupted, OutOfMemory, PermissionDenied};
         let what = match disk.file_id(path) {
             Ok(id) if id == self => return Ok(()),
             Ok(_) => "replaced",
             Err(error) if error.kind() == io::ErrorKind::NotFound => "deleted or moved",
+            // These errors say nothing about the file.
+            Err(error) if matches!(error.kind(), PermissionDenied | OutOfMemory | Interrupted) => {
+                return Ok(());
+            }
             Err(error) => return Err(error),
         };
         Err(io::Error::other(format!(

@@ -76,6 +76,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use mainstay_raft::{self as raft, HardState, Restored};
+use mainstay_runtime::files::read_error;
 use mainstay_runtime::{Disk, Lock, OpenMode};
 use mainstay_types::{ClusterId, FormatLevel, Index, LogPosition, NodeId};
 use tracing::{info, warn};
@@ -432,6 +433,10 @@ fn create_with<E: From<BootError>>(
 /// member's store and votes. The same holds for a directory with a part of a backup.
 pub fn check_fresh(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let data_dir = paths.member.parent().unwrap_or(&paths.member).to_path_buf();
+    if disk.exists(&paths.log) {
+        // A log that cannot be listed is not lost.
+        disk.list(&paths.log).map_err(io(&paths.log))?;
+    }
     match &read_mark(disk, paths)? {
         LOG_MARK => Err(BootError::LogGone { data_dir, log: paths.log.clone() }),
         RESTORE_MARK => Err(BootError::Unrestored(data_dir)),
@@ -617,7 +622,7 @@ fn read_mark(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Mark, BootError> {
     let (path, mut mark) = (store_id_path(paths), Mark::default());
     if disk.exists(&path) {
         let mut read = || disk.open(&path, OpenMode::Read)?.read_at(&mut mark, MARK_OFFSET);
-        read().map_err(io(&path))?;
+        read().map_err(read_error).map_err(io(&path))?;
     }
     if [NO_MARK, LOG_MARK, RESTORE_MARK].contains(&&mark) {
         return Ok(mark);
@@ -646,7 +651,7 @@ pub fn read_store_id(disk: &dyn Disk, paths: &DataDirPaths) -> Result<u64, BootE
     let read = || {
         let file = disk.open(&path, OpenMode::Read)?;
         let mut text = [0; 64];
-        let len = file.read_at(&mut text, 0)?;
+        let len = file.read_at(&mut text, 0).map_err(read_error)?;
         let text = std::str::from_utf8(&text[..len]).unwrap_or_default();
         let id = text.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
         // NB: Files from releases without the checksum end with the mark.

@@ -6,7 +6,7 @@ use std::io::{Error, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mainstay_runtime::{Disk, FileId};
+use mainstay_runtime::{Disk, DiskFile, FileId, OpenMode};
 
 use super::{BootError, STORE_ID, io};
 use crate::storage::generations;
@@ -16,12 +16,14 @@ pub struct Presence {
     disk: Arc<dyn Disk>,
     stores: PathBuf,
     seen: Vec<(PathBuf, FileId)>,
+    /// Only an open file keeps its identity on all file systems. LMDB keeps the store's file open.
+    store_id: Option<Box<dyn DiskFile>>,
 }
 
 impl Presence {
     /// Watches the member whose generations are in `stores`. The first check learns the identities of the files.
     pub fn new(disk: Arc<dyn Disk>, stores: &Path) -> Self {
-        Self { disk, stores: stores.to_owned(), seen: Vec::new() }
+        Self { disk, stores: stores.to_owned(), seen: Vec::new(), store_id: None }
     }
 
     /// Checks that the next start would find the files that the member uses.
@@ -40,12 +42,23 @@ impl Presence {
             io(path)(Error::new(ErrorKind::NotFound, text))
         };
         let Some(dir) = &current else { return Err(gone(&self.stores)) };
+        let store_id = self.stores.with_file_name(STORE_ID);
+        if self.store_id.is_none() {
+            match disk.open(&store_id, OpenMode::Read) {
+                Ok(file) => self.store_id = Some(file),
+                Err(_) if disk.exists(&store_id) => return Ok(()),
+                Err(_) => return Err(gone(&store_id)),
+            }
+        }
         let mut seen = Vec::new();
-        for path in [self.stores.with_file_name(STORE_ID), dir.join("data.mdb")] {
+        for path in [store_id, dir.join("data.mdb")] {
             let known = self.seen.iter().find(|(known, _)| *known == path);
             let found = match known {
                 Some(&(_, id)) => id.check(disk, &path).map(|()| id).map_err(io(&path)),
-                None => disk.file_id(&path).map_err(|_| gone(&path)),
+                None => match disk.file_id(&path) {
+                    Err(_) if disk.exists(&path) => continue,
+                    found => found.map_err(|_| gone(&path)),
+                },
             };
             match found {
                 Ok(id) => seen.push((path, id)),
@@ -117,5 +130,18 @@ mod tests {
             let error = presence.check().expect_err(name).to_string();
             assert!(error.contains("while the member was running"), "{error}");
         }
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_store_id_stays_open_so_that_it_keeps_its_number() {
+        let member = tempfile::tempdir().expect("a directory");
+        let path = member.path().canonicalize().expect("a path").join(STORE_ID);
+        std::fs::write(&path, "id").expect("written");
+        switch(&member.path().join("store"));
+        let mut presence = Presence::new(Files.share(), &member.path().join("store"));
+        presence.check().expect("all files are there");
+        let mut open = std::fs::read_dir("/proc/self/fd").expect("a list").flatten();
+        assert!(open.any(|it| it.path().read_link().is_ok_and(|target| target == path)));
     }
 }

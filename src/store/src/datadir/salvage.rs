@@ -19,6 +19,7 @@ use super::{BootError, DataDirPaths, STORE_ID, io};
 use crate::codec::records;
 use crate::machine::backup::{Backup, BackupError, Piece};
 use crate::machine::{Machine, MachineError, MachineOptions};
+use crate::mvcc::StoreError;
 use crate::storage::{Storage, StorageError, StorageOptions, generations};
 use crate::wal::{self, WalError};
 
@@ -37,6 +38,9 @@ pub enum Loss {
 
 impl BootError {
     /// Returns what is lost. `None` means that the data may be intact, or that the error message has the remedy.
+    ///
+    /// NB: A loss starts a repair. So a lack of permissions or resources is none, nor is a failed
+    /// write, the data of a newer release, or the directories of two clusters in one command line.
     pub fn loss(&self) -> Option<Loss> {
         use std::io::ErrorKind::{InvalidData, NotFound};
         match self {
@@ -48,27 +52,30 @@ impl BootError {
                 | WalError::Contradiction { .. }
                 | WalError::TooShort { .. },
             )
-            | Self::Machine(MachineError::OtherCluster { .. })
             | Self::Restore(_)
-            | Self::Entry(..)
             | Self::LostTail { .. }
             | Self::LogGone { .. }
             | Self::Revived(_) => Some(Loss::Promises),
+            Self::Log(WalError::Io { source, .. }) if source.kind() == InvalidData => {
+                Some(Loss::Promises)
+            }
             Self::Io { path, error } if matches!(error.kind(), InvalidData | NotFound) => {
                 let store = path.ends_with("member/store").then_some(Loss::CurrentStore);
                 path.ends_with(STORE_ID).then_some(Loss::Promises).or(store)
             }
-            Self::Machine(MachineError::Level(_)) => None,
-            Self::Gap { .. } | Self::Storage(StorageError::Missing(_)) => Some(Loss::CurrentStore),
-            Self::Storage(
+            Self::Gap { .. } => Some(Loss::CurrentStore),
+            Self::Storage(error)
+            | Self::Machine(MachineError::Store(StoreError::Storage(error))) => match error {
+                StorageError::Missing(_) => Some(Loss::CurrentStore),
                 StorageError::NotMainstay(_)
                 | StorageError::Unreadable { .. }
                 | StorageError::CutOff { .. }
                 | StorageError::Incomplete(_)
-                | StorageError::Corruption(_)
-                | StorageError::Engine(_),
-            )
-            | Self::Machine(_) => Some(Loss::Store),
+                | StorageError::Corruption(_) => Some(Loss::Store),
+                _ => None,
+            },
+            Self::Machine(MachineError::Level(_) | MachineError::OtherCluster { .. }) => None,
+            Self::Machine(_) => Some(Loss::Store),
             _ => None,
         }
     }
@@ -214,5 +221,49 @@ fn copy(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), BootError> {
         }
         target.write_at(&buffer[..len], offset).map_err(io(to))?;
         offset += len as u64;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_runtime::files::{Files, read_error};
+    use mainstay_types::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn only_a_read_that_the_disk_cannot_serve_is_a_loss() {
+        for code in [libc::EIO, libc::EACCES, libc::ENOSPC, libc::ENOMEM, libc::EMFILE] {
+            let error = || std::io::Error::from_raw_os_error(code);
+            let log = |source| BootError::Log(WalError::Io { path: PathBuf::new(), source }).loss();
+            let expected = (code == libc::EIO).then_some(Loss::Promises);
+            assert_eq!(log(read_error(error())), expected);
+            assert_eq!(io(Path::new(STORE_ID))(read_error(error())).loss(), expected);
+            assert_eq!(log(error()), None, "a write has failed");
+            let nested = MachineError::Store(StorageError::Io(error()).into());
+            assert_eq!(BootError::Machine(nested).loss(), None);
+        }
+        let engine = StorageError::from(heed::Error::Mdb(heed::MdbError::ReadersFull));
+        assert_eq!(BootError::Storage(engine).loss(), None);
+        let mixed = MachineError::OtherCluster { stored: ClusterId(1), asked: ClusterId(2) };
+        assert_eq!(BootError::Machine(mixed).loss(), None);
+    }
+
+    #[test]
+    fn a_directory_that_cannot_be_entered_is_no_loss() {
+        let dir = tempfile::tempdir().expect("a directory");
+        // Unlike a missing permission, a loop of links also stops root.
+        let closed = dir.path().join("closed");
+        std::os::unix::fs::symlink(&closed, &closed).expect("a link");
+        let member = dir.path().join("member");
+        let paths = DataDirPaths { log: closed.clone(), stores: member.join("store"), member };
+        generations::fresh(&Files, &paths.stores).expect("a store");
+        for error in [
+            crate::datadir::check_fresh(&Files, &paths).expect_err("no log"),
+            io(&paths.stores)(generations::current(&Files, &closed).expect_err("no name")),
+            Storage::open(&closed, StorageOptions::default()).expect_err("no store").into(),
+        ] {
+            assert_eq!(error.loss(), None, "{error}");
+        }
     }
 }

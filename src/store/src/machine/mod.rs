@@ -91,7 +91,7 @@ pub enum MachineError {
     #[error(transparent)]
     Level(#[from] UnsupportedLevel),
     /// The data belongs to another cluster.
-    #[error("the data belongs to cluster {stored}, not to {asked}")]
+    #[error("the data belongs to cluster {stored}, not to {asked}: check --data-dir and --wal-dir")]
     OtherCluster {
         /// The cluster of the data.
         stored: ClusterId,

@@ -17,6 +17,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mainstay_runtime::files::read_error;
 use mainstay_runtime::{Disk, OpenMode};
 
 /// The file with the name of the current generation.
@@ -125,7 +126,7 @@ fn read_current(disk: &dyn Disk, dir: &Path) -> io::Result<Option<u64>> {
     }
     let file = disk.open(&path, OpenMode::Read)?;
     let mut text = [0; 128];
-    let len = file.read_at(&mut text, 0)?;
+    let len = file.read_at(&mut text, 0).map_err(read_error)?;
     let text = std::str::from_utf8(&text[..len]).unwrap_or_default();
     let number = text.split(' ').nth(1).and_then(parse_name);
     match number.filter(|&number| encode(number) == text) {

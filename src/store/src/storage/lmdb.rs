@@ -716,9 +716,12 @@ impl From<heed::Error> for StorageError {
             }
             heed::Error::Io(e) => Self::Io(e),
             heed::Error::Mdb(MdbError::MapFull) => Self::MapFull,
-            heed::Error::Mdb(e @ (MdbError::Corrupted | MdbError::PageNotFound)) => {
-                Self::Corruption(e.to_string())
-            }
+            heed::Error::Mdb(
+                e @ (MdbError::Corrupted
+                | MdbError::PageNotFound
+                | MdbError::Incompatible
+                | MdbError::CursorFull),
+            ) => Self::Corruption(e.to_string()),
             other => Self::Engine(other.to_string()),
         }
     }

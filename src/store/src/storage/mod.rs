@@ -253,7 +253,7 @@ impl Storage {
 
     /// Tells whether a directory contains an LMDB environment of any kind.
     pub fn exists(dir: &Path) -> bool {
-        data_file(dir).exists()
+        data_file(dir).try_exists().unwrap_or(true)
     }
 
     fn create_with(

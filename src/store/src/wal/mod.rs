@@ -497,8 +497,8 @@ impl Wal {
     }
 
     fn check_current(&self) -> Result<(), WalError> {
-        let Current { id, path, .. } = &self.current;
-        id.check(&*self.disk, path).at(path)
+        let Current { id, path, file, .. } = &self.current;
+        id.check_open(&*self.disk, path, &**file).at(path)
     }
 
     /// Asserts the invariants between two calls.

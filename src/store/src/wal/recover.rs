@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
+use mainstay_runtime::files::read_error;
 use mainstay_runtime::{Disk, DiskFile, OpenMode};
 use mainstay_types::{Index, LogPosition, Term};
 
@@ -485,7 +486,7 @@ impl Window {
         let mut filled = 0;
         while filled < self.buffer.len() {
             let at = offset + u64::try_from(filled).expect("fits");
-            match self.file.read_at(&mut self.buffer[filled..], at)? {
+            match self.file.read_at(&mut self.buffer[filled..], at).map_err(read_error)? {
                 0 => break,
                 read => filled += read,
             }
