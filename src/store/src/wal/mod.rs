@@ -210,7 +210,6 @@ impl Wal {
             }
         }
         let lock = lock(disk, dir)?;
-        upgrade_names(disk, dir)?;
         if !segment_numbers(disk, dir)?.is_empty() {
             return Err(WalError::Exists(dir.to_owned()));
         }
@@ -258,7 +257,6 @@ impl Wal {
             return Err(WalError::Missing(dir.to_owned()));
         }
         let lock = lock(disk, dir)?;
-        upgrade_names(disk, dir)?;
         let numbers = segment_numbers(disk, dir)?;
         if numbers.is_empty() {
             return Err(WalError::Missing(dir.to_owned()));
@@ -728,43 +726,19 @@ fn segment_path(dir: &Path, number: u64) -> PathBuf {
 /// The end of a segment's name. Log cleaners and the usual exclusions of backups do not match it.
 const SUFFIX: &str = ".raft";
 
-/// The end of a segment's name in older releases.
-const OLD_SUFFIX: &str = ".log";
-
-fn segment_number(name: &str, suffix: &str) -> Option<u64> {
-    u64::from_str_radix(name.strip_suffix(suffix).filter(|hex| hex.len() == 16)?, 16).ok()
+fn segment_number(name: &str) -> Option<u64> {
+    u64::from_str_radix(name.strip_suffix(SUFFIX).filter(|hex| hex.len() == 16)?, 16).ok()
 }
 
-/// Tells whether a file is a segment of this release or an older one.
+/// Tells whether a file is a segment.
 pub fn is_segment(name: &str) -> bool {
-    any_segment_number(name).is_some()
-}
-
-fn any_segment_number(name: &str) -> Option<u64> {
-    [SUFFIX, OLD_SUFFIX].iter().find_map(|suffix| segment_number(name, suffix))
-}
-
-/// Renames the segments of an older release. After a crash, the next start renames the rest. The oldest goes first, so an
-/// older release never finds a log without its end.
-fn upgrade_names(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
-    for name in disk.list(dir).at(dir)? {
-        let Some(number) = segment_number(&name, OLD_SUFFIX) else { continue };
-        let path = segment_path(dir, number);
-        if disk.exists(&path) {
-            let text =
-                format!("{name} is there too; move the older of the two out of the directory");
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, text)).at(&path);
-        }
-        disk.rename(&dir.join(name), &path).at(&path)?;
-        disk.sync_dir(dir).at(dir)?;
-    }
-    Ok(())
+    segment_number(name).is_some()
 }
 
 /// Returns the numbers of the segments in a directory in ascending order.
 fn segment_numbers(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalError> {
     let mut numbers: Vec<u64> =
-        disk.list(dir).at(dir)?.iter().filter_map(|name| segment_number(name, SUFFIX)).collect();
+        disk.list(dir).at(dir)?.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
     Ok(numbers)
 }

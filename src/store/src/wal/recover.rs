@@ -13,7 +13,7 @@ use super::record::{
     ALIGN, BATCH_HEADER, BATCH_MAGIC, BatchHeader, HardState, Mark, Metadata, Record,
     SEGMENT_HEADER, SegmentHeader, TERMINATOR, WalRecord, take,
 };
-use super::{any_segment_number, segment_path};
+use super::{segment_number, segment_path};
 
 /// The content of a log when it is opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -227,7 +227,7 @@ pub fn salvage(
 ) -> Result<Vec<WalRecord>, WalError> {
     let mut segments = VecDeque::new();
     for name in disk.list(dir).at(dir)? {
-        let Some(number) = any_segment_number(&name) else { continue };
+        let Some(number) = segment_number(&name) else { continue };
         let path = dir.join(name);
         let mut window = Window::new(disk.open(&path, OpenMode::Read).at(&path)?).at(&path)?;
         let header = SegmentHeader::decode(window.bytes(0, SEGMENT_HEADER).at(&path)?);

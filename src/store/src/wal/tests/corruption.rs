@@ -115,7 +115,7 @@ fn a_segment_that_was_cut_off_is_rejected_wherever_the_cut_is() {
     for closed in [true, false] {
         let disk = MemDisk::default();
         sample(&disk, closed);
-        for path in files(&disk).iter().filter(|path| path.extension() == Some("log".as_ref())) {
+        for path in &files(&disk) {
             let bytes = disk.read(path);
             for len in 0..bytes.len() {
                 let damaged = disk.copy();

@@ -434,33 +434,6 @@ fn an_idle_log_notices_that_an_older_segment_is_gone() {
 }
 
 #[test]
-fn segments_with_old_names_are_renamed_in_spite_of_a_power_loss() {
-    let old = MemDisk::default();
-    let mut log = Wal::create(&old, dir(), OPTIONS, (1, 2), 3, None).expect("created");
-    let entries = [entry(1, 1, 5000), entry(2, 1, 5000)];
-    for entries in entries.chunks(1) {
-        log.append(WalBatch { entries, ..WalBatch::default() }).expect("appended");
-        log.sync().expect("synced");
-    }
-    log.close().expect("closed");
-    for number in 1..=3 {
-        old.rename(&segment(number), &segment(number).with_extension("log")).expect("renamed");
-    }
-    old.sync_dir(dir()).expect("synced");
-    for fuse in 0..20 {
-        let disk = old.copy();
-        disk.set_fuse(Some(fuse));
-        drop(Wal::open(&disk, dir(), OPTIONS));
-        for names in [0, disk.unsynced().1] {
-            let lost = disk.power_loss(disk::Survives::Sectors { sector: &mut || false, names });
-            let (_, found) = Wal::open(&lost, dir(), OPTIONS).expect("opened");
-            assert_eq!(found.entries, entries);
-            assert!(lost.list(dir()).expect("listed").iter().all(|name| !name.ends_with(".log")));
-        }
-    }
-}
-
-#[test]
 fn retained_entries_are_read_back_from_before_the_mark() {
     let disk = MemDisk::default();
     let mut log = Wal::create(&disk, dir(), OPTIONS, (1, 2), 3, None).expect("created");
