@@ -20,6 +20,9 @@ fn flipped_bits_are_found_or_harmless() {
         assert_eq!(sound, sweep.flips, "{sweep:?}");
     }
     assert!(logs.len() > 4 && logs.iter().map(|sweep| sweep.flips).sum::<u64>() > 150);
+    // The store covers most of the log, so only flips near its end prevent a start.
+    let rejected: u64 = logs.iter().map(|sweep| count(sweep, Verdict::Rejected)).sum();
+    assert!((1..40).contains(&rejected), "{logs:?}");
     // LMDB has no checksums of pages, but every row carries its own, and what is missing is missed: see
     // the docs of `storage/lmdb.rs` for what is not.
     assert_eq!(stores.len(), 2, "one store for each level: {sweeps:?}");

@@ -235,7 +235,11 @@ data=$(find "$dir/hurt.etcd/member/store" -name data.mdb)
 damaged middle
 like "the log has several batches" '^[0-9]{1,3}$' "$((${#batches[@]} - 3))"
 scribble $((batches[1] + 50)) 8
-rejects "corruption in the middle of the log" 1 'the log is damaged in .*\.raft at byte [0-9]+' --data-dir "$dir/middle.etcd"
+rejects "corruption in the middle of the log" 1 'the log is damaged in .*\.raft at byte [0-9]+' --data-dir "$dir/middle.etcd" --auto-repair=false
+start middle
+like "by default, the start skips what the store covers" 'skipped damage in a part of the log' "$(cat "$dir/middle.log")"
+same "and nothing is lost" "$(lines kept yes)" "$(e get kept)"
+stop
 damaged half
 truncate -s "${batches[1]}" "$segment"
 rejects "half of the log cut off" 1 'the log is damaged in .*the file ends here, and once was longer' --data-dir "$dir/half.etcd"

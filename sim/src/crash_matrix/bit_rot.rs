@@ -2,7 +2,8 @@
 //! everything, gives it its last entries, and starts it again.
 //!
 //! A flip may be *harmless*: then every response is right. Or it is *noticed*: the start rejects, a read is rejected,
-//! or the member stops. There must never be a *wrong* response.
+//! or the member stops. There must never be a *wrong* response. A flip that the start skips in
+//! the log is harmless.
 //!
 //! LMDB reads its pages without checksums, and may follow a damaged page number even out of its map. So each test
 //! runs in a process of its own, which may crash ([`probe`]). A crash is noticed as well, but it explains nothing,
@@ -260,13 +261,21 @@ fn look(computer: &Computer, reference: &Reference, goes_on: bool) -> std::threa
     let paths = DataDirPaths::new(&computer.root().join("data"), None);
     let act = AssertUnwindSafe(|| {
         let Ok(lock) = datadir::take(&disk, &paths) else { return Seen::Rejected };
-        let Ok(booted) = datadir::boot(&disk, &paths, lock, LOG, 1) else {
+        let Ok(booted) = datadir::boot(&disk, &paths, lock, LOG, 1, true) else {
             return Seen::Rejected;
         };
         drop(booted.log);
         let mut machine = booted.machine;
         machine.storage().set_block_bytes(BLOCK_BYTES);
-        let seen = asked(&machine, reference);
+        let (log, applied) = (booted.restored, machine.applied().index);
+        let is_whole = log.base.index <= applied
+            && log.entries.last() == reference.entries.last()
+            && reference.entries.ends_with(&log.entries)
+            && log.hard_state.vote.is_some();
+        let seen = match booted.skipped_damage {
+            Some(damage) if !is_whole => Seen::Wrong(format!("the repair lost promises: {damage}")),
+            _ => asked(&machine, reference),
+        };
         let seen = match seen {
             Seen::Right if goes_on => go_on(&mut machine, reference),
             seen => seen,

@@ -116,7 +116,7 @@ impl Seen {
             return Ok(None);
         }
         let lock = datadir::take(&disk, &paths).map_err(|error| error.to_string())?;
-        let boot = || datadir::boot(&disk, &paths, lock, LOG, 1);
+        let boot = || datadir::boot(&disk, &paths, lock, LOG, 1, false);
         let booted = catch_unwind(AssertUnwindSafe(boot)).map_err(|_| "the start panics")?;
         let booted = booted.map_err(|error| format!("the member does not start: {error}"))?;
         let data = image(&booted.machine);

@@ -179,6 +179,8 @@ pub(super) struct Promise {
     pub(super) stored_next: Index,
     /// A snapshot is being installed, so the log may begin anew there.
     pub(super) installs: Option<LogPosition>,
+    /// The log is damaged, so a start may repair it. A power loss alone must need no repair.
+    pub(super) is_log_damaged: bool,
 }
 
 /// The member that an operation works on.
@@ -226,7 +228,7 @@ impl<'a> Stage<'a> {
             return;
         }
         let lock = datadir::take(&self.disk, &self.paths).expect("nobody has it");
-        let booted = datadir::boot(&self.disk, &self.paths, lock, LOG, 1);
+        let booted = datadir::boot(&self.disk, &self.paths, lock, LOG, 1, false);
         let booted = booted.expect("the prepared member starts");
         let content = Content {
             mark: booted.restored.base,
@@ -242,6 +244,7 @@ impl<'a> Stage<'a> {
             stored,
             stored_next: stored,
             installs: None,
+            is_log_damaged: false,
         };
         (self.log, self.machine, self.lock) =
             (Some(booted.log), Some(booted.machine), Some(booted.lock));
@@ -406,7 +409,7 @@ fn look(
         }
         return Ok(Err(RecoveryResult::Fresh));
     }
-    let boot = || datadir::boot(&disk, &paths, lock, LOG, 1);
+    let boot = || datadir::boot(&disk, &paths, lock, LOG, 1, promise.is_log_damaged);
     let booted = match catch_unwind(AssertUnwindSafe(boot)) {
         Ok(Ok(booted)) => booted,
         Ok(Err(error)) => return Ok(Err(RecoveryResult::Rejected(error.to_string()))),
@@ -503,7 +506,7 @@ pub(super) fn boot_and_die(host: &Arc<HostDisk>, call: u64) {
     if !datadir::exists(&disk, &paths) {
         return;
     }
-    if let Ok(booted) = datadir::boot(&disk, &paths, lock, LOG, 1) {
+    if let Ok(booted) = datadir::boot(&disk, &paths, lock, LOG, 1, true) {
         drop(booted.log);
         close(booted.machine);
     }

@@ -9,9 +9,10 @@ use mainstay_store::machine::snapshot::{Receiver, Sender};
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_store::mvcc::CompactionProgress;
 use mainstay_store::storage::{Copied, Storage, StorageOptions, generations};
+use mainstay_store::wal::Suffix;
 use mainstay_types::{FormatLevel, Index, NodeId, Term};
 
-use super::member::{Act, INITIAL_MEMBERS, Stage, close, convert, said};
+use super::member::{Act, INITIAL_MEMBERS, LOG, Stage, close, convert, said};
 
 /// One row of the matrix.
 pub struct Operation {
@@ -34,6 +35,7 @@ pub const ALL: &[Operation] = &[
     Operation { name: "log truncation", begins_fresh: false, prepare: losers, act: truncate },
     Operation { name: "log trim", begins_fresh: false, prepare: stored, act: trim },
     Operation { name: "log close", begins_fresh: false, prepare: ten_entries, act: close_log },
+    Operation { name: "log repair", begins_fresh: false, prepare: mostly_stored, act: repair_log },
     Operation { name: "store flush", begins_fresh: false, prepare: all_logged, act: flush },
     Operation { name: "compaction", begins_fresh: false, prepare: all_logged, act: compact },
     Operation { name: "snapshot receive", begins_fresh: false, prepare: behind, act: receive },
@@ -176,6 +178,18 @@ fn trim(stage: &mut Stage<'_>) -> Act {
     }
     // Segments are removed only after a durable mark.
     stage.trim(36)
+}
+
+/// Damages an applied entry and skips it, as a start does.
+fn repair_log(stage: &mut Stage<'_>) -> Act {
+    stage.trim(20)?;
+    stage.sync()?;
+    (stage.log, stage.promise.is_log_damaged) = (None, true);
+    said(stage.disk.host().flip(&stage.paths.log.join("0000000000000001.raft"), 500, 0))?;
+    let applied = stage.machine().applied();
+    let suffix = said(Suffix::read(&stage.disk, &stage.paths.log))?.expect("the end is intact");
+    assert!(said(suffix.replace_log(applied, LOG))?, "the store covers the damage");
+    Ok(())
 }
 
 fn close_log(stage: &mut Stage<'_>) -> Act {

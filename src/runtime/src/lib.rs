@@ -556,6 +556,14 @@ pub trait DiskFile: Send + 'static {
     }
 }
 
+/// Tells whether a read failed because of a bad sector or a wrong checksum of the file system.
+/// Other errors, such as a lack of memory, say nothing about the data.
+pub fn is_media_error(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    let errno = Errno::from_io_error(error);
+    matches!(errno, Some(Errno::IO | Errno::BADMSG | Errno::NODATA | Errno::ILSEQ))
+}
+
 /// A file lock. It is released when it is dropped, or by the kernel when the process ends.
 pub struct Lock {
     _held: Box<dyn Any + Send + Sync>,

@@ -53,7 +53,7 @@ pub(super) fn assemble(
 ) -> Result<(Assembled, Driver), StartError> {
     let paths = &repairs.paths;
     let stores = paths.stores.clone();
-    let Booted { id, cluster_id, boot, store_id, log, machine, restored, lock } = booted;
+    let Booted { id, cluster_id, boot, store_id, log, machine, restored, lock, .. } = booted;
     let (events, own_events) = mpsc::unbounded_channel();
     let (requests, requested) = mpsc::unbounded_channel();
     let reader = machine.reader();

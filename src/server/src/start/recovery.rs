@@ -205,8 +205,14 @@ impl<'a> Recovery<'a> {
             _ => {}
         }
         let lock = Lock::new(self.lock.clone());
-        let mut booted =
-            datadir::boot(disk, paths, lock, self.log_options, self.runtime.random_u64())?;
+        let (seed, skips_damage) = (self.runtime.random_u64(), self.repairs.refusal().is_none());
+        let mut booted = datadir::boot(disk, paths, lock, self.log_options, seed, skips_damage)?;
+        if let Some(damage) = &booted.skipped_damage {
+            let now = self.runtime.wall().as_secs();
+            self.identity = None;
+            // The log has reported the repair in any case.
+            let _ = self.repairs.update(|record| record.count(Repair::WalSkip, damage, now)).await;
+        }
         booted.machine.support_only(self.config.supported_level()).map_err(BootError::from)?;
         if booted.machine.reader().members().is_replaced(booted.id) {
             return Err(StartError::replaced());

@@ -65,6 +65,7 @@
 pub mod force_new_cluster;
 pub mod import;
 mod markers;
+mod open_log;
 pub mod presence;
 pub mod rebuild;
 pub mod repair;
@@ -253,6 +254,8 @@ pub struct Booted {
     pub restored: Restored,
     /// The lock on the data directory.
     pub lock: Lock,
+    /// The damage in the log that this start has skipped.
+    pub skipped_damage: Option<String>,
 }
 
 pub(super) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> BootError + '_ {
@@ -466,15 +469,18 @@ pub(super) fn sync_above(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), Bo
 }
 
 /// Reads a member from its disk. `seed` is fresh randomness for the core (see [`Restored::seed`]).
+/// With `auto_repair`, it skips damage in the log that the store covers.
 pub fn boot(
     disk: &dyn Disk,
     paths: &DataDirPaths,
     lock: Lock,
     log_options: WalOptions,
     seed: u64,
+    auto_repair: bool,
 ) -> Result<Booted, BootError> {
     let store_id = read_store_id(disk, paths)?;
-    let (mut log, mut recovered) = Wal::open(disk, &paths.log, log_options)?;
+    let (mut log, mut recovered, skipped_damage) =
+        open_log::open_log(disk, paths, log_options, auto_repair)?;
     mark_log(disk, paths)?;
     markers::place(disk, paths)?;
     if let Some(torn) = &recovered.repaired {
@@ -541,6 +547,7 @@ pub fn boot(
         machine,
         restored,
         lock,
+        skipped_damage,
     })
 }
 

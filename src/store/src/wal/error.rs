@@ -27,7 +27,7 @@ pub enum WalError {
         found: u32,
     },
     /// Durable data is damaged or missing. The log never repairs this by cutting off its end, because this
-    /// member may have promised the later entries to others. The member has to be rebuilt from its peers.
+    /// member may have promised the later entries to others.
     #[error("the log is damaged in {} at byte {offset}: {what}", segment.display())]
     Corruption {
         /// The file.

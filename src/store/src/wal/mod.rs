@@ -49,7 +49,8 @@
 //!    (`datadir/mod.rs`).
 //!
 //! If there is evidence, the log refuses to open and reports the segment and the offset. Otherwise, the batch
-//! is the last one and may not have been synced, so the log cuts it off.
+//! is the last one and may not have been synced, so the log cuts it off. A block that the disk
+//! cannot read is never an incomplete write. [`Suffix`] repairs damage that the store covers.
 //!
 //! One case cannot be decided: damage to the last synced batch when nothing follows it. If the log refused to
 //! open in this case, members would have to be rebuilt after a power loss, and all members of a cluster can
@@ -71,6 +72,7 @@ mod preallocate;
 mod read_back;
 mod record;
 mod recover;
+mod skip;
 #[cfg(test)]
 mod tests;
 
@@ -92,6 +94,7 @@ use record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, SegmentHeader, TE
 pub use record::{HardState, Mark, Metadata, WalRecord};
 use recover::Tail;
 pub use recover::{Recovered, salvage};
+pub use skip::Suffix;
 
 /// The settings of the log.
 #[derive(Clone, Copy, Debug)]

@@ -4,8 +4,7 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
-use mainstay_runtime::files::read_error;
-use mainstay_runtime::{Disk, DiskFile, OpenMode};
+use mainstay_runtime::{Disk, DiskFile, OpenMode, is_media_error};
 use mainstay_types::{Index, LogPosition, Term};
 
 use super::error::{At, WalError};
@@ -54,7 +53,7 @@ pub(super) struct Replay {
     pub(super) hard_state: Option<HardState>,
     pub(super) mark: Option<Mark>,
     /// The index of the first of `entries`, or of the next entry.
-    first: u64,
+    pub(super) first: u64,
     pub(super) entries: VecDeque<WalRecord>,
     /// For each segment that was read: its number and the highest index in it.
     pub(super) segments: VecDeque<(u64, Index)>,
@@ -76,7 +75,7 @@ impl Replay {
     }
 
     /// Adds one record. The error says how it contradicts the previous ones.
-    fn add(&mut self, record: Record) -> Result<(), &'static str> {
+    pub(super) fn add(&mut self, record: Record) -> Result<(), &'static str> {
         match record {
             Record::Metadata(new) => {
                 if self.metadata.is_some_and(|old| {
@@ -281,24 +280,38 @@ fn segment_contradiction(dir: &Path, number: u64, what: &'static str) -> WalErro
 }
 
 /// A segment that is being read.
-struct Segment {
+pub(super) struct Segment {
     path: PathBuf,
     window: Window,
-    header: SegmentHeader,
+    pub(super) header: SegmentHeader,
     seed: u32,
 }
 
 impl Segment {
     fn open(disk: &dyn Disk, dir: &Path, number: u64) -> Result<Self, WalError> {
+        let segment = Self::open_any_length(disk, dir, number)?;
+        segment.check_length()?;
+        Ok(segment)
+    }
+
+    fn check_length(&self) -> Result<(), WalError> {
+        if self.window.len < self.header.len() {
+            return Err(self.corruption(self.window.len, "the file ends here, and once was longer"));
+        }
+        Ok(())
+    }
+
+    /// Opens a segment even if its file was truncated.
+    pub(super) fn open_any_length(
+        disk: &dyn Disk,
+        dir: &Path,
+        number: u64,
+    ) -> Result<Self, WalError> {
         let path = segment_path(dir, number);
         let file = disk.open(&path, OpenMode::Read).at(&path)?;
         let mut window = Window::new(file).at(&path)?;
         // A segment gets its name only after its header is durable, so the header cannot be incomplete.
         match SegmentHeader::decode(window.bytes(0, SEGMENT_HEADER).at(&path)?) {
-            Ok((header, _)) if header.number == number && window.len < header.len() => {
-                let what = "the file ends here, and once was longer";
-                Err(WalError::Corruption { segment: path, offset: window.len, what })
-            }
             Ok((header, seed)) if header.number == number => {
                 Ok(Self { path, window, header, seed })
             }
@@ -312,7 +325,7 @@ impl Segment {
     }
 
     /// Tells whether this segment continues the log exactly where the previous one ends.
-    fn follows(&self, before: &Tail) -> bool {
+    pub(super) fn follows(&self, before: &Tail) -> bool {
         let end = (before.seq + 1, before.chain, before.salt);
         end == (self.header.first_seq, self.header.chain, self.header.salt)
     }
@@ -321,10 +334,17 @@ impl Segment {
     /// the next segment begins, because a seal or a batch that was cut off may still be there.
     fn replay(
         &mut self,
-        mut add: impl FnMut(Record) -> Result<(), &'static str>,
+        add: impl FnMut(Record) -> Result<(), &'static str>,
         until: Option<u64>,
     ) -> Result<Tail, WalError> {
-        let mut tail = Tail {
+        let mut tail = self.beginning();
+        self.replay_from(&mut tail, add, until)?;
+        Ok(tail)
+    }
+
+    /// Returns the place of the first batch.
+    pub(super) fn beginning(&self) -> Tail {
+        Tail {
             number: self.header.number,
             salt: self.header.salt,
             seed: self.seed,
@@ -334,7 +354,16 @@ impl Segment {
             torn: None,
             last: SEGMENT_HEADER as u64,
             batch: Vec::new(),
-        };
+        }
+    }
+
+    /// Continues a replay at `tail`, and moves `tail` past each valid batch.
+    pub(super) fn replay_from(
+        &mut self,
+        tail: &mut Tail,
+        mut add: impl FnMut(Record) -> Result<(), &'static str>,
+        until: Option<u64>,
+    ) -> Result<(), WalError> {
         while let Some(header) = self.batch_header(tail.offset)? {
             if header.seq != tail.seq + 1 || until == Some(header.seq) {
                 break;
@@ -369,7 +398,7 @@ impl Segment {
             tail.offset += BATCH_HEADER as u64 + u64::from(header.payload_len);
             (tail.seq, tail.chain) = (header.seq, header.crc);
         }
-        Ok(tail)
+        Ok(())
     }
 
     fn batch_header(&mut self, offset: u64) -> Result<Option<BatchHeader>, WalError> {
@@ -398,16 +427,28 @@ impl Segment {
             // The first batch was durable before the segment got its name.
             return Err(self.corruption(tail.offset, "the first batch of a segment"));
         }
-        if self.has_later_batch(tail)? {
+        if self.later_batch(tail)?.is_some() {
             return Err(
                 self.corruption(tail.offset, "a later batch proves that more was durable here")
             );
         }
         let end = self.window.bytes(tail.offset, TERMINATOR.len()).at(&self.path)?;
-        if !end.iter().all(|&byte| byte == 0) {
+        let is_torn = end.iter().any(|&byte| byte != 0);
+        if let Some(offset) = self.window.unreadable {
+            return Err(self.corruption(offset, "the disk cannot read this block"));
+        }
+        if is_torn {
             tail.torn = Some(TornTail { segment: self.path.clone(), offset: tail.offset });
         }
         Ok(())
+    }
+
+    /// Tells whether a durable batch may be at `tail` although no later batch proves it.
+    pub(super) fn may_hide_more(&mut self, tail: &Tail) -> Result<bool, WalError> {
+        let ends = self.window.bytes(tail.offset, TERMINATOR.len()).at(&self.path)? == TERMINATOR;
+        let is_rest_lost = self.check_length().is_err()
+            || self.window.unreadable.is_some_and(|block| block + BLOCK as u64 > tail.offset);
+        Ok(tail.offset == SEGMENT_HEADER as u64 || (is_rest_lost && !ends))
     }
 
     /// Returns the bytes of the last batch, which will be written again. It verifies them once more.
@@ -424,8 +465,8 @@ impl Segment {
         }
     }
 
-    /// Tells whether the segment has a batch that was written later than the one that is missing at `tail`.
-    fn has_later_batch(&mut self, tail: &Tail) -> Result<bool, WalError> {
+    /// Returns the first batch that was written later than the one that is missing at `tail`.
+    pub(super) fn later_batch(&mut self, tail: &Tail) -> Result<Option<BatchHeader>, WalError> {
         let mut from = tail.offset;
         while from < self.window.len {
             let bytes = self.window.bytes(from, WINDOW).at(&self.path)?;
@@ -441,17 +482,17 @@ impl Segment {
             for at in begins {
                 // NB: A batch with the next number can also prove a loss. An example is a seal that was
                 // overwritten by a batch, if the disk then lost this batch.
-                let proves = |header: BatchHeader| {
+                let proves = |header: &BatchHeader| {
                     let next = header.seq == tail.seq + 1;
                     header.seq > tail.seq + 1 || (next && header.chain != tail.chain)
                 };
-                if self.batch_header(at)?.is_some_and(proves) {
-                    return Ok(true);
+                if let Some(header) = self.batch_header(at)?.filter(proves) {
+                    return Ok(Some(header));
                 }
             }
             from += read.max(1);
         }
-        Ok(false)
+        Ok(None)
     }
 }
 
@@ -461,17 +502,20 @@ struct Window {
     len: u64,
     start: u64,
     buffer: Vec<u8>,
+    /// The offset of the last block that the disk could not read. Such a block appears as bytes
+    /// that are neither a batch nor the end of the log.
+    unreadable: Option<u64>,
 }
 
 const WINDOW: usize = 1 << 20;
 
-/// The size of the blocks that are searched together.
+/// The size of the blocks that are searched together, and that a disk fails to read together.
 const BLOCK: usize = 4096;
 
 impl Window {
     fn new(file: Box<dyn DiskFile>) -> std::io::Result<Self> {
         let len = file.len()?;
-        Ok(Self { file, len, start: 0, buffer: Vec::new() })
+        Ok(Self { file, len, start: 0, buffer: Vec::new(), unreadable: None })
     }
 
     /// Returns the bytes at an offset. There are fewer at the end of the file.
@@ -483,16 +527,32 @@ impl Window {
             return Ok(&self.buffer[at..at + len]);
         }
         self.buffer.resize(len.max(WINDOW.min(left)), 0);
+        self.start = offset;
+        let filled = match self.file.read_at(&mut self.buffer, offset) {
+            Err(error) if is_media_error(&error) => self.fill_by_blocks()?,
+            read => read?,
+        };
+        self.buffer.truncate(filled);
+        Ok(&self.buffer[..len.min(filled)])
+    }
+
+    /// Fills the buffer around the blocks that the disk cannot read. Returns the number of bytes.
+    fn fill_by_blocks(&mut self) -> std::io::Result<usize> {
         let mut filled = 0;
         while filled < self.buffer.len() {
-            let at = offset + u64::try_from(filled).expect("fits");
-            match self.file.read_at(&mut self.buffer[filled..], at).map_err(read_error)? {
-                0 => break,
-                read => filled += read,
+            let at = self.start + filled as u64;
+            let inside = usize::try_from(at % BLOCK as u64).expect("less than a block");
+            let end = self.buffer.len().min(filled + BLOCK - inside);
+            match self.file.read_at(&mut self.buffer[filled..end], at) {
+                Ok(0) => break,
+                Err(error) if is_media_error(&error) => {
+                    self.buffer[filled..end].fill(0xff);
+                    self.unreadable = self.unreadable.max(Some(at - inside as u64));
+                    filled = end;
+                }
+                read => filled += read?,
             }
         }
-        self.buffer.truncate(filled);
-        self.start = offset;
-        Ok(&self.buffer[..len.min(filled)])
+        Ok(filled)
     }
 }

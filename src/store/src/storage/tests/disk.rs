@@ -64,6 +64,8 @@ struct Inode {
     current: Vec<u8>,
     durable: Vec<u8>,
     dirty: BTreeSet<usize>,
+    /// Each read of this byte fails.
+    unreadable: Option<usize>,
 }
 
 /// The part of the unsynced changes that survives a power loss.
@@ -157,6 +159,13 @@ impl MemDisk {
         }
     }
 
+    /// Lets each read of one byte fail.
+    pub(crate) fn make_unreadable(&self, path: &Path, at: usize) {
+        let mut world = self.world();
+        let inode = world.names[path];
+        world.inodes[inode].unreadable = Some(at);
+    }
+
     /// Returns a file's contents.
     pub(crate) fn read(&self, path: &Path) -> Vec<u8> {
         let world = self.world();
@@ -171,7 +180,7 @@ impl MemDisk {
             world.durable_names.insert(dir.into(), DIR);
         }
         let id = world.inodes.len();
-        world.inodes.push(Inode { current: bytes.clone(), durable: bytes, dirty: BTreeSet::new() });
+        world.inodes.push(Inode { current: bytes.clone(), durable: bytes, ..Inode::default() });
         world.names.insert(path.into(), id);
         world.durable_names.insert(path.into(), id);
     }
@@ -367,7 +376,11 @@ pub(crate) struct MemFile {
 impl DiskFile for MemFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let world = self.disk.world();
-        let bytes = &world.inodes[self.inode].current;
+        let Inode { current: bytes, unreadable, .. } = &world.inodes[self.inode];
+        if unreadable.is_some_and(|at| (offset..offset + buf.len() as u64).contains(&(at as u64))) {
+            const EIO: i32 = 5;
+            return Err(io::Error::from_raw_os_error(EIO));
+        }
         let rest = bytes.get(usize::try_from(offset).expect("small")..).unwrap_or_default();
         let len = rest.len().min(buf.len());
         buf[..len].copy_from_slice(&rest[..len]);

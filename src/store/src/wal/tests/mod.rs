@@ -3,6 +3,7 @@
 mod corruption;
 mod crash;
 mod fixture;
+mod skip;
 
 use std::path::{Path, PathBuf};
 

@@ -1,0 +1,46 @@
+//! Opens the log of a member, and skips damage that its store covers ([`Suffix`]).
+
+use mainstay_runtime::Disk;
+use mainstay_types::{ClusterId, LogPosition};
+use tracing::warn;
+
+use super::DataDirPaths;
+use crate::machine::{Machine, MachineOptions};
+use crate::storage::{Storage, StorageOptions, generations};
+use crate::wal::{Recovered, Suffix, Wal, WalError, WalOptions};
+
+/// Returns the log, its content, and a description of the damage that was skipped.
+pub(super) fn open_log(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    options: WalOptions,
+    skips_damage: bool,
+) -> Result<(Wal, Recovered, Option<String>), WalError> {
+    let damage = match Wal::open(disk, &paths.log, options) {
+        Err(
+            damage @ (WalError::Corruption { .. }
+            | WalError::MissingSegment { .. }
+            | WalError::MissingEntries { .. }),
+        ) if skips_damage => damage,
+        opened => return opened.map(|(log, recovered)| (log, recovered, None)),
+    };
+    if let Some(suffix) = Suffix::read(disk, &paths.log)?
+        && let Some(applied) = applied(disk, paths, ClusterId(suffix.cluster()))
+        && suffix.replace_log(applied, options)?
+    {
+        warn!(%damage, "skipped damage in a part of the log that is not needed; check the disk");
+        let (log, recovered) = Wal::open(disk, &paths.log, options)?;
+        return Ok((log, recovered, Some(damage.to_string())));
+    }
+    Err(damage)
+}
+
+/// Returns the last entry in the store, if the store opens and belongs to the cluster.
+fn applied(disk: &dyn Disk, paths: &DataDirPaths, cluster_id: ClusterId) -> Option<LogPosition> {
+    let dir = generations::peek(disk, &paths.stores).ok()??;
+    let storage = Storage::open(&dir, StorageOptions::default()).ok()?;
+    let machine = Machine::open(storage.clone(), MachineOptions { cluster_id });
+    let applied = machine.ok().map(|machine| machine.applied());
+    storage.close().wait();
+    applied
+}
