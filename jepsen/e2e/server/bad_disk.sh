@@ -243,6 +243,9 @@ stop
 damaged half
 truncate -s "${batches[1]}" "$segment"
 rejects "half of the log cut off" 1 'the log is damaged in .*the file ends here, and once was longer' --data-dir "$dir/half.etcd"
+damaged end
+dd if=/dev/zero of="$segment" bs=1 seek="${batches[-3]}" count=4096 conv=notrunc status=none
+rejects "the last batch zeroed with its seal" 1 'a later batch proves that more was durable' --data-dir "$dir/end.etcd"
 damaged header
 scribble 8 8
 rejects "corruption in the log's header" 1 'the log is damaged in .*\.raft at byte 0' --data-dir "$dir/header.etcd"

@@ -89,9 +89,9 @@ impl Consensus {
         &self.transport
     }
 
-    /// Lets the log's worker check that no segment is gone.
-    pub(super) fn check_wal_files(&self) {
-        self.wal.check_files();
+    /// Returns the writer of the WAL, for work that does not concern the node.
+    pub(super) fn wal(&self) -> &WalWriter {
+        &self.wal
     }
 
     /// Tells the node that the time between two heartbeats has passed.

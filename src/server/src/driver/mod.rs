@@ -315,6 +315,7 @@ impl Driver {
                 }
             }
             let _ = self.applier.store_everything().await;
+            self.consensus.wal().seal_durably().await;
         };
         if timeout(&runtime, STORE_TIMEOUT, store).await.is_err() {
             warn!("the last changes are only in the log, because the disk is slow");
@@ -431,7 +432,7 @@ impl Driver {
         self.snapshots.tick(&mut self.applier, &self.settings);
         self.seek_state(now);
         if self.file_check.start_if_due(now) {
-            self.consensus.check_wal_files();
+            self.consensus.wal().check_files();
         }
         let (reader, tokens) =
             (self.applier.reader(), self.settings.authentication.token_bytes(None));

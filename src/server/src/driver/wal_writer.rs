@@ -35,6 +35,9 @@ pub(crate) struct HandOver {
     pub(crate) entries: Vec<Entry>,
 }
 
+/// Work on the WAL between two batches.
+pub(crate) type WalJob = Box<dyn FnOnce(&mut Wal) + Send>;
+
 /// A report to the driver.
 pub(crate) enum WalReport {
     /// These tickets are durable. The flag tells whether the WAL has started again at a mark.
@@ -153,6 +156,20 @@ impl WalWriter {
                 report(WalReport::Read(read, entries.collect()));
             });
         });
+    }
+
+    /// Runs a job on the worker. If it fails to write, [`Self::check_files`] stops the member.
+    pub(crate) fn run(&self, job: WalJob) {
+        let shared = self.shared.clone();
+        self.worker.run(move || shared.timed(|| job(&mut lock(&shared.wal))));
+    }
+
+    /// Records where the WAL ends, so that the next start notices damage to its last batches.
+    pub(crate) async fn seal_durably(&self) {
+        let shared = self.shared.clone();
+        if let Some(Err(error)) = self.worker.ask(move || lock(&shared.wal).seal_durably()).await {
+            tracing::warn!(%error, "the end of the log could not be sealed");
+        }
     }
 
     /// Stops the member if a segment of the WAL is gone.

@@ -54,8 +54,8 @@
 //!
 //! One case cannot be decided: damage to the last synced batch when nothing follows it. If the log refused to
 //! open in this case, members would have to be rebuilt after a power loss, and all members of a cluster can
-//! lose power together. Cutting off the batch is wrong only if a crash and damage both affect the last few
-//! hundred bytes.
+//! lose power together. Cutting off is wrong only after a crash, and only if the damage also
+//! destroys every later header. One bad sector can do that to several small batches and their seal.
 //!
 //! [`Wal::seal`] limits this case to the time when the log is busy. It writes a seal after the last batch
 //! without an extra sync, and the seal is evidence by rule 2. [`Wal::close`] syncs the seal and writes another
@@ -414,6 +414,11 @@ impl Wal {
     /// file. If sectors around the end of the log are damaged, the second seal is still there.
     pub fn close(mut self) -> Result<(), WalError> {
         self.sync()?;
+        self.seal_durably()
+    }
+
+    /// Writes and syncs the seals of [`Wal::close`], but not the pending batch.
+    pub fn seal_durably(&mut self) -> Result<(), WalError> {
         self.seal()?;
         let Current { tail, end, .. } = self.current;
         if tail + 2 * SEAL_BYTES <= end {
