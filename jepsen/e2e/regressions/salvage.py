@@ -69,7 +69,7 @@ def older(top, part):
 
 def damaged_log(top):
     older(top, "store")
-    with open(max(glob.glob(f"{top}/log/*.raft")), "r+b") as segment:
+    with open(max(glob.glob(f"{top}/raft/*.raft")), "r+b") as segment:
         segment.seek(segment.read(1 << 20).index(b"k/later"))
         segment.write(b"?")
 
@@ -77,14 +77,14 @@ def damaged_log(top):
 def log_elsewhere(top):
     older(top, "store")
     os.remove(f"{top}/store/CURRENT")
-    return ["--wal-dir", shutil.move(f"{top}/log", f"{dir}/wal")]
+    return ["--wal-dir", shutil.move(f"{top}/raft", f"{dir}/wal")]
 
 
 everything = "early late later latest"
-salvage("no log", everything, lambda top: shutil.rmtree(f"{top}/log"))
-salvage("a log older than the store", everything, lambda top: older(top, "log"))
+salvage("no log", everything, lambda top: shutil.rmtree(f"{top}/raft"))
+salvage("a log older than the store", everything, lambda top: older(top, "raft"))
 salvage("no store id", everything, lambda top: os.remove(f"{top}/store-id"))
-salvage("only a store", everything, lambda top: shutil.rmtree(f"{top}/log") or os.remove(f"{top}/store-id"))
+salvage("only a store", everything, lambda top: shutil.rmtree(f"{top}/raft") or os.remove(f"{top}/store-id"))
 salvage("a damaged log", "early late", damaged_log)
 salvage("no current store", everything, log_elsewhere)
 end()

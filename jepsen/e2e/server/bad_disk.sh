@@ -226,7 +226,7 @@ stop
 # damaged NAME: copies that directory; $segment is its log, and $batches the place where the log's batches begin.
 damaged() {
     rm -rf "$dir/$1.etcd"; cp -a "$dir/hurt.etcd" "$dir/$1.etcd"
-    segment=$(find "$dir/$1.etcd/member/log" -name '*.raft' | sort | tail -1)
+    segment=$(find "$dir/$1.etcd/member/raft" -name '*.raft' | sort | tail -1)
     mapfile -t batches < <(LC_ALL=C grep -abo MLB1 "$segment" | cut -d: -f1)
 }
 # scribble OFFSET BYTES: writes random bytes over the log.

@@ -10,7 +10,7 @@ cluster 3 --backend-batch-interval=100ms
 soon "a put before" OK c put key old
 # This lets the last entries of the start pass.
 sleep 1
-strace -f -p "${pids[3]}" -P "$dir"/m3.etcd/member/log/*1.raft -o /dev/null -e trace=pwrite64 -e inject=pwrite64:delay_enter=600s 2>"$dir/strace" &
+strace -f -p "${pids[3]}" -P "$dir"/m3.etcd/member/raft/*1.raft -o /dev/null -e trace=pwrite64 -e inject=pwrite64:delay_enter=600s 2>"$dir/strace" &
 tracer=$!
 soon "strace is attached" attached cat "$dir/strace"
 soon "a put meanwhile" OK c put key new

@@ -17,6 +17,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use mainstay_runtime::files::Files;
 use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::machine::Machine;
 use mainstay_store::mvcc::CompactionProgress;
@@ -127,7 +128,7 @@ fn prepare(root: &Path, level: FormatLevel) {
 
 /// Returns the store's file and the log's segments.
 fn files(root: &Path) -> Vec<String> {
-    let paths = DataDirPaths::new(&root.join("data"), None);
+    let paths = DataDirPaths::new(&Files, &root.join("data"), None);
     let below = |dir: &Path| {
         let entries = std::fs::read_dir(dir).expect("the directory is there");
         let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("one").path()).collect();
@@ -258,7 +259,7 @@ enum Seen {
 /// to the file. `Err` is a panic, which means that the member stops.
 fn look(computer: &Computer, reference: &Reference, goes_on: bool) -> std::thread::Result<Seen> {
     let disk = computer.host.boot();
-    let paths = DataDirPaths::new(&computer.root().join("data"), None);
+    let paths = DataDirPaths::new(&Files, &computer.root().join("data"), None);
     let act = AssertUnwindSafe(|| {
         let Ok(lock) = datadir::take(&disk, &paths) else { return Seen::Rejected };
         let Ok(booted) = datadir::boot(&disk, &paths, lock, LOG, 1, true) else {

@@ -11,6 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
+use mainstay_runtime::files::Files;
 use mainstay_store::datadir::import::import;
 use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::wal::Wal;
@@ -57,7 +58,7 @@ fn broken(what: String) -> Row {
 }
 
 fn paths(host: &HostDisk) -> DataDirPaths {
-    DataDirPaths::new(&host.root().join("data"), None)
+    DataDirPaths::new(&Files, &host.root().join("data"), None)
 }
 
 /// Runs the import in a process of its own.

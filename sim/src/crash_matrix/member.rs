@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstay_raft::{Entry, HardState, Payload};
 use mainstay_runtime::Lock;
+use mainstay_runtime::files::Files;
 use mainstay_store::cluster::{Change, Member as ClusterMember};
 use mainstay_store::codec::records;
 use mainstay_store::command::{AuthOp, Command, DeleteRange, KeyRange, Op, Put, Range, RequestId};
@@ -204,7 +205,7 @@ pub(super) fn said<T, E: std::fmt::Display>(result: Result<T, E>) -> Result<T, S
 }
 
 fn paths(root: &Path) -> DataDirPaths {
-    DataDirPaths::new(&root.join("data"), None)
+    DataDirPaths::new(&Files, &root.join("data"), None)
 }
 
 impl<'a> Stage<'a> {

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use mainstay_raft::{Entry, HardState};
 use mainstay_runtime::Disk;
+use mainstay_store::datadir::log_folder;
 use mainstay_store::machine::snapshot::{Receiver, Sender};
 use mainstay_store::machine::{Machine, MachineOptions};
 use mainstay_store::mvcc::CompactionProgress;
@@ -36,6 +37,7 @@ pub const ALL: &[Operation] = &[
     Operation { name: "log trim", begins_fresh: false, prepare: stored, act: trim },
     Operation { name: "log close", begins_fresh: false, prepare: ten_entries, act: close_log },
     Operation { name: "log repair", begins_fresh: false, prepare: mostly_stored, act: repair_log },
+    Operation { name: "log rename", begins_fresh: false, prepare: ten_entries, act: rename_log },
     Operation { name: "store flush", begins_fresh: false, prepare: all_logged, act: flush },
     Operation { name: "compaction", begins_fresh: false, prepare: all_logged, act: compact },
     Operation { name: "snapshot receive", begins_fresh: false, prepare: behind, act: receive },
@@ -190,6 +192,12 @@ fn repair_log(stage: &mut Stage<'_>) -> Act {
     let suffix = said(Suffix::read(&stage.disk, &stage.paths.log))?.expect("the end is intact");
     assert!(said(suffix.replace_log(applied, LOG))?, "the store covers the damage");
     Ok(())
+}
+
+fn rename_log(stage: &mut Stage<'_>) -> Act {
+    let log = stage.log.as_mut().expect("the member is open");
+    said(log_folder::rename(&stage.disk, &stage.paths.member, log))?;
+    append(stage)
 }
 
 fn close_log(stage: &mut Stage<'_>) -> Act {

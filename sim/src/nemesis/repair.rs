@@ -91,7 +91,7 @@ impl Injection {
     pub(super) async fn can_heal(&self, i: usize) -> bool {
         let slot = &self.world().slots[i];
         let status = self.nemesis.admin().upgrade_status(&slot.name).await;
-        let paths = DataDirPaths::new(&slot.disk.root().join("data"), None);
+        let paths = DataDirPaths::new(&Files, &slot.disk.root().join("data"), None);
         status.is_ok_and(|status| status.cluster_level >= SELF_HEALING.get())
             && Record::read(&Files, &paths).times[1] == 0
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use checker::history::What;
 use checker::op::{KeyValue, LeaseTimeToLive, OPEN_END, Operation, Range, Reply};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_runtime::files::Files;
 use mainstay_store::datadir::import::import;
 use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::wal::{Wal, WalOptions};
@@ -106,7 +107,7 @@ async fn import_member(scene: &Scene, cluster: &Cluster, member: &Stopped, rng: 
     let i = scene.at(&member.name);
     let disk = &scene.world.slots[i].disk;
     let data_dir = disk.root().join("data");
-    let paths = DataDirPaths::new(&data_dir, None);
+    let paths = DataDirPaths::new(&Files, &data_dir, None);
     let written = cluster.write(member, &data_dir);
     must(written.is_ok(), format!("the files of etcd: {written:?}"))?;
     let import = |call: Option<u64>| {

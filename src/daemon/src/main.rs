@@ -23,6 +23,7 @@ use std::sync::Arc;
 use mainstay_config::{self as config, ETCD_VERSION, LogFormat, LogLevel, LogLine, LogOutput};
 use mainstay_gateway as gateway;
 use mainstay_runtime::Runtime;
+use mainstay_runtime::files::Files;
 use mainstay_runtime::tokio::{ProcessLog, Settings, Tokio, cpus, stop_signal};
 use mainstay_server::{StartError, StopReason, start};
 use mainstay_store::datadir::DataDirPaths;
@@ -198,7 +199,7 @@ async fn run(runtime: Runtime, config: config::Config) -> End {
             return End::Exit(1);
         }
     }
-    repair::mark_crashes(&DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref()));
+    repair::mark_crashes(&DataDirPaths::new(&Files, &config.data_dir, config.wal_dir.as_deref()));
     let starting = start(config, runtime);
     let mut server = tokio::select! {
         biased;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use madsim::runtime::Runtime;
 use mainstay_raft::{Entry, Payload};
+use mainstay_runtime::files::Files;
 use mainstay_store::cluster::{Change, Member};
 use mainstay_store::codec::records;
 use mainstay_store::command::{Command, DeleteRange, KeyRange, Op, Put, RequestId};
@@ -100,7 +101,7 @@ impl History {
 }
 
 fn paths(host: &Arc<HostDisk>) -> DataDirPaths {
-    DataDirPaths::new(&host.root().join("data"), None)
+    DataDirPaths::new(&Files, &host.root().join("data"), None)
 }
 
 /// Opens the active store.

@@ -75,7 +75,7 @@ impl HostDisk {
     /// Chooses one of the segments of the log.
     fn a_segment(&self, noise: u64) -> Option<PathBuf> {
         let mut found = self.files();
-        found.retain(|path| path.extension().is_some_and(|extension| extension == "raft"));
+        found.retain(|path| is_segment(path));
         let at = noise % found.len().max(1) as u64;
         found.into_iter().nth(usize::try_from(at).expect("an index fits"))
     }
@@ -169,7 +169,12 @@ impl HostDisk {
 /// preallocated one.
 pub(super) fn is_log(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    name.ends_with(".raft") || name.starts_with("spare.") || name.starts_with("new.")
+    is_segment(path) || name.starts_with("spare.") || name.starts_with("new.")
+}
+
+/// Says whether a file is a segment. Number 0 is only the barrier for older releases.
+fn is_segment(path: &Path) -> bool {
+    path.extension().is_some_and(|it| it == "raft") && !path.ends_with("0000000000000000.raft")
 }
 
 /// Flips one bit of data that is not empty. `noise` decides which one.

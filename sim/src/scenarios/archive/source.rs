@@ -9,6 +9,7 @@ use mainstay_client::Client;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::{authpb, etcdserverpb as pb};
 use mainstay_runtime::DiskFile;
+use mainstay_runtime::files::Files;
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember};
 use mainstay_store::etcdfile::Image;
@@ -244,7 +245,8 @@ impl Source {
         for (name, urls) in &members {
             world.wipe(scene.at(name)).await;
             let host = &world.slots[scene.at(name)].disk;
-            let (disk, paths) = (host.boot(), DataDirPaths::new(&host.root().join("data"), None));
+            let (disk, paths) =
+                (host.boot(), DataDirPaths::new(&Files, &host.root().join("data"), None));
             let id = bootstrap_member_id(urls, &token);
             let member =
                 NewMember { id, cluster_id, entries: entries.clone(), level: FormatLevel::NEWEST };

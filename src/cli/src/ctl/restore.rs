@@ -87,7 +87,7 @@ impl Restore {
         let (config, member) = new_member(matches, overrides)?;
         let wal_dir =
             Some(matches.string("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-        let paths = DataDirPaths::new(&config.data_dir, wal_dir.as_deref());
+        let paths = DataDirPaths::new(&*runtime.disk(), &config.data_dir, wal_dir.as_deref());
         check_room(&*runtime.disk(), &paths, &config.data_dir, wal_dir.as_deref())?;
         Ok(Self { config, member, wal_dir, bump_revision })
     }
@@ -107,7 +107,7 @@ impl Restore {
     ) -> Outcome {
         let Self { config, member, wal_dir, bump_revision } = self;
         let data_dir = config.data_dir.clone();
-        let paths = DataDirPaths::new(&data_dir, wal_dir.as_deref());
+        let paths = DataDirPaths::new(&*runtime.disk(), &data_dir, wal_dir.as_deref());
         let facts = |more: Value| {
             let mut facts = serde_json::json!({
                 "path": image.path(),

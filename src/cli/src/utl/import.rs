@@ -27,7 +27,7 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
         return Err(Failure::bad_args("import requires --data-dir"));
     }
     let wal_dir = Some(matches.string("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-    let paths = DataDirPaths::new(Path::new(data_dir), wal_dir.as_deref());
+    let paths = DataDirPaths::new(&*runtime.disk(), Path::new(data_dir), wal_dir.as_deref());
     let random = || runtime.random_u64();
     let crash_point = |name| runtime.crash_point(name);
     let log = |message: &str, fields: &serde_json::Value| {

@@ -29,7 +29,7 @@ pub(super) fn run(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u8>> {
     let [data_dir] = paths.as_slice() else {
         return Err(Failure::bad_args("rebuild command needs 1 argument: a data directory"));
     };
-    request(disk, &DataDirPaths::new(data_dir, None)).map_err(failed)?;
+    request(disk, &DataDirPaths::new(disk, data_dir, None)).map_err(failed)?;
     let text = format!(
         "The member in {} copies the state of another member at its next start. Restart it now.\n",
         data_dir.display()

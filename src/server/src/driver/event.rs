@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::reads;
 use super::requests::Proposed;
-use super::wal_writer::WalReport;
+use super::wal_writer::{WalJob, WalReport};
 use crate::common::error::ServeError;
 
 /// The members after a change. `None` means that Raft did not accept the change, so it is in no log.
@@ -81,6 +81,8 @@ pub(crate) enum Event {
     ApplyFailed(String),
     /// The WAL writer reports what is durable, or an error.
     Wal(WalReport),
+    /// A maintenance task has work for the worker of the WAL.
+    WalJob(WalJob),
     /// A file of this member was deleted, moved or replaced. The message names it.
     FilesGone(String),
     /// The worker has applied a long entry and returns the machine.

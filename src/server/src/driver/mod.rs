@@ -613,6 +613,7 @@ Event::Read { reply } => {
             }
             Event::Wal(WalReport::Read(read, entries)) => self.consensus.log_read(read, entries),
 Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
+            Event::WalJob(job) => self.consensus.wal().run(job),
             Event::FilesGone(reason) => self.fail(&reason),
             Event::Found(finding, reason) => self.member.found(finding, reason),
             Event::ApplyFinished(back) => {

@@ -9,6 +9,7 @@ use mainstay_runtime::Runtime;
 use mainstay_store::auth::Identity;
 use mainstay_store::command::{Command, Op, Outcome, Sender};
 use mainstay_store::datadir::repair::Finding;
+use mainstay_store::wal::Wal;
 use mainstay_types::{Index, NodeId, Origin};
 use tokio::sync::{mpsc, oneshot};
 
@@ -154,6 +155,14 @@ impl DriverLink {
     /// Returns the index up to which a peer's log matches, and the commit index. This member must lead.
     pub(crate) async fn progress(&self, of: NodeId) -> Result<(Option<Index>, Index), ServeError> {
         self.ask(|reply| Event::Progress { of, reply }).await
+    }
+
+    /// Runs short work on the WAL, between two batches.
+    pub(crate) async fn on_wal<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Wal) -> T + Send + 'static,
+    ) -> Result<T, ServeError> {
+        self.ask(|reply| Event::WalJob(Box::new(move |wal| drop(reply.send(Ok(work(wal))))))).await
     }
 
     /// Transfers leadership to another voter. This member must lead.

@@ -5,6 +5,7 @@
 //! - [`corruption`] compares the keys of the members.
 //! - [`repair`] decides when the member stops for a repair, and promotes members that rejoin.
 //! - [`first_level`] raises a new cluster to the format level of its stores.
+//! - [`log_folder`] renames the folder of the WAL when an upgrade is finalized.
 //! - [`health_monitor`] logs why the member cannot do its work.
 
 pub(crate) mod auto_compaction;
@@ -13,6 +14,7 @@ pub(crate) mod corruption;
 pub(crate) mod disk_monitor;
 pub(crate) mod first_level;
 pub(crate) mod health_monitor;
+pub(crate) mod log_folder;
 mod periodic;
 pub(crate) mod repair;
 

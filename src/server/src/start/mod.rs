@@ -52,7 +52,7 @@ use crate::http;
 use crate::maintenance::auto_compaction::{self, Retention};
 use crate::maintenance::corruption::{self, Check};
 use crate::maintenance::{
-    Periodic, auto_defrag, disk_monitor, first_level, health_monitor, repair,
+    Periodic, auto_defrag, disk_monitor, first_level, health_monitor, log_folder, repair,
 };
 
 mod addresses;
@@ -320,7 +320,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
     let client_listeners = listen(&runtime, &client_urls).await?;
     let metrics_listeners = listen(&runtime, &config.listen_metrics_urls).await?;
 
-    let paths = DataDirPaths::new(&config.data_dir, config.wal_dir.as_deref());
+    let paths = DataDirPaths::new(&*runtime.disk(), &config.data_dir, config.wal_dir.as_deref());
     let exists = datadir::exists(&*runtime.disk(), &paths);
     if !exists && !config.discovery_srv.is_empty() {
         let found = srv::find_members(&mut config, &runtime).await;
@@ -493,7 +493,12 @@ fn start_maintenance(
     local: &LocalMember,
     paths: &DataDirPaths,
 ) {
-    let dirs = [paths.log.clone(), paths.stores.clone()];
+    // The folder of the log can get another name while the member runs.
+    let (data_dir, wal_dir) = (config.data_dir.clone(), config.wal_dir.clone());
+    let dirs: disk_monitor::Dirs = Arc::new(move |disk| {
+        let paths = DataDirPaths::new(disk, &data_dir, wal_dir.as_deref());
+        [paths.log, paths.stores]
+    });
     let watch =
         disk_monitor::watch(runtime.clone(), local.clone(), dirs, config.auto_disarm_nospace);
     drop(runtime.spawn(Executor::Serve, "disk-space", watch));
@@ -505,6 +510,10 @@ fn start_maintenance(
     if let Some(retention) = retention {
         let compactions = auto_compaction::run(Periodic::new(local), retention);
         drop(runtime.spawn(Executor::Serve, "auto-compaction", compactions));
+    }
+    if config.wal_dir.is_none() {
+        let rename = log_folder::run(Periodic::new(local), paths.member.clone());
+        drop(runtime.spawn(Executor::Serve, "log-folder", rename));
     }
     if config.auto_defrag {
         drop(runtime.spawn(Executor::Serve, "auto-defrag", auto_defrag::run(Periodic::new(local))));

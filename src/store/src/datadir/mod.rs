@@ -4,6 +4,7 @@
 //! - [`rebuild`] replaces the state of a member with a copy from another one.
 //! - [`repair`] records what is wrong with the directory, and keeps the data from before a repair.
 //! - [`salvage`] saves the data of a member that cannot start.
+//! - [`log_folder`] gives the log a name that backup tools do not exclude.
 //! - [`presence`] notices that files of a running member are gone.
 //! - [`force_new_cluster`] makes a member the only one of its cluster.
 //!
@@ -64,6 +65,7 @@
 
 pub mod force_new_cluster;
 pub mod import;
+pub mod log_folder;
 mod markers;
 mod open_log;
 pub mod presence;
@@ -207,7 +209,7 @@ pub enum BootError {
 pub struct DataDirPaths {
     /// The directory for everything except a log in `--wal-dir`.
     pub member: PathBuf,
-    /// The log.
+    /// The log. NB: A running member may rename it ([`log_folder`]), so each start needs new paths.
     pub log: PathBuf,
     /// The generations of the store.
     pub stores: PathBuf,
@@ -215,9 +217,9 @@ pub struct DataDirPaths {
 
 impl DataDirPaths {
     /// Returns the paths in a data directory.
-    pub fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Self {
+    pub fn new(disk: &dyn Disk, data_dir: &Path, wal_dir: Option<&Path>) -> Self {
         let member = data_dir.join("member");
-        let log = wal_dir.map_or_else(|| member.join("log"), Path::to_path_buf);
+        let log = wal_dir.map_or_else(|| log_folder::find(disk, &member), Path::to_path_buf);
         Self { log, stores: member.join("store"), member }
     }
 }
@@ -332,7 +334,8 @@ pub fn is_unused(disk: &dyn Disk, dir: &Path, expected: impl Fn(&str) -> bool) -
 /// Tells whether a backup can be restored here, because no data would be lost. A start or a restore that was interrupted
 /// may have left files without data.
 pub fn is_restorable(disk: &dyn Disk, paths: &DataDirPaths) -> Result<bool, BootError> {
-    let own = ["lock", "log", "store", "store-id", FIRST_LEVEL, repair::FILE];
+    let own =
+        ["lock", log_folder::OLD, log_folder::NEW, "store", "store-id", FIRST_LEVEL, repair::FILE];
     Ok(is_unused(disk, &paths.member, |name| own.contains(&name))
         && is_unused(disk, &paths.log, wal::is_without_data)
         && read_mark(disk, paths)? != *LOG_MARK)
@@ -745,7 +748,7 @@ mod tests {
         }
         let urls: Vec<String> = urls.iter().map(|&url| url.to_owned()).collect();
         check_owner(
-            &DataDirPaths::new(Path::new("/d"), None),
+            &DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None),
             &membership,
             NodeId(own),
             (name, &urls),
@@ -767,7 +770,7 @@ mod tests {
     #[test]
     fn a_store_id_is_read_as_it_was_written_or_not_at_all() {
         let disk = MemDisk::default();
-        let paths = DataDirPaths::new(Path::new("/d"), None);
+        let paths = DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None);
         disk.create_dir_all(&paths.member).expect("a directory");
         write_store_id(&disk, &paths, 0x1234_5678_9abc_def0, NO_MARK).expect("written");
         assert_eq!(read_mark(&disk, &paths).expect("read"), *NO_MARK, "there is no log yet");
@@ -806,7 +809,7 @@ mod tests {
     fn etcds_data_is_rejected_and_left_alone() {
         for path in ["member/wal/0000000000000000-0000000000000000.wal", "member/snap/db"] {
             let disk = MemDisk::default();
-            let paths = DataDirPaths::new(Path::new("/d"), None);
+            let paths = DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None);
             let path = Path::new("/d").join(path);
             disk.create_dir_all(path.parent().expect("a directory")).expect("made");
             disk.open(&path, OpenMode::CreateNew).expect("made");
@@ -815,7 +818,7 @@ mod tests {
             assert!(!disk.exists(&paths.log), "nothing was made");
         }
         let disk = MemDisk::default();
-        reject_foreign(&disk, &DataDirPaths::new(Path::new("/d"), None))
+        reject_foreign(&disk, &DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None))
             .expect("an empty disk is fresh");
     }
 
@@ -839,7 +842,7 @@ mod tests {
     #[test]
     fn an_interrupted_restore_is_not_started_and_can_be_repeated() {
         for wal_dir in [None, Some(Path::new("/w"))] {
-            let paths = DataDirPaths::new(Path::new("/d"), wal_dir);
+            let paths = DataDirPaths::new(&MemDisk::default(), Path::new("/d"), wal_dir);
             let volumes = MemDisk::default();
             for file in ["/d/lost+found/1", "/w/lost+found/1"] {
                 volumes.put(Path::new(file), Vec::new());
@@ -866,7 +869,8 @@ mod tests {
                     restore_into(&lost, &paths).expect("it is repeated");
                     assert!(exists(&lost, &paths) && !is_restorable(&lost, &paths).expect("read"));
                     if wal_dir.is_some() {
-                        let forgotten = DataDirPaths::new(Path::new("/d"), None);
+                        let forgotten =
+                            DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None);
                         let error =
                             check_fresh(&lost, &forgotten).expect_err("its log is elsewhere");
                         assert!(matches!(error, BootError::LogGone { .. }), "{error}");
@@ -884,7 +888,7 @@ mod tests {
     fn a_directory_whose_log_is_gone_is_not_bootstrapped_again() {
         let disk = mainstay_runtime::files::Files;
         let dir = tempfile::tempdir().expect("dir");
-        let paths = DataDirPaths::new(dir.path(), None);
+        let paths = DataDirPaths::new(&disk, dir.path(), None);
         let _lock = take(&disk, &paths).expect("nobody has it");
         check_fresh(&disk, &paths).expect("an empty directory");
         write_store_id(&disk, &paths, 7, NO_MARK).expect("written");
@@ -899,7 +903,8 @@ mod tests {
     #[test]
     fn nothing_replaces_a_store_whose_log_and_mark_are_lost() {
         for id in [None, Some(&b""[..]), Some(b"0000000000000007\nlof\n")] {
-            let (disk, paths) = (MemDisk::default(), DataDirPaths::new(Path::new("/d"), None));
+            let (disk, paths) =
+                (MemDisk::default(), DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None));
             disk.put(&paths.stores.join("0000000000000001/data.mdb"), vec![1]);
             disk.put(&paths.member.join("snap/db"), vec![1]);
             id.inspect(|id| disk.put(&store_id_path(&paths), id.to_vec()));

@@ -197,7 +197,9 @@ pub(super) fn quarantine(
 /// any quarantine is left.
 pub fn release(disk: &dyn Disk, paths: &DataDirPaths, free_bytes_min: u64) -> io::Result<bool> {
     let mut is_left = false;
-    for dir in [&paths.log, &paths.stores].map(|dir| dir.join(QUARANTINE)) {
+    // The member may have renamed the folder of its log since the start.
+    let renamed = paths.member.join(super::log_folder::NEW);
+    for dir in [&paths.log, &renamed, &paths.stores].map(|dir| dir.join(QUARANTINE)) {
         if disk.exists(&dir) && disk.free_bytes(&dir)? <= free_bytes_min {
             tracing::info!(path = %dir.display(), "deleting the data from before the last repair");
             disk.remove_dir_all(&dir)?;
@@ -213,7 +215,8 @@ mod tests {
     use crate::storage::tests::disk::MemDisk;
 
     fn directory() -> (MemDisk, DataDirPaths) {
-        let (disk, paths) = (MemDisk::default(), DataDirPaths::new(Path::new("/d"), None));
+        let disk = MemDisk::default();
+        let paths = DataDirPaths::new(&disk, Path::new("/d"), None);
         disk.create_dir_all(&paths.member).expect("a directory");
         (disk, paths)
     }

@@ -132,7 +132,7 @@ impl Source {
         let paths = path
             .ancestors()
             .filter(|dir| *dir == path || path.starts_with(dir.join("member")))
-            .map(|dir| DataDirPaths::new(dir, wal_dir))
+            .map(|dir| DataDirPaths::new(disk, dir, wal_dir))
             .find(|paths| disk.exists(&paths.stores));
         // Locking would create a missing file. Other errors are expected on a read-only volume.
         let lock = paths.as_ref().map(|paths| paths.member.join("lock"));

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use mainstay_runtime::{Disk, OpenMode};
 use mainstay_types::{ClusterId, LogPosition, NodeId};
 
-use super::{BootError, DataDirPaths, io};
+use super::{BootError, DataDirPaths, io, log_folder};
 use crate::storage::{Storage, generations};
 use crate::wal::{HardState, Wal, WalBatch, WalOptions, WalRecord, is_segment};
 
@@ -69,7 +69,8 @@ pub enum Progress {
 
 /// Returns the directory of etcd's write-ahead log.
 pub fn etcd_log(paths: &DataDirPaths) -> PathBuf {
-    let is_default = paths.log == paths.member.join("log");
+    let is_default =
+        [log_folder::OLD, log_folder::NEW].iter().any(|name| paths.log == paths.member.join(name));
     if is_default { paths.member.join("wal") } else { paths.log.clone() }
 }
 
@@ -326,7 +327,7 @@ mod tests {
 
     fn etcd() -> (MemDisk, DataDirPaths) {
         let disk = MemDisk::default();
-        let paths = DataDirPaths::new(Path::new("/d"), None);
+        let paths = DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None);
         let wal = paths.member.join("wal");
         for dir in [&wal, &paths.log, &paths.stores] {
             disk.create_dir_all(dir).expect("made");

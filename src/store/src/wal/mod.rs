@@ -91,7 +91,7 @@ use preallocate::PreallocatedFiles;
 pub use read_back::ReadJob;
 use read_back::Spans;
 use record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, SegmentHeader, TERMINATOR};
-pub use record::{HardState, Mark, Metadata, WalRecord};
+pub use record::{HardState, Mark, Metadata, WalRecord, unreadable_segment};
 use recover::Tail;
 pub use recover::{Recovered, salvage};
 pub use skip::Suffix;
@@ -476,7 +476,17 @@ impl Wal {
     /// Returns the job that prepares the next segment, or `None` if one is ready. The caller must run it on a
     /// different worker than the log.
     pub fn preallocate_job(&self) -> Option<PreallocateJob> {
-        self.preallocated.job(&*self.disk, &self.dir, self.options.segment_bytes)
+        self.preallocated.job(&*self.disk, self.options.segment_bytes)
+    }
+
+    /// Renames the directory of the log. The caller makes the new name durable.
+    pub fn move_to(&mut self, dir: &Path) -> io::Result<()> {
+        if self.dir != dir {
+            self.preallocated.rename_dir(&*self.disk, dir)?;
+            let number = self.segments.back().expect("one is being written").number;
+            (self.dir, self.current.path) = (dir.to_owned(), segment_path(dir, number));
+        }
+        Ok(())
     }
 
     /// Checks that the next start would find all segments. After an error, the log rejects all writes.

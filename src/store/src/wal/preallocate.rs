@@ -29,6 +29,8 @@ const ATTEMPTS_PASSED_OVER: u32 = 1000;
 #[derive(Clone)]
 pub(super) struct PreallocatedFiles {
     pool: Arc<Mutex<Pool>>,
+    /// The directory of the log. A job holds this lock while it uses a name in the directory.
+    dir: Arc<Mutex<PathBuf>>,
 }
 
 struct Pool {
@@ -59,11 +61,27 @@ impl PreallocatedFiles {
                 disk.remove_file(&path).at(&path)?;
             }
         }
-        Ok(Self { pool: Arc::new(Mutex::new(pool)) })
+        Ok(Self { pool: Arc::new(Mutex::new(pool)), dir: Arc::new(Mutex::new(dir.to_owned())) })
     }
 
     fn pool(&self) -> std::sync::MutexGuard<'_, Pool> {
         self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn dir(&self) -> std::sync::MutexGuard<'_, PathBuf> {
+        self.dir.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Renames the directory. A running job continues under the new name.
+    pub(super) fn rename_dir(&self, disk: &dyn Disk, to: &Path) -> std::io::Result<()> {
+        let mut dir = self.dir();
+        disk.sync_dir(&dir)?;
+        disk.rename(&dir, to)?;
+        to.clone_into(&mut dir);
+        for path in &mut self.pool().ready {
+            *path = to.join(path.file_name().expect("a file has a name"));
+        }
+        Ok(())
     }
 
     /// Takes a preallocated file.
@@ -104,7 +122,7 @@ impl PreallocatedFiles {
     }
 
     /// Returns the job that preallocates a file. Returns `None` if a file is ready or a job is running.
-    pub(super) fn job(&self, disk: &dyn Disk, dir: &Path, bytes: u64) -> Option<PreallocateJob> {
+    pub(super) fn job(&self, disk: &dyn Disk, bytes: u64) -> Option<PreallocateJob> {
         let mut pool = self.pool();
         if pool.making || !pool.ready.is_empty() {
             return None;
@@ -118,7 +136,7 @@ impl PreallocatedFiles {
         let n = pool.next - 1;
         drop(pool);
         let preallocated = self.clone();
-        Some(PreallocateJob { preallocated, disk: disk.share(), dir: dir.to_owned(), n, bytes })
+        Some(PreallocateJob { preallocated, disk: disk.share(), n, bytes })
     }
 }
 
@@ -127,7 +145,6 @@ impl PreallocatedFiles {
 pub struct PreallocateJob {
     preallocated: PreallocatedFiles,
     disk: Arc<dyn Disk>,
-    dir: PathBuf,
     n: u64,
     bytes: u64,
 }
@@ -137,8 +154,9 @@ impl PreallocateJob {
     /// log, which continues without it. A failed attempt deletes its file, because it would take space
     /// that is needed.
     pub fn run(self) -> Result<bool, WalError> {
-        let path = self.dir.join(format!("new.{}", self.n));
-        let made = self.make(&path);
+        let name = format!("new.{}", self.n);
+        let made = self.make(&name);
+        let path = self.preallocated.dir().join(name);
         if !matches!(made, Ok(true)) {
             self.preallocated.pool().passed_over = ATTEMPTS_PASSED_OVER;
         }
@@ -149,13 +167,15 @@ impl PreallocateJob {
         made
     }
 
-    fn make(&self, path: &Path) -> Result<bool, WalError> {
-        let free = self.disk.free_bytes(&self.dir).at(&self.dir)?;
+    fn make(&self, name: &str) -> Result<bool, WalError> {
+        let dir = self.preallocated.dir();
+        let free = self.disk.free_bytes(&dir).at(&dir)?;
         if free < self.bytes + LEAVES_FREE || buggify!("preallocation_finds_no_room") {
             return Ok(false);
         }
-        let path = path.to_path_buf();
+        let path = dir.join(name);
         let file = self.disk.open(&path, OpenMode::Create).at(&path)?;
+        drop(dir);
         let zeros = vec![0; ZEROS];
         let mut offset = 0;
         while offset < self.bytes {
@@ -164,9 +184,10 @@ impl PreallocateJob {
             file.sync_data().at(&path)?;
             offset += u64::try_from(len).expect("a length fits 64 bits");
         }
-        let ready_file = self.dir.join(format!("spare.{}", self.n));
-        self.disk.rename(&path, &ready_file).at(&path)?;
-        self.disk.sync_dir(&self.dir).at(&self.dir)?;
+        let dir = self.preallocated.dir();
+        let ready_file = dir.join(format!("spare.{}", self.n));
+        self.disk.rename(&dir.join(name), &ready_file).at(&path)?;
+        self.disk.sync_dir(&dir).at(&dir)?;
         self.preallocated.pool().ready.push(ready_file);
         Ok(true)
     }

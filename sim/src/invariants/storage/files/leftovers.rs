@@ -32,6 +32,8 @@ impl Inventory {
             match parts.as_slice() {
                 ["lock" | "store-id" | "level-3"] | ["log", "lock"] | ["store", "CURRENT"] => {}
                 ["repair"] | [_, "quarantine", ..] => {}
+                // After the log was renamed, a barrier keeps older releases from starting.
+                ["raft", "lock"] | ["log", "0000000000000000.raft"] => {}
                 // After an import, the files of etcd stay, and keep etcd from starting.
                 ["taken-over"] | ["snap", "db"] => {}
                 ["snap", "db.before-import"] | ["snap", "db", "README"] => {}
@@ -41,9 +43,9 @@ impl Inventory {
                 ["store", generation, "data.mdb" | "lock.mdb"] if hex(generation).is_some() => {
                     found.generations.insert((*generation).to_owned());
                 }
-                ["log", name] if name.starts_with("spare.") => found.spares += 1,
-                ["log", name] if name.starts_with("new.") => found.being_filled += 1,
-                ["log", name] => match name.strip_suffix(".raft").and_then(hex) {
+                ["log" | "raft", name] if name.starts_with("spare.") => found.spares += 1,
+                ["log" | "raft", name] if name.starts_with("new.") => found.being_filled += 1,
+                ["log" | "raft", name] => match name.strip_suffix(".raft").and_then(hex) {
                     Some(number) => found.segments.push(number),
                     None => found.unknown.push(file.clone()),
                 },
