@@ -635,6 +635,7 @@ impl World {
             let gate = "--feature-gates=CompactHashCheck=true";
             let flags = ["--corrupt-check-time=2s", "--compact-hash-check-time=3s", gate];
             args.extend(flags.map(str::to_owned));
+            args.push("--scrub-interval=4s".to_owned());
         }
         if let Some(files) = &self.tls {
             for side in ["", "peer-"] {

@@ -367,6 +367,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("distributed-tracing-service-name", TRACING, Text(|r| &mut r.distributed_tracing_service_name), Fills("tracing"), "Name of the service in traces."),
     flag("distributed-tracing-instance-id", TRACING, Text(|r| &mut r.distributed_tracing_instance_id), Fills("tracing"), "Id of this member in traces."),
     flag("distributed-tracing-sampling-rate", TRACING, Int(|r| &mut r.distributed_tracing_sampling_rate), Fills("tracing"), "Number of sampled spans out of a million."),
+    flag("scrub-interval", MAINTENANCE, Duration(|r| &mut r.scrub_interval), Fills("scrub_interval"), "Interval at which the member reads its store and its log from the disk to find damage; 0 means never."),
     flag("corrupt-check-time", MAINTENANCE, Duration(|r| &mut r.corrupt_check_time), Fills("corrupt_check_time"), "Interval at which the members compare their data; 0 means never. It grows if hashing would take more than 2% of the time."),
     flag("compact-hash-check-time", MAINTENANCE, Duration(|r| &mut r.compact_hash_check_time), Fills("compact_hash_check_time"), "Interval at which the members compare the hashes of their compactions."),
     flag("compaction-batch-limit", MAINTENANCE, Int(|r| &mut r.compaction_batch_limit), Fills("compaction_batch_limit"), "Number of revisions that one step of a compaction removes; 0 means the default."),

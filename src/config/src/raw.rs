@@ -180,6 +180,7 @@ raw! {
     distributed_tracing_service_name: String = "etcd",
     distributed_tracing_instance_id: String = "",
     distributed_tracing_sampling_rate: i64 = 0,
+    scrub_interval: Nanoseconds = 86_400 * SECOND,
     corrupt_check_time: Nanoseconds = 300 * SECOND,
     compact_hash_check_time: Nanoseconds = 60 * SECOND,
     compaction_batch_limit: i64 = 0,

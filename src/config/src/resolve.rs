@@ -302,6 +302,7 @@ fn assemble(
         auto_compaction,
         compaction_batch_limit: or_default(raw.compaction_batch_limit, 1_000),
         compaction_sleep_interval: or_millis(raw.compaction_sleep_interval, 10),
+        scrub_interval: duration_or_none(raw.scrub_interval),
         corrupt_check_time: duration_or_none(raw.corrupt_check_time),
         compact_hash_check_time: duration(raw.compact_hash_check_time),
         watch_progress_notify_interval: or_millis(progress, 600_000),

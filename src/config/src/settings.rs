@@ -160,6 +160,8 @@ pub struct Config {
     pub compaction_sleep_interval: Duration,
     /// The interval at which the members compare all their keys. `None` means never.
     pub corrupt_check_time: Option<Duration>,
+    /// The time between two scrubs of the disk, if there are any.
+    pub scrub_interval: Option<Duration>,
     /// The interval at which they compare the hashes of their compactions, if the feature gate is on.
     pub compact_hash_check_time: Duration,
     /// The interval between progress reports to watchers without events.

@@ -149,6 +149,19 @@ pub struct WatchResponses {
     pub progress: Histogram,
 }
 
+/// The work of the scrubber.
+#[derive(Debug, Default)]
+pub struct Scrubs {
+    /// The bytes of the store that the current scrub has not compared yet.
+    pub remaining_bytes: Gauge,
+    /// The Unix time at which the last complete scrub ended, or 0.
+    pub completed: Gauge,
+    /// How often it has found the store damaged.
+    pub store_findings: Counter,
+    /// How often it has found a segment of the WAL damaged.
+    pub wal_findings: Counter,
+}
+
 /// The work of physical compactions.
 #[derive(Debug)]
 pub struct Compactions {
@@ -190,6 +203,8 @@ pub struct Metrics {
     pub defragmentation: Histogram,
     /// The number of defragmentations that are running.
     pub defragmentations: Gauge,
+    /// The work of the scrubber.
+    pub scrubs: Scrubs,
     /// Backups for clients, and snapshots for members.
     pub backup: Histogram,
     /// Physical compactions.
@@ -278,6 +293,7 @@ impl Metrics {
             certificates: Family::default(),
             defragmentation: Histogram::new(DEFRAGMENTATION),
             defragmentations: Gauge::default(),
+            scrubs: Scrubs::default(),
             backup: Histogram::new(BACKUP),
             compactions: Compactions {
                 step: Histogram::new(COMPACTION_STEP),

@@ -1,7 +1,7 @@
 //! The file system of the kernel. This is the production implementation of the runtime's disk.
 //!
 //! Each call makes one or two system calls on the calling thread. Only the owner can read the files. Left out:
-//! preallocation (the WAL writes zeros itself), memory maps, and direct I/O.
+//! preallocation (the WAL writes zeros itself) and memory maps.
 
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
@@ -29,6 +29,15 @@ impl Disk for Files {
             OpenMode::CreateNew => options.write(true).create_new(true),
         };
         Ok(Box::new(options.open(path)?))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn open_uncached(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        use rustix::fs::{OFlags, fcntl_setfl};
+        let file = std::fs::File::open(path)?;
+        // Some file systems have no direct I/O.
+        let is_direct = fcntl_setfl(&file, OFlags::DIRECT).is_ok();
+        Ok(if is_direct { Box::new(Direct(file)) } else { Box::new(file) })
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -164,9 +173,66 @@ impl DiskFile for std::fs::File {
     }
 }
 
+/// A file that is open for reading with `O_DIRECT`, which needs aligned offsets and buffers.
+#[cfg(target_os = "linux")]
+struct Direct(std::fs::File);
+
+#[cfg(target_os = "linux")]
+impl DiskFile for Direct {
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        use rustix::fs::{OFlags, fcntl_setfl};
+        const ALIGN: usize = 4096;
+        let skipped = usize::try_from(offset % ALIGN as u64).expect("less than a block");
+        let len = (skipped + buf.len()).next_multiple_of(ALIGN);
+        let mut memory = vec![0; len + ALIGN];
+        let start = memory.as_ptr().addr().wrapping_neg() % ALIGN;
+        let blocks = &mut memory[start..][..len];
+        match DiskFile::read_at(&self.0, blocks, offset - skipped as u64) {
+            // The file system needs a larger alignment, or it rejects the odd end of the file.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                fcntl_setfl(&self.0, OFlags::empty())?;
+                DiskFile::read_at(&self.0, buf, offset)
+            }
+            read => {
+                let len = read?.saturating_sub(skipped).min(buf.len());
+                buf[..len].copy_from_slice(&blocks[skipped..][..len]);
+                Ok(len)
+            }
+        }
+    }
+
+    fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
+        DiskFile::write_at(&self.0, buf, offset)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn uncached_reads_need_no_alignment() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let bytes: Vec<u8> = (0..=250).cycle().take(10_001).collect();
+        std::fs::write(&file, &bytes).expect("written");
+        let (uncached, mut buf) = (Files.open_uncached(file.path()).expect("open"), [0; 5000]);
+        for (offset, len) in [(0, 5000), (4095, 5000), (9000, 1001), (10_001, 0)] {
+            assert_eq!(uncached.read_at(&mut buf, offset as u64).expect("read"), len);
+            assert_eq!(buf[..len], bytes[offset..][..len]);
+        }
+    }
 
     #[test]
     fn a_lock_is_exclusive_until_it_is_dropped() {

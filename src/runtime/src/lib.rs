@@ -487,6 +487,11 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens a file. The name of a new file is durable only after [`Disk::sync_dir`].
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>>;
 
+    /// Opens a file for reads that bypass the page cache. Where that is impossible, they use it.
+    fn open_uncached(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+        self.open(path, OpenMode::Read)
+    }
+
     /// Returns the names in a directory in sorted order.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 

@@ -340,6 +340,24 @@ fn disk(page: &mut Page, local: &LocalMember) {
         "1 while the store is being defragmented.",
         metrics.defragmentations.get(),
     );
+    let scrubs = &metrics.scrubs;
+    page.gauge(
+        "mainstay_scrub_remaining_bytes",
+        "Bytes of the store that the current scrub has not compared with the disk yet.",
+        scrubs.remaining_bytes.get(),
+    );
+    page.gauge(
+        "mainstay_scrub_completed_timestamp_seconds",
+        "When the last complete scrub ended, or 0.",
+        scrubs.completed.get(),
+    );
+    page.family(
+        ("mainstay_scrub_findings_total", "counter", "Damage that scrubs have found."),
+        [
+            ([("part", "store")], scrubs.store_findings.get()),
+            ([("part", "wal")], scrubs.wal_findings.get()),
+        ],
+    );
     if let Some(free) = local.disk_space().free_bytes() {
         page.gauge("mainstay_disk_free_bytes", "Bytes free for log and store.", free);
         let short = u8::from(local.disk_space().is_short());

@@ -6,6 +6,7 @@
 //! - [`repair`] decides when the member stops for a repair, and promotes members that rejoin.
 //! - [`first_level`] raises a new cluster to the format level of its stores.
 //! - [`log_folder`] renames the folder of the WAL when an upgrade is finalized.
+//! - [`scrub`] finds and repairs damage on the disk.
 //! - [`health_monitor`] logs why the member cannot do its work.
 
 pub(crate) mod auto_compaction;
@@ -17,5 +18,6 @@ pub(crate) mod health_monitor;
 pub(crate) mod log_folder;
 mod periodic;
 pub(crate) mod repair;
+pub(crate) mod scrub;
 
 pub(crate) use periodic::Periodic;

@@ -51,6 +51,7 @@ use crate::frontend::LocalMember;
 use crate::http;
 use crate::maintenance::auto_compaction::{self, Retention};
 use crate::maintenance::corruption::{self, Check};
+use crate::maintenance::scrub::Scrubber;
 use crate::maintenance::{
     Periodic, auto_defrag, disk_monitor, first_level, health_monitor, log_folder, repair,
 };
@@ -515,6 +516,13 @@ fn start_maintenance(
         let rename = log_folder::run(Periodic::new(local), paths.member.clone());
         drop(runtime.spawn(Executor::Serve, "log-folder", rename));
     }
+    let scrubber = Scrubber::new(
+        Periodic::new(local),
+        &paths.member,
+        config.scrub_interval,
+        config.auto_repair,
+    );
+    drop(runtime.spawn(Executor::Serve, "scrub", scrubber.run()));
     if config.auto_defrag {
         drop(runtime.spawn(Executor::Serve, "auto-defrag", auto_defrag::run(Periodic::new(local))));
     }

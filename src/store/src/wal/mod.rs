@@ -72,12 +72,14 @@ mod preallocate;
 mod read_back;
 mod record;
 mod recover;
+mod scrub;
 mod skip;
 #[cfg(test)]
 mod tests;
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -94,6 +96,7 @@ use record::{ALIGN, BATCH_HEADER, BatchHeader, SEGMENT_HEADER, SegmentHeader, TE
 pub use record::{HardState, Mark, Metadata, WalRecord, unreadable_segment};
 use recover::Tail;
 pub use recover::{Recovered, salvage};
+pub use scrub::ScrubJob;
 pub use skip::Suffix;
 
 /// The settings of the log.
@@ -147,6 +150,8 @@ pub struct Wal {
     spans: Spans,
     /// The segments with this entry and later ones are not recycled.
     retained: Option<Index>,
+    /// The segments up to this number are neither retained nor recycled ([`Wal::retire`]).
+    retired: u64,
     /// The first position of each term among the entries after the mark. The first element may be before the
     /// mark.
     terms: VecDeque<LogPosition>,
@@ -240,6 +245,7 @@ impl Wal {
             pending_max: Index(0),
             spans: Spans::default(),
             retained: None,
+            retired: 0,
             terms: VecDeque::new(),
             preallocated,
             poisoned: None,
@@ -288,6 +294,7 @@ impl Wal {
             pending_max: Index(0),
             spans: Spans::default(),
             retained: None,
+            retired: 0,
             terms,
             preallocated,
             poisoned: None,
@@ -450,11 +457,16 @@ impl Wal {
         let mut count = 0;
         while self.segments.len() > 1
             && self.segments[0].max <= self.synced.marked()
-            && self.retained.is_none_or(|from| self.segments[0].max < from)
+            && (self.segments[0].number <= self.retired
+                || self.retained.is_none_or(|from| self.segments[0].max < from))
         {
             let path = segment_path(&self.dir, self.segments[0].number);
             let bytes = self.options.segment_bytes;
-            let result = self.preallocated.recycle(&*self.disk, &self.dir, &path, bytes);
+            let result = if self.segments[0].number <= self.retired {
+                self.disk.remove_file(&path).and_then(|()| self.disk.sync_dir(&self.dir)).at(&path)
+            } else {
+                self.preallocated.recycle(&*self.disk, &self.dir, &path, bytes)
+            };
             self.keep(result)?;
             self.spans.recycled(self.segments[0].number);
             self.segments.pop_front();
@@ -477,6 +489,31 @@ impl Wal {
     /// different worker than the log.
     pub fn preallocate_job(&self) -> Option<PreallocateJob> {
         self.preallocated.job(&*self.disk, self.options.segment_bytes)
+    }
+
+    /// Returns the numbers of the segments.
+    pub fn segment_numbers(&self) -> RangeInclusive<u64> {
+        self.segments[0].number..=self.segments.back().expect("one is being written").number
+    }
+
+    /// Returns the job that verifies a segment on the disk, unless the segment is gone.
+    pub fn scrub_job(&self, number: u64) -> Option<ScrubJob> {
+        let numbers = self.segment_numbers();
+        let end = (number == *numbers.end()).then_some((self.seq, self.chain));
+        let (disk, dir) = (self.disk.clone(), self.dir.clone());
+        numbers.contains(&number).then_some(ScrubJob { disk, dir, number, end, reading: None })
+    }
+
+    /// Stops writing to a damaged segment. The first trim that passes it deletes it.
+    pub fn retire(&mut self, number: u64) -> Result<(), WalError> {
+        self.retired = self.retired.max(number);
+        if number == *self.segment_numbers().end() {
+            // The next batch does not fit, so it begins a segment, which repeats the hard state.
+            self.current.end = self.current.tail;
+            record::put_metadata(&mut self.pending, &self.metadata);
+            self.records += 1;
+        }
+        self.sync().and_then(|()| self.seal())
     }
 
     /// Renames the directory of the log. The caller makes the new name durable.

@@ -294,7 +294,7 @@ impl Segment {
         Ok(segment)
     }
 
-    fn check_length(&self) -> Result<(), WalError> {
+    pub(super) fn check_length(&self) -> Result<(), WalError> {
         if self.window.len < self.header.len() {
             return Err(self.corruption(self.window.len, "the file ends here, and once was longer"));
         }
@@ -308,7 +308,14 @@ impl Segment {
         number: u64,
     ) -> Result<Self, WalError> {
         let path = segment_path(dir, number);
-        let file = disk.open(&path, OpenMode::Read).at(&path)?;
+        Self::new(disk.open(&path, OpenMode::Read).at(&path)?, path, number)
+    }
+
+    pub(super) fn new(
+        file: Box<dyn DiskFile>,
+        path: PathBuf,
+        number: u64,
+    ) -> Result<Self, WalError> {
         let mut window = Window::new(file).at(&path)?;
         // A segment gets its name only after its header is durable, so the header cannot be incomplete.
         match SegmentHeader::decode(window.bytes(0, SEGMENT_HEADER).at(&path)?) {
@@ -320,7 +327,7 @@ impl Segment {
         }
     }
 
-    fn corruption(&self, offset: u64, what: &'static str) -> WalError {
+    pub(super) fn corruption(&self, offset: u64, what: &'static str) -> WalError {
         WalError::Corruption { segment: self.path.clone(), offset, what }
     }
 
@@ -507,7 +514,7 @@ struct Window {
     unreadable: Option<u64>,
 }
 
-const WINDOW: usize = 1 << 20;
+pub(super) const WINDOW: usize = 1 << 20;
 
 /// The size of the blocks that are searched together, and that a disk fails to read together.
 const BLOCK: usize = 4096;

@@ -39,6 +39,7 @@ impl Inventory {
                 ["snap", "db.before-import"] | ["snap", "db", "README"] => {}
                 ["wal", name] if name.ends_with(".wal") => {}
                 ["snap", name] if name.ends_with(".snap") => {}
+                ["scrub"] => {}
                 ["store", "CURRENT.new"] => found.switches += 1,
                 ["store", generation, "data.mdb" | "lock.mdb"] if hex(generation).is_some() => {
                     found.generations.insert((*generation).to_owned());

@@ -228,3 +228,32 @@ fn arbitrary_bytes_are_rejected_without_a_panic() {
         }
     }
 }
+
+#[test]
+fn a_scrub_finds_a_damaged_or_lost_batch_and_a_trim_removes_it() {
+    let damaged = |log: &Wal| -> Vec<u64> {
+        let fails = |number: &u64| {
+            let mut job = log.scrub_job(*number).expect("the segment is there");
+            let mut steps = std::iter::repeat_with(|| job.step());
+            matches!(steps.find(|step| !matches!(step, Ok(false))), Some(Err(_)))
+        };
+        log.segment_numbers().filter(fails).collect()
+    };
+    let disk = MemDisk::default();
+    let mut s = Session::create(&disk, OPTIONS).expect("created");
+    for index in 1..=7 {
+        s.append(&[entry(index, 1, 1000)]).and_then(|()| s.sync()).expect("synced");
+        s.log().seal().expect("sealed");
+    }
+    let stale = disk.read(&segment(3));
+    s.append(&[entry(8, 1, 10)]).and_then(|()| s.sync()).expect("synced");
+    assert!(damaged(s.log()).is_empty());
+    disk.flip(&segment(1), 2000, 0);
+    disk.put(&segment(3), stale);
+    assert_eq!(damaged(s.log()), [1, 3]);
+    s.log().retain(Some(Index(1)));
+    s.log().retire(3).expect("a segment begins");
+    s.trim(8).and_then(|()| s.sync()).and_then(|()| s.trim(8)).expect("trimmed");
+    assert_eq!(files(&disk), [segment(4)], "no damaged file is recycled");
+    assert_eq!(Model::of(&reopen(&disk.copy()).expect("opened")), s.synced);
+}

@@ -1,0 +1,85 @@
+#!/usr/bin/env python3
+"""The disk damages the store and the log beneath a warm page cache. The scrub finds it, and a single member repairs itself."""
+import glob
+import mmap
+import os
+import re
+import subprocess
+import sys
+import time
+import urllib.request
+
+# The mount ends with this namespace.
+if os.geteuid() == 0 and "SCRUB_HAS_NAMESPACE" not in os.environ and subprocess.run(["unshare", "-m", "true"]).returncode == 0:
+    os.execvpe("unshare", ["unshare", "-m", sys.executable, *sys.argv], {**os.environ, "SCRUB_HAS_NAMESPACE": "1"})
+
+from harness import Member, b64, check, dir, end, skip
+
+image, disk = f"{dir}/image", f"{dir}/disk"
+mount = f"mount -o loop {image} {disk}"
+create = f"mkdir {disk} && truncate -s 200M {image} && mkfs.ext4 -q -b 4096 {image} && {mount}"
+if "SCRUB_HAS_NAMESPACE" not in os.environ or subprocess.run(create, shell=True).returncode:
+    skip("damage beneath the page cache", "this user cannot mount a loop device")
+    end()
+
+
+def start(*flags):
+    return Member("--data-dir", f"{disk}/data", "--scrub-interval=1s", *flags)
+
+
+def metric(name):
+    page = urllib.request.urlopen(f"{member.url}/metrics").read().decode()
+    return int(re.search(f"^{re.escape(name)} (.*)", page, re.M)[1])
+
+
+def findings():
+    return [metric(f'mainstay_scrub_findings_total{{part="{part}"}}') for part in ("store", "wal")]
+
+
+def await_scrubs(count, meanwhile=lambda: time.sleep(0.1)):
+    seen, deadline = set(), time.time() + 120
+    while len(seen) <= count:
+        assert time.time() < deadline, f"the scrub hangs {metric('mainstay_scrub_remaining_bytes')} bytes before its end"
+        seen.add(metric("mainstay_scrub_completed_timestamp_seconds"))
+        meanwhile()
+
+
+def files():
+    return set(glob.glob(f"{disk}/data/member/raft/*.raft") + glob.glob(f"{disk}/data/member/store/*/data.mdb"))
+
+
+def damage(key):
+    """Writes a value, and changes each copy of it on the disk. Returns the files that have one."""
+    values[key] = os.urandom(3000)
+    member.put(key, values[key])
+    await_scrubs(3)
+    with open(image, "r+b") as file, mmap.mmap(file.fileno(), 0) as sectors:
+        for part in values[key][500:516], values[key][2500:2516]:
+            while (at := sectors.find(part)) >= 0:
+                sectors[at] ^= 1
+    return files()
+
+
+values = {}
+member = start()
+await_scrubs(5, lambda: member.put(f"busy/{os.urandom(1).hex()}", os.urandom(2000)))
+check("writes cause no finding", findings() == [0, 0], findings())
+
+damaged = damage("repaired")
+await_scrubs(3)
+check("the scrub finds each damage once", findings() == [1, 1], findings())
+check("the damaged files are gone", not damaged & files(), files())
+
+member.process.kill()
+member.process.wait()
+subprocess.run(f"umount {disk} && {mount}", shell=True, check=True)
+member = start("--auto-repair=false")
+found = member.post("kv/range", {"key": b64("repaired")})
+check("the disk has the value again", found["kvs"][0]["value"] == b64(values["repaired"]))
+
+damaged = damage("reported")
+await_scrubs(2)
+check("without --auto-repair, the scrub only reports", all(findings()) and damaged == files(), findings())
+member.stop()
+subprocess.run(["umount", disk], check=True)
+end()
