@@ -498,6 +498,7 @@ pub fn boot(
     let options = MachineOptions { cluster_id: ClusterId(recovered.metadata.cluster) };
     let loaded = storage.loaded();
     let machine = Machine::open(storage, options)?;
+    crate::machine::verify::at_start(&machine.reader()).map_err(StorageError::from)?;
     let applied = machine.applied();
     info!(index = applied.index.0, term = applied.term.0, "restore consistentIndex");
 

@@ -53,6 +53,7 @@ pub mod snapshot;
 mod tables;
 #[cfg(test)]
 mod tests;
+pub mod verify;
 
 use std::sync::Arc;
 

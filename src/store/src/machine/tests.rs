@@ -8,6 +8,7 @@ mod properties;
 mod scripts;
 mod senders;
 mod snapshots;
+mod stale_pages;
 
 use std::ops::Bound;
 use std::sync::Arc;

@@ -200,7 +200,7 @@ fn next_event(
 
 /// Checks the place of a row that follows `last`. Above the compact revision, revisions have no gap, and the sub numbers
 /// of their rows begin with 0 and have no gap.
-fn check_place(
+pub(super) fn check_place(
     id: RowId,
     last: Option<RowId>,
     start: Revision,

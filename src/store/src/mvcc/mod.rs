@@ -31,6 +31,7 @@
 //! | `counts`, `recent`, `counting` | the number of keys in a range without a walk, now and at older revisions |
 //! | `count_check` | compares a walk with the counts, so that no key is missed |
 //! | `rebuild`, `foreign` | the index for rows from a peer; rows in etcd's form, for backups |
+//! | `verify` | compares the rows, the index and the counts with each other |
 //! | `inspect` | decodes stored rows for tools that read the tables of a stopped member |
 //!
 //! **Invariants**
@@ -73,6 +74,7 @@ mod scan;
 mod sorting;
 mod store;
 mod txn;
+pub(crate) mod verify;
 mod write;
 
 #[cfg(test)]

@@ -39,6 +39,9 @@ pub enum Corruption {
     /// The newest state of a key has a wrong checksum or encoding.
     #[error("the store's entry for key {0:?} is damaged")]
     Key(Bytes),
+    /// The index and the rows disagree about a key, although both have valid checksums.
+    #[error("the store's index does not fit row {0}")]
+    Index(RowId),
     /// The newest row of a key is not older than the row that is about to be written.
     #[error("key {key:?} has row {row}, but the next row is {next}")]
     RowTooNew {

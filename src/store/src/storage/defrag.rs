@@ -41,7 +41,7 @@ use mainstay_runtime::Disk;
 
 use super::bulk::BulkLoader;
 use super::error::StorageError;
-use super::lmdb::{Closing, Lmdb, Order};
+use super::lmdb::{Closing, Lmdb, Order, corruption_in};
 use super::overlay::Memtable;
 use super::schema::{META_FORMAT, PACKED_VERSION, RESERVED, Table, format_row};
 use super::{OpenStore, RowKey, Storage, StorageOptions, generations};
@@ -314,8 +314,11 @@ impl Storage {
     }
 }
 
-/// Compares the numbers of rows. A short key and the row of several long keys count as one row each.
+/// Compares the digests and the numbers of rows.
+/// A short key and the row of several long keys count as one row each.
 fn check_rows(store: &Lmdb, copy: &Lmdb) -> Result<(), StorageError> {
+    let (old, new) = (store.new_reader()?, copy.new_reader()?);
+    store.verify(&old, Table::Meta)?;
     // The tables `Meta` differ in the rows that belong to storage itself.
     for table in Table::ALL.into_iter().filter(|table| *table != Table::Meta) {
         let (rows, copied) = (store.rows(table)?, copy.rows(table)?);
@@ -323,6 +326,10 @@ fn check_rows(store: &Lmdb, copy: &Lmdb) -> Result<(), StorageError> {
             let text =
                 format!("table {} has {rows} rows, and {copied} of them are found", table.name());
             return Err(StorageError::Corruption(text));
+        }
+        let digest = store.digest(&old, table)?;
+        if digest.is_some() && digest != copy.digest(&new, table)? {
+            return Err(corruption_in(table.name(), "does not fit its digest"));
         }
     }
     Ok(())

@@ -25,7 +25,8 @@
 //! - The structure of a branch page or of the free list is damaged while the store is open. The next start notices it.
 //! - The offset of a row in a leaf leads to an old copy of the same row, and a lookup finds that copy. Scans and writes
 //!   notice it, and so does a start if the table is small.
-//! - The disk loses a write, so that a page is old but consistent in itself.
+//! - The disk loses a write, so that a page is old but consistent in itself. No single read notices
+//!   that, but `lmdb/digests.rs` and `machine/verify.rs` do.
 //! - A damaged offset leads outside the file, which kills the process with a signal.
 //!
 //! **Read transactions** are pooled, because beginning one costs more than a lookup. A pooled transaction sees
@@ -40,6 +41,7 @@
 #![allow(unsafe_code)]
 
 mod cursor;
+mod digests;
 mod raw_txn;
 
 use std::cell::RefCell;
@@ -64,6 +66,7 @@ use super::map_size::map_bytes;
 use super::neighbours::Tree;
 use super::overlay::INDEXES;
 use super::packed::{Block, KnownBlocks, RowCache, RowKey, row_key};
+use super::pages::Trees;
 use super::schema::Table;
 use super::view::outlive_views;
 use super::writeback::{begin_writeback, writeback};
@@ -86,6 +89,8 @@ pub(super) type Entry<'t> = (&'t [u8], &'t [u8]);
 /// An open environment with its tables.
 pub(super) struct Lmdb {
     env: Env<WithoutTls>,
+    /// LMDB's list of tables.
+    main: Db,
     tables: [Db; Table::COUNT],
     /// The database for the layers of long keys. An older store has none until the first write.
     layers: OnceLock<Db>,
@@ -284,8 +289,13 @@ impl Lmdb {
         let tables: [Db; Table::COUNT] = tables.try_into().expect("one database a table");
         let layers = layers.map_or_else(OnceLock::new, OnceLock::from);
         let map = Map::find(&env, tables[Table::Meta.slot()], opaque_rows)?;
+        let main = env.open_databases_and_commit(env.read_txn()?, |opener, reader| {
+            opener.open_database::<Raw, Raw>(reader, None).map(CommitOrAbort::<_, ()>::Commit)
+        })?;
+        let main = main.unwrap_commit().expect("each environment has a list of tables");
         Ok(Self {
             env,
+            main,
             tables,
             layers,
             map,
@@ -437,12 +447,18 @@ impl Lmdb {
         Ok(self.db(table).get(&txn.txn, key)?)
     }
 
-    /// Reads a whole table, so that every damaged or missing row is noticed.
-    pub(super) fn verify(&self, txn: &ReadTxn, table: Table) -> Result<(), StorageError> {
-        let (from, to) = (Bound::Unbounded, Bound::Unbounded);
-        let mut rows = self.cursor(txn, table, from, to, Order::Ascending)?;
-        while rows.next()?.is_some() {}
-        Ok(())
+    /// Verifies the structure of the trees while the store is in use. Returns `false` if a commit
+    /// came in between, so that the caller has to try again.
+    pub(super) fn verify_trees(&self) -> Result<bool, StorageError> {
+        // The transaction keeps the pages of its commit. LMDB overwrites the meta page nevertheless,
+        // but only with the commit after the next one.
+        let pinned = self.env.read_txn()?;
+        let trees = Trees::open(&super::data_file(self.dir()), Some(pinned.id() as u64))?;
+        let Some(trees) = trees else { return Ok(true) };
+        if self.env.read_txn()?.id() != pinned.id() {
+            return Ok(false);
+        }
+        trees.check().map(|_| true)
     }
 
     /// Scans a table between two bounds.
@@ -462,7 +478,7 @@ impl Lmdb {
         if self.layers.get().is_none() {
             self.create_layers()?;
         }
-        Ok(RawTxn::new(self, self.env.write_txn()?))
+        RawTxn::new(self, self.env.write_txn()?)
     }
 
     /// Adds the database for the layers of long keys to an older store. This needs a separate transaction,

@@ -300,7 +300,7 @@ impl Storage {
             Some(Some(found)) => return Err(StorageError::Version { dir: dir.to_owned(), found }),
             _ => return Err(StorageError::NotMainstay(dir.to_owned())),
         };
-        for table in Table::SMALL {
+        for table in Table::SMALL.into_iter().chain([Table::Rows]) {
             lmdb.verify(&reader, table)?;
         }
         let meta = |key| lmdb.get(&reader, Table::Meta, key);
@@ -414,11 +414,36 @@ impl Storage {
         self.shared.read().loaded
     }
 
-    /// Reads a whole table from LMDB and returns an error if it is damaged.
-    pub fn verify(&self, table: Table) -> Result<(), StorageError> {
+    /// Compares a table with its digest (`lmdb/digests.rs`), unless it has more than `rows_max` rows.
+    pub(crate) fn verify_digest(&self, table: Table, rows_max: u64) -> Result<(), Damage> {
+        self.verify(|lmdb| {
+            if lmdb.rows(table)? <= rows_max {
+                lmdb.verify(&lmdb.new_reader()?, table)?;
+            }
+            Ok(true)
+        })
+        .map(drop)
+    }
+
+    /// Verifies the structure of LMDB's trees, as a start does. Returns `false` if the caller has to
+    /// try again.
+    pub(crate) fn verify_trees(&self) -> Result<bool, Damage> {
+        self.verify(Lmdb::verify_trees)
+    }
+
+    fn verify(
+        &self,
+        check: impl FnOnce(&Lmdb) -> Result<bool, StorageError>,
+    ) -> Result<bool, Damage> {
         let lmdb = self.shared.read().lmdb.clone();
-        let reader = lmdb.reader()?;
-        lmdb.verify(&reader, table)
+        check(&lmdb).or_else(|error| match error {
+            StorageError::Corruption(what) => Err(Damage::new(what)),
+            // A lack of file descriptors, for example, says nothing about the data.
+            error => {
+                tracing::warn!(%error, "a part of the store could not be verified");
+                Ok(true)
+            }
+        })
     }
 
     /// Merges the next change set into the overlay. Views see it at once.

@@ -12,12 +12,13 @@
 //! `file_length.rs` describes the formats.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::error::StorageError;
 use super::file_length::{
     BRANCH, HEADER, LARGE, META_BYTES, Meta, NO_PAGE, read, u16_at, u32_at, u64_at,
 };
+use super::schema::DIGESTS;
 
 /// The flag of a page that is a leaf.
 const LEAF: u16 = 2;
@@ -120,28 +121,66 @@ pub(crate) enum PageUse {
 /// # Errors
 /// [`StorageError::Corruption`], and errors of the file system.
 pub(crate) fn check_trees(path: &Path) -> Result<Vec<PageUse>, StorageError> {
-    let file = File::open(path)?;
-    let Some((meta, page)) = current_meta(&file) else { return Ok(Vec::new()) };
-    // A file may lack free pages at its end, but each of those takes eight bytes in the free list.
-    let pages = usize::try_from(meta.pages.min(file.metadata()?.len())).expect("64 bits");
-    let mut walk = Walk { file, meta, uses: vec![PageUse::Unknown; pages], at: 0, freed_by: 0 };
-    let intact = walk.claim(0, 2, PageUse::Other).and_then(|()| {
-        walk.tree(&page[FREE_LIST_AT..], Content::FreeList)?;
-        walk.tree(&page[TABLES_AT..], Content::Tables)
-    });
-    let damaged = || format!("page {} of {} does not fit its tree", walk.at, path.display());
-    intact.ok_or_else(|| StorageError::Corruption(damaged()))?;
-    Ok(walk.uses)
+    let Some(trees) = Trees::open(path, None)? else { return Ok(Vec::new()) };
+    // A commit of an older release keeps the digests, but no commit goes back to earlier ones.
+    let previous = trees.meta.transaction.saturating_sub(1);
+    if trees.digests_of(previous) == Some(previous)
+        && trees.digests_of(trees.meta.transaction) < Some(previous)
+    {
+        return Err(StorageError::Corruption("the list of tables is outdated".into()));
+    }
+    trees.check()
 }
 
-/// Returns the meta page that LMDB will use. The parity of the highest transaction number selects it.
-fn current_meta(file: &File) -> Option<(Meta, Vec<u8>)> {
+/// The trees of one commit in LMDB's file.
+pub(super) struct Trees {
+    path: PathBuf,
+    file: File,
+    meta: Meta,
+    meta_page: Vec<u8>,
+}
+
+impl Trees {
+    /// Reads the meta page of a commit, or of the newest one. Returns `None` for another format.
+    pub fn open(path: &Path, commit: Option<u64>) -> Result<Option<Self>, StorageError> {
+        let (file, path) = (File::open(path)?, path.to_owned());
+        Ok(meta_of(&file, commit).map(|(meta, meta_page)| Self { path, file, meta, meta_page }))
+    }
+
+    /// Verifies them, and returns the use of each page.
+    pub fn check(self) -> Result<Vec<PageUse>, StorageError> {
+        let Self { path, file, meta, meta_page } = self;
+        // A file may lack free pages at its end, but each takes eight bytes in the free list.
+        let pages = usize::try_from(meta.pages.min(file.metadata()?.len())).expect("64 bits");
+        let mut walk = Walk { file, meta, uses: vec![PageUse::Unknown; pages], at: 0, freed_by: 0 };
+        let intact = walk.claim(0, 2, PageUse::Other).and_then(|()| {
+            walk.tree(&meta_page[FREE_LIST_AT..], Content::FreeList)?;
+            walk.tree(&meta_page[TABLES_AT..], Content::Tables)
+        });
+        let damaged = || format!("page {} of {} does not fit its tree", walk.at, path.display());
+        intact.ok_or_else(|| StorageError::Corruption(damaged()))?;
+        Ok(walk.uses)
+    }
+
+    /// Returns the transaction that has written the digests in one of the last two commits. The
+    /// list of tables is one leaf.
+    fn digests_of(&self, commit: u64) -> Option<u64> {
+        let (meta, page) = meta_of(&self.file, Some(commit))?;
+        let (root, len) = (u64_at(&page, TABLES_AT + 40)?, usize::try_from(meta.page_bytes).ok()?);
+        let bytes = meta.page(&self.file, root, 0, len)?;
+        let mut nodes = Page(&bytes).offsets()?.filter_map(|offset| Page(&bytes).node(offset));
+        Some(u64::from_le_bytes(*nodes.find(|node| node.key == DIGESTS)?.rest.first_chunk()?))
+    }
+}
+
+/// Returns the meta page of a commit, or of the newest one. The parity of its number selects it.
+fn meta_of(file: &File, commit: Option<u64>) -> Option<(Meta, Vec<u8>)> {
     if usize::BITS != 64 {
         return None;
     }
     let first = Meta::decode(&read(file, 0, META_BYTES)?)?;
     let second = Meta::decode(&read(file, first.page_bytes, META_BYTES)?)?;
-    let transaction = first.transaction.max(second.transaction);
+    let transaction = commit.unwrap_or(first.transaction.max(second.transaction));
     let page = read(file, transaction % 2 * first.page_bytes, META_BYTES)?;
     Some((Meta { page_bytes: first.page_bytes, transaction, ..Meta::decode(&page)? }, page))
 }

@@ -134,6 +134,12 @@ pub(crate) const META_LOADING: &[u8] = b"\0loading";
 /// store that began empty does not have this key.
 pub(crate) const META_LOADED: &[u8] = b"\0loaded";
 
+/// In the tree of [`Table::Rows`]: the summary of a packed store.
+pub(super) const SUMMARY: &[u8] = &[0x83];
+
+/// In LMDB's list of tables: the record with their digests.
+pub(super) const DIGESTS: &[u8] = b"digests";
+
 /// The beginning of the value of [`META_FORMAT`]. The version follows as a big-endian u32.
 pub(crate) const FORMAT_MAGIC: &[u8] = b"mainstay-store";
 

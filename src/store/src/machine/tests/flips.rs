@@ -220,7 +220,7 @@ fn key(n: u32) -> bytes::Bytes {
     bytes(&format!("/k/{n:03}"))
 }
 
-fn random_op(rng: &mut StdRng) -> Op {
+pub(super) fn random_op(rng: &mut StdRng) -> Op {
     let n = rng.random_range(0..KEYS);
     if rng.random_ratio(1, 12) {
         let range = KeyRange::from_wire(key(n), key(n + 2));
@@ -241,7 +241,7 @@ fn open(storage: Storage) -> Option<Machine> {
 }
 
 /// Runs each read by itself, so that one error does not hide another wrong result.
-fn ask(machine: &Machine) -> Results {
+pub(super) fn ask(machine: &Machine) -> Results {
     let (reader, store) = (machine.reader(), machine.reader().store());
     let (revision, compact) = (store.revision(), store.compact_revision().unwrap_or_default());
     let range = |range: Range| attempt(|| Some(format!("{:?}", store.range(&range).ok()?)));
@@ -312,7 +312,7 @@ fn go_on(machine: &mut Machine, entries: &[Entry]) -> Option<Results> {
 }
 
 /// Writes everything to LMDB, and removes the compacted rows.
-fn settle(machine: &Machine) -> Option<()> {
+pub(super) fn settle(machine: &Machine) -> Option<()> {
     let (storage, store) = (machine.storage(), machine.reader().store());
     storage.begin_flush()?.run().ok()?;
     while storage.maintenance(|txn| store.compaction_step(txn, 200)).ok()?.ok()?

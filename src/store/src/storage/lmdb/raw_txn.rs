@@ -9,6 +9,7 @@ use bytes::Bytes;
 use heed::types::Bytes as Raw;
 use heed::{PutFlags, RwTxn};
 
+use super::digests::Digests;
 use super::{
     Cursor, Db, Entry, LAYERS, Lmdb, Order, PLAIN_KEY_MAX, PhysicalRows, corruption_in,
     has_checksum,
@@ -38,12 +39,14 @@ pub(in crate::storage) struct RawTxn<'e> {
     deleted_in: BTreeSet<u64>,
     /// The size of the written keys and values.
     written_bytes: usize,
+    digests: Digests,
 }
 
 impl<'e> RawTxn<'e> {
-    pub(super) fn new(lmdb: &'e Lmdb, txn: RwTxn<'e>) -> Self {
+    pub(super) fn new(lmdb: &'e Lmdb, txn: RwTxn<'e>) -> Result<Self, StorageError> {
+        let digests = Digests::begin(lmdb, &txn)?;
         let (failed, checksummed, changes, deleted_in, written_bytes) = Default::default();
-        Self { lmdb, txn, failed, checksummed, changes, deleted_in, written_bytes }
+        Ok(Self { lmdb, txn, failed, checksummed, changes, deleted_in, written_bytes, digests })
     }
 
     /// Looks up a key. This includes the writes of this transaction.
@@ -120,8 +123,14 @@ impl<'e> RawTxn<'e> {
         self.changes.take().map(Arc::new)
     }
 
+    /// Accounts for a write, before it happens.
     fn remember(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
         self.written_bytes += key.len() + value.map_or(0, <[u8]>::len);
+        if Digests::covers(table, key)
+            && let Some(old) = self.keep(self.lmdb.lookup(table, &self.txn, key))
+        {
+            self.digests.replace(table, key, old, value);
+        }
         if let Some(changes) = &mut self.changes {
             changes.put(table, Bytes::copy_from_slice(key), value.map(Bytes::copy_from_slice));
         }
@@ -133,12 +142,18 @@ impl<'e> RawTxn<'e> {
         table: Table,
         entries: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone,
     ) {
+        // A key that came twice would count twice in the digest.
+        assert!(entries.clone().is_sorted_by(|a, b| a.0 < b.0), "{table:?} gets unsorted keys");
         entries.clone().for_each(|(key, value)| self.remember(table, key, value));
         self.attempt(|txn| txn.set_sorted(table, entries));
     }
 
     /// Stores and syncs everything. If this or any earlier step failed, it stores nothing.
-    pub fn commit(self) -> Result<(), StorageError> {
+    pub fn commit(mut self) -> Result<(), StorageError> {
+        // LMDB skips a commit without changes, so the last digests stay valid then.
+        if self.written_bytes > 0 {
+            self.attempt(|txn| txn.digests.store(txn.lmdb, &mut txn.txn));
+        }
         match self.failed.into_inner() {
             None if self.written_bytes > LARGE_BYTES => {
                 Ok(in_steps(&data_file(self.lmdb.dir()), || self.txn.commit())?)

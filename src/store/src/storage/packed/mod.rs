@@ -53,13 +53,12 @@ use super::error::StorageError;
 use super::lmdb::{Order, PhysicalRows, RawTxn};
 use super::outcome::TxnOutcome;
 use super::overlay::{Memtable, PAGE_BYTES};
-use super::schema::{META_FORMAT, PACKED_VERSION, Table, format_row};
+use super::schema::{META_FORMAT, PACKED_VERSION, SUMMARY, Table, format_row};
 use super::view::Data;
 
 const BLOCKS: u8 = 0x80;
 const DELETED: u8 = 0x81;
 const JOURNAL: u8 = 0x82;
-const SUMMARY: &[u8] = &[0x83];
 const KEY_BLOCKS: u8 = 0x84;
 
 /// The tables whose changes go through the change buffer, in ascending order.

@@ -208,6 +208,6 @@ proptest! {
         let expected = rows(&storage);
         storage.finish_copy(|_| Ok(()), || Ok(())).expect("switched").wait();
         prop_assert_eq!(rows(&storage), expected);
-        Table::ALL.into_iter().for_each(|table| storage.verify(table).expect("complete"));
+        Table::ALL.into_iter().for_each(|table| storage.verify_digest(table, u64::MAX).expect("complete"));
     }
 }

@@ -1,0 +1,168 @@
+//! Verifies everything that clients can read, including what no checksum and no hash covers.
+//!
+//! If the disk loses a write, a page is stale, but its checksums are valid. Only a comparison
+//! reveals it:
+//!
+//! | data | is compared with |
+//! |---|---|
+//! | LMDB's trees | each other and the free list (`storage/pages.rs`) |
+//! | users, leases, members and the other small tables | their digests (`storage/lmdb/digests.rs`) |
+//! | the index | the rows and the counts (`mvcc/verify.rs`) |
+//! | the keys of the leases | the index, and their digest |
+//!
+//! A finding makes the member replace its store. So each rule here holds in every view of every
+//! intact store, whichever release or import has written it.
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+use mainstay_types::Revision;
+
+use super::Reader;
+use crate::command::RowId;
+use crate::lease;
+use crate::mvcc::{Corruption, Store, verify};
+use crate::storage::{Damage, Table};
+
+/// One step verifies about this many rows or keys. Each of them may need a read from the disk.
+const STEP_ROWS: usize = 256;
+
+/// A start verifies all of a store up to this size without compression.
+const WHOLE_BYTES_MAX: u64 = 8 << 20;
+
+/// In a larger store, it verifies the index for about this many of the newest rows.
+const NEWEST_ROWS: usize = 1000;
+
+/// Up to this number, the keys of the leases count as a small table.
+const LEASE_KEYS_MAX: u64 = 50_000;
+
+/// A verification of the whole store in steps. It holds no view and no guard between them.
+pub struct Verification {
+    reader: Reader,
+    stage: Stage,
+    /// Later rows are left out, so that the verification ends.
+    upto: Revision,
+    /// Whether the digest has confirmed the keys of the leases after one seemed to be missing.
+    has_confirmed_leases: bool,
+}
+
+/// The next work, and where it continues.
+enum Stage {
+    Trees,
+    Digests(&'static [Table]),
+    Counts(Bytes),
+    LeaseKeys(Bytes),
+    Rows(Option<RowId>),
+    Keys(Bytes),
+    Done,
+}
+
+impl Verification {
+    /// Begins a verification. This reads nothing.
+    pub fn new(reader: &Reader) -> Self {
+        let (reader, upto) = (reader.clone(), reader.revision());
+        Self { reader, stage: Stage::Trees, upto, has_confirmed_leases: false }
+    }
+
+    /// Does the next step, and returns whether the verification is complete. It may wait for the
+    /// disk. The longest steps read what a start reads: the branch pages, or one small table.
+    ///
+    /// # Errors
+    /// If the store is damaged. The storage then has the finding too.
+    pub fn step(&mut self) -> Result<bool, Damage> {
+        let store = self.reader.store();
+        let stepped = self.advance(&store, STEP_ROWS).map_err(Damage::from);
+        stepped.inspect_err(|damage| store.storage().report_damage(damage.clone()))
+    }
+
+    pub(super) fn advance(&mut self, store: &Store, rows_max: usize) -> Result<bool, Corruption> {
+        let storage = store.storage();
+        self.stage = match &self.stage {
+            Stage::Trees if storage.verify_trees()? => Stage::Digests(&Table::ALL),
+            Stage::Trees => Stage::Trees,
+            Stage::Digests([table, rest @ ..]) => {
+                check_digest(store, *table)?;
+                Stage::Digests(rest)
+            }
+            Stage::Digests([]) => Stage::Counts(Bytes::new()),
+            Stage::Counts(from) => verify::counts(store, from, rows_max)?
+                .map_or(Stage::LeaseKeys(Bytes::new()), Stage::Counts),
+            Stage::LeaseKeys(after) => {
+                lease_keys(store, after, rows_max)?.map_or(Stage::Rows(None), Stage::LeaseKeys)
+            }
+            // The state that replaces an imported one may have a lower revision.
+            Stage::Rows(_) if store.revision() < self.upto => Stage::Keys(Bytes::new()),
+            Stage::Rows(last) => match verify::rows(store, *last, self.upto, rows_max)? {
+                None => Stage::Keys(Bytes::new()),
+                last => Stage::Rows(last),
+            },
+            Stage::Keys(after) => {
+                let mut is_missing = false;
+                let last = verify::keys(store, after, rows_max, |view, key, id| {
+                    let row = lease::keys::row(id, key);
+                    is_missing |= view.try_get(Table::LeaseKeys, &row)?.is_none();
+                    Ok(())
+                })?;
+                // A key from etcd may name a lease that has never listed it, so the digest decides.
+                if is_missing && !self.has_confirmed_leases {
+                    storage.verify_digest(Table::LeaseKeys, u64::MAX)?;
+                    self.has_confirmed_leases = true;
+                }
+                last.map_or(Stage::Done, Stage::Keys)
+            }
+            Stage::Done => Stage::Done,
+        };
+        Ok(matches!(self.stage, Stage::Done))
+    }
+}
+
+/// Verifies what a member can afford to verify before it serves. Opening the storage has verified
+/// the trees and [`Table::SMALL`].
+///
+/// A row that cannot be read is only recorded, because every reader notices that by itself.
+/// Otherwise, one bad value on each member would keep the whole cluster from starting.
+///
+/// # Errors
+/// If the store could give wrong results.
+pub(crate) fn at_start(reader: &Reader) -> Result<(), Damage> {
+    at_start_within(reader, WHOLE_BYTES_MAX)
+}
+
+pub(super) fn at_start_within(reader: &Reader, whole_bytes_max: u64) -> Result<(), Damage> {
+    let store = reader.store();
+    for table in [Table::Counts, Table::Leases, Table::LeaseKeys] {
+        check_digest(&store, table)?;
+    }
+    let judge = |result| match result {
+        Err(row @ Corruption::Row(_)) => {
+            store.damaged(row);
+            Ok(true)
+        }
+        result => result,
+    };
+    judge(verify::newest_rows(&store, NEWEST_ROWS).map(|()| true))?;
+    if store.storage().logical_bytes() <= whole_bytes_max {
+        let mut rest = Verification { stage: Stage::Digests(&[]), ..Verification::new(reader) };
+        while !judge(rest.advance(&store, usize::MAX))? {}
+    }
+    Ok(())
+}
+
+fn check_digest(store: &Store, table: Table) -> Result<(), Damage> {
+    let rows_max = if table == Table::LeaseKeys { LEASE_KEYS_MAX } else { u64::MAX };
+    store.storage().verify_digest(table, rows_max)
+}
+
+/// Verifies that the next keys of the leases exist with that lease. Returns the last row, if any.
+fn lease_keys(store: &Store, after: &[u8], rows_max: usize) -> Result<Option<Bytes>, Corruption> {
+    let (view, mut last) = (store.storage().view(), None);
+    let rows = view.try_scan(Table::LeaseKeys, Bound::Excluded(after), Bound::Unbounded);
+    for entry in rows.take(rows_max) {
+        let row = last.insert(entry?.0);
+        let (id, key) = lease::keys::parse(row).ok_or(Corruption::Meta("key of a lease"))?;
+        if verify::lease_of(&view, key)? != Some(id) {
+            return Err(Corruption::LeaseKeys(id));
+        }
+    }
+    Ok(last.map(|row| row.to_bytes()))
+}

@@ -1,0 +1,156 @@
+//! Compares the rows, the index and the counts with each other. This reveals a stale page, whose
+//! checksums are valid.
+//!
+//! Each step judges one view, and only a position carries over to the next step. So writes,
+//! compactions and even another store may come in between, and a step holds back none of them.
+//!
+//! A row that cannot be read is always [`Corruption::Row`].
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+use mainstay_types::{LeaseId, Revision};
+
+use super::codec::{self, Body, KeyState};
+use super::hash::step_weight;
+use super::history::check_place;
+use super::index_builder::row_id;
+use super::inspect::stored_count;
+use super::read_view::{Corruption, decode_row, decode_state};
+use super::store::{Entered, Store};
+use crate::command::RowId;
+use crate::storage::{Data, Table, View};
+
+/// Verifies about `rows_max` rows after the row `last`, up to a revision. Returns the last of them
+/// if there may be more.
+pub(crate) fn rows(
+    store: &Store,
+    mut last: Option<RowId>,
+    upto: Revision,
+    rows_max: usize,
+) -> Result<Option<RowId>, Corruption> {
+    let entered = store.enter();
+    assert!(upto <= entered.revision, "{upto} is verified at {}", entered.revision);
+    let solid = entered.compact.unwrap_or_default().max(Revision(1));
+    let (from, to) = (codec::row_key(last.unwrap_or_default()), codec::last_row_key(upto));
+    let mut seen = 0;
+    for entry in entered.view.try_scan(Table::Rows, Bound::Excluded(&from), Bound::Included(&to)) {
+        let (key, stored) = entry.map_err(|_| Corruption::Row(last.unwrap_or_default()))?;
+        let id = row_id(&key)?;
+        check_row(&entered, id, &stored)?;
+        check_place(id, last.replace(id), Revision(1), solid)?;
+        seen += step_weight(&stored);
+        if seen >= rows_max {
+            return Ok(last);
+        }
+    }
+    if upto > solid && last.map(|last| last.main) != Some(upto) {
+        return Err(Corruption::MissingRevision(upto));
+    }
+    Ok(None)
+}
+
+/// Verifies that the index knows about `rows_max` of the newest rows.
+pub(crate) fn newest_rows(store: &Store, rows_max: usize) -> Result<(), Corruption> {
+    let (entered, mut id, mut seen) = (store.enter(), RowId::default(), 0);
+    for entry in entered.view.try_scan_rev(Table::Rows, Bound::Unbounded, Bound::Unbounded) {
+        let (key, stored) = entry.map_err(|_| Corruption::Row(id))?;
+        id = row_id(&key)?;
+        check_row(&entered, id, &stored)?;
+        seen += step_weight(&stored);
+        if seen >= rows_max {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Verifies that the index names this row or a newer one.
+fn check_row(entered: &Entered<'_>, id: RowId, stored: &[u8]) -> Result<(), Corruption> {
+    let row = decode_row(id, stored)?;
+    let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
+    if state_of(&entered.view, body.key)?.is_none_or(|state| state.id < id) {
+        return Err(Corruption::Index(id));
+    }
+    // No gap shows that the last rows of a revision are missing.
+    match row.prev.filter(|prev| prev.sub > 0 && Some(prev.main) > entered.compact) {
+        Some(prev) => row_of(&entered.view, prev).map(drop),
+        None => Ok(()),
+    }
+}
+
+/// Verifies that about `keys_max` entries of the index after a key agree with their rows. Returns
+/// the last key if there may be more. `leased` gets each key that has a lease.
+pub(crate) fn keys(
+    store: &Store,
+    after: &[u8],
+    keys_max: usize,
+    mut leased: impl FnMut(&View<'_>, &[u8], LeaseId) -> Result<(), Corruption>,
+) -> Result<Option<Bytes>, Corruption> {
+    let (Entered { view, compact, .. }, mut seen) = (store.enter(), 0);
+    for entry in view.try_scan(Table::Keys, Bound::Excluded(after), Bound::Unbounded) {
+        let (key, stored) = entry?;
+        let KeyState { id, tombstone, create, version, lease, .. } = decode_state(&key, &stored)?;
+        // A view may see the commit that removes a tombstone, and still the older change buffer.
+        if tombstone && Some(id.main) <= compact {
+            seen += 1;
+        } else {
+            let stored = row_of(&view, id)?;
+            let row = decode_row(id, &stored)?;
+            let body = Body::parse(row.body).ok_or(Corruption::Row(id))?;
+            let agrees = (body.create, body.version, body.lease) == (create, version, lease);
+            if key != *body.key || row.tombstone != tombstone || !(tombstone || agrees) {
+                return Err(Corruption::Index(id));
+            }
+            seen += step_weight(&stored);
+        }
+        if !tombstone && lease.0 != 0 {
+            leased(&view, &key, lease)?;
+        }
+        if seen >= keys_max {
+            return Ok(Some(key.to_bytes()));
+        }
+    }
+    Ok(None)
+}
+
+/// Counts the keys of whole buckets from a fence on, until it has passed about `keys_max`. Returns
+/// the next fence.
+pub(crate) fn counts(
+    store: &Store,
+    from: &[u8],
+    keys_max: usize,
+) -> Result<Option<Bytes>, Corruption> {
+    let (view, mut seen) = (store.storage().view(), 0);
+    let mut buckets = view.try_scan(Table::Counts, Bound::Included(from), Bound::Unbounded);
+    let mut next = buckets.next().transpose()?;
+    while let Some((fence, stored)) = next.take_if(|_| seen < keys_max) {
+        next = buckets.next().transpose()?;
+        let end = next.as_ref().map_or(Bound::Unbounded, |(end, _)| Bound::Excluded(&end[..]));
+        let (counted, mut found) = (stored_count(&fence, &stored)?.1, 0);
+        for entry in view.try_scan(Table::Keys, Bound::Included(&fence), end) {
+            let (key, stored) = entry?;
+            found += i64::from(!decode_state(&key, &stored)?.tombstone);
+            seen += 1;
+        }
+        if found != i64::from(counted) {
+            return Err(Corruption::Live { found, counted: counted.into() });
+        }
+        seen += 1;
+    }
+    Ok(next.map(|(fence, _)| fence.to_bytes()))
+}
+
+/// Returns the lease that the index has for a key, or `None` if the key does not exist.
+pub(crate) fn lease_of(view: &View<'_>, key: &[u8]) -> Result<Option<LeaseId>, Corruption> {
+    Ok(state_of(view, key)?.filter(|state| !state.tombstone).map(|state| state.lease))
+}
+
+fn state_of(view: &View<'_>, key: &[u8]) -> Result<Option<KeyState>, Corruption> {
+    view.try_get(Table::Keys, key)?.map(|stored| decode_state(key, &stored)).transpose()
+}
+
+fn row_of<'v>(view: &'v View<'_>, id: RowId) -> Result<Data<'v>, Corruption> {
+    let row = view.try_get(Table::Rows, &codec::row_key(id)).map_err(|_| Corruption::Row(id))?;
+    row.ok_or(Corruption::MissingRow(id))
+}

@@ -1,0 +1,143 @@
+//! Digests reveal a stale page in the tables that nothing else in the store can confirm.
+//!
+//! If the disk loses a write, a page keeps older rows with valid checksums. The index can be
+//! compared with the history, but users, leases and the like cannot. So each commit stores the sum
+//! of the checksums of each such table. A write subtracts the old row and adds the new one, so a
+//! difference stays even if the stale row is overwritten.
+//!
+//! The digests are one record in LMDB's list of tables, whose page each commit writes anyway. Older
+//! releases ignore the record. It names its transaction, so it is void after one of their commits,
+//! and our next commit computes it anew. `pages.rs` tells that case from a stale list of tables.
+//!
+//! ```text
+//!   transaction u64 │ a digest u64 for each table        (little-endian)
+//! ```
+
+use std::ops::Bound;
+
+use heed::{RoTxn, RwTxn};
+
+use super::{Cursor, Lmdb, Order, ReadTxn, corruption_in};
+use crate::storage::error::StorageError;
+use crate::storage::schema::{DIGESTS, SUMMARY, Table};
+
+/// The digests of all tables in one transaction.
+#[derive(Default)]
+pub(super) struct Digests([u64; Table::COUNT]);
+
+impl Digests {
+    /// Tells whether a row counts. The summary of a packed store does, as it names the journal.
+    pub fn covers(table: Table, key: &[u8]) -> bool {
+        match table {
+            Table::Rows => key == SUMMARY,
+            Table::Keys => false,
+            _ => true,
+        }
+    }
+
+    /// Returns the digests with which a write transaction begins.
+    pub fn begin(lmdb: &Lmdb, txn: &RwTxn<'_>) -> Result<Self, StorageError> {
+        if let Some(stored) = Self::stored(lmdb, txn, txn.id() - 1)? {
+            return Ok(stored);
+        }
+        let mut digests = Self::default();
+        for table in Table::ALL {
+            digests.0[table.slot()] = compute(lmdb, txn, table)?;
+        }
+        Ok(digests)
+    }
+
+    /// Reads the record, if this commit has written it.
+    fn stored(lmdb: &Lmdb, txn: &RoTxn<'_>, commit: usize) -> Result<Option<Self>, StorageError> {
+        let record = lmdb.main.get(txn, DIGESTS)?.unwrap_or_default();
+        let digests = record.strip_prefix(&(commit as u64).to_le_bytes()).unwrap_or_default();
+        let digests = <[[u8; 8]; Table::COUNT]>::try_from(digests.as_chunks().0);
+        Ok(digests.ok().map(|digests| Self(digests.map(u64::from_le_bytes))))
+    }
+
+    /// Replaces the share of one row.
+    pub fn replace(&mut self, table: Table, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) {
+        let digest = &mut self.0[table.slot()];
+        *digest = digest.wrapping_sub(share(key, old)).wrapping_add(share(key, new));
+    }
+
+    /// Writes the record, as the last change of a transaction.
+    pub fn store(&self, lmdb: &Lmdb, txn: &mut RwTxn<'_>) -> Result<(), StorageError> {
+        let numbers = [txn.id() as u64].into_iter().chain(self.0);
+        Ok(lmdb.main.put(txn, DIGESTS, &Vec::from_iter(numbers.flat_map(u64::to_le_bytes)))?)
+    }
+}
+
+impl Lmdb {
+    /// Returns the stored digest of a table, unless an older release has made the last commit.
+    pub(in crate::storage) fn digest(
+        &self,
+        txn: &ReadTxn,
+        table: Table,
+    ) -> Result<Option<u64>, StorageError> {
+        Ok(Digests::stored(self, &txn.txn, txn.txn.id())?.map(|digests| digests.0[table.slot()]))
+    }
+
+    /// Reads all rows that the digest of a table covers, and compares them with it.
+    pub(in crate::storage) fn verify(
+        &self,
+        txn: &ReadTxn,
+        table: Table,
+    ) -> Result<(), StorageError> {
+        let found = compute(self, &txn.txn, table)?;
+        match self.digest(txn, table)? {
+            Some(stored) if stored != found => {
+                Err(corruption_in(table.name(), "does not fit its digest"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn compute(lmdb: &Lmdb, txn: &RoTxn<'_>, table: Table) -> Result<u64, StorageError> {
+    match table {
+        Table::Rows => Ok(share(SUMMARY, lmdb.db(table).get(txn, SUMMARY)?)),
+        Table::Keys => Ok(0),
+        _ => {
+            let (all, mut sum) = (Bound::Unbounded, 0_u64);
+            let mut rows = Cursor::new(lmdb, table, txn, all, all, Order::Ascending)?;
+            while let Some((key, value)) = rows.next()? {
+                sum = sum.wrapping_add(share(key, Some(value)));
+            }
+            Ok(sum)
+        }
+    }
+}
+
+/// Returns what a row adds to its digest. CRCs are linear, so without the square, equal changes of
+/// two rows would cancel out too often.
+fn share(key: &[u8], value: Option<&[u8]>) -> u64 {
+    value.map_or(0, |value| u64::from(crc32c::crc32c_append(crc32c::crc32c(key), value)).pow(2))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::storage::{Storage, StorageOptions, Table};
+
+    #[test]
+    fn commits_of_a_release_without_digests_are_no_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Storage::open_or_create(dir.path(), StorageOptions::default()).unwrap();
+        for old_commits in 1..4 {
+            let storage = open();
+            let keys = || (0..3).map(|key| [key]);
+            storage
+                .maintenance(|txn| keys().for_each(|key| txn.put(Table::Auth, &key, b"")))
+                .unwrap();
+            let lmdb = storage.shared.read().lmdb.clone();
+            assert!(lmdb.digest(&lmdb.new_reader().unwrap(), Table::Auth).unwrap().is_some());
+            storage.verify_digest(Table::Auth, u64::MAX).unwrap();
+            for key in keys().take(old_commits) {
+                let mut txn = lmdb.env.write_txn().unwrap();
+                lmdb.db(Table::Auth).delete(&mut txn, &key).unwrap();
+                txn.commit().unwrap();
+            }
+        }
+        open();
+    }
+}
