@@ -66,6 +66,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("follower-removes-itself", membership::leaving::run),
     ("promoted-too-soon", membership::learner::promoted_too_soon),
     ("damaged-store", disks::damaged_store::run),
+    ("damaged-stores", disks::damaged_store::everywhere),
     ("repair-grown-cluster", repair::grown_cluster),
     ("repair-unheard-first-member", repair::unheard_first_member),
     ("repair-no-quorum", repair::no_quorum),

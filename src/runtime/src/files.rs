@@ -129,12 +129,10 @@ fn space(dir: &Path, blocks: fn(&rustix::fs::StatVfs) -> u64) -> io::Result<u64>
 /// Converts the error of a read to `InvalidData` if it means that the disk has lost the data.
 /// Other errors, such as a lack of memory, stay as they are.
 pub fn read_error(error: io::Error) -> io::Error {
-    use rustix::io::Errno;
-    match Errno::from_io_error(&error) {
-        Some(Errno::IO | Errno::BADMSG) => io::Error::new(io::ErrorKind::InvalidData, error),
-        #[cfg(target_os = "linux")]
-        Some(Errno::UCLEAN) => io::Error::new(io::ErrorKind::InvalidData, error),
-        _ => error,
+    if crate::is_media_error(&error) {
+        io::Error::new(io::ErrorKind::InvalidData, error)
+    } else {
+        error
     }
 }
 

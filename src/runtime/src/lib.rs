@@ -566,6 +566,10 @@ pub trait DiskFile: Send + 'static {
 pub fn is_media_error(error: &io::Error) -> bool {
     use rustix::io::Errno;
     let errno = Errno::from_io_error(error);
+    #[cfg(target_os = "linux")]
+    if errno == Some(Errno::UCLEAN) {
+        return true;
+    }
     matches!(errno, Some(Errno::IO | Errno::BADMSG | Errno::NODATA | Errno::ILSEQ))
 }
 

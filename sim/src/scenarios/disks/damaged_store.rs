@@ -1,27 +1,54 @@
-//! A bit of a value flips in a member's store. The member rejects a read of this value, and the
-//! other members continue.
+//! A bit of a value flips in a store. The member rejects reads of this value, and leaves for its
+//! rebuild only when the cluster can spare it.
 
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
+use mainstay_store::datadir::repair::Finding;
+
 use crate::invariants::Violation;
 use crate::run::Options;
+use crate::runtime::disk::Persistence;
 use crate::runtime::time::sleep;
 use crate::scenarios::{Act, Held, Scene, calm, must, padding, play};
-use crate::world::Phase;
 
+/// One store is damaged while another member is down.
 pub(crate) fn run(options: &Options) -> Held {
-    play(calm(3, 12), options, async |scene| bit_rot(scene).await)
+    play(calm(3, 12), options, async |scene| {
+        damage(scene, 1).await?;
+        scene.names.pop();
+        serves_the_rest(scene, 1).await?;
+        scene.names.push("m3".to_owned());
+        scene.world.start(2).await;
+        scene.end_of(0, Duration::from_secs(30)).await;
+        scene.all_serve(Duration::from_secs(30)).await?;
+        must(scene.record(0).counts == [1, 0, 0], "the store was not rebuilt once")
+    })
+}
+
+/// The same row is damaged in all stores, so no directory may be replaced.
+pub(crate) fn everywhere(options: &Options) -> Held {
+    play(calm(3, 12), options, async |scene| {
+        damage(scene, 3).await?;
+        serves_the_rest(scene, 3).await?;
+        scene.power_cycle(&scene.names.clone(), Persistence::Nothing).await?;
+        serves_the_rest(scene, 3).await?;
+        // The final checks need intact stores.
+        for i in 0..3 {
+            scene.world.wipe(i).await;
+        }
+        scene.unrecorded = true;
+        scene.raise().await
+    })
 }
 
 /// The length of the value's padding.
 const RUN: usize = 200;
 
-async fn bit_rot(scene: &mut Scene) -> Act {
+/// Stops the cluster, and damages the stores of the first `count` members.
+async fn damage(scene: &mut Scene, count: usize) -> Act {
     scene.raise().await?;
     let leader = scene.leader().await?;
-    let victim = scene.names.iter().find(|name| **name != leader).cloned();
-    let victim = victim.expect("there are three members");
     must(scene.put(&leader, "sound").await, "a put fails in a cluster without faults")?;
     let written = scene.put_padded(&leader, "corrupt", RUN).await;
     must(written.is_ok(), format!("a put fails in a cluster without faults: {written:?}"))?;
@@ -30,23 +57,25 @@ async fn bit_rot(scene: &mut Scene) -> Act {
     // Waits until the value is in the store, so that the log does not apply it again.
     sleep(Duration::from_secs(3)).await;
 
-    let i = scene.at(&victim);
-    scene.world.stop(i, Duration::from_secs(30)).await;
-    must(flip(scene, i)? > 0, "the value is not in the store's file")?;
-    scene.world.start(i).await;
-    scene.all_serve(Duration::from_secs(30)).await?;
-    let read = scene.admin.all_keys(&victim, 0).await;
-    let rejected = read.as_ref().is_err_and(|text| text.contains("etcdserver: corrupt cluster"));
-    must(rejected, format!("a damaged value was not rejected: {read:?}"))?;
+    for i in 0..3 {
+        scene.world.stop(i, Duration::from_secs(30)).await;
+    }
+    (0..count).try_for_each(|i| must(flip(scene, i)? > 0, "the value is not in the store's file"))
+}
 
-    let phase = scene.end_of(i, Duration::from_secs(5)).await;
-    must(!matches!(phase, Phase::Ended(_)), format!("a read has stopped the member: {phase:?}"))?;
-    scene.world.stop(i, Duration::from_secs(30)).await;
-
-    // This disk is known to be damaged.
-    scene.world.wipe(i).await;
-    scene.names.retain(|name| *name != victim);
-    scene.put_until_done(&leader, "after", Duration::from_secs(10)).await.map(drop)
+/// The first `count` members must record their damage, and go on.
+async fn serves_the_rest(scene: &mut Scene, count: usize) -> Act {
+    scene.raise().await?;
+    sleep(Duration::from_secs(20)).await;
+    for (i, name) in scene.names.clone().iter().enumerate().take(count) {
+        let read = scene.admin.all_keys(name, 0).await;
+        let rejected =
+            read.as_ref().is_err_and(|text| text.contains("etcdserver: corrupt cluster"));
+        must(rejected, format!("a damaged value was not rejected: {read:?}"))?;
+        must(scene.put(name, "after").await, "damage has stopped the writes")?;
+        must(scene.record(i).finding == Some(Finding::Damaged), "the damage is not recorded")?;
+    }
+    Ok(())
 }
 
 /// Flips a bit in each copy of the padded value. Returns the number of copies.

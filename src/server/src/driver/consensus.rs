@@ -234,6 +234,12 @@ impl Consensus {
         self.retention.snapshot_begun(peer, at);
     }
 
+    /// The same for a peer that rebuilds its store. Otherwise, a busy leader would send it twice.
+    pub(super) fn keep_entries_for_copy(&mut self, peer: NodeId, at: Index, now: Instant) {
+        self.retention.snapshot_begun(peer, at);
+        self.retention.snapshot_ended(peer, true, now);
+    }
+
     /// Reads entries for a peer from the WAL, on the worker `reading`.
     pub(super) fn read_log(&self, read: LogRead, reading: Worker) {
         self.wal.read(read, reading);

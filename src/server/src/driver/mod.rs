@@ -268,7 +268,8 @@ impl Driver {
     /// Records what the end of this member says about its data. Returns the reason to publish.
     async fn record_finding(&mut self, reason: StopReason) -> StopReason {
         let (reader, repairs) = (self.applier.reader().clone(), self.settings.repairs.clone());
-        let is_damaged = reader.store().storage().damage().is_some();
+        let storage = reader.store().storage().clone();
+        let is_damaged = storage.poisoned().is_some() && storage.damage().is_some();
         let finding = match (&reason, self.member.finding()) {
             // Only now is it certain that no client gets another write acknowledged.
             (_, Some(Finding::Superseded)) if reader.has_writes() => Finding::Forked,
@@ -793,7 +794,10 @@ Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
                     &mut self.applier,
                     &mut self.consensus,
                 ),
-                Task::Copy(to, reply) => self.snapshots.copy(to, reply, &mut self.applier),
+                Task::Copy(to, reply) => {
+                    self.consensus.keep_entries_for_copy(to, self.applier.applied().index, now);
+                    self.snapshots.copy(to, reply, &mut self.applier);
+                }
             }
         }
     }

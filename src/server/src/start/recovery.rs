@@ -21,7 +21,8 @@ use mainstay_runtime::{Instant, Lock, Runtime};
 use mainstay_store::datadir::repair::{self, Finding, Record, Repair};
 use mainstay_store::datadir::salvage::{Loss, has_store};
 use mainstay_store::datadir::{self, BootError, Booted, NewMember, rebuild, takeover};
-use mainstay_store::storage::Table;
+use mainstay_store::machine::Reader;
+use mainstay_store::machine::verify::Verification;
 use mainstay_store::wal::WalOptions;
 use mainstay_types::NodeId;
 use tracing::{info, warn};
@@ -224,16 +225,20 @@ impl<'a> Recovery<'a> {
     }
 
     /// Checks the whole store, and drops the finding if it is sound.
-    async fn verify(&mut self, reader: mainstay_store::machine::Reader) -> Result<(), StartError> {
+    async fn verify(&mut self, reader: Reader) -> Result<(), StartError> {
         info!(reason = self.repairs.record().reason, "verifying the store");
         self.show(None);
-        let store = reader.store();
-        let damage = Table::ALL
-            .into_iter()
-            .find_map(|table| store.storage().verify(table).err())
-            .map(|error| error.to_string());
+        let mut verification = Verification::new(&reader);
+        let damage = loop {
+            match verification.step() {
+                Ok(false) => mainstay_runtime::yield_now().await,
+                Ok(true) => break None,
+                Err(damage) => break Some(format!("the store is damaged: {damage}")),
+            }
+        };
+        let is_unusable = reader.store().storage().poisoned().is_some();
         match (damage, self.repairs.finding()) {
-            (Some(reason), Some(Finding::Unusable)) => {
+            (Some(reason), finding) if is_unusable || finding == Some(Finding::Unusable) => {
                 return Err(StartError::Recorded(Loss::Store, reason));
             }
             (Some(_), Some(Finding::Damaged)) => {}

@@ -68,11 +68,23 @@ impl Verification {
     /// disk. The longest steps read what a start reads: the branch pages, or one small table.
     ///
     /// # Errors
-    /// If the store is damaged. The storage then has the finding too.
+    /// If the store is damaged. The storage then has the finding too. If readers would not notice the
+    /// damage by themselves, the storage is poisoned, because it could give wrong results.
     pub fn step(&mut self) -> Result<bool, Damage> {
         let store = self.reader.store();
-        let stepped = self.advance(&store, STEP_ROWS).map_err(Damage::from);
-        stepped.inspect_err(|damage| store.storage().report_damage(damage.clone()))
+        self.advance(&store, STEP_ROWS).map_err(|found| {
+            let is_evident = !matches!(self.stage, Stage::Trees | Stage::Digests(_))
+                && matches!(
+                    found,
+                    Corruption::Row(_) | Corruption::Key(_) | Corruption::Storage(_)
+                );
+            let damage = Damage::from(found);
+            store.storage().report_damage(damage.clone());
+            if !is_evident {
+                store.storage().poison(damage.clone());
+            }
+            damage
+        })
     }
 
     pub(super) fn advance(&mut self, store: &Store, rows_max: usize) -> Result<bool, Corruption> {
