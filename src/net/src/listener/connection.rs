@@ -145,7 +145,8 @@ async fn handshake(
     caller: &mut ConnectionInfo,
 ) -> Result<Socket, (io::Error, Option<Rewound<Box<dyn Stream>>>)> {
     let limit = shared.options.handshake_timeout;
-    let accepted = timeout(&shared.runtime, limit, tls.accept(stream)).await;
+    let prefers_http1 = shared.options.protocols == Protocols::Http1;
+    let accepted = timeout(&shared.runtime, limit, tls.accept(stream, prefers_http1)).await;
     let accepted = accepted.unwrap_or_else(|late| Err((timed_out(late), None)))?;
     let remote = remote_ip(&caller.address);
     let checked = tls.check_peer(&shared.runtime, accepted.get_ref().1, remote);
@@ -223,6 +224,7 @@ async fn spoken(
     let protocols = shared.options.protocols;
     let http2 = match socket {
         _ if protocols == Protocols::Http2 => true,
+        _ if protocols == Protocols::Http1 => begins_http2(socket, &mut read).await?,
         Socket::Tls(stream) if stream.get_ref().1.alpn_protocol() == Some(b"h2") => true,
         _ => begins_http2(socket, &mut read).await?,
     };

@@ -221,6 +221,7 @@ impl ServerTls {
     pub(super) async fn accept<S>(
         &self,
         stream: S,
+        prefers_http1: bool,
     ) -> Result<tokio_rustls::server::TlsStream<S>, (io::Error, Option<S>)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -230,7 +231,7 @@ impl ServerTls {
             Ok(hello) => hello,
             Err(error) => return Err((error, hello.take_io())),
         };
-        match self.config(&hello.client_hello()) {
+        match self.config(&hello.client_hello(), prefers_http1) {
             Ok(config) => {
                 let accepted = hello.into_stream(config).into_fallible().await;
                 accepted.map_err(|(error, stream)| (error, Some(stream)))
@@ -244,10 +245,15 @@ impl ServerTls {
     }
 
     /// Returns the configuration for a client, based on the current files.
-    fn config(&self, hello: &ClientHello<'_>) -> Result<Arc<ServerConfig>, TlsError> {
+    fn config(
+        &self,
+        hello: &ClientHello<'_>,
+        prefers_http1: bool,
+    ) -> Result<Arc<ServerConfig>, TlsError> {
         let configs = self.configs()?;
         let offered: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
-        let only_old = offered.contains(&&b"http/1.1"[..]) && !offered.contains(&&b"h2"[..]);
+        let only_old = offered.contains(&&b"http/1.1"[..])
+            && (prefers_http1 || !offered.contains(&&b"h2"[..]));
         Ok(if only_old { configs.silent } else { configs.http2 })
     }
 

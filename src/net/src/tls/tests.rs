@@ -443,7 +443,7 @@ fn keys_on_p521_work_on_both_sides_and_in_both_versions() {
         let settings = mainstay_runtime::tokio::Settings::default();
         let (client, server) = (&client, &server);
         let both = mainstay_runtime::tokio::Tokio::start(settings, |_| async move {
-            tokio::join!(client.connect("localhost", here), server.accept(there))
+            tokio::join!(client.connect("localhost", here), server.accept(there, false))
         });
         let (connected, accepted) = both.expect("a runtime");
         connected.expect("the client trusts the server");

@@ -61,7 +61,7 @@ fn handshake(client: Arc<ClientConfig>, server: &ServerTls) -> Option<HandshakeK
     let settings = mainstay_runtime::tokio::Settings::default();
     let both = mainstay_runtime::tokio::Tokio::start(settings, |runtime| async move {
         let accept = async {
-            let mut stream = server.accept(there).await.ok()?;
+            let mut stream = server.accept(there, false).await.ok()?;
             server.check_peer(&runtime, stream.get_ref().1, None).await.ok()?;
             stream.write_u8(1).await.ok()?;
             stream.get_ref().1.handshake_kind()
