@@ -24,7 +24,9 @@ const BARRIER: &str = "0000000000000000.raft";
 /// Returns the folder in `member` that has the log, or should have it.
 pub(super) fn find(disk: &dyn Disk, member: &Path) -> PathBuf {
     let (old, new) = (member.join(OLD), member.join(NEW));
-    if disk.exists(&new) || disk.exists(&old.join(BARRIER)) { new } else { old }
+    // NB: A failed lookup must not choose the new name, under which the log would seem lost.
+    let is_found = |path: &Path| disk.file_id(path).is_ok();
+    if is_found(&new) || is_found(&old.join(BARRIER)) { new } else { old }
 }
 
 /// Gives the open log in `member` its new name, and places the barrier. It skips what is done.
