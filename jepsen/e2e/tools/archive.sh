@@ -295,20 +295,20 @@ failing_bases() {
     crash 11
 }
 
-# The first release has written this archive. It has no hashes, and its oldest base was deleted without a waiver.
+# Release 0.2.0 has written this archive. Release 0.1.0 has the same format.
 upgrade() {
     use_files
     cp -r "$here/first-archive" "$dir/archive"
-    like "it is checked as far as possible" 'revisions 3 to 7,.*WARNING +an earlier release' "$("$mainstayctl" --endpoints 127.0.0.1:1 archive status --from "$archive")"
-    same "an old time" 2 "$("$mainstayctl" get a --at 2026-12-26T21:02:18.500Z --archive "$archive" --print-value-only 2>&1)"
+    like "it is checked" 'revisions 1 to 4,.*Checked +the latest state' "$("$mainstayctl" --endpoints 127.0.0.1:1 archive status --from "$archive")"
+    same "an old time" 2 "$("$mainstayctl" get a --at 2026-12-28T10:45:18.182Z --archive "$archive" --print-value-only 2>&1)"
     restore --format etcd --output "$dir/latest.db" >/dev/null
     "$(restorer)" snapshot restore "$dir/latest.db" --name m1 --data-dir "$dir/m1.etcd" --initial-cluster m1=http://first:2380 \
         --initial-advertise-peer-urls http://first:2380 >/dev/null 2>&1
     cluster 1
-    same "the hash of its cluster" 3931360371 "$(hash_at 7)"
+    same "the hash of its cluster" 2318553863 "$(hash_at 4)"
     c put more yes >/dev/null
     archiver 1
-    soon "an archiver continues it" 'Restorable +revisions 3 to 8,.*Verified +20.*exit 0' status --verify
+    soon "an archiver continues it" 'Restorable +revisions 1 to 5,.*Verified +20.*exit 0' status --verify
     crash 11
 }
 

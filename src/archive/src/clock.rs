@@ -21,7 +21,6 @@ impl Position {
         if last.is_some_and(|last| (last..last + PAUSE_MAX_MS).contains(&(now_ms + TOLERANCE_MS))) {
             return;
         }
-        self.spans = self.all_spans();
         // A time in the future would hide for how long nobody has compared the users.
         self.users_ms = self.users_ms.min(now_ms);
         if now_ms < self.complete_ms {
@@ -46,14 +45,6 @@ impl Position {
         }
     }
 
-    /// Returns the spans, with one for a log from a release that did not record them.
-    fn all_spans(&self) -> Vec<Span> {
-        match self.spans.is_empty() && self.sequence > 0 {
-            true => vec![Span { first_sequence: 0, first_ms: 0, last_ms: self.complete_ms }],
-            false => self.spans.clone(),
-        }
-    }
-
     /// Returns the first segment of the last span.
     pub(crate) fn span_start(&self) -> u64 {
         self.spans.last().map_or(0, |span| span.first_sequence)
@@ -67,7 +58,7 @@ impl Position {
 
     /// Returns the numbers of the segments whose clock has shown this time.
     pub(crate) fn span_of(&self, time_ms: u64) -> Result<Range<u64>, Error> {
-        let spans = self.all_spans();
+        let spans = &self.spans;
         let refuse =
             |reason: &str| Err(Error::RestorePoint(format!("{reason}. Choose a revision instead")));
         let has_time = |at: &usize| {
@@ -82,11 +73,6 @@ impl Position {
             _ => return refuse("an archiver's clock went back, and has shown that time twice"),
         };
         let (span, next) = (spans[at], spans.get(at + 1));
-        let is_repeated =
-            self.repeated.iter().any(|it| (it.first_ms..=it.last_ms).contains(&time_ms));
-        if span.first_sequence == 0 && is_repeated {
-            return refuse("an archiver's clock went back, and may have shown that time twice");
-        }
         if let Some((before, after)) = spans[..at].last().zip(next)
             && before.last_ms <= after.first_ms
             && !(before.last_ms..=after.first_ms).contains(&time_ms)

@@ -152,9 +152,7 @@ pub(crate) struct Position {
     /// An index of the cluster's Raft log. A restored cluster begins at 1 again, even if its revision was moved on.
     #[prost(uint64, tag = "8")]
     pub raft_index: u64,
-    /// Only from releases without `spans`: the periods over which a clock went back.
-    #[prost(message, repeated, tag = "9")]
-    pub repeated: Vec<Period>,
+    // Field 9 was a list of periods over which a clock went back.
     /// A chain of hashes over the events up to `revision`. See [`extend`].
     #[prost(bytes = "bytes", tag = "10")]
     pub digest: Bytes,
@@ -164,7 +162,7 @@ pub(crate) struct Position {
     /// Oldest first. See `clock.rs`.
     #[prost(message, repeated, tag = "12")]
     pub spans: Vec<Span>,
-    /// The first release did not write it.
+    /// It is missing until an archiver has written a segment.
     #[prost(message, optional, tag = "13")]
     pub upkeep: Option<Upkeep>,
     /// When the cluster was last seen to have the users and roles of the newest base.
@@ -211,7 +209,7 @@ pub(crate) struct Upkeep {
     /// When the first archiver with this record began.
     #[prost(uint64, tag = "4")]
     pub began_ms: u64,
-    /// All later segments must exist, unless they are waived. The first release deleted without waivers.
+    /// All later segments must exist, unless they are waived.
     #[prost(uint64, tag = "5")]
     pub promised_after: u64,
     /// The name of the newest base.
@@ -269,15 +267,6 @@ impl Loss {
     pub fn label(&self) -> Label {
         (self.sequence, self.time_ms)
     }
-}
-
-/// A period with its first and its last time.
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(crate) struct Period {
-    #[prost(uint64, tag = "1")]
-    pub first_ms: u64,
-    #[prost(uint64, tag = "2")]
-    pub last_ms: u64,
 }
 
 /// One revision. The cluster has made it between the two times.
@@ -466,7 +455,7 @@ mod tests {
         let kv = segment.revisions[0].events[0].kv.as_ref().expect("a put");
         assert_eq!((&kv.key[..], &kv.value[..]), (&b"greeting"[..], &b"hello"[..]));
         assert_eq!((base.revision, base.parts.len(), segment.end.revision), (1, 1, 2));
-        assert_eq!((base.identity, base.after_hash), (segment.identity, segment.previous));
+        assert_eq!((base.identity, base.part_bytes), (segment.identity, vec![538]));
     }
 
     #[test]

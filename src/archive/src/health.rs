@@ -226,11 +226,7 @@ pub(crate) fn is_base_overdue(end: &Position, base: &Base) -> bool {
 
 /// Returns the work that the archiver has left undone up to this position. `base` is the newest usable one.
 pub(crate) fn upkeep_problems(end: &Position, base: &Base) -> Vec<Problem> {
-    let Some(upkeep) = &end.upkeep else {
-        return vec![Problem::warning(
-            "an earlier release writes this archive, so its hashes and its users cannot be checked. Upgrade the archiver",
-        )];
-    };
+    let Some(upkeep) = &end.upkeep else { return Vec::new() };
     let age = |ms: u64| period(end.complete_ms.abs_diff(ms));
     let cause = |failure: &str| match failure {
         "" => "Check `archive run` and its log".to_owned(),

@@ -240,10 +240,9 @@ impl Archive {
         let (mut unusable, mut has_all) = (self.unusable(), true);
         for number in 0..base.parts.len() {
             let name = base.part_name(number);
-            // The first release did not record the sizes.
             match (sizes.get(&name), base.part_bytes.get(number)) {
                 (None, _) => drop(unusable.insert(name.clone(), MISSING)),
-                (Some(size), stated) if *size == 0 || stated.is_some_and(|it| it != size) => {
+                (Some(size), stated) if stated != Some(size) => {
                     unusable.insert(name.clone(), WRONG_SIZE);
                 }
                 _ => {}

@@ -265,7 +265,7 @@ impl State {
         self.add(Segment { revisions, ..Segment::default() }, RestorePoint::Latest).map(drop)
     }
 
-    /// Returns the revision of the cluster's hash with which the keys are compared. Archives of the first release have none.
+    /// Returns the revision of the cluster's hash with which the keys are compared.
     pub fn checked_revision(&self) -> Option<i64> {
         self.checkpoint.as_ref().map(|checkpoint| checkpoint.revision)
     }
