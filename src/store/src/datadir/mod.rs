@@ -600,7 +600,7 @@ const RESTORE_MARK: &Mark = b"bak\n";
 
 const MARK_OFFSET: u64 = 17;
 
-/// The offset of the checksum. Older files have no checksum and end here.
+/// The offset of the checksum.
 const SUM_OFFSET: usize = 21;
 
 /// Returns the content of the file: the id, a mark, and a checksum of the id. The checksum matters because a damaged id would
@@ -665,11 +665,8 @@ pub fn read_store_id(disk: &dyn Disk, paths: &DataDirPaths) -> Result<u64, BootE
         let len = file.read_at(&mut text, 0).map_err(read_error)?;
         let text = std::str::from_utf8(&text[..len]).unwrap_or_default();
         let id = text.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
-        // NB: Files from releases without the checksum end with the mark.
-        let sound = |id: &u64| {
-            len <= SUM_OFFSET
-                || store_id_text(*id, NO_MARK).get(SUM_OFFSET..) == text.get(SUM_OFFSET..)
-        };
+        let sound =
+            |id: &u64| store_id_text(*id, NO_MARK).get(SUM_OFFSET..) == text.get(SUM_OFFSET..);
         id.filter(sound).ok_or_else(|| {
             let text = "the file is damaged: it holds no store id";
             std::io::Error::new(std::io::ErrorKind::InvalidData, text)
@@ -789,10 +786,7 @@ mod tests {
             assert!(read.is_err() || read.is_ok_and(|id| id == 0x1234_5678_9abc_def0), "bit {bit}");
             file.write_at(&byte, bit / 8).expect("written");
         }
-        // An older file has no checksum.
         file.set_len(21).expect("cut");
-        assert_eq!(read_store_id(&disk, &paths).ok(), Some(0x1234_5678_9abc_def0));
-        file.set_len(9).expect("cut");
         assert!(read_store_id(&disk, &paths).is_err());
     }
 
