@@ -48,7 +48,7 @@ use std::cell::RefCell;
 use std::ops::{Bound, Range};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use heed::types::Bytes as Raw;
 use heed::{
@@ -92,8 +92,8 @@ pub(super) struct Lmdb {
     /// LMDB's list of tables.
     main: Db,
     tables: [Db; Table::COUNT],
-    /// The database for the layers of long keys. An older store has none until the first write.
-    layers: OnceLock<Db>,
+    /// The database for the layers of long keys.
+    layers: Db,
     map: Map,
     pool: Mutex<Pool>,
     /// The number of read transactions, with the idle ones.
@@ -267,12 +267,9 @@ impl Lmdb {
             Ok::<_, heed::Error>(CommitOrAbort::<_, ()>::Commit((tables, layers)))
         })?;
         let (tables, layers) = found.unwrap_commit();
-        // An older store has no layers. In a newer store, their absence means that their name is damaged.
-        let hidden = layers.is_none() && env.unnamed_database_stat().entries > Table::COUNT;
         let most_exist = tables.iter().flatten().count() > Table::COUNT / 2;
-        match tables.into_iter().collect::<Option<Vec<Db>>>() {
-            Some(_) if hidden => Err(corruption_in(LAYERS, "is missing")),
-            Some(tables) => {
+        match tables.into_iter().collect::<Option<Vec<Db>>>().zip(layers) {
+            Some((tables, layers)) => {
                 Ok(Found::Tables(Box::new(Self::new(env, tables, layers, asked.opaque_rows)?)))
             }
             None if most_exist => Err(StorageError::Corruption("a table is missing".into())),
@@ -283,11 +280,10 @@ impl Lmdb {
     fn new(
         env: Env<WithoutTls>,
         tables: Vec<Db>,
-        layers: Option<Db>,
+        layers: Db,
         opaque_rows: bool,
     ) -> Result<Self, StorageError> {
         let tables: [Db; Table::COUNT] = tables.try_into().expect("one database a table");
-        let layers = layers.map_or_else(OnceLock::new, OnceLock::from);
         let map = Map::find(&env, tables[Table::Meta.slot()], opaque_rows)?;
         let main = env.open_databases_and_commit(env.read_txn()?, |opener, reader| {
             opener.open_database::<Raw, Raw>(reader, None).map(CommitOrAbort::<_, ()>::Commit)
@@ -313,10 +309,8 @@ impl Lmdb {
     }
 
     /// Returns the tree of a table, or that of the layers of long keys for `None`.
-    fn tree<'t>(&self, table: Option<Table>, txn: &'t RoTxn<'_>) -> Result<Tree<'t>, StorageError> {
-        let db =
-            table.map_or_else(|| layers(self.layers.get().copied()), |table| Ok(self.db(table)))?;
-        Ok(Tree::new(db, txn, table, self.map))
+    fn tree<'t>(&self, table: Option<Table>, txn: &'t RoTxn<'_>) -> Tree<'t> {
+        Tree::new(table.map_or(self.layers, |table| self.db(table)), txn, table, self.map)
     }
 
     fn db(&self, table: Table) -> Db {
@@ -406,7 +400,7 @@ impl Lmdb {
                 self.read_ahead(plain);
                 Ok(Some(plain))
             }
-            None => self.tree(Some(table), txn)?.check_place(key).map(|()| None),
+            None => self.tree(Some(table), txn).check_place(key).map(|()| None),
         }
     }
 
@@ -430,21 +424,11 @@ impl Lmdb {
         txn: &'t RoTxn<'_>,
         place: &Place,
     ) -> Result<Option<&'t [u8]>, StorageError> {
-        let tree = self.tree(place.table(table), txn)?;
+        let tree = self.tree(place.table(table), txn);
         match tree.db.get(txn, &place.key)? {
             Some(stored) => strip_checksum(table, &place.key, stored).map(Some),
             None => tree.check_place(&place.key).map(|()| None),
         }
-    }
-
-    /// Returns the stored value of a short key, including its checksum, if it has one.
-    pub(super) fn get_verified<'t>(
-        &self,
-        txn: &'t ReadTxn,
-        table: Table,
-        key: &[u8],
-    ) -> Result<Option<&'t [u8]>, StorageError> {
-        Ok(self.db(table).get(&txn.txn, key)?)
     }
 
     /// Verifies the structure of the trees while the store is in use. Returns `false` if a commit
@@ -475,23 +459,7 @@ impl Lmdb {
 
     /// Begins a write transaction. There can be only one, so LMDB waits for the previous one.
     pub(super) fn writer(&self) -> Result<RawTxn<'_>, StorageError> {
-        if self.layers.get().is_none() {
-            self.create_layers()?;
-        }
         RawTxn::new(self, self.env.write_txn()?)
-    }
-
-    /// Adds the database for the layers of long keys to an older store. This needs a separate transaction,
-    /// because a database can be used only after the transaction that created it.
-    #[cold]
-    fn create_layers(&self) -> Result<(), StorageError> {
-        let writer = self.env.write_txn()?;
-        let made = self.env.create_databases_and_commit(writer, |opener, writer| {
-            let db = opener.create_database::<Raw, Raw>(writer, Some(LAYERS))?;
-            Ok::<_, heed::Error>(CommitOrAbort::<_, ()>::Commit(db))
-        })?;
-        let _ = self.layers.set(made.unwrap_commit());
-        Ok(())
     }
 
     /// Returns the number of rows of a table. Long keys with the same beginning share a row.
@@ -507,7 +475,7 @@ impl Lmdb {
         let main = self.env.unnamed_database_stat();
         pages += main.branch_pages + main.leaf_pages + main.overflow_pages;
         let mut index_pages = 0;
-        for (slot, db) in self.tables.iter().chain(self.layers.get()).enumerate() {
+        for (slot, db) in self.tables.iter().chain([&self.layers]).enumerate() {
             let stat = db.stat(&txn)?;
             let own = stat.branch_pages + stat.leaf_pages + stat.overflow_pages;
             pages += own;
@@ -622,7 +590,7 @@ impl<'t> PhysicalRows<'t> {
 
     /// Verifies the entry of a key, or else those on both sides.
     pub fn check_place(self, key: &[u8]) -> Result<(), StorageError> {
-        self.lmdb.tree(Some(Table::Rows), self.txn)?.check_place(key)
+        self.lmdb.tree(Some(Table::Rows), self.txn).check_place(key)
     }
 
     pub fn cursor(
@@ -660,7 +628,7 @@ impl Blank {
         })?;
         let (tables, layers) = made.unwrap_commit();
         let tables = tables.into_iter().collect::<Option<Vec<Db>>>();
-        Lmdb::new(env, tables.expect("every table was just created"), Some(layers), opaque_rows)
+        Lmdb::new(env, tables.expect("every table was just created"), layers, opaque_rows)
     }
 }
 
@@ -697,11 +665,6 @@ pub(super) enum Order {
 #[cold]
 pub(super) fn corruption_in(table: &str, what: &str) -> StorageError {
     StorageError::Corruption(format!("table {table} {what}"))
-}
-
-/// Returns the database of the layers. It must exist, because a row refers to it.
-fn layers(db: Option<Db>) -> Result<Db, StorageError> {
-    db.ok_or_else(|| corruption_in(LAYERS, "is missing"))
 }
 
 /// Tells whether the row of a physical key has a checksum.

@@ -31,10 +31,6 @@
 //! - The put that turns a list into a layer also writes a row for every 503 bytes that the keys of the list share.
 //! - A key that is alone in its row may be longer than [`LIST_BYTES_MAX`]. It is written again when a second
 //!   key comes into its row. That happens at most once for each 503 bytes of its length.
-//!
-//! **Older stores.** The first stores of format version 2 had no layers, and a list had any length. Such a list is
-//! read like any other, and the next write to it turns it into a layer. A program from before the layers
-//! reports a layer as damage ([`Layer::MARK`]), so it never overlooks the keys.
 
 use super::error::StorageError;
 use super::long_key_list::{self, LongKeyList, corruption};
@@ -300,29 +296,6 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_any_length_from_an_older_store_is_read_and_then_divided() {
-        let mut list: Option<Vec<u8>> = None;
-        for number in 0..200 {
-            let old = list
-                .as_deref()
-                .map_or(LongKeyList::EMPTY, |it| LongKeyList::parse(it).expect("fine"));
-            list = long_key_list::merge(old, &key(600, number), Some(b"old")).expect("merged");
-        }
-        let mut rows = Counted::default();
-        rows.rows.insert(Place::top(&key(600, 0)), list.expect("200 keys"));
-        assert_eq!(rows.read(&key(600, 77)), Some(b"old".to_vec()));
-
-        set(&mut rows, &key(600, 77), Some(b"new")).expect("written");
-        for number in 0..200 {
-            let want = if number == 77 { "new" } else { "old" };
-            assert_eq!(rows.read(&key(600, number)).as_deref(), Some(want.as_bytes()));
-        }
-        assert!(rows.put_counted(&key(600, 200), b"new") < 3000);
-        let longest = rows.rows.values().map(Vec::len).max();
-        assert!(longest <= Some(LIST_BYTES_MAX), "{longest:?}");
-    }
-
-    #[test]
     fn keys_with_a_very_long_common_beginning_need_no_recursion() {
         let mut rows = Counted::default();
         for number in 0..3 {
@@ -334,11 +307,5 @@ mod tests {
             set(&mut rows, &key(1 << 20, number), None).expect("deleted");
         }
         assert!(rows.rows.is_empty());
-    }
-
-    #[test]
-    fn a_program_that_knows_no_layers_calls_one_damaged() {
-        let stored = Layer { number: 1, rows: 2 }.store();
-        assert!(LongKeyList::parse(&stored).is_err());
     }
 }

@@ -97,7 +97,7 @@ pub use packed::{RowKey, SentBlock, Space, WriteTxn};
 pub use schema::Table;
 use schema::{
     FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING,
-    OLD_PACKED_VERSION, PACKED_VERSION, format_row,
+    PACKED_VERSION, format_row,
 };
 pub(crate) use view::is_crossed;
 pub use view::{Data, KeptView, View};
@@ -288,15 +288,9 @@ impl Storage {
         loading: bool,
     ) -> Result<Self, StorageError> {
         let reader = lmdb.reader()?;
-        let packed = match lmdb
-            .get_verified(&reader, Table::Meta, META_FORMAT)?
-            .map(version_of)
-            .transpose()?
-        {
+        let packed = match lmdb.get(&reader, Table::Meta, META_FORMAT)?.map(version_of) {
             Some(Some(FORMAT_VERSION)) => None,
-            Some(Some(OLD_PACKED_VERSION | PACKED_VERSION)) => {
-                Some(Packed::load(lmdb.physical(&reader))?)
-            }
+            Some(Some(PACKED_VERSION)) => Some(Packed::load(lmdb.physical(&reader))?),
             Some(Some(found)) => return Err(StorageError::Version { dir: dir.to_owned(), found }),
             _ => return Err(StorageError::NotMainstay(dir.to_owned())),
         };
@@ -834,18 +828,9 @@ impl OpenStore {
     }
 }
 
-/// Reads the format version from its row, which has a checksum. Returns `None` if the row is not from Mainstay.
-fn version_of(stored: &[u8]) -> Result<Option<u32>, StorageError> {
-    let version = |format: &[u8]| {
-        let version = format.strip_prefix(FORMAT_MAGIC)?;
-        Some(u32::from_be_bytes(version.try_into().ok()?))
-    };
-    match checksum::strip_checksum(Table::Meta, META_FORMAT, stored) {
-        Ok(format) => Ok(version(format)),
-        // Version 1 had no checksums. Any other row without a valid checksum is damaged.
-        Err(_) if version(stored) == Some(1) => Ok(Some(1)),
-        Err(corruption) => Err(corruption),
-    }
+/// Reads the format version from its row. Returns `None` if the row is not from Mainstay.
+fn version_of(row: &[u8]) -> Option<u32> {
+    Some(u32::from_be_bytes(row.strip_prefix(FORMAT_MAGIC)?.try_into().ok()?))
 }
 
 /// The length of a reader's slot in LMDB's lock file, and the most that precedes the slots.

@@ -149,9 +149,6 @@ pub const FORMAT_VERSION: u32 = 2;
 /// The format version of a packed store, which is that of format level 2.
 pub const PACKED_VERSION: u32 = 4;
 
-/// The format version of a packed store without key blocks. Its next commit raises it.
-pub(crate) const OLD_PACKED_VERSION: u32 = 3;
-
 /// Returns the value of [`META_FORMAT`].
 pub(crate) fn format_row(version: u32) -> Vec<u8> {
     [FORMAT_MAGIC, &version.to_be_bytes()].concat()

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use heed::types::Bytes as Raw;
 use heed::{RoRange, RoRevRange, RoTxn};
 
-use super::{Db, Entry, Lmdb, Map, Order, PLAIN_KEY_MAX, has_checksum, layers};
+use super::{Db, Entry, Lmdb, Map, Order, PLAIN_KEY_MAX, has_checksum};
 use crate::storage::checksum::strip_checksum;
 use crate::storage::error::StorageError;
 use crate::storage::long_key_list::LongKeyList;
@@ -21,7 +21,7 @@ pub(in crate::storage) struct Cursor<'t> {
     top: Level<'t>,
     /// The layers that the scan is currently in. The innermost one is the last.
     layers: Vec<Level<'t>>,
-    layers_db: Option<Db>,
+    layers_db: Db,
     map: Map,
     /// The addresses that were read ahead, if this scan does that. The rows of the history mostly follow each other in the file.
     ahead: Option<std::ops::Range<usize>>,
@@ -64,7 +64,7 @@ impl<'t> Cursor<'t> {
         to: Bound<&[u8]>,
         order: Order,
     ) -> Result<Self, StorageError> {
-        let tree = lmdb.tree(Some(table), txn)?;
+        let tree = lmdb.tree(Some(table), txn);
         // LMDB has no empty key. All keys are greater, so an empty lower bound is no bound, and an empty upper
         // bound leaves no keys.
         let from = match from {
@@ -79,7 +79,7 @@ impl<'t> Cursor<'t> {
         let (from, to) = (long_bound(from), long_bound(to));
         let ends = [&from, &to].map(|bound| key_of(bound).map(Place::top));
         let top = Level::new(tree, bounds, order, missing, ends)?;
-        let (layers_db, map) = (lmdb.layers.get().copied(), lmdb.map);
+        let (layers_db, map) = (lmdb.layers, lmdb.map);
         Ok(Self {
             table,
             txn,
@@ -177,7 +177,7 @@ impl<'t> Cursor<'t> {
             Some(place) => Bound::Included(&place.key[..]),
             None => Bound::Excluded(&behind[..]),
         };
-        let tree = Tree::new(layers(self.layers_db)?, self.txn, None, self.map);
+        let tree = Tree::new(self.layers_db, self.txn, None, self.map);
         let missing = ends.iter().all(Option::is_none).then_some(layer.rows);
         let level = Level::new(tree, (low, high), self.order, missing, [None, None])?;
         self.layers.push(Level { ends, ..level });

@@ -185,7 +185,7 @@ impl<'e> RawTxn<'e> {
 
     /// Verifies the place of a physical key before a write, and returns its database.
     fn checked(&self, table: Option<Table>, key: &[u8]) -> Result<Db, StorageError> {
-        let tree = self.lmdb.tree(table, &self.txn)?;
+        let tree = self.lmdb.tree(table, &self.txn);
         tree.check_place(key)?;
         Ok(tree.db)
     }
@@ -195,7 +195,7 @@ impl<'e> RawTxn<'e> {
         let db = self.checked(table, key)?;
         // Only the pages of the last commit are in the map.
         let committed = self.lmdb.env.read_txn()?;
-        self.lmdb.tree(table, &committed)?.check_siblings(key, &mut self.deleted_in)?;
+        self.lmdb.tree(table, &committed).check_siblings(key, &mut self.deleted_in)?;
         db.delete(&mut self.txn, key)?;
         Ok(())
     }
@@ -207,7 +207,7 @@ impl<'e> RawTxn<'e> {
     ) -> Result<(), StorageError> {
         // Append the keys after the last existing one. This needs no search and leaves full pages instead of
         // half-full ones.
-        let last = self.lmdb.tree(Some(table), &self.txn)?.last()?.map(|(key, _)| key.to_vec());
+        let last = self.lmdb.tree(Some(table), &self.txn).last()?.map(|(key, _)| key.to_vec());
         let appends = |(key, value): &(&[u8], Option<&[u8]>)| {
             value.is_some()
                 && key.len() <= PLAIN_KEY_MAX
@@ -256,7 +256,7 @@ impl long_keys::Rows for LongRows<'_, '_> {
     }
 
     fn last_layer(&self) -> Result<u64, StorageError> {
-        let last = self.txn.lmdb.tree(None, &self.txn.txn)?.last()?;
+        let last = self.txn.lmdb.tree(None, &self.txn.txn).last()?;
         let Some((key, _)) = last else { return Ok(0) };
         let number =
             key.first_chunk().ok_or_else(|| corruption_in(LAYERS, "has a key without a layer"))?;

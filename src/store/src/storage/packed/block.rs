@@ -12,8 +12,7 @@
 //! object of the same kind. A row that does not shrink stays *raw*, and readers borrow it from LMDB's map. If it is short, it may
 //! be *spliced* instead: it lacks the part of its user key that a raw base has too.
 //!
-//! `widths` has the bytes of an entry's first three numbers, in four bits each. In format version 3, it is 0 and the first revision
-//! is missing. The numbers then have 8, 4 and 4 bytes.
+//! `widths` has the bytes of an entry's first three numbers, in four bits each.
 //!
 //! The first two numbers of an entry are big-endian, and all others are little-endian. `crc` is the CRC-32C of the block's key in LMDB and of all that follows the crc.
 
@@ -197,7 +196,6 @@ impl<'t> Block<'t> {
             let (&[a, b, c, d], rest) = stored.get(4..)?.split_first_chunk()?;
             let (row_bytes, rest) = rest.split_first_chunk()?;
             let ([main, sub, end], (first_revision, rest)) = match [c & 15, c >> 4, d] {
-                [0, 0, 0] => ([8, 4, 4], (&[0; 8], rest)),
                 widths @ [..=8, ..=4, 1..=4] => (widths, rest.split_first_chunk()?),
                 _ => return None,
             };

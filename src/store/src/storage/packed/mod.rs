@@ -180,12 +180,9 @@ impl Packed {
         let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
         let summary = unseal(SUMMARY, physical.get(SUMMARY)?.ok_or_else(damaged)?)?;
         let numbers = Vec::from_iter(summary.as_chunks().0.iter().copied().map(u64::from_le_bytes));
-        let ([row_bytes, first, next, stored, expanded, has_plain_keys], is_stored) =
-            match numbers[..] {
-                // Format version 3 has no key blocks.
-                [row_bytes, first, next] => ([row_bytes, first, next, 0, 0, 1], false),
-                _ => (numbers.try_into().map_err(|_| damaged())?, true),
-            };
+        let [row_bytes, first, next, stored, expanded, has_plain_keys] = numbers[..] else {
+            return Err(damaged());
+        };
         let (journal, buffer) = Journal::load(physical, first..next)?;
         let enough = PLAIN_BLOCKS * BLOCK_BYTES;
         Ok(Self {
@@ -195,7 +192,7 @@ impl Packed {
             key_bytes: KeyBytes { stored, expanded },
             has_plain_rows: plain_bytes(physical, enough)?.0 >= enough,
             plain_keys_from: (has_plain_keys != 0).then(Vec::new),
-            is_stored,
+            is_stored: true,
         })
     }
 

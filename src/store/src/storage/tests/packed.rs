@@ -442,14 +442,10 @@ fn a_store_of_release_0_1_0_keeps_its_hash_when_it_is_converted() {
     );
 }
 
-#[test]
-fn old_packed_stores_still_open() {
-    ["store_v3.mdb.zst", "store_v4.mdb.zst"].into_iter().for_each(check_old_store);
-}
-
 /// The store has blocks with all kinds of rows, deleted rows, plain rows and a journal.
-fn check_old_store(name: &str) {
-    let first_kind = if name == "store_v3.mdb.zst" { 0 } else { 20 };
+#[test]
+fn a_packed_store_of_release_0_2_0_still_opens() {
+    let (name, first_kind) = ("store_v4.mdb.zst", 20);
     let write = |number: u64| {
         let (table, key) = index_key(number as u16);
         [

@@ -68,13 +68,6 @@ fn opening_rejects_what_is_not_a_store_of_this_version() {
     assert!(matches!(error, StorageError::Version { found: 5, .. }));
     assert!(error.to_string().contains("has format version 5, which this program does not"));
 
-    // The rows of this version have no checksums, and this must not count as damage.
-    std::fs::create_dir_all(path("older")).expect("made");
-    std::fs::copy(fixture("store_v1.mdb"), path("older").join("data.mdb")).expect("copied");
-    let error = open("older").expect_err("an older version");
-    assert!(matches!(error, StorageError::Version { found: 1, .. }), "{error}");
-    assert!(error.to_string().contains("has format version 1, which this program does not"));
-
     let loader = BulkLoader::create(&path("loading"), options()).expect("created");
     drop(loader);
     assert!(matches!(open("loading"), Err(StorageError::Incomplete(_))));
@@ -330,43 +323,6 @@ fn an_idle_reader_pins_nothing() {
     }
     let size = storage.file_bytes();
     assert!(size < 16 * storage.used_bytes().max(100_000), "{size} bytes for the same 500 keys");
-}
-
-#[test]
-fn an_old_store_of_format_version_2_still_opens() {
-    let fixture = fixture("store_v2.mdb");
-    let dir = tempfile::tempdir().expect("a directory");
-    if std::env::var_os("UPDATE_GOLDENFILES").is_some() && !fixture.exists() {
-        let storage = open(dir.path());
-        let long = vec![b'l'; 600];
-        apply(
-            &storage,
-            vec![Write::put(Table::Keys, "a", "1"), Write::put(Table::Keys, long, "2")],
-        );
-        apply(&storage, vec![Write::put(Table::Meta, "m", "")]);
-        flush(&storage);
-        storage.close().wait();
-        std::fs::copy(dir.path().join("data.mdb"), &fixture).expect("copied");
-    }
-    std::fs::copy(&fixture, dir.path().join("data.mdb")).expect("the fixture is there");
-    let storage = open(dir.path());
-    let view = storage.view();
-    assert_eq!(storage.applied(), at(2));
-    assert_eq!(view.get(Table::Keys, b"a").expect("there"), b"1");
-    assert_eq!(view.get(Table::Keys, &[b'l'; 600]).expect("there"), b"2");
-    assert_eq!(view.get(Table::Meta, b"m").expect("there"), b"");
-    assert_eq!(view.scan(Table::Keys, Bound::Unbounded, Bound::Unbounded).count(), 2);
-    drop(view);
-
-    // This store has no layers for long keys. More keys with the beginning of the existing one need layers.
-    let long = |n: u8| [vec![b'l'; 600], vec![n]].concat();
-    apply(&storage, (0..50).map(|n| Write::put(Table::Keys, long(n), vec![n])).collect());
-    flush(&storage);
-    let storage = reopen(storage, dir.path());
-    let view = storage.view();
-    assert_eq!(view.get(Table::Keys, &[b'l'; 600]).expect("there"), b"2");
-    assert!((0..50).all(|n| view.get(Table::Keys, &long(n)).is_some_and(|value| value == [n])));
-    assert_eq!(view.scan_rev(Table::Keys, Bound::Unbounded, Bound::Unbounded).count(), 52);
 }
 
 #[test]
