@@ -128,6 +128,14 @@ fn imports_are_found_within_braces() {
 }
 
 #[test]
+fn lmdb_does_not_know_the_packed_format() {
+    let files = production_files();
+    for (name, text) in files.iter().filter(|it| it.0.starts_with("store/storage/lmdb")) {
+        assert!(!text.contains("packed::") && !text.contains("view::"), "{name}");
+    }
+}
+
+#[test]
 fn imports_point_one_way() {
     let mut violations = Vec::new();
     for (name, text) in production_files() {

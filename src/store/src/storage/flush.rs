@@ -6,9 +6,8 @@ use mainstay_types::{Index, LogPosition, Term};
 
 use super::error::StorageError;
 use super::lmdb::{Lmdb, RawTxn};
-use super::overlay::Layers;
+use super::overlay::{Layers, outlive_views};
 use super::schema::{META_APPLIED, Table};
-use super::view::outlive_views;
 use super::{Committed, OpenStore, WriteTxn};
 
 /// Writes one closed batch. Run it on the worker that owns all write transactions.

@@ -44,7 +44,8 @@ mod cursor;
 mod digests;
 mod raw_txn;
 
-use std::cell::RefCell;
+use std::any::Any;
+use std::cell::OnceCell;
 use std::ops::{Bound, Range};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -64,11 +65,9 @@ use super::error::StorageError;
 use super::long_keys::{self, Place, ROW_KEY_MAX};
 use super::map_size::map_bytes;
 use super::neighbours::Tree;
-use super::overlay::INDEXES;
-use super::packed::{Block, KnownBlocks, RowCache, RowKey, row_key};
+use super::overlay::{INDEXES, outlive_views};
 use super::pages::Trees;
 use super::schema::Table;
-use super::view::outlive_views;
 use super::writeback::{begin_writeback, writeback};
 
 /// The longest logical key that is its own physical key. LMDB's longest physical key has one byte more.
@@ -102,8 +101,6 @@ pub(super) struct Lmdb {
     index_bytes: AtomicUsize,
     /// Whether the kernel's read-ahead is off. Then large values and scans of the history ask for their pages.
     is_random: AtomicBool,
-    /// It belongs to this environment, because another member's rows can have other links.
-    pub cache: RowCache,
 }
 
 /// The place of LMDB's file in memory.
@@ -190,8 +187,8 @@ struct Pool {
 
 /// A consistent read-only view of the environment. It can move between threads.
 pub(super) struct ReadTxn {
-    /// NB: They borrow from `txn`, whatever their type says. Only [`PhysicalRows`] may touch them.
-    blocks: RefCell<KnownBlocks<'static>>,
+    /// What the layer above remembers about this commit. It ends with the transaction.
+    pub memo: OnceCell<Box<dyn Any + Send>>,
     txn: RoTxn<'static, WithoutTls>,
     /// The number of announced commits that it sees. There may be more.
     commits: u64,
@@ -299,7 +296,6 @@ impl Lmdb {
             begun: Arc::default(),
             index_bytes: AtomicUsize::new(0),
             is_random: AtomicBool::new(false),
-            cache: RowCache::new(0),
         })
     }
 
@@ -339,7 +335,7 @@ impl Lmdb {
         // Reads the number first. So if a commit is announced meanwhile, the transaction will not return to the pool.
         let commits = self.pool().commits;
         let txn = self.env.clone().static_read_txn()?;
-        Ok(ReadTxn { blocks: RefCell::default(), txn, commits, _begun: Begun::new(&self.begun) })
+        Ok(ReadTxn { memo: OnceCell::new(), txn, commits, _begun: Begun::new(&self.begun) })
     }
 
     /// Returns the number of read transactions that are in use.
@@ -413,8 +409,8 @@ impl Lmdb {
     }
 
     #[inline]
-    pub(super) fn physical<'t>(&'t self, txn: &'t ReadTxn) -> PhysicalRows<'t> {
-        PhysicalRows { lmdb: self, txn: &txn.txn, blocks: Some(&txn.blocks) }
+    pub(super) fn table<'t>(&'t self, txn: &'t ReadTxn, table: Table) -> RawTable<'t> {
+        RawTable { lmdb: self, txn: &txn.txn, table }
     }
 
     /// Returns the content of a row of long keys.
@@ -548,49 +544,29 @@ impl Lmdb {
     }
 }
 
-/// The tree of [`Table::Rows`] in one transaction, with everything that a packed store keeps there.
+/// The tree of one table, in a transaction of either kind.
 #[derive(Clone, Copy)]
-pub(super) struct PhysicalRows<'t> {
+pub(super) struct RawTable<'t> {
     lmdb: &'t Lmdb,
     txn: &'t RoTxn<'t>,
-    /// `None` in a write transaction.
-    blocks: Option<&'t RefCell<KnownBlocks<'static>>>,
+    table: Table,
 }
 
-impl<'t> PhysicalRows<'t> {
-    /// Returns the first block that ends at or after a row, among those that this transaction remembers.
-    #[inline]
-    pub fn known_block(self, key: &RowKey) -> Option<(RowKey, Block<'t>)> {
-        self.blocks?.borrow().from(key)
-    }
-
-    /// Returns the first block that ends at or after a row, and remembers it. Nothing is verified.
-    pub fn find_block(self, key: &RowKey) -> Result<Option<(RowKey, Block<'t>)>, StorageError> {
-        let Some((name, stored)) = self.block_from(key)? else { return Ok(None) };
-        let (name, block) = (row_key(&name[1..])?, Block::parse(stored)?);
-        if let Some(blocks) = self.blocks {
-            // SAFETY: the block comes from this read transaction, whose pages do not change while it exists. It leaves the
-            // transaction only through `known_block`, with the lifetime of a borrow.
-            let block = unsafe { std::mem::transmute::<Block<'t>, Block<'static>>(block) };
-            blocks.borrow_mut().add(&name, block);
-        }
-        Ok(Some((name, block)))
-    }
-
+impl<'t> RawTable<'t> {
     #[inline]
     pub fn get(self, key: &[u8]) -> Result<Option<&'t [u8]>, StorageError> {
-        self.lmdb.lookup(Table::Rows, self.txn, key)
+        self.lmdb.lookup(self.table, self.txn, key)
     }
 
     /// Returns the first entry at or after a key. It verifies nothing.
     #[inline]
     pub fn seek(self, key: &[u8]) -> Result<Option<Entry<'t>>, StorageError> {
-        Ok(self.lmdb.db(Table::Rows).get_greater_than_or_equal_to(self.txn, key)?)
+        Ok(self.lmdb.db(self.table).get_greater_than_or_equal_to(self.txn, key)?)
     }
 
     /// Verifies the entry of a key, or else those on both sides.
     pub fn check_place(self, key: &[u8]) -> Result<(), StorageError> {
-        self.lmdb.tree(Some(Table::Rows), self.txn).check_place(key)
+        self.lmdb.tree(Some(self.table), self.txn).check_place(key)
     }
 
     pub fn cursor(
@@ -599,7 +575,7 @@ impl<'t> PhysicalRows<'t> {
         to: Bound<&[u8]>,
         order: Order,
     ) -> Result<Cursor<'t>, StorageError> {
-        Cursor::new(self.lmdb, Table::Rows, self.txn, from, to, order)
+        Cursor::new(self.lmdb, self.table, self.txn, from, to, order)
     }
 
     #[inline]

@@ -13,6 +13,18 @@
 //!
 //! A store is *plain* or *packed*. `packed/mod.rs` describes how the latter compresses rows and writes its indexes late.
 //!
+//! **Where a key can be.** `packed` is a layer above `lmdb`, which does not know it. A view asks
+//! these places in order. The first one that knows the key, or its deletion, is right:
+//!
+//! | layer | place | holds |
+//! |---|---|---|
+//! | overlay | memtables, the newest first; some are deferred | what is applied and not durable |
+//! | `packed` | the change buffer, with a copy in the journal | recent changes of the indexes |
+//! | `packed` | key blocks, and blocks | short keys of `Keys`, and all but the newest `Rows` |
+//! | `lmdb` | the table's tree, or its layers of long keys | everything else |
+//!
+//! Only the first two places hide older values. No key is in both of the last two.
+//!
 //! **Vocabulary.**
 //! - *Applied* is the position of the newest change set. *Durable* is the position of the last commit.
 //! - A *generation* of the overlay is a merged run of change sets. The oldest ones are *frozen* while they are written.
@@ -42,6 +54,7 @@
 mod bloom;
 mod bulk;
 mod checksum;
+mod data;
 mod deferred;
 mod defrag;
 mod error;
@@ -75,6 +88,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 pub use bulk::BulkLoader;
+pub use data::Data;
 use deferred::Unfinished;
 pub use deferred::{Deferred, Part};
 pub use defrag::Copied;
@@ -92,15 +106,15 @@ pub use overlay::{ChangeSet, Unwritten, Write};
 use overlay::{Layers, Memtable, Overlay};
 #[cfg(test)]
 pub(crate) use packed::user_key;
-use packed::{Packed, Sizes};
-pub use packed::{RowKey, SentBlock, Space, WriteTxn};
-pub use schema::Table;
+use packed::{Packed, PhysicalRows, Sizes};
+pub use packed::{SentBlock, Space, WriteTxn};
 use schema::{
     FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING,
     PACKED_VERSION, format_row,
 };
+pub use schema::{RowKey, Table};
 pub(crate) use view::is_crossed;
-pub use view::{Data, KeptView, View};
+pub use view::{KeptView, View};
 pub use writeback::before_sync;
 
 /// A function that is called with a name between two effects. See the crash points of the runtime.
@@ -187,7 +201,7 @@ struct State {
     loaded: Option<LogPosition>,
     used_bytes: u64,
     /// `None` in a plain store. It is set before the first packed commit, because a view may see a commit early.
-    packed: Option<Packed>,
+    packed: Option<Arc<Packed>>,
     lmdb: Arc<Lmdb>,
     /// NB: Declared after `lmdb`, so that the environment is closed before the lock is released.
     keep: Option<Box<dyn Any + Send + Sync>>,
@@ -195,11 +209,11 @@ struct State {
 
 impl State {
     /// Lets the next views see a commit. Returns the old change buffer, which takes a while to free.
-    fn announce(&mut self, committed: Committed) -> Option<Packed> {
+    fn announce(&mut self, committed: Committed) -> Option<Arc<Packed>> {
         self.used_bytes = committed.used_bytes;
         self.lmdb.forget_old_readers();
         // The store may have begun to be packed during a plain commit.
-        committed.packed.and_then(|packed| self.packed.replace(packed))
+        committed.packed.and_then(|packed| self.packed.replace(Arc::new(packed)))
     }
 
     /// Asserts that a change set follows the applied position.
@@ -290,7 +304,9 @@ impl Storage {
         let reader = lmdb.reader()?;
         let packed = match lmdb.get(&reader, Table::Meta, META_FORMAT)?.map(version_of) {
             Some(Some(FORMAT_VERSION)) => None,
-            Some(Some(PACKED_VERSION)) => Some(Packed::load(lmdb.physical(&reader))?),
+            Some(Some(PACKED_VERSION)) => {
+                Some(Arc::new(Packed::load(PhysicalRows::new(&lmdb, &reader))?))
+            }
             Some(Some(found)) => return Err(StorageError::Version { dir: dir.to_owned(), found }),
             _ => return Err(StorageError::NotMainstay(dir.to_owned())),
         };
@@ -339,7 +355,8 @@ impl Storage {
     /// Makes the store a packed one with its next commit. From then on, each commit converts some old rows. There is no way back.
     pub fn pack(&self) {
         if self.shared.read().packed.is_none() {
-            self.shared.write().packed.get_or_insert_with(Packed::wanted);
+            self.shared.write().packed.get_or_insert_with(|| Arc::new(Packed::wanted()));
+            self.fit_caches(self.shared.cache_bytes.load(Ordering::Relaxed));
         }
     }
 
@@ -347,7 +364,11 @@ impl Storage {
     /// few rows. The size is not stored.
     pub fn set_block_bytes(&self, bytes: usize) {
         self.shared.block_bytes.store(bytes, Ordering::Relaxed);
-        self.shared.write().packed.iter_mut().for_each(|packed| packed.has_plain_rows = true);
+        self.shared
+            .write()
+            .packed
+            .iter_mut()
+            .for_each(|packed| Arc::make_mut(packed).has_plain_rows = true);
     }
 
     /// Tells whether the store is packed, or will be with its next commit.
@@ -357,7 +378,7 @@ impl Storage {
 
     /// Tells whether old rows or keys wait to be packed. Any call of [`Storage::maintenance`] packs some.
     pub fn is_converting(&self) -> bool {
-        self.shared.read().packed.as_ref().is_some_and(Packed::is_converting)
+        self.shared.read().packed.as_deref().is_some_and(Packed::is_converting)
     }
 
     /// Estimates the size of the committed data without compression. A backup has about this size.
@@ -366,11 +387,11 @@ impl Storage {
         state.packed.as_ref().map_or(0, |packed| packed.row_bytes).max(state.used_bytes)
     }
 
-    /// Sets [`StorageOptions::cache_bytes`]. Call it regularly, because a defragmentation replaces the caches.
+    /// Sets [`StorageOptions::cache_bytes`]. Call it regularly, because a snapshot replaces the caches.
     pub fn fit_caches(&self, bytes: usize) {
         self.shared.cache_bytes.store(bytes, Ordering::Relaxed);
-        let lmdb = self.shared.read().lmdb.clone();
-        lmdb.cache.resize(bytes / 2);
+        let cache = self.shared.read().packed.as_ref().map(|packed| packed.cache.clone());
+        cache.iter().for_each(|cache| cache.resize(bytes / 2));
     }
 
     /// Sets the limits for the next commits. A conversion of rows waits while the disk is nearly full.
@@ -381,7 +402,7 @@ impl Storage {
     /// Returns the memory of the decompressed rows and of the change buffer.
     pub fn cache_bytes(&self) -> u64 {
         let state = self.shared.read();
-        state.lmdb.cache.bytes() + state.packed.as_ref().map_or(0, |it| it.buffer.memory() as u64)
+        state.packed.as_ref().map_or(0, |it| it.cache.bytes() + it.buffer.memory() as u64)
     }
 
     /// Returns the position of the newest change set, including those in the overlay.
@@ -546,7 +567,7 @@ impl Storage {
     pub fn index_bytes(&self) -> usize {
         let state = self.shared.read();
         let packed = |it: &Packed| it.buffer.memory() + it.key_bytes.expanded as usize;
-        state.lmdb.index_bytes() + state.packed.as_ref().map_or(0, packed)
+        state.lmdb.index_bytes() + state.packed.as_deref().map_or(0, packed)
     }
 
     /// Turns the kernel's read-ahead off if the data does not fit into a page cache of this size. Call it regularly, because
@@ -801,7 +822,7 @@ impl OpenStore {
         if self.is_copied() {
             txn.remember_changes();
         }
-        let packed = self.read().packed.clone();
+        let packed = self.read().packed.as_deref().cloned();
         let mut txn = WriteTxn::new(txn, packed, self.sizes(lmdb));
         let result = work(&mut txn);
         let (mut txn, packed) = txn.finish();

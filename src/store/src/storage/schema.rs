@@ -117,6 +117,9 @@ impl Table {
     }
 }
 
+/// The key of a row: its revision and its place in that revision.
+pub type RowKey = [u8; 12];
+
 /// The first byte of those keys in [`Table::Meta`] that only storage writes.
 pub const RESERVED: u8 = 0;
 

@@ -11,93 +11,27 @@
 //! A read that meets damage returns it and records it in the store. Other reads go on.
 
 use std::cell::Cell;
-use std::fmt;
 use std::marker::PhantomData;
-use std::ops::{Bound, Deref};
+use std::ops::Bound;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use mainstay_types::LogPosition;
 
 use super::OpenStore;
+use super::data::Data;
 use super::error::{Damage, StorageError};
 use super::lmdb::{Cursor, Lmdb, Order, ReadTxn};
 use super::overlay::{Entries, Layers};
-use super::packed::{ChangeBuffer, Changes, KeyScan, RowKey, RowScan};
-use super::schema::Table;
-
-/// The bytes of a key or value. They are valid as long as the view exists.
-#[derive(Clone)]
-pub enum Data<'v> {
-    /// The bytes are in the overlay. A clone shares them.
-    Shared(&'v Bytes),
-    /// The bytes are in LMDB's map or in the change buffer. They have to be copied to keep them.
-    Mapped(&'v [u8]),
-    /// The bytes were decompressed. A clone shares them.
-    Owned(Bytes),
-    /// The bytes were put together from parts in LMDB's map. They are short.
-    Assembled(Vec<u8>),
-    /// The key of a packed row.
-    RowKey(RowKey),
-}
-
-impl Data<'_> {
-    /// Returns the bytes.
-    #[inline]
-    pub fn as_slice(&self) -> &[u8] {
-        match self {
-            Self::Shared(bytes) => bytes,
-            Self::Mapped(bytes) => bytes,
-            Self::Owned(bytes) => bytes,
-            Self::Assembled(bytes) => bytes,
-            Self::RowKey(key) => key,
-        }
-    }
-
-    /// Returns the bytes as an owned value. Shared bytes are not copied.
-    #[inline]
-    pub fn to_bytes(&self) -> Bytes {
-        match self {
-            Self::Shared(bytes) => (*bytes).clone(),
-            Self::Owned(bytes) => bytes.clone(),
-            Self::Mapped(_) | Self::Assembled(_) | Self::RowKey(_) => Bytes::copy_from_slice(self),
-        }
-    }
-}
-
-impl Deref for Data<'_> {
-    type Target = [u8];
-
-    #[inline]
-    fn deref(&self) -> &[u8] {
-        self.as_slice()
-    }
-}
-
-impl AsRef<[u8]> for Data<'_> {
-    fn as_ref(&self) -> &[u8] {
-        self
-    }
-}
-
-impl fmt::Debug for Data<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\"", self.escape_ascii())
-    }
-}
-
-impl<T: AsRef<[u8]> + ?Sized> PartialEq<T> for Data<'_> {
-    fn eq(&self, other: &T) -> bool {
-        **self == *other.as_ref()
-    }
-}
+use super::packed::{Changes, KeyScan, Packed, PhysicalRows, RowScan};
+use super::schema::{RowKey, Table};
 
 /// A consistent view of all tables at one position.
 pub struct View<'s> {
     shared: &'s OpenStore,
     layers: Layers,
     /// `None` in a plain store.
-    buffer: Option<Arc<ChangeBuffer>>,
+    packed: Option<Arc<Packed>>,
     lmdb: Arc<Lmdb>,
     applied: LogPosition,
     /// `None` only while being dropped.
@@ -110,11 +44,11 @@ pub struct View<'s> {
 
 impl<'s> View<'s> {
     pub(super) fn new(shared: &'s OpenStore) -> Self {
-        let (layers, buffer, lmdb, applied, txn) = shared.now();
+        let (layers, packed, lmdb, applied, txn) = shared.now();
         Self {
             shared,
             layers,
-            buffer,
+            packed,
             lmdb,
             applied,
             txn: Some(txn),
@@ -125,6 +59,11 @@ impl<'s> View<'s> {
 
     fn txn(&self) -> &ReadTxn {
         self.txn.as_ref().expect("a view has its transaction until it is dropped")
+    }
+
+    #[inline]
+    fn physical(&self) -> PhysicalRows<'_> {
+        PhysicalRows::new(&self.lmdb, self.txn())
     }
 
     /// Returns the position of the newest change set in this view.
@@ -146,12 +85,12 @@ impl<'s> View<'s> {
                 return Ok(said.as_ref().map(Data::Shared));
             }
         }
-        if let Some(buffer) = &self.buffer {
-            let physical = self.lmdb.physical(self.txn());
+        if let Some(packed) = &self.packed {
+            let physical = self.physical();
             if table == Table::Rows {
-                return physical.row(key, &self.lmdb.cache);
-            } else if !buffer.is_empty()
-                && let Some(change) = buffer.get(table, key)
+                return physical.row(key, &packed.cache);
+            } else if !packed.buffer.is_empty()
+                && let Some(change) = packed.buffer.get(table, key)
             {
                 return Ok(change.map(Data::Mapped));
             } else if table == Table::Keys
@@ -193,19 +132,19 @@ impl<'s> View<'s> {
         after: &[u8],
         last: &[u8],
     ) -> Result<Option<(Bytes, Option<Bytes>)>, Damage> {
-        if self.buffer.is_none() {
+        if self.packed.is_none() {
             return Ok(None);
         }
-        self.lmdb.physical(self.txn()).export(after, last).map_err(|error| self.failed(error))
+        self.physical().export(after, last).map_err(|error| self.failed(error))
     }
 
     /// Returns the keys and sizes of the rows after the row `after`, up to the end of a block. It decompresses nothing. The result is
     /// empty if no further rows are packed.
     pub fn packed_rows_after(&self, after: &[u8]) -> Result<Vec<(RowKey, u64)>, Damage> {
-        if self.buffer.is_none() {
+        if self.packed.is_none() {
             return Ok(Vec::new());
         }
-        self.lmdb.physical(self.txn()).row_sizes(after).map_err(|error| self.failed(error))
+        self.physical().row_sizes(after).map_err(|error| self.failed(error))
     }
 
     /// Copies all entries of a table that fits into memory.
@@ -245,7 +184,7 @@ impl View<'_> {
 pub struct KeptView {
     shared: Weak<OpenStore>,
     layers: Layers,
-    buffer: Option<Arc<ChangeBuffer>>,
+    packed: Option<Arc<Packed>>,
     lmdb: Arc<Lmdb>,
     applied: LogPosition,
     txn: ReadTxn,
@@ -253,8 +192,8 @@ pub struct KeptView {
 
 impl KeptView {
     pub(super) fn new(shared: &Arc<OpenStore>) -> Self {
-        let (layers, buffer, lmdb, applied, txn) = shared.now();
-        Self { shared: Arc::downgrade(shared), layers, buffer, lmdb, applied, txn }
+        let (layers, packed, lmdb, applied, txn) = shared.now();
+        Self { shared: Arc::downgrade(shared), layers, packed, lmdb, applied, txn }
     }
 
     /// Opens the view.
@@ -262,12 +201,12 @@ impl KeptView {
     /// # Panics
     /// If the store is closed.
     pub fn read<R>(self, read: impl FnOnce(&View<'_>) -> R) -> R {
-        let Self { shared, layers, buffer, lmdb, applied, txn } = self;
+        let Self { shared, layers, packed, lmdb, applied, txn } = self;
         let shared = shared.upgrade().expect("a view is opened while the store is open");
         read(&View {
             shared: &shared,
             layers,
-            buffer,
+            packed,
             lmdb,
             applied,
             txn: Some(txn),
@@ -282,20 +221,6 @@ impl Drop for View<'_> {
         if let Some(txn) = self.txn.take().filter(|_| !self.has_failed.get()) {
             self.lmdb.give_back(txn);
         }
-    }
-}
-
-/// How often [`outlive_views`] looks.
-const OUTLIVE_TRIES: u32 = 1000;
-
-/// Waits until no view shares a large value any more. The last owner has to free it, which takes long, and a view may belong to
-/// the thread that serves the clients. Its views last far less than a millisecond, so this soon gives up.
-pub(super) fn outlive_views(is_shared: impl Fn() -> bool) {
-    for _ in 0..OUTLIVE_TRIES {
-        if !is_shared() {
-            return;
-        }
-        std::thread::yield_now();
     }
 }
 
@@ -381,15 +306,15 @@ impl<'v> Scan<'v> {
         for layer in view.layers.iter().rev() {
             self.add(Source::Memtable(layer.resolve(table, from, to)?.range(table, from, to)))?;
         }
-        match &view.buffer {
+        match &view.packed {
             Some(_) if table == Table::Rows => {
-                let rows = view.lmdb.physical(view.txn()).scan(from, to, order)?;
+                let rows = view.physical().scan(from, to, order)?;
                 return self.add(Source::Rows(Box::new(rows)));
             }
-            Some(buffer) => {
-                self.add(Source::Buffer(buffer.range(table, from, to)))?;
+            Some(packed) => {
+                self.add(Source::Buffer(packed.buffer.range(table, from, to)))?;
                 if table == Table::Keys {
-                    let keys = view.lmdb.physical(view.txn()).scan_keys(from, to, order)?;
+                    let keys = view.physical().scan_keys(from, to, order)?;
                     self.add(Source::Keys(Box::new(keys)))?;
                 }
             }
@@ -512,15 +437,9 @@ pub(crate) fn is_crossed(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
 
 impl OpenStore {
     /// Returns the newest state: the overlay, and a transaction that sees everything below it.
-    fn now(&self) -> (Layers, Option<Arc<ChangeBuffer>>, Arc<Lmdb>, LogPosition, ReadTxn) {
+    fn now(&self) -> (Layers, Option<Arc<Packed>>, Arc<Lmdb>, LogPosition, ReadTxn) {
         let state = self.read();
         let txn = state.lmdb.reader().expect("there are more slots for readers than views");
-        (
-            state.overlay.layers(),
-            state.packed.as_ref().map(|it| it.buffer.clone()),
-            state.lmdb.clone(),
-            state.applied,
-            txn,
-        )
+        (state.overlay.layers(), state.packed.clone(), state.lmdb.clone(), state.applied, txn)
     }
 }

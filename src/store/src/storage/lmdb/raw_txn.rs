@@ -11,15 +11,13 @@ use heed::{PutFlags, RwTxn};
 
 use super::digests::Digests;
 use super::{
-    Cursor, Db, Entry, LAYERS, Lmdb, Order, PLAIN_KEY_MAX, PhysicalRows, corruption_in,
-    has_checksum,
+    Cursor, Db, Entry, LAYERS, Lmdb, Order, PLAIN_KEY_MAX, RawTable, corruption_in, has_checksum,
 };
 use crate::storage::checksum::add_checksum;
 use crate::storage::data_file;
 use crate::storage::error::StorageError;
 use crate::storage::long_keys::{self, Place};
 use crate::storage::overlay::Memtable;
-use crate::storage::packed::RowCache;
 use crate::storage::schema::Table;
 use crate::storage::writeback::in_steps;
 
@@ -54,12 +52,8 @@ impl<'e> RawTxn<'e> {
         self.keep(self.lmdb.lookup(table, &self.txn, key))?
     }
 
-    pub fn physical(&self) -> PhysicalRows<'_> {
-        PhysicalRows { lmdb: self.lmdb, txn: &self.txn, blocks: None }
-    }
-
-    pub fn cache(&self) -> &RowCache {
-        &self.lmdb.cache
+    pub fn table(&self, table: Table) -> RawTable<'_> {
+        RawTable { lmdb: self.lmdb, txn: &self.txn, table }
     }
 
     /// Scans a table. This includes the writes of this transaction.

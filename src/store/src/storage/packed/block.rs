@@ -25,8 +25,8 @@ use bytes::Bytes;
 use prost::encoding::decode_varint;
 use zstd::zstd_safe::{self, CCtx, DCtx};
 
+use super::super::data::Data;
 use super::super::error::StorageError;
-use super::super::view::Data;
 use super::{BLOCKS, RowKey, physical, seal};
 
 const HEADER_BYTES: usize = 24;
@@ -172,7 +172,7 @@ impl Memo for Vec<Option<Bytes>> {
 
 /// A stored block. Its checksum is not verified, because each row has one of its own.
 #[derive(Clone, Copy)]
-pub(in crate::storage) struct Block<'t> {
+pub(super) struct Block<'t> {
     rows: usize,
     first_revision: u64,
     /// The numbers of the first row.

@@ -19,10 +19,10 @@ use std::ops::{Bound, Range};
 
 use super::super::bloom::BloomFilter;
 use super::super::error::StorageError;
-use super::super::lmdb::{Order, PhysicalRows, RawTxn};
+use super::super::lmdb::{Order, RawTxn};
 use super::super::schema::Table;
 use super::block::{compress, decompress};
-use super::{JOURNAL, WriteTxn, physical, seal, unseal};
+use super::{JOURNAL, PhysicalRows, WriteTxn, physical, seal, unseal};
 
 /// A change begins with the lengths of its key and its value (u32, little-endian), and the number of its table.
 const HEADER_BYTES: usize = 9;
@@ -264,8 +264,8 @@ impl Journal {
         let (mut pieces, mut position) = (Vec::new(), positions.start);
         while position < positions.end {
             let key = piece_key(position);
-            let stored = physical.get(&key)?.ok_or_else(damaged)?;
-            physical.read_ahead(stored);
+            let stored = physical.tree.get(&key)?.ok_or_else(damaged)?;
+            physical.tree.read_ahead(stored);
             let piece =
                 decompress(unseal(&key, stored)?, &[], u32::MAX.into()).ok_or_else(damaged)?;
             let next = position + PIECE_OVERHEAD + piece.len() as u64;

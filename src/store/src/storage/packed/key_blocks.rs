@@ -19,12 +19,12 @@ use std::ops::{Bound, Range, RangeBounds};
 use prost::encoding::{decode_varint, encode_varint};
 
 use super::super::error::StorageError;
-use super::super::lmdb::{Cursor, Order, PhysicalRows, RawTxn};
+use super::super::lmdb::{Cursor, Order, RawTxn};
 use super::super::schema::Table;
 use super::block::{PAGE_HEADER_BYTES, common_prefix};
 use super::change_buffer::Change;
 use super::rows::bound_key;
-use super::{KEY_BLOCKS, physical, seal, unseal};
+use super::{KEY_BLOCKS, PhysicalRows, physical, seal, unseal};
 
 /// The longest key in a key block.
 pub(super) const KEY_BYTES_MAX: usize = u8::MAX as usize;
@@ -127,7 +127,7 @@ impl<'t> PhysicalRows<'t> {
             return Ok(None);
         }
         let start = physical(KEY_BLOCKS, key);
-        if let Some((name, stored)) = self.seek(&start)? {
+        if let Some((name, stored)) = self.tree.seek(&start)? {
             match stored.get(4..).and_then(|entries| search(entries, key)) {
                 Some(Search::Found(value)) => return Ok(Some(value)),
                 Some(Search::Before) => {}
@@ -135,7 +135,7 @@ impl<'t> PhysicalRows<'t> {
                 None => return Err(damaged()),
             }
         }
-        self.check_place(&start).map(|()| None)
+        self.tree.check_place(&start).map(|()| None)
     }
 
     /// Scans the key blocks from the one that ends at or after `from`.
@@ -147,7 +147,7 @@ impl<'t> PhysicalRows<'t> {
     ) -> Result<Cursor<'t>, StorageError> {
         // The names have a limited length, so a further byte decides each comparison with them.
         let from = physical(KEY_BLOCKS, &from[..from.len().min(KEY_BYTES_MAX + 1)]);
-        Ok(self.cursor(Bound::Included(&from), to, order)?.without_read_ahead())
+        Ok(self.tree.cursor(Bound::Included(&from), to, order)?.without_read_ahead())
     }
 
     /// Scans the entries of the key blocks between two bounds.

@@ -30,6 +30,7 @@ mod block;
 mod change_buffer;
 mod key_blocks;
 mod rows;
+mod tree;
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -37,24 +38,24 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstay_runtime::buggify;
 
-pub(super) use self::block::Block;
-use self::block::Builder;
 #[cfg(test)]
 pub(crate) use self::block::user_key;
+use self::block::{Block, Builder};
 use self::change_buffer::{Change, Journal, Pace, weight};
 pub(super) use self::change_buffer::{ChangeBuffer, Changes};
 pub(super) use self::key_blocks::KeyScan;
 use self::key_blocks::{KEY_BYTES_MAX, KeyBytes, write_keys};
+pub(super) use self::rows::RowScan;
 pub use self::rows::SentBlock;
-pub(super) use self::rows::{KnownBlocks, RowCache, RowScan};
-use self::rows::{OpenBlock, is_marked};
+use self::rows::{OpenBlock, RowCache, is_marked};
+pub(super) use self::tree::PhysicalRows;
 use super::checksum::has_own_checksum;
+use super::data::Data;
 use super::error::StorageError;
-use super::lmdb::{Order, PhysicalRows, RawTxn};
+use super::lmdb::{Order, RawTxn};
 use super::outcome::TxnOutcome;
 use super::overlay::{Memtable, PAGE_BYTES};
-use super::schema::{META_FORMAT, PACKED_VERSION, SUMMARY, Table, format_row};
-use super::view::Data;
+use super::schema::{META_FORMAT, PACKED_VERSION, RowKey, SUMMARY, Table, format_row};
 
 const BLOCKS: u8 = 0x80;
 const DELETED: u8 = 0x81;
@@ -98,9 +99,6 @@ const URGENTLY_FREED_ROW_BYTES_MIN: u64 = 2000;
 /// A backup needs this many additional bytes for each row.
 const BACKUP_ROW_BYTES: u64 = 24;
 
-/// The key of a row: its revision and its place in that revision.
-pub type RowKey = [u8; 12];
-
 fn physical(kind: u8, name: &[u8]) -> Vec<u8> {
     [&[kind], name].concat()
 }
@@ -121,7 +119,7 @@ fn unseal<'v>(key: &[u8], stored: &'v [u8]) -> Result<&'v [u8], StorageError> {
     }
 }
 
-pub(super) fn row_key(key: &[u8]) -> Result<RowKey, StorageError> {
+fn row_key(key: &[u8]) -> Result<RowKey, StorageError> {
     let key = RowKey::try_from(key).ok().filter(|key| key[0] < BLOCKS);
     key.ok_or_else(|| StorageError::Corruption("table rows has a key that is no revision".into()))
 }
@@ -130,6 +128,8 @@ pub(super) fn row_key(key: &[u8]) -> Result<RowKey, StorageError> {
 #[derive(Clone, Default)]
 pub(super) struct Packed {
     pub buffer: Arc<ChangeBuffer>,
+    /// All commits share it. A snapshot does not, as another member's rows can have other links.
+    pub cache: Arc<RowCache>,
     journal: Journal,
     /// The size of the packed rows that are not deleted, as in a backup.
     pub row_bytes: u64,
@@ -178,7 +178,7 @@ impl Packed {
     /// Reads the summary and the journal.
     pub fn load(physical: PhysicalRows<'_>) -> Result<Self, StorageError> {
         let damaged = || StorageError::Corruption("the summary of the blocks is missing".into());
-        let summary = unseal(SUMMARY, physical.get(SUMMARY)?.ok_or_else(damaged)?)?;
+        let summary = unseal(SUMMARY, physical.tree.get(SUMMARY)?.ok_or_else(damaged)?)?;
         let numbers = Vec::from_iter(summary.as_chunks().0.iter().copied().map(u64::from_le_bytes));
         let [row_bytes, first, next, stored, expanded, has_plain_keys] = numbers[..] else {
             return Err(damaged());
@@ -187,6 +187,7 @@ impl Packed {
         let enough = PLAIN_BLOCKS * BLOCK_BYTES;
         Ok(Self {
             buffer: Arc::new(buffer),
+            cache: Arc::default(),
             journal,
             row_bytes,
             key_bytes: KeyBytes { stored, expanded },
@@ -594,7 +595,7 @@ impl<'e> WriteTxn<'e> {
     /// Writes one row. If it belongs into a block, that block is written anew.
     fn put_row(&mut self, key: &RowKey, row: &[u8]) -> Result<(), StorageError> {
         self.delete_row(key)?;
-        self.raw.cache().forget(key);
+        self.packed().cache.forget(key);
         let Some((name, mut rows)) = self.read_block(key)? else {
             self.raw.put(Table::Rows, key, row);
             return Ok(());
@@ -625,7 +626,7 @@ impl<'e> WriteTxn<'e> {
         deleted[at / 8] |= 1 << (at % 8);
         let name = physical(DELETED, &block.name());
         self.raw.put(Table::Rows, &name, &seal(&name, &[&deleted]));
-        self.raw.cache().forget(key);
+        self.packed().cache.forget(key);
         let packed = self.packed();
         packed.row_bytes = packed.row_bytes.saturating_sub(BACKUP_ROW_BYTES + bytes);
         Ok(true)

@@ -1,6 +1,5 @@
 //! Reads the rows of a packed store: first the blocks, then the plain rows.
 
-use std::collections::BTreeMap;
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::ops::{Bound, Range};
 
@@ -8,35 +7,14 @@ use bytes::Bytes;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
+use super::super::data::Data;
 use super::super::error::StorageError;
-use super::super::lmdb::{Cursor, Order, PhysicalRows};
-use super::super::view::Data;
-use super::block::{Block, Memo, numbers};
-use super::{BLOCKS, DELETED, RowKey, physical, unseal};
+use super::super::lmdb::{Cursor, Order};
+use super::block::{Block, Memo};
+use super::{BLOCKS, DELETED, PhysicalRows, RowKey, physical, unseal};
 
 /// The memory of a cached row in addition to its bytes.
 const CACHED_ROW_BYTES: u64 = 160;
-
-/// A read transaction remembers at most this many blocks.
-const KNOWN_BLOCKS_MAX: usize = 2048;
-
-/// The blocks that lookups in one read transaction have found, by their names. A list needs them again and again, and a search here
-/// takes a fraction of the time of one in LMDB.
-#[derive(Default)]
-pub(in crate::storage) struct KnownBlocks<'t>(BTreeMap<(u64, u32), (RowKey, Block<'t>)>);
-
-impl<'t> KnownBlocks<'t> {
-    #[inline]
-    pub fn from(&self, key: &RowKey) -> Option<(RowKey, Block<'t>)> {
-        self.0.range(numbers(key)..).next().map(|(_, found)| *found)
-    }
-
-    pub fn add(&mut self, name: &RowKey, block: Block<'t>) {
-        if self.0.len() < KNOWN_BLOCKS_MAX {
-            self.0.insert(numbers(name), (*name, block));
-        }
-    }
-}
 
 #[derive(Clone)]
 struct RowWeight;
@@ -52,15 +30,11 @@ pub(in crate::storage) struct RowCache(
     Cache<RowKey, Bytes, RowWeight, BuildHasherDefault<DefaultHasher>>,
 );
 
-impl RowCache {
-    pub fn new(bytes: usize) -> Self {
+impl Default for RowCache {
+    fn default() -> Self {
         // A fixed number of shards and a fixed hash keep simulations deterministic.
         let mut options = OptionsBuilder::new();
-        let options = options
-            .shards(8)
-            .estimated_items_capacity(16_384)
-            .weight_capacity(bytes as u64)
-            .build();
+        let options = options.shards(8).estimated_items_capacity(16_384).weight_capacity(0).build();
         let options = options.expect("the options are complete");
         Self(Cache::with_options(
             options,
@@ -69,7 +43,9 @@ impl RowCache {
             DefaultLifecycle::default(),
         ))
     }
+}
 
+impl RowCache {
     pub fn resize(&self, bytes: usize) {
         if self.0.capacity().abs_diff(bytes as u64) > 1024 {
             self.0.set_capacity(bytes as u64);
@@ -111,7 +87,7 @@ impl<'t> PhysicalRows<'t> {
     ) -> Result<Option<(&'t [u8], &'t [u8])>, StorageError> {
         let mut start = [BLOCKS; 13];
         start[1..].copy_from_slice(key);
-        Ok(self.seek(&start)?.filter(|(name, _)| name.first() == Some(&BLOCKS)))
+        Ok(self.tree.seek(&start)?.filter(|(name, _)| name.first() == Some(&BLOCKS)))
     }
 
     /// Returns the block with a row, and the row's place. The row may be marked as deleted.
@@ -122,7 +98,7 @@ impl<'t> PhysicalRows<'t> {
 
     /// Verifies that damage does not hide a packed row.
     pub(super) fn check_absence(self, key: &RowKey) -> Result<(), StorageError> {
-        self.check_place(&physical(BLOCKS, key))
+        self.tree.check_place(&physical(BLOCKS, key))
     }
 
     /// Looks up a row. It may find a deleted one that is still in its block. The caller verifies the row's checksum.
@@ -141,10 +117,10 @@ impl<'t> PhysicalRows<'t> {
             return Ok(Some(Data::Owned(row)));
         } else if let Some((block, at)) = if known.is_some() { known } else { self.locate(key)? } {
             let row = block.row(at, &mut (cache, block))?;
-            self.read_ahead(&row);
+            self.tree.read_ahead(&row);
             return Ok(Some(row));
         }
-        match self.get(key)? {
+        match self.tree.get(key)? {
             None => self.check_absence(key).map(|()| None),
             plain => Ok(plain.map(Data::Mapped)),
         }
@@ -153,7 +129,7 @@ impl<'t> PhysicalRows<'t> {
     /// Returns the bitmap of a block's deleted rows. It is empty if there are none.
     pub(super) fn deleted(self, block: &Block<'_>) -> Result<&'t [u8], StorageError> {
         let key = physical(DELETED, &block.name());
-        self.get(&key)?.map_or(Ok(&[]), |stored| unseal(&key, stored))
+        self.tree.get(&key)?.map_or(Ok(&[]), |stored| unseal(&key, stored))
     }
 
     /// Scans the blocks from the one that ends at or after `from`.
@@ -164,7 +140,7 @@ impl<'t> PhysicalRows<'t> {
         order: Order,
     ) -> Result<Cursor<'t>, StorageError> {
         let to = if to == Bound::Unbounded { Bound::Excluded(&[DELETED][..]) } else { to };
-        self.cursor(Bound::Included(&physical(BLOCKS, from)), to, order)
+        self.tree.cursor(Bound::Included(&physical(BLOCKS, from)), to, order)
     }
 
     /// Scans the rows that are not packed.
@@ -175,7 +151,7 @@ impl<'t> PhysicalRows<'t> {
         order: Order,
     ) -> Result<Cursor<'t>, StorageError> {
         let is_plain = bound_key(to).is_some_and(|to| to < &[BLOCKS][..]);
-        self.cursor(from, if is_plain { to } else { Bound::Excluded(&[BLOCKS]) }, order)
+        self.tree.cursor(from, if is_plain { to } else { Bound::Excluded(&[BLOCKS]) }, order)
     }
 
     /// Scans the rows between two bounds.
@@ -191,6 +167,7 @@ impl<'t> PhysicalRows<'t> {
             .map(|to| physical(BLOCKS, to))
         {
             Some(to) => self
+                .tree
                 .cursor(Bound::Included(&to), Bound::Excluded(&[DELETED]), Order::Ascending)?
                 .next()?,
             None => None,
@@ -334,8 +311,11 @@ impl<'t> PhysicalRows<'t> {
         last: &[u8],
     ) -> Result<Option<(Bytes, Option<Bytes>)>, StorageError> {
         let start = physical(BLOCKS, after);
-        let mut blocks =
-            self.cursor(Bound::Excluded(&start), Bound::Excluded(&[DELETED]), Order::Ascending)?;
+        let mut blocks = self.tree.cursor(
+            Bound::Excluded(&start),
+            Bound::Excluded(&[DELETED]),
+            Order::Ascending,
+        )?;
         let Some((key, stored)) = blocks.next()? else { return Ok(None) };
         blocks.check_current()?;
         let block = Block::parse(stored)?;
