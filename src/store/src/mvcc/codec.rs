@@ -195,6 +195,11 @@ impl<'a> Row<'a> {
     }
 }
 
+/// Returns the user key of a stored row, without verifying the row.
+pub fn user_key(stored: &[u8]) -> Option<&[u8]> {
+    Some(Body::parse(Row::decode_unchecked(stored)?.body)?.key)
+}
+
 /// Encodes a row. `kv` is what etcd would store, which is only the key for a tombstone. Returns the stored
 /// value and the places of key and value in it, so that the caller does not have to copy them.
 pub(super) fn encode_row(
@@ -639,7 +644,7 @@ mod tests {
             let id = RowId::new(Revision(main), 300);
             let (row, _, next) =
                 encode_next_row(id, state.as_ref(), false, &kv, &mut BytesMut::new());
-            assert_eq!(crate::storage::user_key(&row), Some(&kv.key[..]), "{id}");
+            assert_eq!(user_key(&row), Some(&kv.key[..]), "{id}");
             state = Some(next);
         }
     }

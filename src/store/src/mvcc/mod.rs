@@ -80,7 +80,7 @@ mod write;
 #[cfg(test)]
 mod tests;
 
-pub use codec::last_row_key;
+pub use codec::{last_row_key, user_key};
 pub use compaction::{CompactionGuard, CompactionProgress, HistoryGuard};
 pub use cost::{Passes, WriteCost};
 pub use etcd_compat::{EtcdRow, EtcdRowError, RowImporter, facts as etcd_facts};

@@ -116,6 +116,11 @@ impl BulkLoader {
         self.storage.pack();
     }
 
+    /// See [`Storage::compress_by`].
+    pub fn compress_by(&self, user_key: super::UserKey) {
+        self.storage.compress_by(user_key);
+    }
+
     /// Adds a value. See [`BulkLoader::add`].
     pub fn put(
         &mut self,

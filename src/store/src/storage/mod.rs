@@ -104,10 +104,8 @@ use outcome::Running;
 pub use outcome::TxnOutcome;
 pub use overlay::{ChangeSet, Unwritten, Write};
 use overlay::{Layers, Memtable, Overlay};
-#[cfg(test)]
-pub(crate) use packed::user_key;
 use packed::{Packed, PhysicalRows, Sizes};
-pub use packed::{SentBlock, Space, WriteTxn};
+pub use packed::{SentBlock, Space, UserKey, WriteTxn};
 use schema::{
     FORMAT_MAGIC, FORMAT_VERSION, META_APPLIED, META_FORMAT, META_LOADED, META_LOADING,
     PACKED_VERSION, format_row,
@@ -181,6 +179,7 @@ struct OpenStore {
     block_bytes: AtomicUsize,
     cache_bytes: AtomicUsize,
     space: Mutex<Space>,
+    user_key: OnceLock<UserKey>,
 }
 
 /// The result of a commit, which views must get at one moment.
@@ -346,6 +345,7 @@ impl Storage {
             block_bytes: AtomicUsize::new(packed::BLOCK_BYTES),
             cache_bytes: AtomicUsize::default(),
             space: Mutex::default(),
+            user_key: OnceLock::new(),
         };
         let storage = Self { shared: Arc::new(shared) };
         storage.fit_caches(options.cache_bytes);
@@ -358,6 +358,12 @@ impl Storage {
             self.shared.write().packed.get_or_insert_with(|| Arc::new(Packed::wanted()));
             self.fit_caches(self.shared.cache_bytes.load(Ordering::Relaxed));
         }
+    }
+
+    /// Tells the store how to find similar rows, which it compresses against each other. Without
+    /// this, it takes the previous row. The first call counts.
+    pub fn compress_by(&self, user_key: UserKey) {
+        self.shared.user_key.get_or_init(|| user_key);
     }
 
     /// Sets the usual size of new blocks, from which the other sizes of the packed format follow. With small ones, a test needs
@@ -824,6 +830,7 @@ impl OpenStore {
         }
         let packed = self.read().packed.as_deref().cloned();
         let mut txn = WriteTxn::new(txn, packed, self.sizes(lmdb));
+        txn.user_key = self.user_key.get().copied();
         let result = work(&mut txn);
         let (mut txn, packed) = txn.finish();
         let changes = txn.changes();

@@ -117,6 +117,7 @@ pub(super) fn take_rows(
         RowImporter::new(if compacts_all { Some(Revision(i64::MAX)) } else { compact });
     // If a lease does not exist, etcd keeps the key without it.
     let known = |lease: LeaseId| if leases.contains(&lease) { lease } else { LeaseId(0) };
+    loader.compress_by(crate::mvcc::user_key);
     let mut keyless = None;
     let mut walk = image.walk()?;
     for (count, found) in (1..).zip(walk.bucket(rows::KEY)?) {

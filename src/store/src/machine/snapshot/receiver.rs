@@ -190,6 +190,7 @@ impl Receiver {
             }
             if header.level >= level::PACKED {
                 loader.pack();
+                loader.compress_by(crate::mvcc::user_key);
             }
             let tally = Tally::begin(&header);
             let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());

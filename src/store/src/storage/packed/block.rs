@@ -22,7 +22,6 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use prost::encoding::decode_varint;
 use zstd::zstd_safe::{self, CCtx, DCtx};
 
 use super::super::data::Data;
@@ -110,16 +109,8 @@ fn dictionary_of(row: &[u8]) -> &[u8] {
     row.get(4..).unwrap_or_default()
 }
 
-/// Finds the user key in a row of `mvcc`. It only guides the compression, so a wrong result does no harm.
-pub(crate) fn user_key(row: &[u8]) -> Option<&[u8]> {
-    let (flags, mut rest) = row.get(4..)?.split_first()?;
-    let mut number = || decode_varint(&mut rest).ok();
-    // The depth and the previous row, then the anchors and the tag of the key.
-    (0..1 + (flags & 2)).try_for_each(|_| number().map(drop))?;
-    (0..=number()?.min(64) * 2).try_for_each(|_| number().map(drop))?;
-    let len = usize::try_from(number()?).ok()?;
-    rest.get(..len)
-}
+/// Finds the user key within a row. It only guides the compression, so a wrong part does no harm.
+pub type UserKey = fn(&[u8]) -> Option<&[u8]>;
 
 /// Returns the number of bytes with which both begin.
 #[inline]
@@ -401,6 +392,7 @@ fn offset_in(row: &[u8], part: &[u8]) -> Option<u8> {
 #[derive(Default)]
 pub(super) struct Builder {
     block_bytes: usize,
+    user_key: Option<UserKey>,
     /// The keys and values of the complete blocks.
     blocks: Vec<(Vec<u8>, Vec<u8>)>,
     payloads: Vec<u8>,
@@ -418,8 +410,12 @@ pub(super) struct Builder {
 }
 
 impl Builder {
-    pub fn new(block_bytes: usize) -> Self {
-        Self { block_bytes, ..Self::default() }
+    pub fn new(block_bytes: usize, user_key: Option<UserKey>) -> Self {
+        Self { block_bytes, user_key, ..Self::default() }
+    }
+
+    fn user_key<'r>(&self, row: &'r [u8]) -> &'r [u8] {
+        self.user_key.and_then(|find| find(row)).unwrap_or_default()
     }
 
     /// Splices a row into `frame`, and returns its base.
@@ -429,7 +425,7 @@ impl Builder {
         let tail = key.iter().rev().zip(other.iter().rev()).take_while(|(a, b)| a == b).count();
         let len = head.max(tail).min(u8::MAX.into());
         // The first row of a new kind of keys stays raw, as a base for the next ones.
-        let previous = user_key(&self.rows.last()?.row).unwrap_or_default();
+        let previous = self.user_key(&self.rows.last()?.row);
         if len < SPLICE_BYTES_MIN
             || common_prefix(key, previous).min(u8::MAX.into()) >= len + SPLICE_BYTES_MIN
         {
@@ -479,7 +475,7 @@ impl Builder {
     }
 
     pub fn add(&mut self, key: &RowKey, row: Bytes) {
-        let user_key = user_key(&row).unwrap_or_default();
+        let user_key = self.user_key(&row);
         let is_tried = row.len() >= COMPRESSED_BYTES_MIN;
         let place = u16::try_from(self.rows.len()).expect("a block has few rows");
         let mut base = if is_tried { self.compress(&row, user_key) } else { RAW };

@@ -38,8 +38,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstay_runtime::buggify;
 
-#[cfg(test)]
-pub(crate) use self::block::user_key;
+pub use self::block::UserKey;
 use self::block::{Block, Builder};
 use self::change_buffer::{Change, Journal, Pace, weight};
 pub(super) use self::change_buffer::{ChangeBuffer, Changes};
@@ -259,6 +258,7 @@ pub struct WriteTxn<'e> {
     /// The changes of [`BUFFERED`] tables that the journal does not have yet.
     pending: Memtable,
     has_packed: bool,
+    pub(super) user_key: Option<UserKey>,
     pub(super) outcome: TxnOutcome,
 }
 
@@ -268,7 +268,7 @@ impl<'e> WriteTxn<'e> {
             sizes.block_bytes = buggify!("store_packs_small_blocks", 64, sizes.block_bytes);
         }
         let (pending, outcome) = Default::default();
-        Self { raw, packed, sizes, pending, has_packed: false, outcome }
+        Self { raw, packed, sizes, pending, has_packed: false, user_key: None, outcome }
     }
 
     /// Returns a handle with which another thread can wait for this maintenance transaction.
@@ -557,7 +557,7 @@ impl<'e> WriteTxn<'e> {
         drop(plain);
         assert!(!is_left || new.is_empty(), "new rows are packed before plain ones");
         rows.iter().for_each(|(key, _)| _ = self.raw.delete(Table::Rows, key));
-        let mut builder = Builder::new(self.sizes.block_bytes);
+        let mut builder = Builder::new(self.sizes.block_bytes, self.user_key);
         for (key, row) in rows.into_iter().chain(new) {
             self.packed().row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
             builder.add(&key, row);
@@ -601,7 +601,7 @@ impl<'e> WriteTxn<'e> {
             return Ok(());
         };
         rows.insert(rows.partition_point(|it| it.0 < *key), (*key, Bytes::copy_from_slice(row)));
-        let mut builder = Builder::new(self.sizes.block_bytes);
+        let mut builder = Builder::new(self.sizes.block_bytes, self.user_key);
         rows.into_iter().for_each(|(key, row)| builder.add(&key, row));
         self.replace_blocks(&[name], builder);
         self.packed().row_bytes += BACKUP_ROW_BYTES + row.len() as u64;
@@ -662,7 +662,7 @@ impl<'e> WriteTxn<'e> {
                 if run.len() == 1 && run[0].1 != Worth::Rewriting {
                     continue;
                 }
-                let mut builder = Builder::new(txn.sizes.block_bytes);
+                let mut builder = Builder::new(txn.sizes.block_bytes, txn.user_key);
                 for (name, _) in run {
                     let (_, rows) =
                         txn.read_block(name)?.filter(|it| it.0 == *name).ok_or_else(|| {

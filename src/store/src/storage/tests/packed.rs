@@ -8,6 +8,7 @@ const BLOCK_BYTES: usize = 256;
 
 fn open(dir: &Path) -> Storage {
     let storage = super::open(dir);
+    storage.compress_by(user_key);
     storage.set_block_bytes(BLOCK_BYTES);
     storage
 }
@@ -37,6 +38,11 @@ fn row(number: u64, kind: u8) -> Bytes {
     [&[0, 0, 0, 0, 0, 0, 0, 0x0a, key.len() as u8][..], &key, &number.to_le_bytes(), &rest]
         .concat()
         .into()
+}
+
+/// Finds the user key in the result of [`row`].
+fn user_key(row: &[u8]) -> Option<&[u8]> {
+    row.get(9..9 + usize::from(*row.get(8)?))
 }
 
 fn index_key(number: u16) -> (Table, Bytes) {
@@ -237,7 +243,10 @@ proptest! {
 }
 
 fn packed(dir: &Path) -> Storage {
-    Storage::create(dir, StorageOptions { is_packed: true, ..options() }).expect("it is created")
+    let storage = Storage::create(dir, StorageOptions { is_packed: true, ..options() })
+        .expect("it is created");
+    storage.compress_by(user_key);
+    storage
 }
 
 #[test]
