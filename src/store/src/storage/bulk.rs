@@ -172,6 +172,7 @@ impl BulkLoader {
             }
             write_applied(&mut txn.raw, position, before);
         })?;
+        assert!(self.batch.bytes() == 0 && self.blocks.is_empty(), "a load ends unwritten");
         self.storage.stand_at(position, before, loaded, used);
         Ok(self.storage)
     }

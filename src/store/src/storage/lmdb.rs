@@ -347,6 +347,7 @@ impl Lmdb {
     /// Puts a read transaction back into the pool, or ends it if a commit was announced since it began.
     pub(super) fn give_back(&self, txn: ReadTxn) {
         let mut pool = self.pool();
+        assert!(txn.commits <= pool.commits, "a reader of another environment is returned");
         let is_current = txn.commits == pool.commits;
         if is_current
             && pool.idle.len() < POOL_MAX

@@ -638,6 +638,8 @@ impl Storage {
         used_bytes: u64,
     ) {
         let mut state = self.shared.write();
+        assert!(before <= position, "the commit before {position} is {before}");
+        assert_eq!(state.overlay.last(), None, "entries were applied during a load");
         state.applied = position;
         state.durable = position;
         state.before = before;
@@ -847,6 +849,9 @@ impl OpenStore {
             state.overlay.is_frozen(batch),
             "{position} was written while another store was installed"
         );
+        let (durable, applied) = (state.durable, state.applied);
+        assert!(durable < position, "{position} is written after {durable}");
+        assert!(position <= applied, "{position} is written at {applied}");
         state.overlay.remove_frozen();
         state.before = state.durable;
         state.durable = position;

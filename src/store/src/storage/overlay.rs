@@ -172,6 +172,7 @@ impl Memtable {
 
     /// Sets one key, without any check.
     pub(super) fn put(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
+        debug_assert!(self.deferred.is_none(), "a deferred part gets another write");
         let fixed = key.len() + ENTRY_OVERHEAD;
         self.bytes += fixed + value.as_ref().map_or(0, Bytes::len);
         if let Some(old) = self.tables[table.slot()].insert(key, value) {
@@ -181,6 +182,7 @@ impl Memtable {
 
     /// Adds all entries of a newer memtable.
     fn merge(&mut self, newer: &Self) {
+        assert!(self.last <= newer.last, "{:?} is merged into {:?}", newer.last, self.last);
         for table in Table::ALL {
             for (key, value) in newer.table(table) {
                 self.put(table, key.clone(), value.clone());
@@ -341,6 +343,7 @@ impl Overlay {
 
     /// Adds the next change sets as a layer.
     pub(super) fn push(&mut self, layer: Memtable) {
+        assert!(self.last() <= layer.last, "{:?} is put above {:?}", layer.last, self.last());
         let entries = self.layers.iter().filter(|layer| layer.deferred.is_none());
         let bytes = entries.map(|layer| layer.bytes()).sum::<usize>();
         let bytes_max = MERGED_BYTES_MAX.max(bytes / 16);
@@ -377,6 +380,7 @@ impl Overlay {
 
     /// Removes the frozen layers, because LMDB has them.
     pub(super) fn remove_frozen(&mut self) {
+        assert!(self.frozen > 0, "no layer is frozen");
         drop(Arc::make_mut(&mut self.layers).drain(..self.frozen));
         self.frozen = 0;
     }

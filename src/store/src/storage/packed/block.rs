@@ -495,6 +495,8 @@ impl Builder {
             self.bases.insert(row.slice_ref(user_key), place);
         }
         let depth = self.rows.get(usize::from(base)).map_or(0, |it| it.depth + 1);
+        assert!(depth <= DEPTH_MAX, "row {place} needs {depth} others");
+        assert!(base >= ALONE || base % SPLICED < place, "row {place} has the base {base}");
         self.rows.push(Added { key: *key, row, end: self.payloads.len(), base, depth });
         let entry_bytes = self.widths().iter().sum::<usize>() + size_of::<u16>();
         let next_bytes = next_bytes + (self.rows.len() + 1) * entry_bytes;
@@ -529,6 +531,8 @@ impl Builder {
             entries.extend_from_slice(&end.to_le_bytes()[..end_bytes]);
             entries.extend_from_slice(&base.to_le_bytes());
         }
+        assert!(self.rows.len() <= ROWS_MAX, "a block has {} rows", self.rows.len());
+        assert_eq!(last.end, self.payloads.len(), "the last row does not end the block");
         let count = u16::try_from(self.rows.len()).expect("a block has few rows");
         let parts = [
             &count.to_le_bytes()[..],
@@ -539,6 +543,7 @@ impl Builder {
             &self.payloads,
         ];
         let block = seal(&key, &parts);
+        debug_assert!(Block::parse(&block).is_ok_and(|it| it.name() == last.key), "{key:?}");
         self.blocks.push((key, block));
         self.payloads.clear();
         self.rows.clear();

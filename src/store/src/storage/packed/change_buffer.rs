@@ -22,7 +22,7 @@ use super::super::error::StorageError;
 use super::super::lmdb::{Order, RawTxn};
 use super::super::schema::Table;
 use super::block::{compress, decompress};
-use super::{JOURNAL, PhysicalRows, WriteTxn, physical, seal, unseal};
+use super::{BUFFERED, JOURNAL, PhysicalRows, WriteTxn, physical, seal, unseal};
 
 /// A change begins with the lengths of its key and its value (u32, little-endian), and the number of its table.
 const HEADER_BYTES: usize = 9;
@@ -79,6 +79,11 @@ fn parse(bytes: &[u8]) -> Option<Change<'_>> {
         len => Some(rest.get(..len as usize)?),
     };
     Some((Table::from_number(table)?, key, value))
+}
+
+/// Tells whether two changes are in the order of tables and keys.
+fn is_before(a: &Change<'_>, b: &Change<'_>) -> bool {
+    (a.0, a.1) < (b.0, b.1)
 }
 
 fn offset(len: usize) -> u32 {
@@ -168,6 +173,7 @@ impl ChangeBuffer {
     }
 
     fn with_filter(mut self) -> Self {
+        debug_assert!(self.slots.iter().map(|slot| self.change(slot)).is_sorted_by(is_before));
         self.filter = BloomFilter::new(FILTER_BYTES_PER_CHANGE * self.slots.len());
         self.slots.iter().for_each(|slot| self.filter.insert(slot.hash));
         self
@@ -177,6 +183,7 @@ impl ChangeBuffer {
     fn merged(&self, swept: &Range<usize>, newer: &Self) -> Self {
         let (all, swept_bytes) =
             (self.slots.len(), self.start(swept.end) - self.start(swept.start));
+        assert!(swept.end <= all, "{swept:?} is swept of {all} changes");
         let mut merged = Self {
             bytes: Vec::with_capacity(self.bytes.len() - swept_bytes + newer.bytes.len()),
             slots: Vec::with_capacity(all - swept.len() + newer.slots.len()),
@@ -307,6 +314,9 @@ impl Journal {
         changes: &[Change<'_>],
         pace: Pace,
     ) -> ChangeBuffer {
+        assert!(changes.is_sorted_by(is_before), "the changes of a commit are out of order");
+        assert!(changes.iter().all(|it| BUFFERED.contains(&it.0)), "a table is not buffered");
+        assert!(old.is_empty() || !self.positions.is_empty(), "the journal lacks the buffer");
         let (all, bytes) = (old.slots.len(), changes.iter().map(weight).sum::<usize>());
         let buffer = if pace.is_direct(bytes) && all <= pace.swept_max {
             old.sweep(txn, 0..all);

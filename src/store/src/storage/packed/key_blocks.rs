@@ -318,6 +318,8 @@ pub(super) fn write_keys(
     page_bytes: usize,
     size: &mut KeyBytes,
 ) -> Result<(), StorageError> {
+    assert!(changes.iter().all(|it| it.0 == Table::Keys), "another table gets key blocks");
+    assert!(changes.is_sorted_by(|a, b| a.1 < b.1), "the changes of keys are out of order");
     while !changes.is_empty() {
         let bytes_max = page_bytes - PAGE_HEADER_BYTES - size_of::<u32>();
         let mut streak = Streak { bytes_max, size: *size, ..Streak::default() };

@@ -380,6 +380,7 @@ impl<'e> WriteTxn<'e> {
 
     /// Writes memtables, the oldest one first.
     pub(super) fn write_batch(&mut self, layers: &[&Memtable]) {
+        assert_eq!(self.pending.bytes(), 0, "a batch overtakes earlier changes");
         let entries = |table| {
             let mut entries =
                 Vec::from_iter(layers.iter().rev().flat_map(|layer| layer.table(table)));
@@ -495,11 +496,13 @@ impl<'e> WriteTxn<'e> {
                 self.raw.put(Table::Rows, SUMMARY, &summary);
             }
         }
+        assert_eq!(self.pending.bytes(), 0, "a commit leaves out changes of the indexes");
         (self.raw, self.packed)
     }
 
     /// Writes ascending rows, and packs the oldest plain ones if there are enough.
     fn write_rows(&mut self, entries: &[(&Bytes, &Option<Bytes>)]) -> Result<(), StorageError> {
+        assert!(entries.is_sorted_by(|a, b| a.0 < b.0), "the rows of a batch are out of order");
         let last_block =
             self.raw.physical().blocks(&[], Bound::Unbounded, Order::Descending)?.next()?;
         let last_packed = last_block.map(|(key, _)| key[1..].to_vec()).unwrap_or_default();
@@ -634,6 +637,7 @@ impl<'e> WriteTxn<'e> {
 
     /// Appends a block from another member. It must follow all rows.
     pub(super) fn append_block(&mut self, sent: &SentBlock) {
+        assert!(self.is_packed(), "a plain store gets a block");
         self.attempt(|txn| {
             txn.pack(usize::MAX, Vec::new())?;
             let block = sent.block();
