@@ -60,7 +60,12 @@ impl Recovery<'_> {
         })?;
         self.runtime.crash_point("member_replaced");
         let data_dir = self.config.data_dir.display();
-        warn!(local_member_id = hex(id.0), %data_dir, "rejoining under a new id; if no data should be missing, check that the volume is mounted");
+        warn!(
+            local_member_id = hex(id.0),
+            %data_dir,
+            "rejoining under a new id; if no data should be missing, check that the volume is \
+             mounted"
+        );
         self.make_room()?;
         let give_up = |record: &mut Record| {
             record.note(Finding::Superseded, reason);
