@@ -34,6 +34,14 @@ tests:
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="mainstay-bad", le="+Inf"}', values: 0+100x900}
       - {series: 'mainstay_certificate_not_after_seconds{job="mainstay-good"}', values: 2592000+0x900}
       - {series: 'mainstay_certificate_not_after_seconds{job="mainstay-bad"}', values: 604800+0x900}
+      - {series: 'mainstay_repair_last_timestamp_seconds{job="mainstay-good"}', values: 0+0x900}
+      - {series: 'mainstay_repair_last_timestamp_seconds{job="mainstay-bad"}', values: 50000+0x900}
+      - {series: 'mainstay_repair_last_timestamp_seconds{job="mainstay-old"}', values: 60+0x900}
+      - {series: 'mainstay_repair_in_progress{job="mainstay-good"}', values: 0 1 1 0+0x900}
+      - {series: 'mainstay_repair_in_progress{job="mainstay-damaged"}', values: 1+0x900}
+      - {series: 'up{job="mainstay-damaged"}', values: 1+0x900}
+      - {series: 'mainstay_scrub_findings_total{job="mainstay-good"}', values: 0+0x900}
+      - {series: 'mainstay_scrub_findings_total{job="mainstay-bad"}', values: 0+0x820 1+0x80}
       - {series: 'up{job="mainstay-gone"}', values: 1+0x60 stale}
     promql_expr_test:
       # One missed scrape and one election alert nobody.
@@ -44,12 +52,15 @@ tests:
         eval_time: 14h
         exp_samples:
           - {labels: '{alertname="MainstayMemberDown"}', value: 2}
-          - {labels: '{alertname="MainstayNoQuorum"}', value: 1}
+          - {labels: '{alertname="MainstayNoQuorum"}', value: 2}
           - {labels: '{alertname="MainstayClusterGone"}', value: 1}
           - {labels: '{alertname="MainstayNoLeader"}', value: 1}
           - {labels: '{alertname="MainstayFrequentElections"}', value: 1}
           - {labels: '{alertname="MainstayNoSpace"}', value: 1}
           - {labels: '{alertname="MainstayCorrupt"}', value: 1}
+          - {labels: '{alertname="MainstayRepaired"}', value: 1}
+          - {labels: '{alertname="MainstayRepairUnfinished"}', value: 1}
+          - {labels: '{alertname="MainstayScrubFoundDamage"}', value: 1}
           - {labels: '{alertname="MainstayQuotaNearlyFull"}', value: 1}
           - {labels: '{alertname="MainstayDiskLow"}', value: 1}
           - {labels: '{alertname="MainstayDiskFull"}', value: 1}

@@ -7,8 +7,12 @@ groups:
         for: 3m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} is down.", runbook: "runbooks/lost-member.md"}
+      # A member that reports only its repair does not vote.
       - alert: MainstayNoQuorum
-        expr: sum by (job) (up{job=~"mainstay.*"}) <= count by (job) (up) / 2
+        expr: |
+          sum by (job) (
+            0 * (mainstay_repair_in_progress unless etcd_server_has_leader) or up{job=~"mainstay.*"}
+          ) <= count by (job) (up) / 2
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "Half of the members of {{ $labels.job }} or more are down.", runbook: "runbooks/lost-quorum.md"}
@@ -35,6 +39,26 @@ groups:
         expr: max by (job) (etcd_debugging_server_alarms{job=~"mainstay.*", alarm_type="CORRUPT"}) == 1
         labels: {severity: critical}
         annotations: {summary: "The members of {{ $labels.job }} have different data.", runbook: "runbooks/corrupt.md"}
+      - alert: MainstayRepaired
+        expr: time() - (mainstay_repair_last_timestamp_seconds > 0) < 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} was repaired. Check its disk."
+          runbook: "runbooks/damaged-member.md#a-repair-runs-or-has-ended"
+      # A member answers scrapes during its repair, so it does not count as down.
+      - alert: MainstayRepairUnfinished
+        expr: mainstay_repair_in_progress == 1
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "The repair of {{ $labels.instance }} waits or is slow. `doctor` says why."
+          runbook: "runbooks/damaged-member.md#a-repair-waits"
+      - alert: MainstayScrubFoundDamage
+        expr: increase(mainstay_scrub_findings_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has damaged its {{ $labels.part }}."
+          runbook: "runbooks/damaged-member.md#a-repair-runs-or-has-ended"
       - alert: MainstayQuotaNearlyFull
         expr: etcd_mvcc_db_total_size_in_use_in_bytes{job=~"mainstay.*"} / (etcd_server_quota_backend_bytes > 0) > 0.8
         for: 10m

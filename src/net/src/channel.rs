@@ -198,14 +198,16 @@ impl Channel {
     /// If there is no connection, or if the server does not respond with the code 200.
     pub async fn page(&self, path: &'static str) -> io::Result<Page> {
         let options = &self.shared.options;
-        if options.tls.is_none() {
-            // Without TLS, etcd expects only gRPC requests in HTTP/2.
-            let (head, page) = fetch(&self.shared.runtime, &options.address, None, path).await?;
-            return Ok(Page { body: page.into(), date: field(&head, "date").and_then(parse_date) });
-        }
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = Uri::from_static(path);
-        let response = self.clone().call(request).await.map_err(io::Error::other)?;
+        // Without TLS, etcd expects only gRPC requests in HTTP/2. A member that is being repaired
+        // speaks only HTTP/1.
+        let tls = options.tls.as_ref();
+        let response = if tls.is_some() { self.clone().call(request).await.ok() } else { None };
+        let Some(response) = response else {
+            let (head, page) = fetch(&self.shared.runtime, &options.address, tls, path).await?;
+            return Ok(Page { body: page.into(), date: field(&head, "date").and_then(parse_date) });
+        };
         if response.status() != http::StatusCode::OK {
             return Err(io::Error::other(format!("the server returned {}", response.status())));
         }

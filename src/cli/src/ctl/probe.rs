@@ -2,6 +2,7 @@
 //!
 //! No request needs a quorum, and all members are asked at once. A response counts for the member whose id it carries. So a
 //! load balancer or an advertised `localhost` cannot make one member pass for another.
+//! Only a member under repair, which may have no id, is known by its URL.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use clap::{Arg, ArgMatches};
 use futures_util::future::join_all;
 use mainstay_client::{Client, Error};
-use mainstay_metrics::stats::{Scrape, Stats, units};
+use mainstay_metrics::stats::{Repair, Scrape, Stats, units};
 use mainstay_proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
 use mainstay_runtime::Instant;
 use tonic::Code;
@@ -93,6 +94,16 @@ impl Seen {
     /// Tells whether the metrics show a member without a leader. Nobody can authenticate there, so it may not report its status.
     pub fn runs_without_leader(&self) -> bool {
         self.metric("etcd_server_has_leader") == Some(0.0)
+    }
+
+    /// Returns the repair that runs or waits.
+    pub fn repair(&self) -> Option<Repair> {
+        Repair::of(self.scrape()?)
+    }
+
+    /// Tells whether the member serves no clients because of its repair.
+    pub fn is_away_for_repair(&self) -> bool {
+        self.status.is_err() && self.repair().is_some()
     }
 
     /// Returns the member's stats since the oldest of these probes that has reached the same process.
@@ -377,7 +388,11 @@ impl<'s> Prober<'s> {
                 None => (String::new(), silence("it has never started")),
             },
         };
-        Seen { member: member.clone(), endpoint, status, metrics: None }
+        let metrics =
+            tried.filter(|_| status.is_err()).and_then(|it| it.metrics.clone()).filter(|it| {
+                it.scrape.value("etcd_server_id").is_none() && Repair::of(&it.scrape).is_some()
+            });
+        Seen { member: member.clone(), endpoint, status, metrics }
     }
 }
 

@@ -40,11 +40,9 @@ pub(super) enum Action<'a> {
     Restart,
     /// Find out why it is down, and start it.
     Revive,
-    /// Let it copy the store of another member. The data directory is a word for a shell.
-    Rebuild {
-        dir: &'a str,
-        keeps_copy: bool,
-    },
+    /// Keep a copy of this data directory, which is a word for a shell, and let the member copy the
+    /// store of another one.
+    Rebuild(&'a str),
     /// Give these flags these values, and restart.
     Set(&'a [(&'a str, f64)]),
     /// Raise the limit of open files to this number, and restart.
@@ -134,15 +132,11 @@ impl Supervisor {
         match (self, action) {
             (_, Action::Revive) => format!("{}; {}", also(Action::ReadLog), also(Action::Restart)),
             // With a wrong directory, the member must not be left stopped.
-            (_, Action::Rebuild { dir, keeps_copy }) => {
-                let copy = if keeps_copy {
-                    format!("cp -a {dir} {dir}.$(date +%s) && ")
-                } else {
-                    String::new()
-                };
+            (_, Action::Rebuild(dir)) => {
+                let copy = format!("cp -a {dir} {dir}.$(date +%s)");
                 let (stop, start) = (also(Action::Stop), also(Action::Start));
                 format!(
-                    "test -d {dir}/member && {stop} && {copy}mainstayutl rebuild {dir} && {start}"
+                    "test -d {dir}/member && {stop} && {copy} && mainstayutl rebuild {dir} && {start}"
                 )
             }
             (Self::Systemd, Action::ReadLog) => format!("journalctl -u {service} -n 50"),

@@ -40,6 +40,7 @@ impl Stats {
     /// Returns everything that the metrics of a member show to be wrong.
     pub fn notices(&self, name: &str) -> Vec<Notice> {
         let mut all = Vec::from_iter(self.split(name));
+        all.extend(self.repair.as_ref().map(|it| it.notice(name)));
         if let Some(seconds) = self.disk_hangs {
             let text = format!("{name} has waited {} for one write", units::time(seconds));
             all.push(Notice::error("DISK", text));

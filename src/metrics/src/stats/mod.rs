@@ -7,6 +7,7 @@
 
 mod health;
 mod prefixes;
+mod repair;
 mod scrape;
 pub mod units;
 
@@ -14,6 +15,7 @@ use std::time::Duration;
 
 pub use health::{ELECTIONS_WINDOW, Elections, Notice, Verdict};
 pub use prefixes::{Busy, Prefixes};
+pub use repair::Repair;
 pub use scrape::{Latency, Scrape};
 
 /// The live views show the averages over this time.
@@ -46,6 +48,10 @@ pub struct Stats {
     pub elections: Option<Elections>,
     /// The number of members in `--initial-cluster` that the cluster has never had. etcd does not report it.
     pub absent_members: Option<f64>,
+    /// The repair that runs or waits.
+    pub repair: Option<Repair>,
+    /// The age of the last repair, if it is less than a day.
+    pub seconds_since_repair: Option<f64>,
     /// The size of the store.
     pub store: Option<Store>,
     /// The number of keys.
@@ -96,6 +102,8 @@ impl Stats {
                 .collect(),
             elections: Elections::of(now, &change, time),
             absent_members: now.value("mainstay_initial_members_absent"),
+            repair: Repair::of(now),
+            seconds_since_repair: Repair::seconds_since_last(now, time),
             store: Store::of(now),
             keys: now.value("etcd_debugging_mvcc_keys_total"),
             watchers: now.value("etcd_debugging_mvcc_watcher_total"),

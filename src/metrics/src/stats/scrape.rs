@@ -52,9 +52,10 @@ impl Scrape {
             .collect()
     }
 
-    /// Returns one label of the first sample that passes a filter. A value with a comma or an escape counts as missing.
+    /// Returns one label of the first sample that passes a filter. A value with a comma or an
+    /// escape counts as missing.
     pub fn label(&self, name: &str, filter: Filter<'_>, wanted: &str) -> Option<&str> {
-        label(self.samples(name, filter).next()?.0, wanted).filter(|it| !it.contains('\\'))
+        label(self.samples(name, filter).next()?.0, wanted).filter(|it| !it.contains([',', '\\']))
     }
 
     /// Returns how much each sample has grown since an earlier scrape, or `None` if another process has made that one.
@@ -116,16 +117,32 @@ fn sample(line: &str) -> Option<(&str, &str, f64)> {
     value.is_finite().then_some((name, labels, value))
 }
 
-/// Finds the value of a label. The labels that this module reads have no commas and no escapes.
-fn label<'l>(labels: &'l str, name: &str) -> Option<&'l str> {
-    labels
-        .split(',')
-        .find_map(|pair| pair.strip_prefix(name)?.strip_prefix("=\"")?.strip_suffix('"'))
+/// Finds the value of a label. It keeps its escapes.
+fn label<'l>(mut labels: &'l str, name: &str) -> Option<&'l str> {
+    loop {
+        let (found, rest) = labels.split_once("=\"")?;
+        let mut is_escaped = false;
+        let (value, rest) = rest.split_once(|c| {
+            let is_end = c == '"' && !is_escaped;
+            is_escaped = c == '\\' && !is_escaped;
+            is_end
+        })?;
+        if found == name {
+            return Some(value);
+        }
+        labels = rest.strip_prefix(',')?;
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_label_may_have_commas_and_quotes() {
+        let labels = r#"x="a,y=\"b\" \\",y="c""#;
+        assert_eq!([label(labels, "x"), label(labels, "y")], [r#"a,y=\"b\" \\"#, "c"].map(Some));
+    }
 
     #[test]
     fn lines_that_are_no_samples_are_skipped() {

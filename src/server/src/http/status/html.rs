@@ -38,6 +38,7 @@ pub(super) fn page(
         element("h1", "", &format!("Mainstay · {name}")),
         element("p", "dim", &facts),
         notices(local, stats, verdict),
+        stats.repaired(&name).map(|it| element("p", "dim", &format!("{it}."))).unwrap_or_default(),
         members(local),
         format!("<div class=\"cards\">{}</div>", cards(stats)),
         format!("<div class=\"cards wide\">{}</div>", prefixes(busiest)),
@@ -65,6 +66,10 @@ fn notices(local: &LocalMember, stats: &Stats, verdict: Option<&Verdict>) -> Str
     all.extend(verdict.iter().flat_map(|it| it.notices(|id| name_of(local, id))));
     all.extend(stats.notices(&name_of(local, local.id())));
     for member in local.reader().members().members() {
+        if member.id != local.id() && local.reader().members().rejoining().contains(&member.id) {
+            let text = format!("{} has lost its data and rejoins", name_of(local, member.id));
+            all.push(Notice::warning("REPAIR", text));
+        }
         if member.id != local.id() && !connected.contains_key(&member.id) {
             all.push(Notice::warning(
                 "DOWN",

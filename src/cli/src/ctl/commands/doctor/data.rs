@@ -36,6 +36,11 @@ fn repair(facts: &Facts, finding: &mut Finding, wrong: Option<&Seen>) {
         );
         return;
     };
+    let waits = seen.repair().map(|it| it.obstacle.is_some());
+    if waits == Some(false) || seen.is_away_for_repair() {
+        finding.step("It repairs itself. Watch the progress", facts.command("top"));
+        return;
+    }
     // A repaired member gets the leader's keys.
     if let Some((leader, sound)) =
         facts.now.leader().filter(|it| facts.is_wrong(it)).zip(facts.sound_voter())
@@ -51,12 +56,13 @@ fn repair(facts: &Facts, finding: &mut Finding, wrong: Option<&Seen>) {
     }
     let dir = Facts::flag(seen, "data-dir");
     if facts.service() == "mainstay" {
-        finding.act(
-            facts,
-            seen,
-            "Keep a copy of its data, and fetch the keys of the majority",
-            Action::Rebuild { dir: &dir, keeps_copy: true },
-        );
+        let keep = if waits.is_some() {
+            "Keep"
+        } else {
+            "If it does not repair itself after the next comparison, keep"
+        };
+        let instruction = format!("{keep} a copy of its data, and fetch the keys of the majority");
+        finding.act(facts, seen, instruction, Action::Rebuild(&dir));
     } else {
         finding
             .act(facts, seen, "Stop it, and keep a copy of its data directory", Action::Stop)

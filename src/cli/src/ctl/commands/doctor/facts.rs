@@ -147,7 +147,7 @@ impl Facts {
 
     /// Returns the metrics of a member.
     pub fn scrape(seen: &Seen) -> Result<&Scrape, Gap> {
-        seen.scrape().ok_or_else(|| match seen.status {
+        seen.scrape().filter(|_| !seen.is_away_for_repair()).ok_or_else(|| match seen.status {
             Ok(_) => Gap::unknown(format!("{} serves no metrics.", seen.name())),
             Err(_) => Self::silent(seen),
         })

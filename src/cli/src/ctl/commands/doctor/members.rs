@@ -16,6 +16,7 @@ const LAG_ENTRIES: u64 = 1000;
 const ELECTION_MILLIS_MAX: f64 = 50_000.0;
 
 pub(super) fn health(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    repairs(facts, check);
     let probe = &facts.now;
     let denied =
         |what, it: &Silence| Gap::unknown(format!("This user may not {what}: {}.", it.reason));
@@ -50,6 +51,7 @@ pub(super) fn health(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     check.each_member(facts, |check, seen| {
         let status = match &seen.status {
             Ok(status) => status,
+            Err(_) if seen.is_away_for_repair() => return Ok(()),
             Err(silence) => {
                 silent(facts, check, seen, silence);
                 return Ok(());
@@ -84,6 +86,38 @@ pub(super) fn health(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             .act(facts, seen, "Its log names the reason", Action::ReadLog);
         Ok(())
     })
+}
+
+/// Reports the repairs that run, wait, or have ended recently.
+fn repairs(facts: &Facts, check: &mut Check) {
+    let members = &facts.now.members;
+    let waits = |seen: &Seen| seen.repair().is_some_and(|it| it.obstacle.is_some());
+    if let Some(first) = members.first()
+        && facts.now.is_listed
+        && members.iter().all(|seen| seen.member.is_learner || waits(seen))
+    {
+        check
+            .add(Error, runbook::ALL_DAMAGED, "No voter has an undamaged store.")
+            .why("No member can repair another one. Restore a backup as the runbook says.")
+            .act(facts, first, "The log names the damage", Action::SearchLog("repair"));
+    }
+    for seen in members {
+        let name = seen.name();
+        let notice = seen.repair().map(|it| it.notice(&name));
+        let finding = match (notice, facts.stats(seen).repaired(&name)) {
+            (Some(notice), _) if notice.is_error => check
+                .add(Error, runbook::REPAIR_WAITS, format!("{}.", notice.text))
+                .why("The member keeps its data, and goes on by itself when the obstacle is gone."),
+            (Some(notice), _) => check
+                .add(Warning, runbook::REPAIR, format!("{}.", notice.text))
+                .why("It needs no command. Keep the other members running until it serves again."),
+            (None, Some(text)) => check
+                .add(Note, runbook::REPAIR, format!("{text}."))
+                .why("Its disk or its memory may be failing, or its volume may not be mounted."),
+            (None, None) => continue,
+        };
+        finding.act(facts, seen, "Its log names the cause", Action::SearchLog("repair"));
+    }
 }
 
 fn cut_off(facts: &Facts, check: &mut Check, seen: &Seen) {
@@ -178,17 +212,17 @@ fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
             .add(Error, runbook::LOST_MEMBER, problem)
             .why("The cluster stops when half of its voters are missing.")
             .act(facts, seen, "Find out why, and start it", Action::Revive);
+        let mut lost = "its machine or its data";
         if facts.service() == "mainstay" {
-            let dir = Facts::flag(seen, "data-dir");
-            finding.act(
-                facts,
-                seen,
-                "If its log asks for a rebuild, let it copy the store",
-                Action::Rebuild { dir: &dir, keeps_copy: false },
+            lost = "its machine";
+            finding.why(
+                "The cluster stops when half of its voters are missing. A member with lost or \
+                 damaged data repairs itself when it starts. If its log says \"two histories\", \
+                 keep its data and follow split-cluster.md.",
             );
         }
         finding.step(
-            "If its machine or its data is lost, replace it. This prints how to start the new member",
+            format!("If {lost} is lost, replace it. This prints how to start the new member"),
             facts.command(&format!("member replace {}", seen.id())),
         );
     }

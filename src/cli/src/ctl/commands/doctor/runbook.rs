@@ -16,6 +16,7 @@ macro_rules! runbooks {
 
 runbooks! {
     ACCESS = "setup.md#the-doctor-cannot-examine-a-member",
+    ALL_DAMAGED = "damaged-member.md#all-stores-are-damaged",
     ARCHIVE = "archive.md",
     BACKUP = "bad-backup.md",
     CA = "expired-certificate.md#the-certificate-of-a-ca",
@@ -31,6 +32,8 @@ runbooks! {
     MEMBERSHIP = "setup.md#a-change-of-the-membership-is-unfinished",
     NETWORK = "unstable.md#members-cannot-reach-each-other",
     NOSPACE = "nospace.md",
+    REPAIR = "damaged-member.md#a-repair-runs-or-has-ended",
+    REPAIR_WAITS = "damaged-member.md#a-repair-waits",
     SLOW_DISK = "unstable.md#a-disk-is-slow",
     SPLIT = "split-cluster.md",
     UPGRADE = "setup.md#an-upgrade-is-not-finalized",

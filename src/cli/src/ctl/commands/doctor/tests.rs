@@ -144,6 +144,34 @@ fn no_advice_clears_a_corrupt_alarm_along_with_another_one() {
 }
 
 #[test]
+fn a_member_that_repairs_itself_is_left_alone() {
+    let mut facts = facts(|at, status, it| {
+        status.errors = vec!["memberID:3 alarm:CORRUPT".into()];
+        let repair = "mainstay_repair_info{kind=\"rejoin\",obstacle=\"\"} 1\n\
+                      mainstay_repair_received_bytes 2e6\nmainstay_repair_expected_bytes 5e6";
+        it.scrape = Scrape::parse(if at == 2 { repair } else { "mainstay_leases 0" });
+    });
+    facts.now.members[2].member.is_learner = true;
+    facts.now.members[2].status = Err(Silence { reason: String::new(), is_denied: false });
+    let text = examine(&facts, &[]).text(true);
+    assert!(text.contains("with a rejoin: 2.0 MB received from a store of 5.0 MB."), "{text}");
+    for advice in ["member replace", "member promote", "mainstayutl", "systemctl"] {
+        assert!(!text.contains(advice), "{text}");
+    }
+}
+
+#[test]
+fn only_damage_to_all_voters_needs_a_restore() {
+    let first_problem = |damaged| {
+        let waiting = r#"mainstay_repair_info{kind="rebuild",obstacle="a, b"} 1"#;
+        problems(|at, _, it| it.scrape = Scrape::parse(if at < damaged { waiting } else { "" }))
+            .remove(0)
+    };
+    assert_eq!(first_problem(2), "The rebuild of m1 waits: a, b.");
+    assert_eq!(first_problem(3), "No voter has an undamaged store.");
+}
+
+#[test]
 fn the_clock_that_differs_from_the_others_gets_the_blame() {
     let clocks = |ahead: [(f64, f64); 3]| problems(|at, _, it| it.clock_ahead = Some(ahead[at]));
     assert_eq!(clocks([(9.0, 9.0); 3]), ["The clock of this machine is 9s behind that of m2."]);

@@ -55,7 +55,7 @@ impl Screen<'_> {
         if view.probe.members.is_empty() {
             return "Asking the cluster…".render(area, buffer);
         }
-        let head = [summary(view), notices(view)].concat();
+        let head = [summary(view), notices(view), repaired(view)].concat();
         let heights = [Length(cells(head.len())), Length(cells(view.stats.len() + 2)), Fill(1)];
         let [top, middle, bottom] = Layout::vertical(heights).spacing(1).areas(area);
         Paragraph::new(head).render(top, buffer);
@@ -161,6 +161,7 @@ fn notices(view: &View) -> Vec<Line<'static>> {
     for (seen, stats) in probe.members.iter().zip(&view.stats) {
         let name = seen.name();
         all.extend(match &seen.status {
+            Err(_) if stats.repair.is_some() => None,
             Err(it) => Some(Notice::error(role(seen), format!("{name}: {}", it.reason))),
             Ok(it) if it.leader == 0 && probe.has_leader() => {
                 Some(Notice::error("CUT OFF", format!("{name} has no leader")))
@@ -197,9 +198,17 @@ fn notices(view: &View) -> Vec<Line<'static>> {
     all.into_iter().map(line).collect()
 }
 
+/// Mentions the repairs of the last day.
+fn repaired(view: &View) -> Vec<Line<'static>> {
+    let members = view.probe.members.iter().zip(&view.stats);
+    let texts = members.filter_map(|(seen, stats)| stats.repaired(&seen.name()));
+    texts.map(|text| format!("NOTE  {text}").into()).collect()
+}
+
 fn role(seen: &Seen) -> &'static str {
     match &seen.status {
         Err(silence) if silence.is_denied => "DENIED",
+        Err(_) if seen.is_away_for_repair() => "REPAIR",
         Err(_) if seen.runs_without_leader() => "STUCK",
         Err(_) => "DOWN",
         Ok(status) if status.is_learner => "learner",

@@ -1,0 +1,83 @@
+//! Describes the repairs that a member does by itself.
+
+use std::time::Duration;
+
+use super::{Notice, Scrape, Stats, units};
+
+/// A repair that has ended is mentioned for this time.
+const RECENT: Duration = Duration::from_secs(24 * 3600);
+
+/// A repair that runs or waits.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Repair {
+    /// `rebuild` or `rejoin`.
+    pub kind: String,
+    /// The reason why the repair waits.
+    pub obstacle: Option<String>,
+    /// The bytes that have arrived from another member.
+    pub received_bytes: f64,
+    /// The size of that member's store. It is compressed, so more bytes than that may arrive.
+    pub expected_bytes: f64,
+}
+
+impl Repair {
+    /// Returns the current repair of a member.
+    pub fn of(metrics: &Scrape) -> Option<Self> {
+        let label = |name| {
+            let (value, _) = metrics.by_label("mainstay_repair_info", name).pop_first()?;
+            Some(units::printable(value)).filter(|value| !value.is_empty())
+        };
+        Some(Self {
+            kind: label("kind")?,
+            obstacle: label("obstacle"),
+            received_bytes: metrics.value("mainstay_repair_received_bytes").unwrap_or(0.0),
+            expected_bytes: metrics.value("mainstay_repair_expected_bytes").unwrap_or(0.0),
+        })
+    }
+
+    /// Returns the seconds since the last repair, if that is recent.
+    pub(super) fn seconds_since_last(metrics: &Scrape, time: Duration) -> Option<f64> {
+        let last = metrics.value("mainstay_repair_last_timestamp_seconds")?;
+        let seconds = (time.as_secs_f64() - last).max(1.0).round();
+        (last > 0.0 && seconds < RECENT.as_secs_f64()).then_some(seconds)
+    }
+
+    /// Describes the progress, or why there is none.
+    pub fn notice(&self, name: &str) -> Notice {
+        let kind = &self.kind;
+        if let Some(obstacle) = &self.obstacle {
+            return Notice::error("REPAIR", format!("The {kind} of {name} waits: {obstacle}"));
+        }
+        let mut text = format!("{name} repairs itself with a {kind}");
+        if self.received_bytes > 0.0 {
+            let [received, expected] = [self.received_bytes, self.expected_bytes].map(units::bytes);
+            text += &format!(": {received} received from a store of {expected}");
+        }
+        Notice::warning("REPAIR", text)
+    }
+}
+
+impl Stats {
+    /// Describes a repair that has ended within the last day. The member is healthy nevertheless.
+    pub fn repaired(&self, name: &str) -> Option<String> {
+        let seconds = self.seconds_since_repair.filter(|_| self.repair.is_none())?;
+        Some(format!("{name} was repaired {} ago", units::time(seconds)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repair_is_mentioned_for_a_day() {
+        let repaired = |last: u64, now| {
+            let scrape = Scrape::parse(&format!("mainstay_repair_last_timestamp_seconds {last}"));
+            let stats = Stats::between(&scrape, &scrape, Duration::ZERO, Duration::from_secs(now));
+            assert!(stats.notices("m1").is_empty());
+            stats.repaired("m1")
+        };
+        assert_eq!(repaired(100, 700).as_deref(), Some("m1 was repaired 10min ago"));
+        assert_eq!((repaired(0, 700), repaired(100, 86_500)), (None, None));
+    }
+}
