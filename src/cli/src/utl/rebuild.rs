@@ -17,9 +17,10 @@ pub(super) fn definition() -> Command {
         .about("Lets a member copy the state of another member at its next start")
         .long_about(
             "Lets a member copy the state of another member at its next start.\n\n\
-             Use it when the alarm CORRUPT names the member, or when its store is damaged. The member keeps its \
-             id, its log and its vote. The old store stays until the copy is complete. The command works while \
-             the member runs, too; restart the member afterwards. The member then clears its alarm.",
+             A member with a damaged or wrong store usually does this by itself. Use the command \
+             if its repair waits for your decision, or with --auto-repair=false. The member keeps \
+             its id, its log and its vote. The command works while the member runs, too; restart \
+             the member afterwards. The member then clears its alarm.",
         )
         .arg(paths)
 }

@@ -93,12 +93,12 @@ fn repairs(facts: &Facts, check: &mut Check) {
     let members = &facts.now.members;
     let waits = |seen: &Seen| seen.repair().is_some_and(|it| it.obstacle.is_some());
     if let Some(first) = members.first()
-        && facts.now.is_listed
         && members.iter().all(|seen| seen.member.is_learner || waits(seen))
     {
+        let which = if facts.now.is_listed { "voter" } else { "member in --endpoints" };
         check
-            .add(Error, runbook::ALL_DAMAGED, "No voter has an undamaged store.")
-            .why("No member can repair another one. Restore a backup as the runbook says.")
+            .add(Error, runbook::ALL_DAMAGED, format!("No {which} has an undamaged store."))
+            .why("If the cluster has no other member, restore a backup as the runbook says.")
             .act(facts, first, "The log names the damage", Action::SearchLog("repair"));
     }
     for seen in members {
