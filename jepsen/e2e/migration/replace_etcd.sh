@@ -62,5 +62,7 @@ same "all keys are there" 50 "$(client=$all e get key/ --prefix --keys-only | gr
 same "equal hashes" 1 "$(client=$all e endpoint hashkv | cut -d, -f2 | sort -u | wc -l)"
 like "the cluster keeps its version, so that etcd can restore a backup" "\"etcdcluster\":\"$version" "$(curl -s "${clients[1]}/version")"
 stop 3
-is_rejected "an empty directory beside Mainstay" 'has already been bootstrapped'
+is_rejected "an empty directory beside Mainstay" 'has already been bootstrapped' --auto-repair=false
+start 3 --data-dir "$dir/empty"
+same "by default, the member rejoins" 50 "$(e get key/ --prefix --keys-only | grep -c key/)"
 verdict "$("$etcd" --version | head -1)"

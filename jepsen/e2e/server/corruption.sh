@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Changes a value in the store of one of three members. The others must name this member, it must stop serving, and a
-# rebuild must repair it. The program `jepsen` must be beside the server.
+# requested rebuild must repair it. repair.sh tests the automatic one.
+# The program `jepsen` must be beside the server.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
@@ -11,7 +12,7 @@ id() { at=3 e endpoint status -w json | grep -oE '"member_id":[0-9]+' | head -1 
 trial() {
     local name=$1; shift
     rm -rf "$dir"/m?.etcd
-    cluster 3 "$@"
+    cluster 3 --auto-repair=false "$@"
     for n in $(seq 20); do at=1 e put "key$n" "value$n" >/dev/null; done
     local victim; victim=$(id)
     sleep 2

@@ -141,10 +141,18 @@ nobody_responds() {
 }
 
 lost_disk() {
+    only_mainstay || return
     patient 3
     crash 3; rm -r "$dir/m3.etcd"
+    finds "a member without its data" 'm3 does not respond.*repairs itself.*two histories.*exit 2'
+    obey; recovered
+}
+
+replaced_member() {
+    patient 3 $(! is_mainstay || echo --auto-repair=false)
+    crash 3; rm -r "$dir/m3.etcd"
     finds "a member without its data" 'm3 does not respond.*member replace.*exit 2'
-    in_vain='systemctl restart' obey 'data is lost'
+    in_vain='systemctl restart' obey 'is lost'
     join 3; promoted 3; recovered
 }
 
@@ -152,10 +160,9 @@ damaged_store() {
     only_mainstay || return
     patient 3
     stop 3; truncate -s 8192 "$dir"/m3.etcd/member/store/*/data.mdb
-    finds "a member with a damaged store" 'm3 does not respond.*mainstayutl rebuild.*exit 2'
-    local ETCD_DATA_DIR=$dir/m3.etcd
-    in_vain='systemctl restart' obey 'asks for a rebuild'
-    like "the log has asked for it" 'fatal.*mainstayutl rebuild' "$(tail -n 3 "$dir/m3.old.log")"
+    finds "a member with a damaged store" 'm3 does not respond.*repairs itself.*exit 2'
+    obey
+    finds "the repair is noted" 'NOTE \[health\] m3 was repaired.*exit 0' --verbose
     recovered
 }
 
@@ -176,19 +183,19 @@ different_backups() {
     finds "different data while idle" 'ERROR \[consistency\] m3 has other keys than the majority.*corrupt.md.*exit 2'
     write
     finds "different data under load" 'ERROR \[consistency\] m3 has other keys than the majority.*exit 2'
-    obey
+    obey 'does not repair itself'
     is_mainstay || { join 3; promoted 3; }
     recovered
 }
 
 corrupt_alarm() {
     only_mainstay || return
-    patient 3 --corrupt-check-time=1s
+    patient 3 --corrupt-check-time=1s --auto-repair=false
     soon "m3 has a write" acknowledged eval 'at=3 c get acknowledged/1'
     stop 3
     like "a value is changed" "changed the value" "$("$bin/jepsen" corrupt "$dir/m3.etcd")"
     start 3
-    finds "the alarm CORRUPT" 'alarm CORRUPT is on for m3.*exit 2'
+    finds "the alarm CORRUPT" 'rebuild of m3 waits: --auto-repair is off.*alarm CORRUPT is on for m3.*exit 2'
     obey; recovered
 }
 
@@ -454,7 +461,7 @@ etcd_with_a_full_quota() { server=$etcd; quota_full_of_history; }
 cured=(flapping_leader frozen_member crashed_member lost_disk different_backups two_voters wrong_clock lost_quorum damaged_store corrupt_alarm
     moved_member nobody_responds unstarted_member nearly_full_quota quota_full_of_history quota_full_of_keys forgotten_alarm few_files
     expiring_peer_certificate expired_server_certificate expiring_client_certificate expiring_ca old_backup broken_backup foreign_backup
-    etcd_with_different_backups etcd_with_a_full_quota)
+    replaced_member etcd_with_different_backups etcd_with_a_full_quota)
 named=(slow_disk split_cluster forced_cluster unchecked lost_certificate only_grpc no_quorum_to_authenticate)
 
 # With all cases at once, the members would starve each other, and the doctor would rightly say so.

@@ -79,15 +79,12 @@ check_stateful_set() {
     stop_container 0 KILL 2>/dev/null
 }
 
-# Follows the steps of the installation guide.
 check_lost_volume() {
     works "pod 2 stops" stop_container 2
     rm -r "$dir"/volumes/claim-2/*
-    works "the removal of the member" until_true 30 ctl 0 member remove "$(member_id mainstay-2 ctl 0)"
-    works "the new member" until_true 30 ctl 0 member add mainstay-2 --peer-urls "https://$(field 2 .host):2380"
     field 2 '.env += ["ETCD_INITIAL_CLUSTER_STATE=existing"]' >"$dir/changed" && mv "$dir/changed" "$dir/2.json"
     start_container 2
-    works "pod 2 joins with an empty volume" until_true 60 probe 2 readiness
+    works "pod 2 rejoins with an empty volume" until_true 60 probe 2 readiness
     same "pod 2 has the data again" c "$(ctl 2 get --print-value-only a)"
 }
 

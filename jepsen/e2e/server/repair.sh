@@ -1,0 +1,145 @@
+#!/usr/bin/env bash
+# Members with lost, damaged or wrong data repair themselves, over mutual TLS and without a
+# supervisor. The program `jepsen` must be beside the server.
+set -uo pipefail
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
+
+fetch() { curl -sm 5 --cacert ca.crt --cert client.crt --key client.key "$@"; }
+status() { fetch -o /dev/null -w '%{http_code}' "$1"; }
+metric() { fetch "${clients[$1]}/metrics" | awk -v name="$2" '$1 == name { print $2 }'; }
+repairs() { metric "$1" "mainstay_repairs_total{kind=\"$2\"}"; }
+id_of() { c member list | awk -F', ' -v name="m$1" '$3 == name { print $1 }'; }
+value_at() { at=$1 c get key --print-value-only; }
+fill() {
+    soon "the cluster has its level" '"cluster_level":([3-9]|[0-9]{2})' c upgrade status -w json
+    c put key value >/dev/null
+    whole
+}
+three() { use_tls; cluster 3 "${tls[@]}" "$@"; fill; }
+# whole: three voters must have the data.
+whole() {
+    local id
+    soon "three voters" '^3$' eval 'c member list | grep -c ", started, .*false$"'
+    for id in 1 2 3; do soon "m$id has the data" '^value$' value_at $id; done
+}
+
+# As with kubeadm, the flags of each member name only the members before it.
+wiped_first_member() {
+    local id old
+    use_tls; cluster 1 "${tls[@]}"
+    for id in 2 3; do
+        initial_cluster $(seq $id)
+        until_true 30 c member add m$id --peer-urls "${peers[$id]}" || die "member add"
+        start $id --initial-cluster-state existing
+    done
+    fill
+    old=$(id_of 1)
+    crash 1; rm -r m1.etcd
+    initial_cluster 1; start 1
+    same "it never serves an empty store" value "$(c get key --consistency=s --print-value-only)"
+    whole
+    same "its old id is gone" "" "$(c member list | grep "^$old,")"
+    same "the rejoin is counted" 1 "$(repairs 1 rejoin)"
+}
+
+running_member() {
+    local old
+    three --corrupt-check-time=1s
+    old=$(id_of 3)
+    stop 3
+    like "a value is changed" "changed the value" "$("$bin/jepsen" corrupt m3.etcd)"
+    start 3
+    soon "the member is rebuilt" '^1$' repairs 3 rebuild
+    whole
+    alive 3; same "it keeps its process id" 0 $?
+    same "it keeps its id" "$old" "$(id_of 3)"
+    soon "writes work again" '^OK$' c put other value
+    like "the old store is kept" data.mdb "$(find m3.etcd/member/store/quarantine)"
+    same "and is not open" "" "$(ls -l "/proc/${pids[3]}/fd" | grep quarantine)"
+}
+
+crash_without_damage() {
+    ulimit -c 0
+    three
+    stop_with SEGV 3
+    same "the signal ends the process" 139 "$code"
+    start 3
+    same "the start verifies the store" 1 "$(grep -c 'verifying the store' m3.log)"
+    same "and repairs nothing" 0 "$(metric 3 mainstay_repair_last_timestamp_seconds)"
+    crash 3; start 3
+    same "the next start does not" 0 "$(grep -c 'verifying the store' m3.log)"
+    whole
+}
+
+# An operator restores one member after the other, with the old flags.
+restored_directory() {
+    local old id
+    three
+    old=$(id_of 3)
+    c snapshot save backup.db >/dev/null 2>&1
+    c put key unwanted >/dev/null
+    restore() {
+        rm -r "m$1.etcd"
+        "$mainstayutl" snapshot restore backup.db --name "m$1" --data-dir "m$1.etcd" \
+            --initial-cluster "$initial" --initial-advertise-peer-urls "${peers[$1]}" 2>restore.log
+        launch "$1"
+    }
+    stop 3; restore 3
+    sleep 10
+    same "the member does not rejoin" "$old" "$(id_of 3)"
+    same "its directory stays" "" "$(find m3.etcd -name quarantine)"
+    stop 1 2; restore 1; restore 2
+    await 1 2 3
+    whole
+}
+
+watched_repair() {
+    local url
+    three --enable-status-page
+    crash 2 3; rm -r m3.etcd
+    soon "the quorum is gone" '^0$' metric 1 etcd_server_has_leader
+    launch 3
+    for url in "${clients[3]}" "${metrics[3]}"; do
+        soon "the metrics say why it waits" \
+            'mainstay_repair_info\{kind="rejoin",obstacle="[^"]*no quorum' fetch "$url/metrics"
+        same "it is alive" "200 200" "$(status "$url/livez") $(status "$url/health?serializable=true")"
+        same "it is not ready" "503 503" "$(status "$url/readyz") $(status "$url/health")"
+    done
+    like "nothing has arrived" 'mainstay_repair_received_bytes 0.*mainstay_repair_expected_bytes 0' "$got"
+    same "the repair is in progress" 1 "$(metric 3 mainstay_repair_in_progress)"
+    soon "top says why" 'REPAIR +The rejoin of m3 waits: .*no quorum, so .*m3 +REPAIR' c top --interval=200ms
+    soon "the doctor says why" 'ERROR \[health\] The rejoin of m3 waits.*#a-repair-waits' c doctor
+
+    launch 2
+    soon "the page of a peer shows it" 'm3 has lost its data and rejoins' fetch "${metrics[1]}/status"
+    got=$(c doctor --dial-timeout=1s)
+    like "the doctor shows it" 'm3 repairs itself with a rejoin|m3 was repaired' "$got"
+    same "and leaves it alone" "" "$(grep -E 'member (replace|promote)|rebuild|restart' <<<"$got")"
+    await 3; whole
+    same "the repair has ended" 0 "$(metric 3 mainstay_repair_in_progress)"
+    soon "top notes it" 'HEALTHY.*NOTE +m3 was repaired' c top --interval=200ms
+    soon "the doctor notes it" 'NOTE \[health\] m3 was repaired' c doctor --verbose
+    soon "the page notes it" 'Healthy.*m3 was repaired' fetch "${metrics[3]}/status"
+}
+
+all_damaged() {
+    local id
+    three
+    stop 1 2 3
+    for id in 1 2 3; do truncate -s 8192 m$id.etcd/member/store/*/data.mdb; launch $id; done
+    soon "the doctor names the restore" 'undamaged store.*#all-stores-are-damaged' \
+        c doctor --endpoints="${clients[2]},${clients[3]}"
+    same "no directory is replaced" "" "$(find . -name quarantine)"
+}
+
+turned_off() {
+    three --auto-repair=false
+    crash 3; rm -r m3.etcd
+    launch 3; ended 3
+    same "the member exits" 1 "$code"
+    like "it names the remedy" 'auto-repair is off.*member replace' "$(tail -n 1 m3.log)"
+}
+
+cases wiped_first_member running_member crash_without_damage restored_directory watched_repair \
+    all_damaged turned_off
