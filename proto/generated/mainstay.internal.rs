@@ -166,7 +166,7 @@ pub struct PeerHello {
     pub store_id: u64,
     #[prost(uint64, tag = "9")]
     pub boot: u64,
-    /// The sender's version of Mainstay, for operators. Early releases do not send it.
+    /// The sender's version of Mainstay, for operators.
     #[prost(string, tag = "10")]
     pub release: ::prost::alloc::string::String,
     /// The data directory that the sender expects the receiver to have, or 0 if it knows none.
@@ -446,7 +446,7 @@ pub struct SnapshotHeader {
     /// Leases, users, members and so on, at the position in the envelope.
     #[prost(message, repeated, tag = "6")]
     pub tables: ::prost::alloc::vec::Vec<TableRow>,
-    /// The size of the sender's store. Older releases do not send it.
+    /// The size of the sender's store.
     #[prost(uint64, tag = "7")]
     pub store_bytes: u64,
     /// The format level of the cluster at this position. 0 means 1.
@@ -499,39 +499,6 @@ pub struct SnapshotProgress {
     /// Whether the whole snapshot is checked and durable. Then this is the last message.
     #[prost(bool, tag = "2")]
     pub staged: bool,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SnapshotResult {
-    #[prost(enumeration = "snapshot_result::Outcome", tag = "1")]
-    pub outcome: i32,
-    /// The receiver's current applied index.
-    #[prost(uint64, tag = "2")]
-    pub applied_index: u64,
-    #[prost(string, tag = "3")]
-    pub reason: ::prost::alloc::string::String,
-}
-/// Nested message and enum types in `SnapshotResult`.
-pub mod snapshot_result {
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
-    #[repr(i32)]
-    pub enum Outcome {
-        Unknown = 0,
-        Installed = 1,
-        /// The receiver already had a newer state.
-        Stale = 2,
-        /// The receiver could not use the snapshot. `reason` says why.
-        Rejected = 3,
-    }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescribeRequest {
@@ -614,7 +581,7 @@ pub struct KeyspaceHashResponse {
     pub hash: u32,
     #[prost(int64, tag = "2")]
     pub compact_revision: i64,
-    /// The member has computed exactly the requested kind of hash. Older releases choose the kind themselves.
+    /// The member has computed exactly the requested kind of hash. Releases up to 0.2.0 check it.
     #[prost(bool, tag = "3")]
     pub exact: bool,
     /// The member has applied everything that was committed, and its store has never reached this revision.
@@ -701,7 +668,7 @@ pub struct ForwardMemberPromoteRequest {
     /// The user who asks. It is empty if no user has authenticated.
     #[prost(string, tag = "3")]
     pub user: ::prost::alloc::string::String,
-    /// Identifies the password of that user. Earlier releases send neither field.
+    /// Identifies the password of that user.
     #[prost(uint32, optional, tag = "4")]
     pub credential: ::core::option::Option<u32>,
 }
@@ -781,7 +748,7 @@ pub mod peer_client {
         }
         /// Transports Raft's messages in both directions until the connection ends. The first batch in each direction
         /// begins with a hello. Nothing else is read before the hello was checked. The header `mainstay-lane` is `control`
-        /// or `bulk`. Older releases have one stream for both, and send no such header.
+        /// or `bulk`.
         pub async fn exchange(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::PeerBatch>,
@@ -807,30 +774,8 @@ pub mod peer_client {
             self.inner.streaming(req, path, codec).await
         }
         /// Brings a member to the state of the leader. The parts are a header, rows in the order of revisions, and a
-        /// trailer. Only older releases call it, because it cannot continue after an interruption.
-        pub async fn install_snapshot(
-            &mut self,
-            request: impl tonic::IntoStreamingRequest<Message = super::SnapshotChunk>,
-        ) -> std::result::Result<tonic::Response<super::SnapshotResult>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::proto::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/mainstay.internal.Peer/InstallSnapshot",
-            );
-            let mut req = request.into_streaming_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("mainstay.internal.Peer", "InstallSnapshot"));
-            self.inner.client_streaming(req, path, codec).await
-        }
-        /// Like InstallSnapshot, but a later call with the same header `mainstay-transfer` continues an interrupted one. The
-        /// first response says where.
+        /// trailer. A later call with the same header `mainstay-transfer` continues an interrupted one.
+        /// The first response says where.
         pub async fn transfer_snapshot(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::SnapshotChunk>,
@@ -1035,7 +980,7 @@ pub mod peer_client {
             self.inner.unary(req, path, codec).await
         }
         /// Says that a client has read the current revision, and will wait until its watcher reports it. That watcher may be on any
-        /// member. Older releases respond with UNIMPLEMENTED, and the client then asks for the report.
+        /// member.
         pub async fn push_progress(
             &mut self,
             request: impl tonic::IntoRequest<super::PushProgressRequest>,
@@ -1083,25 +1028,20 @@ pub mod peer_server {
             + 'static;
         /// Transports Raft's messages in both directions until the connection ends. The first batch in each direction
         /// begins with a hello. Nothing else is read before the hello was checked. The header `mainstay-lane` is `control`
-        /// or `bulk`. Older releases have one stream for both, and send no such header.
+        /// or `bulk`.
         async fn exchange(
             &self,
             request: tonic::Request<tonic::Streaming<super::PeerBatch>>,
         ) -> std::result::Result<tonic::Response<Self::ExchangeStream>, tonic::Status>;
-        /// Brings a member to the state of the leader. The parts are a header, rows in the order of revisions, and a
-        /// trailer. Only older releases call it, because it cannot continue after an interruption.
-        async fn install_snapshot(
-            &self,
-            request: tonic::Request<tonic::Streaming<super::SnapshotChunk>>,
-        ) -> std::result::Result<tonic::Response<super::SnapshotResult>, tonic::Status>;
         /// Server streaming response type for the TransferSnapshot method.
         type TransferSnapshotStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::SnapshotProgress, tonic::Status>,
             >
             + std::marker::Send
             + 'static;
-        /// Like InstallSnapshot, but a later call with the same header `mainstay-transfer` continues an interrupted one. The
-        /// first response says where.
+        /// Brings a member to the state of the leader. The parts are a header, rows in the order of revisions, and a
+        /// trailer. A later call with the same header `mainstay-transfer` continues an interrupted one.
+        /// The first response says where.
         async fn transfer_snapshot(
             &self,
             request: tonic::Request<tonic::Streaming<super::SnapshotChunk>>,
@@ -1167,7 +1107,7 @@ pub mod peer_server {
             tonic::Status,
         >;
         /// Says that a client has read the current revision, and will wait until its watcher reports it. That watcher may be on any
-        /// member. Older releases respond with UNIMPLEMENTED, and the client then asks for the report.
+        /// member.
         async fn push_progress(
             &self,
             request: tonic::Request<super::PushProgressRequest>,
@@ -1283,53 +1223,6 @@ pub mod peer_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/mainstay.internal.Peer/InstallSnapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct InstallSnapshotSvc<T: Peer>(pub Arc<T>);
-                    impl<
-                        T: Peer,
-                    > tonic::server::ClientStreamingService<super::SnapshotChunk>
-                    for InstallSnapshotSvc<T> {
-                        type Response = super::SnapshotResult;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                tonic::Streaming<super::SnapshotChunk>,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Peer>::install_snapshot(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = InstallSnapshotSvc(inner);
-                        let codec = crate::proto::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.client_streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

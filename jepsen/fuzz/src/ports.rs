@@ -54,7 +54,16 @@ pub fn preface() -> Vec<u8> {
 fn grpc(calls: &[(&str, Vec<u8>)]) -> Vec<u8> {
     let mut bytes = preface();
     for (stream, (path, message)) in (1..).step_by(2).zip(calls) {
-        let headers = frame::grpc_headers(path, "x", &[("grpc-timeout", "100m"), ("token", "t.1")]);
+        let headers = frame::grpc_headers(
+            path,
+            "x",
+            &[
+                ("grpc-timeout", "100m"),
+                ("token", "t.1"),
+                ("mainstay-lane", "bulk"),
+                ("mainstay-transfer", "1"),
+            ],
+        );
         frame::write(&mut bytes, frame::HEADERS, frame::END_HEADERS, stream, &headers);
         frame::write(
             &mut bytes,
@@ -173,7 +182,7 @@ pub fn for_peers() -> Vec<Vec<u8>> {
         ]),
     ];
     for part in super::peers::parts() {
-        connections.push(grpc(&[("/mainstay.internal.Peer/InstallSnapshot", part)]));
+        connections.push(grpc(&[("/mainstay.internal.Peer/TransferSnapshot", part)]));
     }
     connections
 }

@@ -93,7 +93,6 @@ fn servers_serve_exactly_the_known_methods() {
             expected.extend(methods.iter().map(|method| (format!("/{service}/{method}"), kind)));
         }
     }
-    expected.insert("/mainstay.internal.Peer/InstallSnapshot".into(), "ClientStreamingService");
 
     let found: BTreeMap<_, _> = GENERATED.into_iter().flat_map(methods).collect();
     assert_eq!(found, expected);

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_proto::internal as wire;
@@ -150,7 +149,7 @@ impl PeerCalls for Forward {
         let transport = self.transport.clone();
         Box::pin(async move {
             // A member that has just started has no connection yet.
-            let dial = || transport.dial_again(member, Duration::ZERO).ok();
+            let dial = || transport.dial_again(member).ok();
             let client = transport.client(member).or_else(dial).ok_or("there is no connection")?;
             let response = keyspace_hash(client, transport.cluster_id(), of).await;
             response.map_err(|status| status.message().to_owned())

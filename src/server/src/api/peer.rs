@@ -73,18 +73,6 @@ impl Peer for PeerApi {
         serve_exchange(&self.transport, request).await
     }
 
-    async fn install_snapshot(
-        &self,
-        request: Request<Streaming<wire::SnapshotChunk>>,
-    ) -> Result<Response<wire::SnapshotResult>, Status> {
-        self.arrivals.receive_whole(request.into_inner()).await?;
-        Ok(Response::new(wire::SnapshotResult {
-            outcome: wire::snapshot_result::Outcome::Installed as i32,
-            applied_index: self.local.status().applied.index.0,
-            reason: String::new(),
-        }))
-    }
-
     type TransferSnapshotStream =
         Pin<Box<dyn Stream<Item = Result<wire::SnapshotProgress, Status>> + Send>>;
 
@@ -256,7 +244,6 @@ impl Peer for PeerApi {
     ) -> Result<Response<wire::ForwardMemberPromoteResponse>, Status> {
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
-        // An earlier release names no user, so its request succeeds only while authentication is off.
         let by =
             Principal { user: request.user, credential: request.credential.unwrap_or_default() };
         self.local

@@ -59,18 +59,6 @@ impl Arrivals {
         Self { target, latest: Mutex::new(None) }
     }
 
-    /// Receives a snapshot from an older release. Returns when it is staged.
-    pub(super) async fn receive_whole(
-        &self,
-        mut chunks: Streaming<wire::SnapshotChunk>,
-    ) -> Result<(), Status> {
-        let mut arrival = Arrival::new(self.target.clone());
-        while let Some(chunk) = chunks.message().await? {
-            arrival.take(chunk).await?;
-        }
-        arrival.finish().await
-    }
-
     /// Begins or continues the transfer with this id. Returns the reports for the sender.
     pub(super) fn receive(
         &self,

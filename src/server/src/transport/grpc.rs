@@ -2,7 +2,7 @@
 //!
 //! Each member dials each other one twice, once for each [`Lane`], and sends on its own streams. If a member cannot dial a
 //! peer, it sends on the streams that the peer opened, in the other direction. So two members reach each other while at
-//! least one of them can dial. An older release opens one stream for both lanes, and accepts any number.
+//! least one of them can dial.
 //!
 //! ```text
 //!   send() → queue of the lane → its task ──── dial, hello, batches ──────→ Exchange handler → Inbox
@@ -105,7 +105,7 @@ const BACK_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the round-trip time to a peer is measured.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The maximum size of a message. Peers may allow larger requests than this member, and older releases send large batches.
+/// The maximum size of a message. Peers may allow larger requests than this member.
 pub(crate) const PEER_MESSAGE_BYTES_MAX: usize = 512 << 20;
 
 /// The transport. See the documentation of the module. Clones share the connections.
@@ -371,8 +371,8 @@ impl Transport {
         Some(limited(PeerClient::new(channel)))
     }
 
-    /// Returns a client with a connection of its own. The peer may be silent for `patience` longer than usual.
-    pub(crate) fn dial_again(&self, id: NodeId, patience: Duration) -> Result<Client, Status> {
+    /// Returns a client with a connection of its own.
+    pub(crate) fn dial_again(&self, id: NodeId) -> Result<Client, Status> {
         let Inner { runtime, tls, silence, peers, .. } = &*self.inner;
         // The control lane may still wait for its next attempt, or it has found a URL that works.
         let url = lock(peers).get(&id).and_then(|peer| {
@@ -380,12 +380,11 @@ impl Transport {
             working.or_else(|| peer.address.urls.first().cloned())
         });
         let url = url.ok_or_else(|| Status::unavailable("the peer has no address"))?;
-        let silence = Silence { respond_within: silence.respond_within + patience, ..*silence };
         Ok(limited(PeerClient::new(dial(
             runtime,
             &url,
             tls.as_ref(),
-            silence,
+            *silence,
             self.window_bytes(),
         )?)))
     }
@@ -825,9 +824,8 @@ pub(crate) async fn serve_exchange(
     request: Request<Streaming<wire::PeerBatch>>,
 ) -> Result<Response<Back>, Status> {
     let named = request.metadata().get(LANE_HEADER);
-    let lanes = Lane::BOTH.into_iter().filter(|lane| named.is_none_or(|name| name == lane.name()));
-    let lanes: Vec<Lane> = lanes.collect();
-    let lane = lanes.first().copied().unwrap_or(Lane::Bulk);
+    let lane = Lane::BOTH.into_iter().find(|lane| named.is_some_and(|name| name == lane.name()));
+    let lane = lane.ok_or_else(|| Status::invalid_argument("the stream names no lane"))?;
     let mut batches = request.into_inner();
     let first = batches.message().await?;
     let hello = first.and_then(|batch| batch.hello);
@@ -838,10 +836,8 @@ pub(crate) async fn serve_exchange(
     let peer_metrics = transport.inner.metrics.peer(from);
     let (alive, back) = mpsc::channel(CONNECTION_BATCHES_MAX);
     let inner = transport.inner.clone();
-    for lane in lanes {
-        let link = BackLink { since: inner.runtime.now(), batches: alive.clone() };
-        lock(&inner.backs).insert((from, lane), link);
-    }
+    let link = BackLink { since: inner.runtime.now(), batches: alive.clone() };
+    lock(&inner.backs).insert((from, lane), link);
     let reader: BoxFuture<'static, ()> = Box::pin(async move {
         let mut changes = inner.changes.load(Ordering::Relaxed);
         let mut sign_of_life = inner.runtime.sleep(SIGN_OF_LIFE_INTERVAL);

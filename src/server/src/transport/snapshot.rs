@@ -3,7 +3,7 @@
 //! The receiver reports how many parts it has. After a broken connection, the sender dials again and continues there.
 //! Only a stall ends a transfer: no part has moved for [`STALL_MAX`], or the peer was away for [`RESUME_WITHIN`].
 //!
-//! Left out: continuing after a restart of either member. An older release cannot continue at all.
+//! Left out: continuing after a restart of either member.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -75,9 +75,6 @@ impl Outgoing<'_> {
                 gives_up_at = runtime.now() + RESUME_WITHIN;
             }
             match status.code() {
-                Code::Unimplemented if arrived.is_none() => {
-                    return self.send_to_older_release().await;
-                }
                 Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented => {
                     return Err(status);
                 }
@@ -89,7 +86,7 @@ impl Outgoing<'_> {
 
     /// Sends parts until the connection breaks. `arrived` is the number of parts that the receiver has reported, if any.
     async fn attempt(&self, arrived: &mut Option<u64>) -> Result<(), Status> {
-        let mut client = self.transport.dial_again(self.envelope.to, Duration::ZERO)?;
+        let mut client = self.transport.dial_again(self.envelope.to)?;
         let (parts, stream) = mpsc::channel(1);
         let mut request = Request::new(Batches(stream));
         request.metadata_mut().insert(TRANSFER_HEADER, self.id.into());
@@ -123,14 +120,6 @@ impl Outgoing<'_> {
             }
         };
         self.feed_until(parts, staged).await
-    }
-
-    async fn send_to_older_release(&self) -> Result<(), Status> {
-        // This receiver says nothing until the end, and a ping waits behind the parts.
-        let mut client = self.transport.dial_again(self.envelope.to, STALL_MAX)?;
-        let (parts, stream) = mpsc::channel(1);
-        self.feed_until(parts, async { client.install_snapshot(Batches(stream)).await.map(drop) })
-            .await
     }
 
     /// Sends the remaining parts, and waits for the outcome.

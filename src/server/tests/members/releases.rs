@@ -4,6 +4,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use mainstay_proto::internal::peer_client::PeerClient;
 use mainstay_proto::internal::raft_envelope::Kind;
+use mainstay_proto::internal::snapshot_chunk::Part;
 use mainstay_proto::{internal as wire, raftpb};
 use mainstay_runtime::Address;
 use mainstay_server::StopReason;
@@ -43,7 +44,9 @@ async fn exchange(
     let batches = futures_util::stream::iter(batches).chain(futures_util::stream::pending());
     let options = ChannelOptions::new(Address::Unix(dir.join("m.sock")));
     let mut peer = PeerClient::new(Channel::new(member.runtime(), options));
-    peer.exchange(batches).await.map(tonic::Response::into_inner)
+    let mut request = tonic::Request::new(batches);
+    request.metadata_mut().insert("mainstay-lane", "bulk".parse().expect("a header"));
+    peer.exchange(request).await.map(tonic::Response::into_inner)
 }
 
 #[test]
@@ -111,11 +114,13 @@ fn a_member_stops_at_an_unknown_snapshot_even_if_it_ends_before_the_error_is_not
             format_version: 99,
             ..Default::default()
         };
-        let parts =
-            [wire::SnapshotChunk { part: Some(wire::snapshot_chunk::Part::Header(header)) }];
+        let parts = [Part::Header(header), Part::Trailer(Default::default())]
+            .map(|part| wire::SnapshotChunk { part: Some(part) });
         let options = ChannelOptions::new(Address::Unix(dir.path().join("m.sock")));
         let mut peer = PeerClient::new(Channel::new(&rt, options));
-        peer.install_snapshot(futures_util::stream::iter(parts)).await.expect_err("rejected");
+        let mut request = tonic::Request::new(futures_util::stream::iter(parts));
+        request.metadata_mut().insert("mainstay-transfer", 1.into());
+        let _reports = peer.transfer_snapshot(request).await;
         let reason = server.stopped().await.to_string();
         assert!(reason.contains("the snapshot has format 99"), "{reason}");
     });
