@@ -10,6 +10,8 @@ from harness import Member, b64, check, ctl, dir, end
 
 def check_copy(name, member):
     member.put("key", name)
+    member.put("later")
+    check(f"{name}: the running member has renamed its log", os.path.exists(f"{dir}/{name}/member/raft"))
     member.stop()
     shutil.copytree(f"{dir}/{name}", f"{dir}/{name}.copy", ignore=shutil.ignore_patterns("*.log", "log", "logs"))
     found = Member("--data-dir", f"{dir}/{name}.copy").post("kv/range", {"key": b64("key")})

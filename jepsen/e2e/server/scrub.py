@@ -49,7 +49,7 @@ def files():
 
 
 def damage(key):
-    """Writes a value, and changes each copy of it on the disk. Returns the files that have one."""
+    """Writes a value, and changes each copy of it on the disk. Returns the files of the log and the store."""
     values[key] = os.urandom(3000)
     member.put(key, values[key])
     await_scrubs(3)
@@ -68,7 +68,7 @@ check("writes cause no finding", findings() == [0, 0], findings())
 damaged = damage("repaired")
 await_scrubs(3)
 check("the scrub finds each damage once", findings() == [1, 1], findings())
-check("the damaged files are gone", not damaged & files(), files())
+check("the damaged files are gone", len(damaged) == 2 and not damaged & files(), files())
 
 member.process.kill()
 member.process.wait()

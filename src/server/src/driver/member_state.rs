@@ -108,6 +108,8 @@ impl MemberState {
     /// Logs the changes of the members.
     pub(super) fn members_changed(&mut self, members: &Arc<Membership>) {
         log_changes(&self.members, members, self.own);
+        // Applied entries alone wake nobody, and a task waits for the format level.
+        self.status.send_if_modified(|_| self.members.level() != members.level());
         self.members = members.clone();
     }
 

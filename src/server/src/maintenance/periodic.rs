@@ -33,7 +33,7 @@ impl Periodic {
         self.member.upgrade()
     }
 
-    /// Waits until the status of the member changes. Returns whether the member still runs.
+    /// Waits until the status or the format level changes. Returns whether the member still runs.
     pub(crate) async fn changed(&mut self) -> bool {
         self.status.changed().await.is_ok() && self.status.borrow_and_update().stopped.is_none()
     }
