@@ -443,6 +443,11 @@ impl GapCheck {
         Self { solid: solid.max(Revision(1)), last: None }
     }
 
+    /// Continues a scan that was checked up to this row.
+    pub fn skip_to(&mut self, last: Option<RowId>) {
+        self.last = last.filter(|id| id.main > self.solid);
+    }
+
     /// Checks the next row.
     ///
     /// # Errors

@@ -7,6 +7,9 @@
 //! LMDB syncs only the last transaction, which covers all earlier ones. Nobody opens an unfinished store after a crash, so
 //! it may be damaged then. The disk writes the pages of each transaction while the next one is prepared. A busy log on the same
 //! disk would wait for them: 9 to 18 ms instead of 2 to 5 ms. So a load beside such a log writes them in small steps.
+//!
+//! A load that must survive a restart makes *checkpoints*. From the first one on, each transaction
+//! is synced, and the caller decides where it ends. The mark then says how far the load has come.
 
 use std::path::Path;
 
@@ -38,6 +41,10 @@ pub struct BulkLoader {
     pub(super) is_beside_log: bool,
     /// The keys that were added to [`Table::Keys`]. Most rows are the first of their key, and this saves their lookups.
     seen: Option<BloomFilter>,
+    /// Whether an earlier loader has added keys, which `seen` lacks.
+    is_resumed: bool,
+    /// Whether the data waits for the next checkpoint, even if the batch is full.
+    has_checkpoints: bool,
 }
 
 /// The largest size of [`BulkLoader::seen`]. It is enough for about ten million keys.
@@ -52,8 +59,23 @@ impl BulkLoader {
         let StorageOptions { unsynced, dirty_bytes_max, .. } = options;
         let storage = Storage::create_with(dir, options, true)?;
         storage.shared.read().lmdb.sync_commits(false)?;
+        Ok(Self::new(storage, dirty_bytes_max, unsynced))
+    }
+
+    /// Opens an unfinished store, and returns its last checkpoint too. The caller must know that
+    /// there was one, because the file may be damaged otherwise.
+    pub fn resume(dir: &Path, options: StorageOptions) -> Result<(Self, Bytes), StorageError> {
+        let StorageOptions { unsynced, dirty_bytes_max, .. } = options;
+        let storage = Storage::open_with(dir, options, true)?;
+        let mut loader = Self::new(storage, dirty_bytes_max, unsynced);
+        (loader.is_resumed, loader.has_checkpoints) = (true, true);
+        let checkpoint = loader.get(Table::Meta, META_LOADING)?;
+        Ok((loader, checkpoint.ok_or_else(|| StorageError::Exists(dir.to_owned()))?))
+    }
+
+    fn new(storage: Storage, dirty_bytes_max: usize, unsynced: bool) -> Self {
         let (batch, batch_bytes_max) = (Memtable::default(), BATCH_BYTES_MAX);
-        Ok(Self {
+        Self {
             storage,
             batch,
             blocks: Vec::new(),
@@ -63,7 +85,40 @@ impl BulkLoader {
             unsynced,
             is_beside_log: false,
             seen: None,
-        })
+            is_resumed: false,
+            has_checkpoints: false,
+        }
+    }
+
+    /// Makes all added data durable, together with a value for [`BulkLoader::resume`].
+    pub fn checkpoint(&mut self, value: &[u8]) -> Result<(), StorageError> {
+        self.storage.shared.read().lmdb.sync_commits(!self.unsynced)?;
+        self.has_checkpoints = true;
+        self.write(|txn| txn.put(Table::Meta, META_LOADING, value)).map(drop)
+    }
+
+    /// Tells whether the caller has to make a checkpoint before it adds more data.
+    pub fn needs_checkpoint(&self, adds_plain_rows: bool) -> bool {
+        self.has_checkpoints && (self.is_full() || (adds_plain_rows && !self.blocks.is_empty()))
+    }
+
+    /// Makes a last checkpoint, if there were any. Full batches are written again afterwards, so it
+    /// must be harmless to repeat the later writes.
+    pub fn end_checkpoints(&mut self, value: &[u8]) -> Result<(), StorageError> {
+        if self.has_checkpoints {
+            self.checkpoint(value)?;
+        }
+        self.has_checkpoints = false;
+        Ok(())
+    }
+
+    fn is_full(&self) -> bool {
+        let is_dirty = self.batch.index_page_bytes() >= self.dirty_bytes_max
+            && self.storage.index_bytes() >= self.dirty_bytes_max;
+        is_dirty
+            || self.block_bytes >= self.batch_bytes_max
+            || self.batch.bytes()
+                >= mainstay_runtime::buggify!("bulk_writes_each", 1, self.batch_bytes_max)
     }
 
     /// Changes how many bytes are collected before they are written.
@@ -80,19 +135,17 @@ impl BulkLoader {
     pub fn add(&mut self, write: Write) -> Result<(), StorageError> {
         check_write(&write).map_err(StorageError::BadWrite)?;
         if write.table == Table::Rows && !self.blocks.is_empty() {
+            if self.has_checkpoints {
+                return Err(StorageError::BadWrite("a row after a block, without a checkpoint"));
+            }
             self.write(|_| ())?;
         }
-        if write.table == Table::Keys {
+        if write.table == Table::Keys && !self.is_resumed {
             let new = || BloomFilter::new(SEEN_BYTES_MAX.min(self.dirty_bytes_max / 8));
             self.seen.get_or_insert_with(new).insert(BloomFilter::hash(&write.key));
         }
         self.batch.put(write.table, write.key, write.value);
-        let is_dirty = self.batch.index_page_bytes() >= self.dirty_bytes_max
-            && self.storage.index_bytes() >= self.dirty_bytes_max;
-        if is_dirty
-            || self.batch.bytes()
-                >= mainstay_runtime::buggify!("bulk_writes_each", 1, self.batch_bytes_max)
-        {
+        if !self.has_checkpoints && self.is_full() {
             self.write(|_| ())?;
         }
         Ok(())
@@ -105,7 +158,7 @@ impl BulkLoader {
         }
         self.block_bytes += block.bytes();
         self.blocks.push(block);
-        if self.block_bytes >= self.batch_bytes_max {
+        if !self.has_checkpoints && self.block_bytes >= self.batch_bytes_max {
             self.write(|_| ())?;
         }
         Ok(())
@@ -133,7 +186,10 @@ impl BulkLoader {
 
     /// Returns the value that was added for a key, whether it is already written or not.
     pub fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        if table == Table::Keys && !self.seen.as_ref().is_some_and(|seen| seen.may_contain(key)) {
+        if table == Table::Keys
+            && !self.is_resumed
+            && !self.seen.as_ref().is_some_and(|seen| seen.may_contain(key))
+        {
             return Ok(None);
         }
         match self.batch.get(table, key) {

@@ -8,6 +8,7 @@
 //! A snapshot, a backup or a compacted copy is built in a directory of its own and made durable there. Then a
 //! rename replaces `CURRENT`. After a crash at any point, either the old or the new generation is current.
 //! Other generations are deleted at the next start, or when the caller has closed the old environment.
+//! An unfinished generation with a *label* survives a start, because its transfer can be continued.
 //!
 //! The functions keep no state. A directory belongs to one member, and the member does one switch at a time.
 //!
@@ -26,8 +27,12 @@ const CURRENT: &str = "CURRENT";
 /// The file that replaces it in a switch.
 const NEXT: &str = "CURRENT.new";
 
-/// Returns the current directory and deletes all others. Call it only during the start, when no environment is
-/// open. Before the first switch, it returns `NotFound` and deletes nothing.
+/// The file in a generation that has its label, after a checksum.
+const LABEL: &str = "transfer";
+
+/// Returns the current directory and deletes all others without a label. Call it only during the
+/// start, when no environment is open. Before the first switch, it returns `NotFound` and deletes
+/// nothing.
 pub fn current(disk: &dyn Disk, dir: &Path) -> io::Result<PathBuf> {
     let Some(number) = read_current(disk, dir)? else {
         let text = format!("there is no current store in {}", dir.display());
@@ -89,12 +94,56 @@ pub fn switch_prepared(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.sync_dir(dir)
 }
 
-/// Deletes every generation except the current one. If there is no current one, it deletes nothing. No
-/// environment may be open or under construction.
+/// Gives an unfinished generation a durable label.
+pub fn set_label(disk: &dyn Disk, generation: &Path, label: &[u8]) -> io::Result<()> {
+    let bytes = [&crc32c::crc32c(label).to_be_bytes(), label].concat();
+    let file = disk.open(&generation.join(LABEL), OpenMode::Create)?;
+    file.write_at(&bytes, 0)?;
+    file.sync_data()?;
+    generation.ancestors().take(2).try_for_each(|dir| disk.sync_dir(dir))
+}
+
+/// Returns the label of a generation, if it has an intact one.
+pub fn label(disk: &dyn Disk, generation: &Path) -> Option<Vec<u8>> {
+    let file = disk.open(&generation.join(LABEL), OpenMode::Read).ok()?;
+    let mut bytes = vec![0; 4096];
+    let len = file.read_at(&mut bytes, 0).ok()?;
+    let (sum, label) = bytes[..len].split_first_chunk()?;
+    (crc32c::crc32c(label).to_be_bytes() == *sum).then(|| label.to_vec())
+}
+
+/// Tells whether a generation has a label, which may be damaged.
+pub fn has_label(disk: &dyn Disk, generation: &Path) -> bool {
+    disk.list(generation).is_ok_and(|names| names.iter().any(|name| name == LABEL))
+}
+
+/// Removes the label of a generation. Call it before a switch, which makes the removal durable.
+pub fn remove_label(disk: &dyn Disk, generation: &Path) -> io::Result<()> {
+    let path = generation.join(LABEL);
+    if disk.exists(&path) { disk.remove_file(&path) } else { Ok(()) }
+}
+
+/// Returns the generations with a label, oldest first. The current one is never among them.
+pub fn labelled(disk: &dyn Disk, dir: &Path) -> Vec<PathBuf> {
+    let all = list(disk, dir).unwrap_or_default().into_iter().map(|number| path(dir, number));
+    let is_current = |it: &PathBuf| peek(disk, dir).is_ok_and(|now| now.as_ref() == Some(it));
+    all.filter(|it| has_label(disk, it) && !is_current(it)).collect()
+}
+
+/// Deletes the generations with a label that are not open.
+pub fn remove_labelled(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    let mut closed = labelled(disk, dir).into_iter().filter(|it| super::closing(it).is_none());
+    closed.try_for_each(|it| disk.remove_dir_all(&it))
+}
+
+/// Deletes every generation that is not current and has no label. If there is no current one, it
+/// deletes nothing. No environment may be open or under construction.
 fn remove_others(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     let Some(current) = read_current(disk, dir)? else { return Ok(()) };
     for number in list(disk, dir)?.into_iter().filter(|&number| number != current) {
-        disk.remove_dir_all(&path(dir, number))?;
+        if !has_label(disk, &path(dir, number)) {
+            disk.remove_dir_all(&path(dir, number))?;
+        }
     }
     let new = dir.join(NEXT);
     if disk.exists(&new) {
@@ -205,6 +254,20 @@ mod tests {
             }
         }
         assert!(counted > 150, "{counted}");
+    }
+
+    #[test]
+    fn a_label_keeps_a_generation_until_it_is_given_up() {
+        let disk = MemDisk::default();
+        advance(&disk).expect("switched");
+        let unfinished = fresh(&disk, dir()).expect("made");
+        set_label(&disk, &unfinished, b"id").expect("written");
+        current(&disk, dir()).expect("in force");
+        assert_eq!(label(&disk, &unfinished), Some(b"id".to_vec()));
+        disk.flip(&unfinished.join(LABEL), 5, 2);
+        assert_eq!(label(&disk, &unfinished), None);
+        remove_labelled(&disk, dir()).expect("removed");
+        assert_eq!(in_force(&disk), Some(1));
     }
 
     #[test]

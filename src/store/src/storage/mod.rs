@@ -241,6 +241,10 @@ impl Storage {
     /// no store at all, the error is [`StorageError::Missing`]. The caller has to interpret it: if the log has
     /// entries, the store was lost. If the file lacks pages, the error is [`StorageError::CutOff`].
     pub fn open(dir: &Path, options: StorageOptions) -> Result<Self, StorageError> {
+        Self::open_with(dir, options, false)
+    }
+
+    fn open_with(dir: &Path, options: StorageOptions, loading: bool) -> Result<Self, StorageError> {
         if !Self::exists(dir) {
             return Err(StorageError::Missing(dir.to_owned()));
         }
@@ -248,7 +252,7 @@ impl Storage {
         pages::check_trees(&data_file(dir))?;
         allocate_lock_file(dir, options.max_readers)?;
         match Lmdb::open(dir, &options)? {
-            Found::Tables(lmdb) => Self::from_tables(dir, *lmdb, options, false),
+            Found::Tables(lmdb) => Self::from_tables(dir, *lmdb, options, loading),
             Found::Empty(_) => Err(StorageError::Missing(dir.to_owned())),
             Found::Foreign => Err(StorageError::NotMainstay(dir.to_owned())),
         }

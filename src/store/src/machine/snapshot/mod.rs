@@ -22,7 +22,8 @@
 //! - Memory is limited on both sides. It depends on the small tables and the size of a batch, not on the number
 //!   of keys.
 //! - If a part is missing, repeated, in the wrong place or damaged, the whole snapshot is rejected.
-//! - A rejected or unfinished snapshot only leaves a directory that must be deleted.
+//! - A rejected or unfinished snapshot only leaves a directory that must be deleted, unless
+//!   [`Receiver::resume`] continues it at a checkpoint.
 //!
 //! Left out: the transfer of the parts, which `transport` does. After an interruption, it lets the sender go back to the
 //! first part that has not arrived ([`Sender::rewind`]).

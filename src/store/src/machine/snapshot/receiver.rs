@@ -4,7 +4,7 @@ use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
-use mainstay_types::ClusterId;
+use mainstay_types::{ClusterId, Revision};
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, Trailer, stays};
 use crate::cluster::level;
@@ -127,8 +127,19 @@ pub struct Receiver {
     begun: Option<Begun>,
 }
 
+/// What a receiver needs to continue between two parts.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Checkpoint {
+    chunks: u64,
+    rows: u64,
+    crc: u32,
+    last: Option<(i64, u32)>,
+}
+
 struct Begun {
     header: Header,
+    /// The number of parts so far.
+    chunks: u64,
     tally: Tally,
     stage: Stage,
     /// The last row in the history.
@@ -152,6 +163,38 @@ impl Receiver {
     ) -> Result<Self, ReceiveError> {
         let loader = BulkLoader::create(dir, options)?;
         Ok(Self { loader: Some(loader), cluster_id, begun: None })
+    }
+
+    /// Opens a store that has had a checkpoint. Also returns the number of parts in it. The further
+    /// parts must come from the same [`Sender`](super::Sender), and `header` is its header.
+    pub fn resume(
+        dir: &Path,
+        options: StorageOptions,
+        cluster_id: ClusterId,
+        header: Header,
+    ) -> Result<(Self, u64), ReceiveError> {
+        let (loader, checkpoint) = BulkLoader::resume(dir, options)?;
+        let Checkpoint { chunks, rows, crc, last } =
+            serde_json::from_slice(&checkpoint).map_err(|_| ReceiveError::Incomplete)?;
+        let mut receiver = Self { loader: Some(loader), cluster_id, begun: None };
+        receiver.take(Chunk::Header(header))?;
+        let begun = receiver.begun.as_mut().expect("it has taken the header");
+        (begun.chunks, begun.tally) = (chunks, Tally { rows, crc });
+        begun.last = last.map(|(main, sub)| RowId::new(Revision(main), sub));
+        begun.stage = if last.is_some() { Stage::Rows } else { Stage::Tables };
+        begun.gap_check.skip_to(begun.last);
+        Ok((receiver, chunks))
+    }
+
+    /// Makes the parts so far durable. From then on, [`Receiver::resume`] works after any crash.
+    /// Before the header and after the trailer, it does nothing and returns false.
+    pub fn checkpoint(&mut self) -> Result<bool, ReceiveError> {
+        let begun = self.begun.as_ref().filter(|begun| begun.stage != Stage::Complete);
+        let Some(begun) = begun else { return Ok(false) };
+        let mut loader = self.loader.take().ok_or(ReceiveError::Rejected)?;
+        loader.checkpoint(&begun.checkpoint())?;
+        self.loader = Some(loader);
+        Ok(true)
     }
 
     /// Adds the next part. After an error, it rejects all further parts.
@@ -195,19 +238,33 @@ impl Receiver {
             let tally = Tally::begin(&header);
             let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
             let (stage, last) = (Stage::Tables, None);
-            self.begun = Some(Begun { header, tally, stage, last, gap_check });
+            self.begun = Some(Begun { header, chunks: 1, tally, stage, last, gap_check });
             return Ok(());
         };
+        let contents = contents?;
+        if matches!(chunk, Chunk::Trailer(_)) {
+            // Only the counts follow, and a second attempt writes the same ones.
+            loader.end_checkpoints(&begun.checkpoint())?;
+        } else if loader.needs_checkpoint(matches!(contents.first(), Some(Content::Row(_)))) {
+            loader.checkpoint(&begun.checkpoint())?;
+        }
+        begun.chunks += 1;
         match chunk {
             Chunk::Header(_) => Err(ReceiveError::OutOfOrder("a second header")),
             Chunk::Tables(rows) => begun.take_tables(loader, rows),
-            Chunk::Rows(rows) => begun.take_rows(loader, rows.into_iter().zip(contents?)),
+            Chunk::Rows(rows) => begun.take_rows(loader, rows.into_iter().zip(contents)),
             Chunk::Trailer(trailer) => begun.take_trailer(trailer),
         }
     }
 }
 
 impl Begun {
+    fn checkpoint(&self) -> Vec<u8> {
+        let (Tally { rows, crc }, last) = (self.tally, self.last.map(|id| (id.main.0, id.sub)));
+        serde_json::to_vec(&Checkpoint { chunks: self.chunks, rows, crc, last })
+            .expect("numbers can be encoded")
+    }
+
     fn take_tables(
         &mut self,
         loader: &mut BulkLoader,

@@ -72,6 +72,48 @@ fn a_sender_continues_after_any_part() {
 }
 
 #[test]
+fn a_receiver_continues_at_its_checkpoint() {
+    // With little memory, each batch is full in the middle of a part.
+    for (is_packed, dirty_bytes_max) in [(false, 1), (false, 1 << 30), (true, 1), (true, 1 << 30)] {
+        let mut world = sample();
+        if is_packed {
+            world.machine().storage().set_block_bytes(1024);
+            world.apply_op(super::PACK);
+            world.flush();
+        }
+        world.apply_op(Op::LeaseRevoke { id: LeaseId(7) });
+        let mut sender = Sender::new(world.machine());
+        let split = |chunk| match chunk {
+            Chunk::Rows(rows) => {
+                rows.chunks(rows.len().div_ceil(4)).map(|it| Chunk::Rows(it.to_vec())).collect()
+            }
+            other => vec![other],
+        };
+        let sent: Vec<_> = chunks(&mut sender).into_iter().flat_map(split).collect();
+        let options = || StorageOptions { dirty_bytes_max, ..options() };
+        for saved in 1..sent.len() {
+            let dir = TempDir::new().unwrap();
+            let mut receiver = Receiver::create(dir.path(), options(), CLUSTER).unwrap();
+            for (taken, chunk) in sent.iter().enumerate().take(saved + 2) {
+                assert!(taken != saved || receiver.checkpoint().unwrap());
+                receiver.take(chunk.clone()).unwrap();
+            }
+            drop(receiver);
+            assert!(Storage::open(dir.path(), options()).is_err(), "the store is unfinished");
+            let (mut receiver, kept) =
+                Receiver::resume(dir.path(), options(), CLUSTER, sender.header().clone()).unwrap();
+            let kept = usize::try_from(kept).unwrap();
+            assert!(kept >= saved, "{kept} of {saved} parts are left");
+            sent[kept..].iter().for_each(|chunk| receiver.take(chunk.clone()).unwrap());
+            let storage = receiver.finish().unwrap();
+            let copy = Machine::open(storage, MachineOptions { cluster_id: CLUSTER }).unwrap();
+            copy.check();
+            assert_eq!(dump(&copy), dump(world.machine()));
+        }
+    }
+}
+
+#[test]
 fn a_snapshot_arrives_whole_and_goes_on_from_there() {
     let mut world = sample();
     let dir = TempDir::new().unwrap();
