@@ -252,6 +252,7 @@ pub const SITES: &[&str] = &[
     "responses_go_one_by_one",
     "ring_is_small",
     "room_looks_early",
+    "snapshot_checkpoints_early",
     "snapshot_counts_each_key",
     "snapshot_ends_a_piece_early",
     "snapshot_is_interrupted",

@@ -80,6 +80,8 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("repair-faulty-machine", repair::faulty_machine),
     ("repair-interrupted-rebuild", repair::interrupted_rebuild),
     ("repair-interrupted-rejoin", repair::interrupted_rejoin),
+    ("repair-slow-rebuild", repair::slow_rebuild),
+    ("repair-slow-rejoin", repair::slow_rejoin),
     ("forgotten-write", disks::forgotten_write::run),
     ("slow-snapshot", slow_snapshot::run),
     ("large-write-on-slow-link", slow_links::large_write),

@@ -5,9 +5,12 @@ use std::time::Duration;
 use mainstay_runtime::files::Files;
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::datadir::repair::{QUARANTINE, Record};
+use mainstay_store::storage::generations;
 
+use super::slow_links::limit;
 use super::{Act, Held, Scene, calm, must, play};
 use crate::invariants::Violation;
+use crate::plan::Tuning;
 use crate::run::Options;
 use crate::runtime::disk::Persistence;
 use crate::runtime::time::sleep;
@@ -258,6 +261,65 @@ async fn interrupt(scene: &mut Scene, loses_log: bool) -> Act {
         }
     }
     unreachable!("the calls have no end")
+}
+
+pub(super) fn slow_rebuild(options: &Options) -> Held {
+    impatient_supervisor(options, false)
+}
+
+pub(super) fn slow_rejoin(options: &Options) -> Held {
+    impatient_supervisor(options, true)
+}
+
+/// The transfer needs over two minutes, and no process gets more than 40 seconds. The first restart
+/// takes over five minutes. Meanwhile, the leader trims its log. It must send its store only once.
+fn impatient_supervisor(options: &Options, loses_log: bool) -> Held {
+    const BYTES: usize = 7_000_000;
+    let mut plan = calm(3, 45);
+    plan.tuning = Tuning { snapshot_count: 10, catchup: 5, batch_interval: 20, ..plan.tuning };
+    play(plan, options, async move |scene| {
+        let [a, b, c] = scene.begin().await?;
+        let leader = scene.name(a);
+        scene.world.kill(b).await;
+        if loses_log {
+            scene.world.wipe(b).await;
+        } else {
+            scene.world.slots[b].disk.cut_store(3);
+        }
+        for i in 0..100 {
+            let put = scene.put_padded(&leader, &format!("k{i}"), BYTES / 100).await;
+            must(put.is_ok(), format!("a put fails although two of three members run: {put:?}"))?;
+        }
+        let links = [a, c].map(|from| limit(scene, &scene.name(from), &scene.name(b), 40_000));
+        for life in 0.. {
+            scene.world.start(b).await;
+            for _ in 0..20 {
+                scene.write(a).await?;
+                sleep(Duration::from_secs(2)).await;
+            }
+            let sent: usize = links.iter().map(|sent| sent()).sum();
+            must(life < 10, format!("the repair does not end with {sent} bytes"))?;
+            if scene.world.phase(b) == Phase::Serving {
+                must(life >= 3, format!("the link was not slow: {life} restarts"))?;
+                break;
+            }
+            match life {
+                1 => drop(scene.world.stop(b, LIMIT).await),
+                2 => scene.world.power_loss(b, Persistence::Torn).await,
+                _ => scene.world.kill(b).await,
+            }
+            sleep(Duration::from_secs(if life == 0 { 330 } else { 10 })).await;
+        }
+        let page = scene.admin.probe(&leader, "/metrics").await.unwrap_or_default().1;
+        let has_sent = |line: &str| {
+            line.starts_with("etcd_network_snapshot_send_success{") && !line.ends_with(" 0")
+        };
+        let snapshots = page.lines().filter(|line| has_sent(line)).count();
+        must(snapshots == usize::from(loses_log), format!("{snapshots} peers got a snapshot"))?;
+        let left = generations::labelled(&Files, &scene.paths(b).stores);
+        must(left.is_empty(), format!("unfinished stores are left: {left:?}"))?;
+        scene.returns(b).await
+    })
 }
 
 impl Scene {

@@ -10,7 +10,12 @@ use crate::runtime::time::sleep;
 use crate::world::Phase;
 
 /// Limits the link from one member to another, and returns a function that counts its bytes.
-fn limit(scene: &Scene, from: &str, to: &str, rate: usize) -> impl Fn() -> usize + use<> {
+pub(super) fn limit(
+    scene: &Scene,
+    from: &str,
+    to: &str,
+    rate: usize,
+) -> impl Fn() -> usize + use<> {
     let world = scene.world.clone();
     let [from, to] = [from, to].map(|name| world.slots[scene.at(name)].host);
     world.network.limit(from, to, Bandwidth { rate, window: 1 << 20 });

@@ -39,6 +39,8 @@ pub enum Input {
     /// The connection to this peer broke. If the peer is the leader, it may have crashed, so this node no
     /// longer refuses to elect another one.
     PeerConnectionLost(NodeId),
+    /// A peer that is away replaces its state with a copy up to this index. This is only a hint.
+    PeerCopies(NodeId, Index),
     /// The transfer of a snapshot that `Ready::snapshots_to_send` requested has ended.
     SnapshotSent {
         /// The receiver.

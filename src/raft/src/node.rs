@@ -167,6 +167,7 @@ impl Node {
             Input::TransferLeader(target) => self.on_transfer_request(target),
             Input::PeerUnreachable(peer) => self.on_peer_unreachable(peer),
             Input::PeerConnectionLost(peer) => self.on_connection_lost(peer),
+            Input::PeerCopies(peer, at) => self.on_peer_copies(peer, at),
             Input::SnapshotSent { to, ok, at } => self.on_snapshot_sent(to, ok, at),
             Input::SnapshotInstalled(meta) => self.on_snapshot_installed(meta),
             Input::StateReplaced(meta) => self.on_state_replaced(meta),

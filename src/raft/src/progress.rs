@@ -222,6 +222,15 @@ impl Progress {
         self.state = PeerState::Probe { waiting: true };
     }
 
+    /// Moves the next probe to the end of a copy that the peer fetches. The log may have lost the
+    /// entries before it, and a probe there would turn into a needless snapshot.
+    pub(crate) fn on_copy(&mut self, at: Index) {
+        if matches!(self.state, PeerState::Probe { .. }) && self.next <= at {
+            self.become_probe(at.next());
+            self.state = PeerState::Probe { waiting: true };
+        }
+    }
+
     fn become_probe(&mut self, next: Index) {
         self.window.clear();
         self.window.narrow();

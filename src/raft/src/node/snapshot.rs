@@ -90,6 +90,13 @@ impl Node {
         self.adopt(conf_state);
     }
 
+    pub(super) fn on_peer_copies(&mut self, peer: NodeId, at: Index) {
+        let last = self.log.last().index;
+        if let Some(peer) = self.peers.get_mut(&peer) {
+            peer.on_copy(at.min(last));
+        }
+    }
+
     pub(super) fn on_snapshot_sent(&mut self, to: NodeId, ok: bool, at: Index) {
         let last = self.log.last().index;
         if let Some(peer) = self.peers.get_mut(&to) {

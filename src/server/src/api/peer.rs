@@ -28,13 +28,16 @@ use crate::driver::Event;
 use crate::frontend::{HashOf, Levels, LocalMember, PeerHash};
 use crate::maintenance::corruption::clear_alarm;
 use crate::transport::grpc::{Back, Transport, serve_exchange};
-use crate::transport::{Inbox, STORE_HEADER, TRANSFER_HEADER};
+use crate::transport::{
+    CHECKPOINTS_HEADER, Inbox, PARTS_HEADER, STORE_HEADER, TRANSFER_HEADER, number_in,
+};
 
 /// The service.
 pub struct PeerApi {
     local: LocalMember,
     transport: Transport,
     arrivals: Arrivals,
+    copies: state_copy::Copies,
 }
 
 impl PeerApi {
@@ -47,7 +50,7 @@ impl PeerApi {
         stores: PathBuf,
     ) -> Self {
         let arrivals = Arrivals::new(Target { local: local.clone(), inbox, events, stores });
-        Self { local, transport, arrivals }
+        Self { local, transport, arrivals, copies: state_copy::Copies::default() }
     }
 
     fn same_cluster(&self, cluster_id: u64) -> Result<(), Status> {
@@ -80,7 +83,7 @@ impl Peer for PeerApi {
         &self,
         request: Request<Streaming<wire::SnapshotChunk>>,
     ) -> Result<Response<Self::TransferSnapshotStream>, Status> {
-        let number = |name| request.metadata().get(name)?.to_str().ok()?.parse::<u64>().ok();
+        let number = |name| number_in(request.metadata(), name);
         // NB: A leader keeps sending to the address of a member whose directory an operator has restored.
         let own = self.transport.store_of(self.local.id());
         if number(STORE_HEADER).is_some_and(|expected| Some(expected) != own) {
@@ -88,7 +91,12 @@ impl Peer for PeerApi {
         }
         let id = number(TRANSFER_HEADER);
         let id = id.ok_or_else(|| Status::invalid_argument("the transfer has no id"))?;
-        Ok(Response::new(Box::pin(Receiver(self.arrivals.receive(id, request.into_inner())))))
+        let reports = Receiver(self.arrivals.receive(id, request.into_inner()));
+        let mut response = Response::<Self::TransferSnapshotStream>::new(Box::pin(reports));
+        if self.local.repairs().progress().is_some() {
+            response.metadata_mut().insert(CHECKPOINTS_HEADER, 1_u64.into());
+        }
+        Ok(response)
     }
 
     async fn describe(
@@ -170,6 +178,13 @@ impl Peer for PeerApi {
         &self,
         request: Request<wire::CopyStateRequest>,
     ) -> Result<Response<Self::CopyStateStream>, Status> {
+        let number = |name| number_in(request.metadata(), name);
+        let interrupted = number(TRANSFER_HEADER).zip(number(PARTS_HEADER));
+        let respond = |(id, parts): (u64, _)| {
+            let mut response = Response::<Self::CopyStateStream>::new(Box::pin(Receiver(parts)));
+            response.metadata_mut().insert(TRANSFER_HEADER, id.into());
+            response
+        };
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
         let (own, to) = (self.local.id(), NodeId(request.member_id));
@@ -184,11 +199,16 @@ impl Peer for PeerApi {
             // the alarm when it has the copy.
             let _ = clear_alarm(&self.local, to).await;
         }
+        if let Some(at @ (id, _)) = interrupted.filter(|_| !self.local.is_damaged())
+            && let Some(parts) = self.copies.resume(to, at, Index(request.least_index)).await
+        {
+            return Ok(respond((id, parts)));
+        }
         let copy = self.local.driver().copy_state(to).await.map_err(|error| fail(&error))?;
         if copy.sender.header().position.index < Index(request.least_index) {
             return Err(Status::failed_precondition("this member is behind the one that asks"));
         }
-        Ok(Response::new(Box::pin(Receiver(state_copy::stream(&self.local, copy, to)))))
+        Ok(respond(self.copies.begin(&self.local, self.transport.clone(), copy, to)))
     }
 
     async fn forward_lease_keep_alive(

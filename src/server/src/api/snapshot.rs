@@ -6,6 +6,7 @@
 //! Invariants:
 //! - The first report of an attempt has exactly the number of parts that were taken before it.
 //! - Only the latest transfer can be continued, and only for [`RESUME_WITHIN`]. So at most one unfinished store waits for a sender.
+//!   During a repair, that store stays on disk afterwards, and also across a restart ([`Label`]).
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +24,7 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 use tracing::warn;
 
-use crate::driver::{Event, Incoming, IncomingError};
+use crate::driver::{Destination, Event, Incoming, IncomingError, Label};
 use crate::frontend::LocalMember;
 use crate::transport::{Inbox, RESUME_WITHIN, SIGN_OF_LIFE_INTERVAL, STALL_MAX};
 
@@ -46,6 +47,18 @@ pub(super) struct Target {
     pub(super) inbox: Arc<dyn Inbox>,
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) stores: PathBuf,
+}
+
+impl Target {
+    fn destination(&self) -> Destination {
+        Destination {
+            runtime: self.local.runtime().for_peers(),
+            repairs: self.local.repairs().clone(),
+            stores: self.stores.clone(),
+            reserve_bytes: self.local.disk_space().reserve_bytes(),
+            cluster_id: self.local.cluster_id(),
+        }
+    }
 }
 
 /// One call of the sender.
@@ -83,7 +96,7 @@ impl Arrivals {
             tokio::select! {
                 biased;
                 () = driver.closed() => {}
-                () = arrival.run(attempt, later) => {}
+                () = arrival.run(id, attempt, later) => {}
             }
         }));
         stream
@@ -94,6 +107,8 @@ impl Arrivals {
 struct Arrival {
     target: Target,
     began: Instant,
+    /// The id of the transfer, if it has checkpoints.
+    id: Option<u64>,
     incoming: Option<Incoming>,
     message: Option<Envelope>,
     /// Set as soon as the sender is known.
@@ -115,6 +130,7 @@ impl Arrival {
         Self {
             target,
             began,
+            id: None,
             incoming: None,
             message: None,
             transfer: None,
@@ -123,8 +139,27 @@ impl Arrival {
         }
     }
 
-    async fn run(mut self, mut attempt: Attempt, mut later: mpsc::Receiver<Attempt>) {
-        let (runtime, taken) = (self.target.local.runtime().clone(), AtomicU64::new(0));
+    /// Opens what an earlier task or process has left of a transfer. Returns its number of parts.
+    async fn resume(&mut self) -> Option<u64> {
+        let (id, to) = (self.id?, self.target.destination());
+        let (dir, label) =
+            Label::find(&*to.runtime.disk(), &to.stores).filter(|(_, label)| label.id == id)?;
+        let message = label.envelope.clone();
+        let incoming = Incoming::resume(to, dir, label).await?;
+        self.set_message(message);
+        Some(self.incoming.insert(incoming).taken())
+    }
+
+    fn set_message(&mut self, message: Envelope) {
+        let peer = self.target.local.metrics().known_peer(message.from);
+        self.transfer = peer.map(|peer| Transfer::begin(&peer.snapshots_received));
+        self.message = Some(message);
+    }
+
+    async fn run(mut self, id: u64, mut attempt: Attempt, mut later: mpsc::Receiver<Attempt>) {
+        self.id = self.target.local.repairs().progress().map(|_| id);
+        let taken = AtomicU64::new(self.resume().await.unwrap_or(0));
+        let runtime = self.target.local.runtime().clone();
         let progress =
             |staged| Ok(wire::SnapshotProgress { chunks: taken.load(Ordering::Relaxed), staged });
         loop {
@@ -185,12 +220,10 @@ impl Arrival {
             self.unreadable(&error);
             Status::invalid_argument(error.to_string())
         })?;
-        let Target { local, stores, .. } = &self.target;
         if let (None, Some(message)) = (&self.message, envelope) {
-            let peer = local.metrics().known_peer(message.from);
-            self.transfer = peer.map(|peer| Transfer::begin(&peer.snapshots_received));
-            self.message = Some(message);
+            self.set_message(message);
         }
+        let local = &self.target.local;
         if let Chunk::Header(header) = &chunk
             && let Err(error) =
                 level::check("cluster", header.level, local.limits().supported_level)
@@ -203,14 +236,8 @@ impl Arrival {
         let mut incoming = match self.incoming.take() {
             Some(incoming) => incoming,
             None => {
-                let (runtime, space) = (local.runtime().for_peers(), local.disk_space());
-                let begun = Incoming::begin(
-                    &runtime,
-                    stores.clone(),
-                    space.reserve_bytes(),
-                    local.cluster_id(),
-                );
-                match begun.await {
+                let label = self.id.and_then(|id| Label::new(id, &chunk, self.message.clone()));
+                match Incoming::begin(self.target.destination(), label).await {
                     Ok(incoming) => incoming,
                     Err(error) => return Err(self.reject(error).await),
                 }

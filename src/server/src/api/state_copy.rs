@@ -1,46 +1,131 @@
-//! Sends the whole state of this member to a member that replaces its own state. The parts are those of a snapshot
-//! from the leader.
+//! Sends the whole state of this member to a member that replaces its own state. The parts are those
+//! of a snapshot from the leader.
+//!
+//! A copy has a task of its own, so it outlives its connection and the process of its receiver. Even
+//! after the last part, it ends only when the receiver runs as a member again, or has been away for
+//! [`RESTART_WITHIN`]. The driver can cancel it at any time.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use mainstay_proto::internal as wire;
-use mainstay_runtime::Executor;
+use mainstay_runtime::{Executor, timeout};
 use mainstay_store::codec::chunks::{copy_envelope, encode_chunk};
 use mainstay_store::machine::snapshot::Sender;
-use mainstay_types::{NodeId, Origin};
-use tokio::sync::mpsc;
+use mainstay_types::{Index, NodeId, Origin};
+use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
 use crate::driver::event::StateCopy;
 use crate::frontend::{Chunked, LocalMember};
-use crate::transport::STALL_MAX;
+use crate::transport::grpc::Transport;
+use crate::transport::{RESTART_WITHIN, STALL_MAX};
 
 /// The number of parts that may wait for the network.
 const PARTS_MAX: usize = 2;
 
-/// Starts to send a copy. It fetches the next part only when the other member has read an earlier one.
-pub(super) fn stream(
-    local: &LocalMember,
-    StateCopy { sender: copy, mut cancelled }: StateCopy,
-    to: NodeId,
-) -> mpsc::Receiver<Result<wire::SnapshotChunk, Status>> {
-    let (parts, stream) = mpsc::channel(PARTS_MAX);
-    let envelope = copy_envelope(copy.header(), local.id(), to);
-    let index = copy.header().position.index.0;
-    tracing::info!(to = format!("{:x}", to.0), index, "sending a copy of the state");
-    let reader = local.clone();
-    local.runtime().spawn(Executor::Serve, "copy state", async move {
-        let mut copy = Chunked::new(&reader, Origin::Internal, copy);
-        // An error means that the member stops.
-        while let Ok(Some(part)) = copy.next(Sender::next_chunk).await {
-            let part = Ok(encode_chunk(part, &envelope));
+/// How often a copy without a connection checks whether its receiver still needs it.
+const POLL: Duration = Duration::from_millis(200);
+
+type Part = Result<wire::SnapshotChunk, Status>;
+
+/// The number of parts that the receiver has, and the way to give it the others.
+type Attempt = (u64, oneshot::Sender<mpsc::Receiver<Part>>);
+
+/// The latest copy for each peer.
+#[derive(Default)]
+pub(super) struct Copies(Mutex<BTreeMap<NodeId, Running>>);
+
+#[derive(Clone)]
+struct Running {
+    id: u64,
+    index: Index,
+    attempts: mpsc::Sender<Attempt>,
+}
+
+impl Copies {
+    /// Starts to send a copy. Returns its id and its parts.
+    pub(super) fn begin(
+        &self,
+        local: &LocalMember,
+        transport: Transport,
+        StateCopy { sender, cancelled }: StateCopy,
+        to: NodeId,
+    ) -> (u64, mpsc::Receiver<Part>) {
+        let (id, index) = (local.runtime().random_u64(), sender.header().position.index);
+        tracing::info!(to = format!("{:x}", to.0), index = index.0, "sending a copy of the state");
+        let ((parts, stream), (attempts, later)) = (mpsc::channel(PARTS_MAX), mpsc::channel(1));
+        let mut copies = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        copies.retain(|_, copy| !copy.attempts.is_closed());
+        copies.insert(to, Running { id, index, attempts });
+        let sent = send(local.clone(), transport, sender, to, parts, later);
+        local.runtime().spawn(Executor::Serve, "copy state", async move {
             tokio::select! {
                 biased;
-                _ = &mut cancelled => return,
-                sent = parts.send(part) => if sent.is_err() {
-                    return;
+                _ = cancelled => {}
+                _ = sent => {}
+            }
+        });
+        (id, stream)
+    }
+
+    /// Continues a copy after its first `chunks` parts, if it still exists and reaches `least`.
+    pub(super) async fn resume(
+        &self,
+        to: NodeId,
+        (id, chunks): (u64, u64),
+        least: Index,
+    ) -> Option<mpsc::Receiver<Part>> {
+        let copy = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&to).cloned();
+        let copy = copy.filter(|copy| copy.id == id && copy.index >= least)?;
+        let (reply, stream) = oneshot::channel();
+        copy.attempts.send((chunks, reply)).await.ok()?;
+        stream.await.ok()
+    }
+}
+
+/// Serves the attempts of one copy. It reads a part only when the receiver has taken an earlier one.
+async fn send(
+    local: LocalMember,
+    transport: Transport,
+    sender: Sender,
+    to: NodeId,
+    mut parts: mpsc::Sender<Part>,
+    mut later: mpsc::Receiver<Attempt>,
+) -> Option<()> {
+    let (runtime, envelope) = (local.runtime(), copy_envelope(sender.header(), local.id(), to));
+    let mut copy = Chunked::new(&local, Origin::Internal, sender);
+    let is_away = || {
+        !transport.connected().contains_key(&to)
+            && local.reader().members().members().any(|member| member.id == to)
+    };
+    loop {
+        let mut next = None;
+        // An error means that the member stops.
+        while next.is_none()
+            && let Some(part) = copy.next(Sender::next_chunk).await.ok()?
+        {
+            tokio::select! {
+                biased;
+                attempt = later.recv() => next = Some(attempt?),
+                sent = parts.send(Ok(encode_chunk(part, &envelope))) => if sent.is_err() {
+                    break;
                 },
-                () = reader.runtime().sleep(STALL_MAX) => return,
+                () = runtime.sleep(STALL_MAX) => return None,
             }
         }
-    });
-    stream
+        drop(parts);
+        let until = runtime.now() + RESTART_WITHIN;
+        while next.is_none() && runtime.now() < until && is_away() {
+            if let Ok(attempt) = timeout(runtime, POLL, later.recv()).await {
+                next = Some(attempt?);
+            }
+        }
+        let (chunks, reply) = next?;
+        copy.next(move |sender| sender.rewind(chunks)).await.ok()?.then_some(())?;
+        let stream;
+        (parts, stream) = mpsc::channel(PARTS_MAX);
+        drop(reply.send(stream));
+    }
 }

@@ -235,9 +235,11 @@ impl Consensus {
     }
 
     /// The same for a peer that rebuilds its store. Otherwise, a busy leader would send it twice.
+    /// The effect wears off, so call this regularly during the copy.
     pub(super) fn keep_entries_for_copy(&mut self, peer: NodeId, at: Index, now: Instant) {
         self.retention.snapshot_begun(peer, at);
         self.retention.snapshot_ended(peer, true, now);
+        self.node.step(Input::PeerCopies(peer, at));
     }
 
     /// Reads entries for a peer from the WAL, on the worker `reading`.

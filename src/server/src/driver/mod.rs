@@ -37,6 +37,7 @@
 //! - [`imported`] brings members that were taken over from etcd to one state.
 
 mod applying;
+mod checkpoints;
 mod compaction_turn;
 mod consensus;
 mod defragment;
@@ -67,6 +68,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+pub(crate) use checkpoints::Label;
 pub(crate) use event::Event;
 use mainstay_budget::Pool;
 use mainstay_raft::{self as raft, Entry, Envelope, Message, Role, SnapshotRequest};
@@ -83,7 +85,7 @@ pub(crate) use peer_inbox::PeerInbox;
 pub(crate) use pending_requests::CHANGE_TIMEOUT;
 pub(crate) use requests::Proposed;
 pub(crate) use settings::{Settings, peer_addresses};
-pub(crate) use snapshots::{Incoming, IncomingError};
+pub(crate) use snapshots::{Destination, Incoming, IncomingError};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info, warn};
 
@@ -431,6 +433,7 @@ impl Driver {
             self.handover.tick(&self.consensus, self.applier.reader());
         }
         self.snapshots.tick(&mut self.applier, &self.settings);
+        self.snapshots.keep_entries_for_copies(&mut self.consensus);
         self.seek_state(now);
         if self.file_check.start_if_due(now) {
             self.consensus.wal().check_files();

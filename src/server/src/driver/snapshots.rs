@@ -38,9 +38,11 @@ use tracing::{info, warn};
 
 use super::Settings;
 use super::applying::{Applier, Task};
+use super::checkpoints::{Checkpoints, Label};
 use super::compaction_turn::CompactionTurn;
 use super::consensus::Consensus;
 use super::event::{CopyReply, Event, StateCopy};
+use crate::common::Repairs;
 use crate::common::store_cleanup::remove_when_closed;
 use crate::transport::snapshot;
 
@@ -80,8 +82,8 @@ pub(super) struct Snapshots {
     metrics: Arc<Metrics>,
     /// The running transfers. Dropping the value cancels one.
     sending: BTreeMap<NodeId, Option<oneshot::Sender<()>>>,
-    /// The same for the copies that peers have asked for.
-    copies: BTreeMap<NodeId, oneshot::Sender<()>>,
+    /// The same for the copies that peers have asked for, each with its last index.
+    copies: BTreeMap<NodeId, (Index, oneshot::Sender<()>)>,
     turn: CompactionTurn,
     /// The transfers and copies that wait for the end of the turn.
     deferred: Vec<Task>,
@@ -171,13 +173,20 @@ impl Snapshots {
     pub(super) fn copy(&mut self, to: NodeId, reply: CopyReply, applier: &mut Applier) {
         let (cancel, cancelled) = oneshot::channel();
         if reply.send(Ok(StateCopy { sender: Sender::new(applier.machine()), cancelled })).is_ok() {
-            self.copies.insert(to, cancel);
+            self.copies.insert(to, (applier.applied().index, cancel));
+        }
+    }
+
+    /// Keeps the entries that follow the running copies.
+    pub(super) fn keep_entries_for_copies(&self, consensus: &mut Consensus) {
+        for (to, (at, _)) in self.copies.iter().filter(|(to, _)| !self.sending.contains_key(to)) {
+            consensus.keep_entries_for_copy(*to, *at, self.runtime.now());
         }
     }
 
     /// Tells whether the deletion of compacted rows has its turn. If so, all transfers end.
     pub(super) fn yields(&mut self, applier: &Applier, settings: &Settings) -> bool {
-        self.copies.retain(|_, cancel| !cancel.is_closed());
+        self.copies.retain(|_, (_, cancel)| !cancel.is_closed());
         let is_sending = !self.copies.is_empty() || self.sending.values().any(Option::is_some);
         let yields = (is_sending || self.turn.is_pending())
             && self.turn.update(applier.backlog(settings), is_sending, self.runtime.now());
@@ -274,8 +283,21 @@ impl Snapshots {
 /// The most memory for decoded pieces that wait for the disk. It keeps the decoder busy during one commit.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
 
+/// Where an arriving store goes.
+pub(crate) struct Destination {
+    pub(crate) runtime: Runtime,
+    pub(crate) repairs: Arc<Repairs>,
+    pub(crate) stores: PathBuf,
+    /// The reserve of the disk.
+    pub(crate) reserve_bytes: u64,
+    pub(crate) cluster_id: ClusterId,
+}
+
+/// An unfinished store, with the checkpoints of a repair.
+type Unfinished = (Receiver, Option<Checkpoints>);
+
 /// Receives a snapshot piece by piece, on a worker of its own. If the transfer does not complete, nothing stays on
-/// disk, because repeated failures would fill it.
+/// disk, because repeated failures would fill it. The exception is a repair with [`Checkpoints`].
 pub(crate) struct Incoming {
     worker: Worker,
     /// Decodes the next pieces while `worker` writes earlier ones.
@@ -283,7 +305,9 @@ pub(crate) struct Incoming {
     /// Returns an error if the disk has no space for this number of further bytes.
     check_space: Arc<dyn Fn(u64) -> Result<(), IncomingError> + Send + Sync>,
     /// Only the jobs of `worker` lock it. It is `None` after an error.
-    receiver: Arc<Mutex<Option<Receiver>>>,
+    receiver: Arc<Mutex<Option<Unfinished>>>,
+    /// The number of pieces that are written or queued.
+    taken: u64,
     /// The memory and the result of each piece that `worker` has not written yet.
     queue: VecDeque<(usize, oneshot::Receiver<Result<(), IncomingError>>)>,
     /// The limit for that memory. A larger piece waits until the queue is empty.
@@ -300,13 +324,16 @@ impl Drop for Incoming {
 }
 
 /// The directory of an unfinished store. Dropping this value deletes the directory, so everything that has it open
-/// must be dropped before.
+/// must be dropped before. A directory with a label stays while the repair lasts.
 #[derive(Default)]
 struct Directory(Option<Box<dyn FnOnce() + Send>>);
 
 impl Directory {
-    fn new(disk: Arc<dyn Disk>, dir: PathBuf) -> Self {
+    fn new(disk: Arc<dyn Disk>, dir: PathBuf, repairs: Arc<Repairs>) -> Self {
         Self(Some(Box::new(move || {
+            if repairs.progress().is_some() && generations::has_label(&*disk, &dir) {
+                return;
+            }
             if let Err(error) = disk.remove_dir_all(&dir) {
                 // The next start of this member deletes the directory.
                 warn!(%error, "a snapshot that did not arrive whole was not removed");
@@ -347,21 +374,66 @@ pub(crate) enum IncomingError {
 }
 
 impl Incoming {
-    /// Prepares a directory for the snapshot. `reserve_bytes` is the reserve of the disk.
+    /// Prepares a directory for the snapshot. With a label, the transfer survives a restart.
     pub(crate) async fn begin(
-        runtime: &Runtime,
-        stores: PathBuf,
-        reserve_bytes: u64,
-        cluster_id: ClusterId,
+        to: Destination,
+        label: Option<Label>,
     ) -> Result<Self, IncomingError> {
         if buggify!("snapshot_is_rejected") {
             return Err(IncomingError::Stopped);
         }
+        Self::open(to, |to, options| {
+            let disk = to.runtime.disk();
+            let dir = generations::fresh(&*disk, &to.stores)?;
+            let directory = Directory::new(disk.clone(), dir.clone(), to.repairs);
+            generations::remove_labelled(&*disk, &to.stores)?;
+            let receiver = Receiver::create(&dir, options, to.cluster_id)?;
+            let checkpoints = label.map(|label| Checkpoints::new(&to.runtime, dir, Some(label)));
+            Ok(((receiver, checkpoints), 0, directory))
+        })
+        .await
+    }
+
+    /// Continues a store that [`Label::find`] has returned. `None` means that the transfer must
+    /// begin again.
+    pub(crate) async fn resume(to: Destination, dir: PathBuf, label: Label) -> Option<Self> {
+        let opened = Self::open(to, |to, options| {
+            let (receiver, parts) =
+                Receiver::resume(&dir, options, to.cluster_id, label.header.clone())?;
+            info!(parts, "continuing an interrupted transfer");
+            to.repairs.show_received(&Chunk::Header(label.header));
+            let directory = Directory::new(to.runtime.disk(), dir.clone(), to.repairs);
+            Ok(((receiver, Some(Checkpoints::new(&to.runtime, dir, None))), parts, directory))
+        });
+        opened.await.inspect_err(|error| warn!(%error, "a transfer cannot be continued")).ok()
+    }
+
+    /// Returns the number of pieces so far.
+    pub(crate) fn taken(&self) -> u64 {
+        self.taken
+    }
+
+    /// Drops the transfer, and waits until its store is closed.
+    pub(crate) async fn close(self) {
+        let worker = self.worker.clone();
+        drop(self);
+        worker.ask(|| ()).await;
+    }
+
+    async fn open<F>(to: Destination, open: F) -> Result<Self, IncomingError>
+    where
+        F: FnOnce(
+                Destination,
+                StorageOptions,
+            ) -> Result<(Unfinished, u64, Directory), IncomingError>
+            + Send
+            + 'static,
+    {
+        let runtime = to.runtime.clone();
         let worker = runtime.worker("receive snapshot");
-        let disk = runtime.disk();
-        let (same_disk, above) = (disk.clone(), stores.clone());
+        let (same_disk, above) = (runtime.disk(), to.stores.clone());
         // The snapshot may replace a larger store. So it may use a part of the reserve, and the log gets the rest.
-        let kept = reserve_bytes / 2;
+        let kept = to.reserve_bytes / 2;
         let check_space = Arc::new(move |bytes: u64| match same_disk.free_bytes(&above)? {
             free if free < bytes.saturating_add(kept) => Err(IncomingError::NoSpace(free)),
             _ => Ok(()),
@@ -372,18 +444,14 @@ impl Incoming {
             cache_bytes: 2 * dirty_bytes_max,
             ..StorageOptions::default()
         };
-        let begun = worker.ask(move || -> Result<_, IncomingError> {
-            let dir = generations::fresh(&*disk, &stores)?;
-            let directory = Directory::new(disk, dir.clone());
-            let receiver = Receiver::create(&dir, options, cluster_id)?;
-            Ok((receiver, directory))
-        });
-        let (receiver, directory) = begun.await.ok_or(IncomingError::Stopped)??;
+        let begun = worker.ask(move || open(to, options));
+        let (receiver, taken, directory) = begun.await.ok_or(IncomingError::Stopped)??;
         Ok(Self {
             worker,
             decoder: runtime.worker("decode snapshot"),
             check_space,
             receiver: Arc::new(Mutex::new(Some(receiver))),
+            taken,
             queue: VecDeque::new(),
             queue_bytes_max: QUEUE_BYTES_MAX.min(dirty_bytes_max / 4),
             directory,
@@ -416,10 +484,20 @@ impl Incoming {
         self.worker.run(move || {
             let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
             // The rest of an abandoned transfer is not written, because that would delay its deletion.
-            let Some(mut receiver) = slot.take().filter(|_| !done.is_closed()) else { return };
-            let taken = check_space(bytes).and_then(|()| Ok(receiver.take(decoded)?));
-            drop(done.send(taken.map(|()| *slot = Some(receiver))));
+            let unfinished = slot.take().filter(|_| !done.is_closed());
+            let Some((mut receiver, mut checkpoints)) = unfinished else { return };
+            let taken = check_space(bytes).and_then(|()| {
+                receiver.take(decoded)?;
+                checkpoints.as_mut().map_or(Ok(()), |it| it.tick(&mut receiver))
+            });
+            match taken {
+                Ok(()) => *slot = Some((receiver, checkpoints)),
+                // If the label stays, the next transfer deletes the store.
+                Err(_) => drop(checkpoints.map(Checkpoints::end)),
+            }
+            drop(done.send(taken));
         });
+        self.taken += 1;
         Ok(())
     }
 
@@ -427,8 +505,14 @@ impl Incoming {
     pub(crate) async fn finish(mut self) -> Result<Storage, IncomingError> {
         self.drain_to(0).await?;
         let slot = self.receiver.clone();
-        let finish = move || slot.lock().ok()?.take().map(Receiver::finish);
-        let storage = self.worker.ask(finish).await.flatten().ok_or(IncomingError::Stopped)??;
+        let finish = move || -> Result<_, IncomingError> {
+            let unfinished = slot.lock().ok().and_then(|mut slot| slot.take());
+            let (receiver, checkpoints) = unfinished.ok_or(IncomingError::Stopped)?;
+            let storage = receiver.finish();
+            checkpoints.map_or(Ok(()), Checkpoints::end)?;
+            Ok(storage?)
+        };
+        let storage = self.worker.ask(finish).await.ok_or(IncomingError::Stopped)??;
         self.directory.keep();
         Ok(storage)
     }
@@ -470,7 +554,8 @@ mod tests {
                 counter.fetch_add(1, Ordering::Relaxed);
                 Ok(())
             }),
-            receiver: Arc::new(Mutex::new(Some(receiver.unwrap()))),
+            receiver: Arc::new(Mutex::new(Some((receiver.unwrap(), None)))),
+            taken: 0,
             queue: VecDeque::new(),
             queue_bytes_max: QUEUE_BYTES_MAX,
 

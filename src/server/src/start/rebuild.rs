@@ -2,7 +2,10 @@
 //!
 //! The member prefers the leader. If nobody leads, any member will do, because the cluster may need
 //! this one for its quorum. A member whose own data is damaged or wrong sends no copy.
+//!
+//! After a broken connection or a restart, the member first asks the same peer for the rest.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use mainstay_proto::internal::CopyStateRequest;
@@ -12,18 +15,41 @@ use mainstay_store::datadir::read_store_id;
 use mainstay_store::datadir::rebuild::{self, Identity};
 use mainstay_store::datadir::repair::Repair;
 use mainstay_store::storage::{Storage, generations};
-use tonic::Status;
+use tonic::{Request, Status};
 use tracing::info;
 
 use super::recovery::{Obstacle, Recovery};
 use super::{StartError, hex};
 use crate::common::Shares;
-use crate::driver::Incoming;
-use crate::transport::STALL_MAX;
+use crate::driver::{Destination, Incoming, Label};
 use crate::transport::grpc::{client_at, show_life};
+use crate::transport::{PARTS_HEADER, STALL_MAX, TRANSFER_HEADER, number_in};
 
 /// How long to wait for the beginning of a copy.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+type Copied = Result<Storage, Box<dyn std::error::Error + Send + Sync>>;
+
+/// A copy that is arriving.
+#[derive(Default)]
+struct Partial {
+    /// The id that the sender has given it. Releases up to 0.2.0 give none, and cannot continue.
+    id: Option<u64>,
+    incoming: Option<Incoming>,
+}
+
+impl Partial {
+    /// Returns the id and the number of parts, if the copy can be continued.
+    fn position(&self) -> Option<(u64, u64)> {
+        self.id.zip(self.incoming.as_ref().map(Incoming::taken))
+    }
+
+    async fn close(&mut self) {
+        if let Some(incoming) = self.incoming.take() {
+            incoming.close().await;
+        }
+    }
+}
 
 impl Recovery<'_> {
     /// Asks each peer once for a copy, until one sends it.
@@ -34,6 +60,9 @@ impl Recovery<'_> {
         let identity = self.identity()?;
         let mut peers = self.survey(Some(identity.id)).await?;
         peers.retain(|(_, peer)| peer.cluster_id == identity.cluster_id.0);
+        let mut interrupted = Label::find(disk, &paths.stores);
+        let source = interrupted.as_ref().map(|(_, label)| label.envelope.from.0);
+        peers.sort_by_key(|(_, peer)| Some(peer.member_id) != source);
         let mut obstacle = "no other member responds".to_owned();
         for (url, peer) in peers {
             if peer.replaced_store_id == store_id {
@@ -47,7 +76,8 @@ impl Recovery<'_> {
                 obstacle = format!("the member at {url} does not know this data directory");
                 continue;
             }
-            match self.copy(&identity, &url).await {
+            let interrupted = interrupted.take_if(|_| Some(peer.member_id) == source);
+            match self.copy(&identity, &url, interrupted).await {
                 Ok(storage) => {
                     let dir = storage.dir();
                     storage.close().wait();
@@ -76,41 +106,82 @@ impl Recovery<'_> {
         Ok(*self.identity.insert(rebuild::identity(disk, paths, self.log_options)?))
     }
 
-    /// Receives the state of the member at a URL into a new generation.
+    fn destination(&self, identity: &Identity) -> Destination {
+        Destination {
+            runtime: self.runtime.clone(),
+            repairs: self.repairs.clone(),
+            stores: self.repairs.paths.stores.clone(),
+            reserve_bytes: Shares::of(&*self.runtime.disk(), &self.repairs.paths).reserve_bytes,
+            cluster_id: identity.cluster_id,
+        }
+    }
+
+    /// Receives the state of the member at a URL into a new generation, or into the interrupted
+    /// one. It calls again for as long as that brings further parts.
     async fn copy(
         &self,
         identity: &Identity,
         url: &str,
-    ) -> Result<Storage, Box<dyn std::error::Error + Send + Sync>> {
-        let (runtime, disk, paths) = (self.runtime, &*self.runtime.disk(), &self.repairs.paths);
+        interrupted: Option<(PathBuf, Label)>,
+    ) -> Copied {
+        let mut partial = Partial::default();
+        if let Some((dir, label)) = interrupted {
+            partial.id = Some(label.id);
+            partial.incoming = Incoming::resume(self.destination(identity), dir, label).await;
+        }
+        loop {
+            let before = partial.position();
+            let copied = self.attempt_copy(identity, url, &mut partial).await;
+            if partial.position().is_none_or(|now| Some(now) == before) {
+                partial.close().await;
+                return copied;
+            }
+        }
+    }
+
+    /// Receives parts until the copy is complete or the connection breaks.
+    async fn attempt_copy(&self, identity: &Identity, url: &str, partial: &mut Partial) -> Copied {
+        let runtime = self.runtime;
         let text = |status: Status| status.message().to_owned();
         let mut client = client_at(runtime, url, self.repairs.tls.as_ref()).map_err(text)?;
-        let request = CopyStateRequest {
+        let mut request = Request::new(CopyStateRequest {
             cluster_id: identity.cluster_id.0,
             member_id: identity.id.0,
             least_index: identity.base.0,
             from_leader: false,
-        };
+        });
+        if let Some((id, parts)) = partial.position() {
+            request.metadata_mut().insert(TRANSFER_HEADER, id.into());
+            request.metadata_mut().insert(PARTS_HEADER, parts.into());
+        }
         let response = timeout(runtime, BEGIN_TIMEOUT, client.copy_state(request)).await?;
-        let mut parts = response.map_err(text)?.into_inner();
+        let (headers, mut parts, _) = response.map_err(text)?.into_parts();
+        let id = number_in(&headers, TRANSFER_HEADER);
+        if std::mem::replace(&mut partial.id, id) != id {
+            partial.close().await;
+        }
         info!(
             "local-member-id" = hex(identity.id.0),
             url, "rebuilding the store from another member"
         );
         self.make_room()?;
-        let reserve_bytes = Shares::of(disk, paths).reserve_bytes;
-        let mut incoming =
-            Incoming::begin(runtime, paths.stores.clone(), reserve_bytes, identity.cluster_id)
-                .await?;
         let received = async {
             while let Some(part) =
                 timeout(runtime, STALL_MAX, parts.message()).await?.map_err(text)?
             {
-                let (part, _) = decode_chunk(part)?;
+                let (part, envelope) = decode_chunk(part)?;
                 self.repairs.show_received(&part);
+                let mut incoming = match partial.incoming.take() {
+                    Some(incoming) => incoming,
+                    None => {
+                        let label = id.and_then(|id| Label::new(id, &part, envelope));
+                        Incoming::begin(self.destination(identity), label).await?
+                    }
+                };
                 incoming.take(part).await?;
+                partial.incoming = Some(incoming);
             }
-            Ok(incoming.finish().await?)
+            Ok(partial.incoming.take().ok_or("the copy is empty")?.finish().await?)
         };
         tokio::select! {
             biased;

@@ -23,6 +23,7 @@ use mainstay_store::datadir::salvage::{Loss, has_store};
 use mainstay_store::datadir::{self, BootError, Booted, NewMember, rebuild, takeover};
 use mainstay_store::machine::Reader;
 use mainstay_store::machine::verify::Verification;
+use mainstay_store::storage::generations;
 use mainstay_store::wal::WalOptions;
 use mainstay_types::NodeId;
 use tracing::{info, warn};
@@ -387,7 +388,9 @@ impl<'a> Recovery<'a> {
 /// Completes the repair of a member that has caught up. A member that rejoins serves no clients
 /// before it votes again, because a learner would reject their requests.
 pub(super) async fn finish(local: &LocalMember) {
-    let Some(repair) = local.repairs().record().unfinished else { return };
+    let Some(repair) = local.repairs().record().unfinished else {
+        return remove_unfinished_stores(local).await;
+    };
     while clear_alarm(local, local.id()).await.is_err()
         || local.reader().members().rejoining().contains(&local.id())
     {
@@ -396,5 +399,20 @@ pub(super) async fn finish(local: &LocalMember) {
     // After an error, the next start comes here again.
     let _ = local.repairs().update(|record| record.unfinished = None).await;
     local.repairs().show(None);
+    remove_unfinished_stores(local).await;
     info!(repair = repair.name(), local_member_id = hex(local.id().0), "repaired this member");
+}
+
+/// Deletes what interrupted transfers have left, because the member has caught up without it.
+async fn remove_unfinished_stores(local: &LocalMember) {
+    let (disk, stores) = (local.runtime().disk(), local.repairs().paths.stores.clone());
+    if generations::labelled(&*disk, &stores).is_empty() {
+        return;
+    }
+    let worker = local.runtime().worker("remove stores");
+    if let Some(Err(error)) =
+        worker.ask(move || generations::remove_labelled(&*disk, &stores)).await
+    {
+        warn!(%error, "an unfinished store was not removed");
+    }
 }

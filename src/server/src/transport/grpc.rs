@@ -379,7 +379,8 @@ impl Transport {
             let working = lock(&peer.link).as_ref().map(|link| link.url.clone());
             working.or_else(|| peer.address.urls.first().cloned())
         });
-        let url = url.ok_or_else(|| Status::unavailable("the peer has no address"))?;
+        let url = url.ok_or_else(|| Status::failed_precondition("the peer has no address"))?;
+
         Ok(limited(PeerClient::new(dial(
             runtime,
             &url,

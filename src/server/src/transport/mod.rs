@@ -39,12 +39,27 @@ pub(crate) const STALL_MAX: Duration = Duration::from_secs(300);
 /// How long both sides keep an interrupted snapshot.
 pub(crate) const RESUME_WITHIN: Duration = Duration::from_secs(60);
 
+/// How long a sender waits for a receiver that can continue after a restart. The kubelet delays a
+/// restart by up to five minutes.
+pub(crate) const RESTART_WITHIN: Duration = Duration::from_secs(600);
+
 /// How often a member that receives much data shows that it is alive. The sender's pings cannot find that out, because they
 /// wait behind the data.
 pub(crate) const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The header with the id of a snapshot's transfer.
 pub(crate) const TRANSFER_HEADER: &str = "mainstay-transfer";
+
+/// The header with the number of parts that the receiver of an interrupted copy has.
+pub(crate) const PARTS_HEADER: &str = "mainstay-parts";
+
+/// The header by which the receiver of a snapshot says that it can continue after a restart.
+pub(crate) const CHECKPOINTS_HEADER: &str = "mainstay-checkpoints";
+
+/// Returns the number in a header.
+pub(crate) fn number_in(headers: &tonic::metadata::MetadataMap, name: &str) -> Option<u64> {
+    headers.get(name)?.to_str().ok()?.parse().ok()
+}
 
 /// The header with the id of a data directory: the one that a snapshot is meant for, or the one that
 /// a rejoining member is about to create.

@@ -2,9 +2,12 @@
 //!
 //! The receiver reports how many parts it has. After a broken connection, the sender dials again and continues there.
 //! Only a stall ends a transfer: no part has moved for [`STALL_MAX`], or the peer was away for [`RESUME_WITHIN`].
+//! A peer that is being repaired also continues after a restart, so it gets [`RESTART_WITHIN`].
 //!
-//! Left out: continuing after a restart of either member.
+//! Left out: continuing after a restart of the sender.
 
+
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -17,7 +20,9 @@ use tokio::sync::{Notify, mpsc};
 use tonic::{Code, Request, Status};
 
 use super::grpc::{Batches, Transport, lock};
-use super::{RESUME_WITHIN, STALL_MAX, STORE_HEADER, TRANSFER_HEADER};
+use super::{
+    CHECKPOINTS_HEADER, RESTART_WITHIN, RESUME_WITHIN, STALL_MAX, STORE_HEADER, TRANSFER_HEADER,
+};
 
 /// The pause before the sender dials again.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -40,6 +45,7 @@ pub(crate) async fn send(
         sender: Arc::new(Mutex::new(sender)),
         reading,
         moved: Notify::new(),
+        has_checkpoints: AtomicBool::new(false),
     };
     let limit = buggify!("snapshot_takes_too_long", Duration::from_millis(20), STALL_MAX);
     let stalled =
@@ -59,8 +65,10 @@ struct Outgoing<'a> {
     /// Only the jobs of `reading` lock it.
     sender: Arc<Mutex<Sender>>,
     reading: Worker,
-    /// Notified when a part has left or arrived.
+    /// Notified when a part has left or arrived, and while the receiver may be restarting.
     moved: Notify,
+    /// Whether the receiver can continue after a restart.
+    has_checkpoints: AtomicBool,
 }
 
 impl Outgoing<'_> {
@@ -70,9 +78,14 @@ impl Outgoing<'_> {
         loop {
             let before = arrived;
             let Err(status) = self.attempt(&mut arrived).await else { return Ok(()) };
+            let has_checkpoints = self.has_checkpoints.load(Ordering::Relaxed);
             // The first report counts even if it says 0. The connection may have broken before the second one was due.
-            if arrived > before {
-                gives_up_at = runtime.now() + RESUME_WITHIN;
+            if arrived != before {
+                gives_up_at =
+                    runtime.now() + if has_checkpoints { RESTART_WITHIN } else { RESUME_WITHIN };
+            }
+            if has_checkpoints {
+                self.moved.notify_one();
             }
             match status.code() {
                 Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented => {
@@ -93,12 +106,13 @@ impl Outgoing<'_> {
         if let Some(store_id) = self.transport.store_of(self.envelope.to) {
             request.metadata_mut().insert(STORE_HEADER, store_id.into());
         }
-        let mut reports = client.transfer_snapshot(request).await?.into_inner();
+        let (headers, mut reports, _) = client.transfer_snapshot(request).await?.into_parts();
+        self.has_checkpoints.store(headers.contains_key(CHECKPOINTS_HEADER), Ordering::Relaxed);
         let ended = || Status::unavailable("the receiver has ended the transfer");
         let from = reports.message().await?.ok_or_else(ended)?.chunks;
         let sender = self.sender.clone();
-        // If the receiver has restarted, a new snapshot is better than the same one again.
-        if Some(from) < *arrived
+        // If the receiver has lost everything, a new snapshot is better than the same one again.
+        if (from == 0 && *arrived > Some(0))
             || self.reading.ask(move || lock(&sender).rewind(from)).await != Some(true)
         {
             return Err(Status::failed_precondition("the transfer cannot be continued"));

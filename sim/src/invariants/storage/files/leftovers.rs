@@ -1,6 +1,6 @@
 //! A member's directory holds only files with known names, and few unfinished ones. After a start, there are no
 //! unfinished files at all, because the next opening removes what a crash has left (`storage::generations`,
-//! `wal`).
+//! `wal`). The exception is the store of a transfer that a repair can continue.
 
 use crate::invariants::Violation;
 use crate::invariants::storage::image::DiskImage;
@@ -20,6 +20,7 @@ struct Inventory {
     being_filled: usize,
     generations: std::collections::BTreeSet<String>,
     switches: usize,
+    labels: usize,
     unknown: Vec<String>,
 }
 
@@ -40,6 +41,7 @@ impl Inventory {
                 ["wal", name] if name.ends_with(".wal") => {}
                 ["snap", name] if name.ends_with(".snap") => {}
                 ["scrub"] => {}
+                ["store", _, "transfer"] => found.labels += 1,
                 ["store", "CURRENT.new"] => found.switches += 1,
                 ["store", generation, "data.mdb" | "lock.mdb"] if hex(generation).is_some() => {
                     found.generations.insert((*generation).to_owned());
@@ -60,7 +62,8 @@ impl Inventory {
     /// Says whether there are no more files than allowed. A member may have more while it runs than directly after
     /// it was opened.
     fn is_tidy(&self, opened: bool) -> bool {
-        let (generations, under_way) = if opened { (1, 0) } else { (GENERATIONS_MAX, 1) };
+        let (generations, under_way) =
+            if opened { (1 + self.labels.min(2), 0) } else { (GENERATIONS_MAX, 1) };
         let gapless = self.segments.windows(2).all(|pair| pair[0] + 1 == pair[1]);
         gapless
             && self.unknown.is_empty()
