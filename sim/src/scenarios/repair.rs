@@ -381,7 +381,9 @@ impl Scene {
     async fn returns(&mut self, i: usize) -> Act {
         self.world.start(i).await;
         self.all_serve(LIMIT).await?;
-        let read = self.admin.get(&self.name(i), "x").await;
+        // The first attempt may use a connection to the previous process.
+let mut read = self.admin.get(&self.name(i), "x").await;
+if read.is_err() { read = self.admin.get(&self.name(i), "x").await; }
         must(read.as_ref().is_ok_and(|it| it.count == 1), format!("the key is gone: {read:?}"))?;
         let members = self.admin.member_list(&self.name(i)).await.unwrap_or_default();
         let voters = members.iter().filter(|member| !member.is_learner).count();
