@@ -80,7 +80,8 @@ impl Injection {
             }
             lock(&self.nemesis.barred).remove(&i);
             self.world().start(i).await;
-            // The start reads the directory at once. Damage that has not happened by then is called off.
+            // The start reads the directory at once. Damage that has not happened by then is called
+            // off.
             sleep(Duration::from_millis(50)).await;
             disk.spare();
             self.await_repair(i).await;

@@ -15,8 +15,8 @@ use crate::world::admin::Admin;
 const CHANGE_LIMIT: Duration = Duration::from_secs(120);
 
 impl Injection {
-    /// Loses a member's disk. Either the member rejoins by itself, or its repairs are off. Then it must
-    /// not be accepted under its old id, and an operator replaces it.
+    /// Loses a member's disk. Either the member rejoins by itself, or its repairs are off. Then it
+    /// must not be accepted under its old id, and an operator replaces it.
     pub(super) async fn wipe(&mut self) -> Option<()> {
         let nemesis = self.nemesis.clone();
         let _change = nemesis.membership.try_lock().ok()?;

@@ -24,12 +24,13 @@ const REPAIR_LIMIT: Duration = Duration::from_secs(120);
 /// How long the healthy majority may commit nothing during a repair, without other faults.
 const PAUSE_LIMIT: Duration = Duration::from_secs(30);
 
-/// The time in which the member hears from its peers, before other faults begin. A member whose flags
-/// name nobody, or whose directory is an old copy, cannot know its past without them.
+/// The time in which the member hears from its peers, before other faults begin. A member whose
+/// flags name nobody, or whose directory is an old copy, cannot know its past without them.
 const CONTACT: Duration = Duration::from_millis(2_500);
 
 impl Nemesis {
-    /// Lets one member lose data. Returns the task that awaits its repair, once other faults may begin.
+    /// Lets one member lose data. Returns the task that awaits its repair, once other faults may
+    /// begin.
     pub(super) async fn begin_repair(self: &Arc<Self>) -> JoinHandle<()> {
         let rng = Rng::new(self.world.plan.seed, "loss");
         let mut injection = Injection { nemesis: self.clone(), rng, length: Duration::ZERO };
@@ -96,7 +97,8 @@ impl Injection {
             && Record::read(&Files, &paths).times[1] == 0
     }
 
-    /// Starts a damaged member. It must return as a voter, and the others must take writes meanwhile.
+    /// Starts a damaged member. It must return as a voter, and the others must take writes
+    /// meanwhile.
     pub(super) async fn await_repair(&mut self, i: usize) {
         let (world, nemesis) = (self.world().clone(), self.nemesis.clone());
         let name = &world.slots[i].name;

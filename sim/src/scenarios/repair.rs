@@ -19,8 +19,8 @@ use crate::world::{End, Phase};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The cluster grows from one member, as with kubeadm. Then each member loses its disk, the first one
-/// twice, and starts with the flags that it had when it joined.
+/// The cluster grows from one member, as with kubeadm. Then each member loses its disk, the first
+/// one twice, and starts with the flags that it had when it joined.
 pub(super) fn grown_cluster(options: &Options) -> Held {
     play(calm(3, 30), options, async |scene| {
         scene.grow().await?;
@@ -79,8 +79,8 @@ pub(super) fn no_quorum(options: &Options) -> Held {
     })
 }
 
-/// In a cluster of five, the vote of C is still on its way when C is wiped. Whatever C learns from the
-/// others, it must not vote under that id again.
+/// In a cluster of five, the vote of C is still on its way when C is wiped. Whatever C learns from
+/// the others, it must not vote under that id again.
 pub(super) fn forgotten_vote(options: &Options) -> Held {
     play(calm(5, 33), options, async |scene| {
         let [a, b, c] = scene.begin().await?;
@@ -117,8 +117,8 @@ pub(super) fn old_request(options: &Options) -> Held {
     })
 }
 
-/// A and B commit x while C is cut off. A is rolled back, and reaches only C. But C remembers how far
-/// the log of A was.
+/// A and B commit x while C is cut off. A is rolled back, and reaches only C. But C remembers how
+/// far the log of A was.
 pub(super) fn rolled_back_leader(options: &Options) -> Held {
     play(calm(3, 35), options, async |scene| {
         let [a, b, c] = scene.begin().await?;
@@ -377,13 +377,16 @@ impl Scene {
         Ok(())
     }
 
-    /// Starts a member. As soon as it serves, it must have the data, and all members must be voters.
+    /// Starts a member. As soon as it serves, it must have the data, and all members must be
+    /// voters.
     async fn returns(&mut self, i: usize) -> Act {
         self.world.start(i).await;
         self.all_serve(LIMIT).await?;
         // The first attempt may use a connection to the previous process.
-let mut read = self.admin.get(&self.name(i), "x").await;
-if read.is_err() { read = self.admin.get(&self.name(i), "x").await; }
+        let mut read = self.admin.get(&self.name(i), "x").await;
+        if read.is_err() {
+            read = self.admin.get(&self.name(i), "x").await;
+        }
         must(read.as_ref().is_ok_and(|it| it.count == 1), format!("the key is gone: {read:?}"))?;
         let members = self.admin.member_list(&self.name(i)).await.unwrap_or_default();
         let voters = members.iter().filter(|member| !member.is_learner).count();
@@ -416,8 +419,8 @@ if read.is_err() { read = self.admin.get(&self.name(i), "x").await; }
         must(has_text, format!("the member does not end with {text:?}: {end:?}"))
     }
 
-    /// The member must stop and keep its data, also if its later starts hear nobody. Then an operator
-    /// gives its history up.
+    /// The member must stop and keep its data, also if its later starts hear nobody. Then an
+    /// operator gives its history up.
     async fn is_forked(&mut self, i: usize) -> Act {
         self.refuses(i, "two histories").await?;
         self.cut(i, &[(i + 1) % 3, (i + 2) % 3]);

@@ -1,5 +1,5 @@
-//! A voter with `--auto-repair=false` loses its disk. The others reject it under its old id, because
-//! it has forgotten its votes. A replacement makes the cluster complete again.
+//! A voter with `--auto-repair=false` loses its disk. The others reject it under its old id,
+//! because it has forgotten its votes. A replacement makes the cluster complete again.
 
 use std::time::Duration;
 

@@ -127,8 +127,8 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Compares the hashes of members. `voters` has all voters of the cluster, also the silent ones.
-    /// A learner can be wrong, but it decides nothing, because its store is usually a copy.
+    /// Compares the hashes of members. `voters` has all voters of the cluster, also the silent
+    /// ones. A learner can be wrong, but it decides nothing, because its store is usually a copy.
     pub fn of<H: PartialEq>(hashes: &BTreeMap<NodeId, H>, voters: &[NodeId]) -> Self {
         let votes = || voters.iter().filter_map(|id| hashes.get(id));
         let count = |wanted: &H| votes().filter(|hash| *hash == wanted).count();

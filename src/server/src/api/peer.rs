@@ -84,7 +84,8 @@ impl Peer for PeerApi {
         request: Request<Streaming<wire::SnapshotChunk>>,
     ) -> Result<Response<Self::TransferSnapshotStream>, Status> {
         let number = |name| number_in(request.metadata(), name);
-        // NB: A leader keeps sending to the address of a member whose directory an operator has restored.
+        // NB: A leader keeps sending to the address of a member whose directory an operator has
+        // restored.
         let own = self.transport.store_of(self.local.id());
         if number(STORE_HEADER).is_some_and(|expected| Some(expected) != own) {
             return Err(Status::failed_precondition("the snapshot is for another data directory"));
@@ -195,8 +196,8 @@ impl Peer for PeerApi {
             return Err(fail(&ServeError::NotLeader));
         }
         if self.local.status().leader.is_some() {
-            // The caller has given its store up, so writes may resume. After an error, the caller clears
-            // the alarm when it has the copy.
+            // The caller has given its store up, so writes may resume. After an error, the caller
+            // clears the alarm when it has the copy.
             let _ = clear_alarm(&self.local, to).await;
         }
         if let Some(at @ (id, _)) = interrupted.filter(|_| !self.local.is_damaged())

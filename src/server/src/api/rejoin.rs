@@ -18,7 +18,8 @@ use crate::transport::grpc::describe;
 /// Replaces the member that asks, and returns its new id. Repeating a request returns the same id.
 ///
 /// # Errors
-/// `FailedPrecondition` if only an operator can help, and `Unavailable` if a later attempt may work.
+/// `FailedPrecondition` if only an operator can help, and `Unavailable` if a later attempt may
+/// work.
 pub(super) async fn replace(
     local: &LocalMember,
     request: &RejoinRequest,

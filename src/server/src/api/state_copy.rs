@@ -1,9 +1,9 @@
-//! Sends the whole state of this member to a member that replaces its own state. The parts are those
-//! of a snapshot from the leader.
+//! Sends the whole state of this member to a member that replaces its own state. The parts are
+//! those of a snapshot from the leader.
 //!
-//! A copy has a task of its own, so it outlives its connection and the process of its receiver. Even
-//! after the last part, it ends only when the receiver runs as a member again, or has been away for
-//! [`RESTART_WITHIN`]. The driver can cancel it at any time.
+//! A copy has a task of its own, so it outlives its connection and the process of its receiver.
+//! Even after the last part, it ends only when the receiver runs as a member again, or has been
+//! away for [`RESTART_WITHIN`]. The driver can cancel it at any time.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -85,7 +85,8 @@ impl Copies {
     }
 }
 
-/// Serves the attempts of one copy. It reads a part only when the receiver has taken an earlier one.
+/// Serves the attempts of one copy. It reads a part only when the receiver has taken an earlier
+/// one.
 async fn send(
     local: LocalMember,
     transport: Transport,

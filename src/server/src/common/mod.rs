@@ -46,8 +46,8 @@ pub enum StopReason {
     /// A write or a check of its data failed. Only a restart can find out what is on disk.
     #[error("{0}")]
     Failed(String),
-    /// It has recorded a problem with its data, which its next start repairs. The caller should start it
-    /// again at once.
+    /// It has recorded a problem with its data, which its next start repairs. The caller should
+    /// start it again at once.
     #[error("{0}")]
     Repair(String),
 }

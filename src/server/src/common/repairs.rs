@@ -157,7 +157,8 @@ impl Repairs {
         });
     }
 
-    /// Remembers the URLs of a peer that expects a member here which this process is not, or not yet.
+    /// Remembers the URLs of a peer that expects a member here which this process is not, or not
+    /// yet.
     pub(crate) fn note_caller(&self, urls: impl IntoIterator<Item = String>) {
         let callers = &mut self.state().callers;
         let room = CALLERS_MAX - callers.len();

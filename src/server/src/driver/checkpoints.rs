@@ -1,9 +1,9 @@
 //! Lets the transfer of a repair continue after a restart of the receiver. A supervisor may kill a
 //! member sooner than a large store arrives, again and again.
 //!
-//! The unfinished store contains its own checkpoint ([`Receiver::checkpoint`]). Its generation has a
-//! [`Label`] that names the transfer, so a start does not delete it. Only the same transfer of the
-//! same sender continues the store, so its rows never come from two states.
+//! The unfinished store contains its own checkpoint ([`Receiver::checkpoint`]). Its generation has
+//! a [`Label`] that names the transfer, so a start does not delete it. Only the same transfer of
+//! the same sender continues the store, so its rows never come from two states.
 //!
 //! Invariants:
 //! - The label is written after the first checkpoint, and all later commits are synced. So a power

@@ -745,7 +745,8 @@ Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
                 self.member.found(Finding::LostPromises, violation.to_string())
             }
             raft::Violation::TruncatesCommitted { from, index } => {
-                // A deposed leader may lack a later commit, but it steps down within two election timeouts.
+                // A deposed leader may lack a later commit, but it steps down within two election
+                // timeouts.
                 let limit = self.settings.heartbeat_interval * self.settings.election_ticks * 3;
                 if self.member.contradicted(self.consensus.node().term(), now) > limit {
                     let text = format!("leader {:x} lacks the committed entry {}", from.0, index.0);

@@ -35,8 +35,8 @@ pub enum HashOf {
 /// The response of another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerHash {
-    /// The hash. `None` means that the member has applied everything that was committed, and its store
-    /// has never reached the revision.
+    /// The hash. `None` means that the member has applied everything that was committed, and its
+    /// store has never reached the revision.
     pub hash: Option<u32>,
     /// The compact revision that the hash belongs to, or −1 if there is none.
     pub compact_revision: i64,

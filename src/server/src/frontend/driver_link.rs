@@ -152,7 +152,8 @@ impl DriverLink {
         let _ = self.events.send(Event::Found(finding, reason));
     }
 
-    /// Returns the index up to which a peer's log matches, and the commit index. This member must lead.
+    /// Returns the index up to which a peer's log matches, and the commit index. This member must
+    /// lead.
     pub(crate) async fn progress(&self, of: NodeId) -> Result<(Option<Index>, Index), ServeError> {
         self.ask(|reply| Event::Progress { of, reply }).await
     }

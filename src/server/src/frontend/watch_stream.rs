@@ -194,8 +194,8 @@ impl WatchStream {
         (taken, ended)
     }
 
-    /// Takes from the hub, and gets the memory that it asks for. Also returns a watcher whose next events can never fit,
-    /// and one that has ended because its history is damaged.
+    /// Takes from the hub, and gets the memory that it asks for. Also returns a watcher whose next
+    /// events can never fit, and one that has ended because its history is damaged.
     fn take_with_memory(&self, bytes_max: usize) -> (Taken, Option<(i64, Shortage)>, Option<i64>) {
         let mut wait = self.wait.lock().expect("a panic with this lock held ends the process");
         let outcome = wait.as_mut().and_then(|it| Some((it.need, it.granted.try_recv().ok()?)));

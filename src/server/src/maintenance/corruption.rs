@@ -287,8 +287,8 @@ impl Responses {
     }
 }
 
-/// Asks the other members for a hash, each within `limit`. `own` is the hash of this member. Members
-/// that the alarm names are known to be wrong, so they are left out.
+/// Asks the other members for a hash, each within `limit`. `own` is the hash of this member.
+/// Members that the alarm names are known to be wrong, so they are left out.
 pub(crate) async fn ask(
     local: &LocalMember,
     of: HashOf,

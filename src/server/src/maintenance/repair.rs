@@ -1,9 +1,9 @@
-//! The part of a repair that a running member does. It decides when to stop, and its next start does
-//! the repair (`start/recovery.rs`).
+//! The part of a repair that a running member does. It decides when to stop, and its next start
+//! does the repair (`start/recovery.rs`).
 //!
 //! Invariants:
-//! - A member that can still serve leaves only if a peer has an undamaged store, and the others keep
-//!   a quorum without it.
+//! - A member that can still serve leaves only if a peer has an undamaged store, and the others
+//!   keep a quorum without it.
 //! - The word of a peer never makes a member give up a directory with writes.
 
 use std::collections::BTreeMap;
@@ -83,12 +83,13 @@ fn judge(
             && it.store_id != store_id
             && !members.is_removed(NodeId(it.id))
     })?;
-    // A peer without a quorum may be the rest of a cluster that an operator has given up. So it stops
-    // only a member that has just bootstrapped alone, or that has nothing to lose.
+    // A peer without a quorum may be the rest of a cluster that an operator has given up. So it
+    // stops only a member that has just bootstrapped alone, or that has nothing to lose.
     let is_unproven = members.members().count() == 1 && (is_new || !has_writes);
     let is_same_cluster = peer.cluster_id == local.cluster_id().0
         && (rival.id == own.id.0 || peer.is_subject_removed);
-    // A member that has never had a quorum serves nothing. If it was restored, it waits for the others.
+    // A member that has never had a quorum serves nothing. If it was restored, it waits for the
+    // others.
     let has_served = members.store_of(own.id).is_some();
     let is_rejected = peer.leader_id != 0 && if has_served { is_same_cluster } else { !has_writes };
     (is_unproven || is_rejected).then_some(Finding::Superseded)
@@ -122,7 +123,8 @@ pub(crate) async fn watch_damage(mut member: Periodic) {
         }
         let failure = "the last attempt has failed, and the next one follows within ten minutes";
         let refusal = repairs.refusal().or((runtime.now() < earliest).then_some(failure));
-        // NB: The flag is set before the question. So of two members, at least one sees the other's.
+        // NB: The flag is set before the question. So of two members, at least one sees the
+        // other's.
         repairs.is_leaving.store(refusal.is_none(), Ordering::SeqCst);
         let Some(obstacle) = prepare_to_leave(&local).await.err().or(refusal) else {
             return local.driver().stop_for(Finding::Damaged, reason);

@@ -1,11 +1,11 @@
-//! The comparison of the keys before a member serves clients. The feature gate `InitialCorruptCheck`
-//! switches it on, and kubeadm does so for every member.
+//! The comparison of the keys before a member serves clients. The feature gate
+//! `InitialCorruptCheck` switches it on, and kubeadm does so for every member.
 //!
 //! It is the comparison of [`corruption`], at this member's own revision. A peer that does not
 //! respond in time is left out, so members that restart together do not wait for each other.
 //!
-//! A member whose data was just imported from etcd skips the check, because all members are about to
-//! get copies of one state.
+//! A member whose data was just imported from etcd skips the check, because all members are about
+//! to get copies of one state.
 
 use std::time::Duration;
 

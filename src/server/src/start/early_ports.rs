@@ -1,9 +1,9 @@
 //! What the ports of a member do before the member can serve them.
 //!
-//! - The peer ports reject each call, and note who has called. So a member without data learns where
-//!   its cluster is, even if its flags name nobody.
-//! - During a repair, the other ports answer probes, or a supervisor would kill the member. They speak
-//!   only HTTP/1, so gRPC clients fail to connect and use another member.
+//! - The peer ports reject each call, and note who has called. So a member without data learns
+//!   where its cluster is, even if its flags name nobody.
+//! - During a repair, the other ports answer probes, or a supervisor would kill the member. They
+//!   speak only HTTP/1, so gRPC clients fail to connect and use another member.
 
 use std::io;
 use std::sync::Arc;

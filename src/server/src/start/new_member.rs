@@ -1,8 +1,8 @@
 //! Determines the identity of a member that starts without data. Either it bootstraps its cluster, or it joins an
 //! existing one.
 //!
-//! In both cases, it asks the other members that its command line names, and those that call it. They
-//! can be members of Mainstay or of etcd.
+//! In both cases, it asks the other members that its command line names, and those that call it.
+//! They can be members of Mainstay or of etcd.
 //! - If a cluster knows that this member has run before, the member has lost its disk and therefore
 //!   its votes. It records that, so that it never bootstraps alone, and it must rejoin.
 //! - A member whose flags name nobody else first listens for calls. The first node of kubeadm keeps

@@ -4,8 +4,8 @@
 //! keeps its id. If votes or entries may be lost, it [rejoins](super::rejoin) under a new id.
 //!
 //! Invariants:
-//! - Nothing is moved before the cluster has confirmed the repair, and nothing is deleted before the
-//!   member serves again.
+//! - Nothing is moved before the cluster has confirmed the repair, and nothing is deleted before
+//!   the member serves again.
 //! - A start that is killed at any point leaves a directory from which the next one goes on.
 //! - While a repair waits, the member tries its own data again. So an error that passes, such as a
 //!   volume that was away for all members, needs no operator.
@@ -154,7 +154,8 @@ impl<'a> Recovery<'a> {
         Ok((booted, self.origin))
     }
 
-    /// Drops the findings that an operator has settled, and makes sure that the record has its file.
+    /// Drops the findings that an operator has settled, and makes sure that the record has its
+    /// file.
     async fn review_record(&self) {
         let (disk, paths) = (self.runtime.disk(), &self.repairs.paths);
         if !datadir::exists(&*disk, paths) {
@@ -361,8 +362,8 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Asks all peers about their cluster and about `subject`. Returns the responses with their URLs,
-    /// beginning with the leader and then the most advanced member.
+    /// Asks all peers about their cluster and about `subject`. Returns the responses with their
+    /// URLs, beginning with the leader and then the most advanced member.
     pub(super) async fn survey(
         &mut self,
         subject: Option<NodeId>,

@@ -1,8 +1,8 @@
 //! Lets a member whose WAL is lost, damaged or outdated start from nothing, under a new id.
 //! `api/rejoin.rs` is the leader's side.
 //!
-//! A start that is killed does not continue its rejoin. The next one rejoins again, with yet another
-//! id. So no id is ever used with two directories.
+//! A start that is killed does not continue its rejoin. The next one rejoins again, with yet
+//! another id. So no id is ever used with two directories.
 
 use std::time::Duration;
 

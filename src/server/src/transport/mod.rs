@@ -61,8 +61,8 @@ pub(crate) fn number_in(headers: &tonic::metadata::MetadataMap, name: &str) -> O
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
-/// The header with the id of a data directory: the one that a snapshot is meant for, or the one that
-/// a rejoining member is about to create.
+/// The header with the id of a data directory: the one that a snapshot is meant for, or the one
+/// that a rejoining member is about to create.
 pub(crate) const STORE_HEADER: &str = "mainstay-store";
 
 /// The address of a peer.

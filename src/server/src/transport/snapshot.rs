@@ -6,7 +6,6 @@
 //!
 //! Left out: continuing after a restart of the sender.
 
-
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -47,8 +47,8 @@ pub enum Change {
     Promote(NodeId),
     /// Removes a member. Its id is never used again.
     Remove(NodeId),
-    /// Removes a member that has lost its WAL, and adds a learner with the same name and URLs. It is
-    /// one entry, because a crash between two would look like a removal by an operator.
+    /// Removes a member that has lost its WAL, and adds a learner with the same name and URLs. It
+    /// is one entry, because a crash between two would look like a removal by an operator.
     Replace {
         /// The id that is never used again. So repeating the change has no effect.
         old: NodeId,

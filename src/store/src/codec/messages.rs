@@ -64,7 +64,8 @@ pub fn decode_payload(kind: i32, data: Bytes) -> Result<Payload, CodecError> {
     }
 }
 
-/// The type of [`ConfChangeItem::Replace`], which etcd does not have. The field `id` has the learner.
+/// The type of [`ConfChangeItem::Replace`], which etcd does not have. The field `id` has the
+/// learner.
 const REPLACE: i32 = 100;
 
 fn encode_change(change: &ConfChange) -> (i32, Bytes) {

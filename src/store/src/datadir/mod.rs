@@ -555,8 +555,8 @@ pub fn boot(
     })
 }
 
-/// An empty file in `member/`. It says that the member was created at [`level::SELF_HEALING`], which
-/// the format of its store does not show.
+/// An empty file in `member/`. It says that the member was created at [`level::SELF_HEALING`],
+/// which the format of its store does not show.
 const FIRST_LEVEL: &str = "level-3";
 
 /// Returns the level at which this member was created, as far as its store does not show it.

@@ -1,9 +1,9 @@
 //! Replaces the state of a member with a copy from another member. This repairs a member with wrong or damaged data.
 //!
-//! A finding ([`repair`]) or `mainstayutl rebuild` asks for it. At its next start, the member copies
-//! the state of another member into a new generation of its store, and switches to it. The log
-//! stays, and with it the ids, the vote and all entries that the member has acknowledged. So the
-//! cluster loses no promise, and the member needs no new id.
+//! A finding ([`repair`]) or `mainstayutl rebuild` asks for it. At its next start, the member
+//! copies the state of another member into a new generation of its store, and switches to it. The
+//! log stays, and with it the ids, the vote and all entries that the member has acknowledged. So
+//! the cluster loses no promise, and the member needs no new id.
 //!
 //! The copy contains only committed entries, so it fits to the log like an installed snapshot:
 //! - If the log contains the last entry of the copy, the member applies the rest of the log.

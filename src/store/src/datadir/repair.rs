@@ -1,7 +1,8 @@
 //! What a member has found out about its own data, and the old data that a repair keeps.
 //!
-//! The file `member/repair` has the [`Record`] in its first sector, and the crash mark after it. The
-//! file exists from the first start and is overwritten in place, so a full disk can take a finding.
+//! The file `member/repair` has the [`Record`] in its first sector, and the crash mark after it.
+//! The file exists from the first start and is overwritten in place, so a full disk can take a
+//! finding.
 //!
 //! A repair moves the old files into a folder `quarantine` within their own directory, because the
 //! WAL and the store may be on different volumes.

@@ -68,8 +68,8 @@ impl Verification {
     /// disk. The longest steps read what a start reads: the branch pages, or one small table.
     ///
     /// # Errors
-    /// If the store is damaged. The storage then has the finding too. If readers would not notice the
-    /// damage by themselves, the storage is poisoned, because it could give wrong results.
+    /// If the store is damaged. The storage then has the finding too. If readers would not notice
+    /// the damage by themselves, the storage is poisoned, because it could give wrong results.
     pub fn step(&mut self) -> Result<bool, Damage> {
         let store = self.reader.store();
         self.advance(&store, STEP_ROWS).map_err(|found| {

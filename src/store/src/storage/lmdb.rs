@@ -431,8 +431,8 @@ impl Lmdb {
     /// Verifies the structure of the trees while the store is in use. Returns `false` if a commit
     /// came in between, so that the caller has to try again.
     pub(super) fn verify_trees(&self) -> Result<bool, StorageError> {
-        // The transaction keeps the pages of its commit. LMDB overwrites the meta page nevertheless,
-        // but only with the commit after the next one.
+        // The transaction keeps the pages of its commit. LMDB overwrites the meta page
+        // nevertheless, but only with the commit after the next one.
         let pinned = self.env.read_txn()?;
         let trees = Trees::open(&super::data_file(self.dir()), Some(pinned.id() as u64))?;
         let Some(trees) = trees else { return Ok(true) };

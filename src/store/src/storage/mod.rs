@@ -38,8 +38,8 @@
 //! - A generation leaves the overlay only under the write lock, after its commit is visible.
 //! - A read or a maintenance transaction that meets damage fails, and [`Storage::damage`] keeps the
 //!   first finding. The store goes on.
-//! - After a failed flush, write or sync, nothing more is written ([`StorageError::Poisoned`]). Views
-//!   continue to work with the existing data. Only a restart can find out what is on disk.
+//! - After a failed flush, write or sync, nothing more is written ([`StorageError::Poisoned`]).
+//!   Views continue to work with the existing data. Only a restart can find out what is on disk.
 //! - Opening a store reads only the small tables ([`Table::SMALL`]), the structure of the trees (`pages.rs`) and the
 //!   journal. Damage in these is an error.
 //!
@@ -397,7 +397,8 @@ impl Storage {
         state.packed.as_ref().map_or(0, |packed| packed.row_bytes).max(state.used_bytes)
     }
 
-    /// Sets [`StorageOptions::cache_bytes`]. Call it regularly, because a snapshot replaces the caches.
+    /// Sets [`StorageOptions::cache_bytes`]. Call it regularly, because a snapshot replaces the
+    /// caches.
     pub fn fit_caches(&self, bytes: usize) {
         self.shared.cache_bytes.store(bytes, Ordering::Relaxed);
         let cache = self.shared.read().packed.as_ref().map(|packed| packed.cache.clone());
@@ -439,7 +440,8 @@ impl Storage {
         self.shared.read().loaded
     }
 
-    /// Compares a table with its digest (`lmdb/digests.rs`), unless it has more than `rows_max` rows.
+    /// Compares a table with its digest (`lmdb/digests.rs`), unless it has more than `rows_max`
+    /// rows.
     pub(crate) fn verify_digest(&self, table: Table, rows_max: u64) -> Result<(), Damage> {
         self.verify(|lmdb| {
             if lmdb.rows(table)? <= rows_max {
@@ -450,8 +452,8 @@ impl Storage {
         .map(drop)
     }
 
-    /// Verifies the structure of LMDB's trees, as a start does. Returns `false` if the caller has to
-    /// try again.
+    /// Verifies the structure of LMDB's trees, as a start does. Returns `false` if the caller has
+    /// to try again.
     pub(crate) fn verify_trees(&self) -> Result<bool, Damage> {
         self.verify(Lmdb::verify_trees)
     }

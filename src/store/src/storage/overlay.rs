@@ -389,8 +389,9 @@ impl Overlay {
 /// How often [`outlive_views`] looks.
 const OUTLIVE_TRIES: u32 = 1000;
 
-/// Waits until no view shares a large value any more. The last owner has to free it, which takes long, and a view may belong to
-/// the thread that serves the clients. Its views last far less than a millisecond, so this soon gives up.
+/// Waits until no view shares a large value any more. The last owner has to free it, which takes
+/// long, and a view may belong to the thread that serves the clients. Its views last far less than
+/// a millisecond, so this soon gives up.
 pub(super) fn outlive_views(is_shared: impl Fn() -> bool) {
     for _ in 0..OUTLIVE_TRIES {
         if !is_shared() {

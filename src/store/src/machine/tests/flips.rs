@@ -1,8 +1,8 @@
 //! Flips random bits in the used pages of stores with small keys, leases and users, one bit at a time.
 //!
 //! Each damaged store has to serve reads, send a snapshot, save a backup, defragment itself, and apply more entries. Each of
-//! these may fail, but none may panic or give a wrong result. A flip in a leaf happens after the start for every second seed,
-//! because a start reads the leaves of small tables only.
+//! these may fail, but none may panic or give a wrong result. A flip in a leaf happens after the
+//! start for every second seed, because a start reads the leaves of small tables only.
 //!
 //! Half of the stores are packed.
 //!
