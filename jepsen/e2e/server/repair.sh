@@ -30,7 +30,7 @@ wiped_first_member() {
     use_tls; cluster 1 "${tls[@]}"
     for id in 2 3; do
         initial_cluster $(seq $id)
-        until_true 30 c member add m$id --peer-urls "${peers[$id]}" || die "member add"
+        until_true 30 e member add m$id --peer-urls "${peers[$id]}" || die "member add"
         start $id --initial-cluster-state existing
     done
     fill
@@ -113,7 +113,7 @@ watched_repair() {
 
     launch 2
     soon "the page of a peer shows it" 'm3 has lost its data and rejoins' fetch "${metrics[1]}/status"
-    got=$(c doctor --dial-timeout=1s)
+    got=$(c doctor)
     like "the doctor shows it" 'm3 repairs itself with a rejoin|m3 was repaired' "$got"
     same "and leaves it alone" "" "$(grep -E 'member (replace|promote)|rebuild|restart' <<<"$got")"
     await 3; whole
