@@ -31,6 +31,9 @@ async fn read_one_key(local: &LocalMember, serializable: bool) -> Result<(), Str
         if local.status().is_stalled {
             return Err("mainstay: writes do not become durable".to_owned());
         }
+        if local.repairs().record().unfinished.is_some() {
+            return Err("mainstay: the member is being repaired".to_owned());
+        }
     }
     let range = Range { limit: 1, ..Range::newest(KeyRange::One(Bytes::from_static(b"a"))) };
     local
@@ -130,7 +133,10 @@ async fn run(local: &LocalMember, check: Check) -> Result<(), String> {
         }
         Check::SerializableRead => read_one_key(local, true).await,
         Check::LinearizableRead => read_one_key(local, false).await,
-        Check::NonLearner if local.status().is_learner => {
+        // NB: The status may lag behind the entries that the linearizable read has waited for.
+        Check::NonLearner
+            if local.reader().members().member(local.id()).is_some_and(|it| it.learner) =>
+        {
             Err("not supported for learner".to_owned())
         }
         Check::NonLearner => Ok(()),
