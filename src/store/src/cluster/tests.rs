@@ -32,7 +32,8 @@ impl World {
             let name = format!("{}/{}", write.table.name(), write.key.escape_ascii());
             match write.value {
                 Some(value) => {
-                    let _ = writeln!(out, "stored {name} {}", String::from_utf8_lossy(&value));
+                    let text = String::from_utf8_lossy(&value).replace('\0', "\\0");
+                    let _ = writeln!(out, "stored {name} {text}");
                     self.rows.insert((write.table, write.key), value);
                 }
                 None => {
