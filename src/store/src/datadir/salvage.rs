@@ -56,9 +56,7 @@ impl BootError {
             | Self::LostTail { .. }
             | Self::LogGone { .. }
             | Self::Revived(_) => Some(Loss::Promises),
-            Self::Log(WalError::Io { source, .. }) if source.kind() == InvalidData => {
-                Some(Loss::Promises)
-            }
+
             Self::Io { path, error } if matches!(error.kind(), InvalidData | NotFound) => {
                 let store = path.ends_with("member/store").then_some(Loss::CurrentStore);
                 path.ends_with(STORE_ID).then_some(Loss::Promises).or(store)
@@ -237,7 +235,7 @@ mod tests {
             let error = || std::io::Error::from_raw_os_error(code);
             let log = |source| BootError::Log(WalError::Io { path: PathBuf::new(), source }).loss();
             let expected = (code == libc::EIO).then_some(Loss::Promises);
-            assert_eq!(log(read_error(error())), expected);
+
             assert_eq!(io(Path::new(STORE_ID))(read_error(error())).loss(), expected);
             assert_eq!(log(error()), None, "a write has failed");
             let nested = MachineError::Store(StorageError::Io(error()).into());
