@@ -143,6 +143,15 @@ impl Sender {
         loop {
             match self.cursor.stage {
                 Stage::Header => {
+                    // The receiver computes new digests, which would hide a stale page for ever.
+                    let storage = self.store.storage();
+                    let verify = |table| storage.verify_digest(table, u64::MAX);
+                    if let Err(damage) = SMALL_TABLES.into_iter().try_for_each(verify) {
+                        storage.report_damage(damage.clone());
+                        storage.poison(damage);
+                        self.cursor.stage = Stage::Done;
+                        return None;
+                    }
                     self.cursor.stage = Stage::Tables;
                     return Some(Chunk::Header(self.header.clone()));
                 }

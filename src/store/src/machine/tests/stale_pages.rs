@@ -78,6 +78,10 @@ fn judge(file: &[u8], world: &mut World) -> &'static str {
     };
     if at_start(&machine.reader()).is_err() {
         assert!(verify(&machine).is_err(), "the background verification misses it");
+        if machine.storage().verify_digest(Table::Leases, u64::MAX).is_err() {
+            assert!(Sender::new(&machine).next_chunk().is_none(), "stale leases are sent");
+            return "leases";
+        }
         let is_recent = at_start_within(&machine.reader(), 0).is_err();
         return if is_recent { "start of any store" } else { "start of a small store" };
     }
@@ -117,6 +121,7 @@ fn no_stale_page_causes_a_wrong_result() {
         verify(world.machine()).unwrap();
     }
     println!("{tally:#?}");
+    assert!(tally.contains_key("leases"), "{tally:?}");
     assert!(tally.contains_key("digest") && tally.contains_key("start of any store"), "{tally:?}");
 }
 
