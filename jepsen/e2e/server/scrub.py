@@ -68,6 +68,7 @@ check("writes cause no finding", findings() == [0, 0], findings())
 damaged = damage("repaired")
 await_scrubs(3)
 check("the scrub finds each damage once", findings() == [1, 1], findings())
+check("both repairs are counted", metric('mainstay_repairs_total{kind="rewrite"}') == 2)
 check("the damaged files are gone", len(damaged) == 2 and not damaged & files(), files())
 
 member.process.kill()

@@ -427,7 +427,7 @@ impl Scene {
         for _ in 0..2 {
             self.refuses(i, "two histories").await?;
         }
-        must(self.record(i).counts == [0; 3], "the only copy was repaired")?;
+        must(self.record(i).counts == [0; 4], "the only copy was repaired")?;
         self.world.network.heal_all();
         self.world.wipe(i).await;
         self.settle().await;

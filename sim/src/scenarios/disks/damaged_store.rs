@@ -22,7 +22,7 @@ pub(crate) fn run(options: &Options) -> Held {
         scene.world.start(2).await;
         scene.end_of(0, Duration::from_secs(30)).await;
         scene.all_serve(Duration::from_secs(30)).await?;
-        must(scene.record(0).counts == [1, 0, 0], "the store was not rebuilt once")
+        must(scene.record(0).counts == [1, 0, 0, 0], "the store was not rebuilt once")
     })
 }
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use mainstay_runtime::{Disk, OpenMode, Worker, is_media_error};
 use mainstay_store::command::{AlarmAction, Op};
+use mainstay_store::datadir::repair::Repair;
 use mainstay_store::machine::verify::Verification;
 use mainstay_store::storage::{Damage, Storage};
 use mainstay_store::wal::{Wal, WalError};
@@ -132,6 +133,7 @@ impl Scrubber {
             if self.repairs && !self.member.now()?.disk_space().is_short() {
                 warn!(%damage, "the scrub found damage in the log, and replaces the segment");
                 self.replace_segment(number).await?;
+                self.count_repair(&damage.to_string()).await?;
             } else {
                 error!(%damage, "the scrub found damage in the log; the next start may fail");
             }
@@ -233,12 +235,21 @@ impl Scrubber {
             }
             warn!(damage, "the scrub found damage in the store, and writes it again from memory");
             // The run logs its own result.
-            let _ = local.defragment().await;
+            if local.defragment().await.is_ok() {
+                self.count_repair(&damage).await?;
+            }
         }
         let storage = self.storage()?;
         if path.starts_with(storage.dir()) {
             storage.report_damage(Damage::new(damage));
         }
+        Some(())
+    }
+
+    async fn count_repair(&self, reason: &str) -> Option<()> {
+        let (repairs, now) = (self.member.now()?.repairs().clone(), self.seconds());
+        // The log has reported the repair in any case.
+        let _ = repairs.update(|record| record.count(Repair::Rewrite, reason, now)).await;
         Some(())
     }
 

@@ -61,11 +61,13 @@ pub enum Repair {
     Rejoin,
     /// A damaged part of the WAL is dropped, because the store covers it.
     WalSkip,
+    /// A scrub replaces a damaged file while the page cache still has its content.
+    Rewrite,
 }
 
 impl Repair {
     /// All kinds, in the order of [`Record::counts`].
-    pub const ALL: [Self; 3] = [Self::Rebuild, Self::Rejoin, Self::WalSkip];
+    pub const ALL: [Self; 4] = [Self::Rebuild, Self::Rejoin, Self::WalSkip, Self::Rewrite];
 
     /// Returns the name for logs and metrics.
     pub fn name(self) -> &'static str {
@@ -73,6 +75,7 @@ impl Repair {
             Self::Rebuild => "rebuild",
             Self::Rejoin => "rejoin",
             Self::WalSkip => "wal_skip",
+            Self::Rewrite => "rewrite",
         }
     }
 }
@@ -87,7 +90,7 @@ pub struct Record {
     /// The repair after which the member has not served yet.
     pub unfinished: Option<Repair>,
     /// The number of repairs of each kind.
-    pub counts: [u32; 3],
+    pub counts: [u32; 4],
     /// The times of the last three repairs in seconds since the Unix epoch, newest first, or 0.
     pub times: [u64; 3],
     /// The log index of the last received copy of the state that all voters have agreed with.
@@ -229,7 +232,7 @@ mod tests {
             finding: Some(Finding::LostPromises),
             reason: "x\"\u{e9}\n".repeat(1000),
             unfinished: Some(Repair::Rebuild),
-            counts: [u32::MAX; 3],
+            counts: [u32::MAX; 4],
             times: [u64::MAX; 3],
             confirmed: u64::MAX,
         };
