@@ -2,21 +2,24 @@
 //!
 //! The member prefers the leader. If nobody leads, any member will do, because the cluster may need
 //! this one for its quorum. A member whose own data is damaged or wrong sends no copy.
+//! The last source is the member's own store, if only its index is damaged.
 //!
 //! After a broken connection or a restart, the member first asks the same peer for the rest.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_proto::internal::CopyStateRequest;
 use mainstay_runtime::timeout;
 use mainstay_store::codec::chunks::decode_chunk;
 use mainstay_store::datadir::read_store_id;
 use mainstay_store::datadir::rebuild::{self, Identity};
-use mainstay_store::datadir::repair::Repair;
+use mainstay_store::datadir::repair::{Finding, Repair};
+use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::storage::{Storage, generations};
 use tonic::{Request, Status};
-use tracing::info;
+use tracing::{info, warn};
 
 use super::recovery::{Obstacle, Recovery};
 use super::{StartError, hex};
@@ -52,12 +55,58 @@ impl Partial {
 }
 
 impl Recovery<'_> {
-    /// Asks each peer once for a copy, until one sends it.
+    /// Makes one attempt to rebuild.
     pub(super) async fn rebuild(&mut self, reason: &str) -> Result<(), Obstacle> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
         // A rebuild needs an intact WAL and store id. So their errors never lead back here.
         let store_id = read_store_id(disk, paths)?;
         let identity = self.identity()?;
+        let storage = match self.copy_from_peers(&identity, store_id).await {
+            Ok(storage) => storage,
+            Err(other @ Obstacle::Other(_)) => return Err(other),
+            Err(obstacle) => self.copy_own_rows(&identity).await.ok_or(obstacle)?,
+        };
+        let dir = storage.dir();
+        storage.close().wait();
+        self.runtime.crash_point("copy_complete");
+        rebuild::switch(disk, paths, &dir, self.runtime.random_u64())?;
+        self.runtime.crash_point("store_rebuilt");
+        info!("rebuilt the store");
+        Ok(self.repaired(Repair::Rebuild, reason).await?)
+    }
+
+    /// Copies the own store, unless its keys are in doubt. One start tries that only once.
+    async fn copy_own_rows(&mut self, identity: &Identity) -> Option<Storage> {
+        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        if std::mem::replace(&mut self.has_tried_own_rows, true)
+            || self.repairs.finding() == Some(Finding::Diverged)
+        {
+            return None;
+        }
+        let mut sender = rebuild::own_source(disk, paths, identity.cluster_id)
+            .filter(|it| !it.reader().has_alarm(AlarmType::Corrupt as i32))
+            .map(|it| Sender::new(&it))?;
+        info!("rebuilding the index from the rows of this member");
+        let copied: Copied = async {
+            self.make_room()?;
+            let mut incoming = Incoming::begin(self.destination(identity), None).await?;
+            while let Some(part) = sender.next_chunk() {
+                self.repairs.show_received(&part);
+                incoming.take(part).await?;
+            }
+            Ok(incoming.finish().await?)
+        }
+        .await;
+        copied.inspect_err(|error| warn!(%error, "the index was not rebuilt")).ok()
+    }
+
+    /// Asks each peer once for a copy, until one sends it.
+    async fn copy_from_peers(
+        &mut self,
+        identity: &Identity,
+        store_id: u64,
+    ) -> Result<Storage, Obstacle> {
+        let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
         let mut peers = self.survey(Some(identity.id)).await?;
         peers.retain(|(_, peer)| peer.cluster_id == identity.cluster_id.0);
         let mut interrupted = Label::find(disk, &paths.stores);
@@ -77,16 +126,8 @@ impl Recovery<'_> {
                 continue;
             }
             let interrupted = interrupted.take_if(|_| Some(peer.member_id) == source);
-            match self.copy(&identity, &url, interrupted).await {
-                Ok(storage) => {
-                    let dir = storage.dir();
-                    storage.close().wait();
-                    self.runtime.crash_point("copy_complete");
-                    rebuild::switch(disk, paths, &dir, self.runtime.random_u64())?;
-                    self.runtime.crash_point("store_rebuilt");
-                    info!(url, "rebuilt the store");
-                    return Ok(self.repaired(Repair::Rebuild, reason).await?);
-                }
+            match self.copy(identity, &url, interrupted).await {
+                Ok(storage) => return Ok(storage),
                 Err(error) => {
                     obstacle = format!("the member at {url} sent no usable state: {error}")
                 }

@@ -60,6 +60,7 @@ pub(super) struct Recovery<'a> {
     heard: BTreeSet<String>,
     /// What a rebuild has read from the WAL.
     pub(super) identity: Option<rebuild::Identity>,
+    pub(super) has_tried_own_rows: bool,
     began: Instant,
     probe_ports: Vec<&'a mut Port>,
     lock: Arc<Lock>,
@@ -115,6 +116,7 @@ impl<'a> Recovery<'a> {
             heard: BTreeSet::new(),
             named: config.initial_cluster.iter().flat_map(|(_, urls)| texts(urls)).collect(),
             identity: None,
+            has_tried_own_rows: false,
             began: runtime.now(),
             probe_ports,
             lock,

@@ -21,7 +21,8 @@ use mainstay_runtime::{Disk, OpenMode};
 use mainstay_types::{ClusterId, Index, NodeId};
 
 use super::{BootError, DataDirPaths, repair};
-use crate::storage::generations;
+use crate::machine::{Machine, MachineOptions, verify};
+use crate::storage::{Storage, StorageOptions, generations};
 use crate::wal::{Wal, WalOptions};
 
 /// The identity of a member whose state is replaced, according to its log.
@@ -78,6 +79,15 @@ pub fn identity(
     let (id, cluster_id) = (recovered.metadata.member, recovered.metadata.cluster);
     let base = recovered.mark.map_or(Index(0), |mark| mark.position.index);
     Ok(Identity { id: NodeId(id), cluster_id: ClusterId(cluster_id), base })
+}
+
+/// Opens the member's own store if its index is unreadable. A copy computes a new index from the
+/// rows, so the member can be its own source.
+pub fn own_source(disk: &dyn Disk, paths: &DataDirPaths, cluster_id: ClusterId) -> Option<Machine> {
+    let dir = generations::peek(disk, &paths.stores).ok()??;
+    let storage = Storage::open(&dir, StorageOptions::default()).ok()?;
+    let machine = Machine::open(storage, MachineOptions { cluster_id }).ok()?;
+    verify::is_index_unreadable(&machine.reader()).then_some(machine)
 }
 
 /// Switches to the complete and closed store in `dir`, and moves the old one into quarantine.

@@ -160,6 +160,18 @@ pub(super) fn at_start_within(reader: &Reader, whole_bytes_max: u64) -> Result<(
     Ok(())
 }
 
+/// Tells whether the first damage in a store is a wrong checksum in its index. The rows can replace
+/// such an index. They cannot settle a contradiction, because they may be its stale side.
+pub(crate) fn is_index_unreadable(reader: &Reader) -> bool {
+    let mut verification = Verification::new(reader);
+    while matches!(verification.stage, Stage::Trees | Stage::Digests(_) | Stage::Counts(_)) {
+        if verification.step().is_err() {
+            return reader.store().storage().poisoned().is_none();
+        }
+    }
+    false
+}
+
 fn check_digest(store: &Store, table: Table) -> Result<(), Damage> {
     let rows_max = if table == Table::LeaseKeys { LEASE_KEYS_MAX } else { u64::MAX };
     store.storage().verify_digest(table, rows_max)
