@@ -385,6 +385,7 @@ impl Scene {
         // The first attempt may use a connection to the previous process.
         let mut read = self.admin.get(&self.name(i), "x").await;
         if read.is_err() {
+            sleep(Duration::from_millis(100)).await;
             read = self.admin.get(&self.name(i), "x").await;
         }
         must(read.as_ref().is_ok_and(|it| it.count == 1), format!("the key is gone: {read:?}"))?;
