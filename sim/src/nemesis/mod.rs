@@ -158,8 +158,10 @@ impl Nemesis {
         if plan.rare.undialled {
             self.begin_undialled().await;
         }
-        if plan.rare.repair {
+        if plan.rare.repair && plan.overlap {
             injections.push(self.begin_repair().await);
+        } else if plan.rare.repair {
+            self.repair_log().await;
         }
         *lock(&self.over) = self.world.time.elapsed() + plan.fault_duration;
         if plan.rare.foreign_cluster {

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use super::{Injection, Nemesis};
 use crate::invariants::Violation;
+use crate::plan::Fault;
 use crate::runtime::rng::Rng;
 use crate::runtime::time::sleep;
 use crate::runtime::trace::lock;
@@ -43,6 +44,22 @@ impl Nemesis {
         });
         let _ = ended.await;
         task
+    }
+
+    /// Damages the log of one member, and waits for its repair. Such damage must happen alone.
+    pub(super) async fn repair_log(self: &Arc<Self>) {
+        let (mut rng, length) = (Rng::new(self.world.plan.seed, "loss"), Duration::from_secs(1));
+        let fault = *rng.pick(&[
+            Fault::CorruptAtRest,
+            Fault::CorruptWrite,
+            Fault::MisdirectedWrite,
+            Fault::LostWrite,
+            Fault::TruncatedFile,
+        ]);
+        self.wait_for_members().await;
+        sleep(length).await;
+        *lock(&self.over) = self.world.time.elapsed() + length;
+        Injection { nemesis: self.clone(), rng, length }.run(fault).await;
     }
 }
 

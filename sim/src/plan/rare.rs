@@ -37,7 +37,8 @@ pub struct Rare {
     pub old_release: bool,
     /// These members are upgraded and rolled back, and at some time the upgrade is finalized.
     pub upgrade: bool,
-    /// One member loses data just before the other faults begin, so they hit its repair.
+    /// One member loses data just before the other faults begin. If they overlap, they hit its
+    /// repair.
     pub repair: bool,
 }
 
