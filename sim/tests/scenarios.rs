@@ -53,6 +53,8 @@ scenarios! {
     an_entry_from_before_a_wipe_answers_no_new_client = "repair-old-request",
     a_rolled_back_leader_elects_no_lagging_follower = "repair-rolled-back-leader",
     the_only_copy_of_a_committed_entry_is_never_repaired = "repair-only-copy",
+    no_snapshot_replaces_the_only_copy = "repair-only-copy-and-snapshot",
+    no_rebuild_replaces_the_only_copy = "repair-only-copy-in-log",
     a_wiped_majority_does_not_erase_the_last_member = "repair-wiped-majority",
     an_old_directory_that_comes_back_rejoins_again = "repair-unmounted-volume",
     a_removed_member_does_not_rejoin = "repair-removed-member",

@@ -74,6 +74,8 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("repair-old-request", repair::old_request),
     ("repair-rolled-back-leader", repair::rolled_back_leader),
     ("repair-only-copy", repair::only_copy),
+    ("repair-only-copy-and-snapshot", repair::only_copy_and_snapshot),
+    ("repair-only-copy-in-log", repair::only_copy_in_log),
     ("repair-wiped-majority", repair::wiped_majority),
     ("repair-unmounted-volume", repair::unmounted_volume),
     ("repair-removed-member", repair::removed_member),

@@ -141,17 +141,44 @@ pub(super) fn rolled_back_leader(options: &Options) -> Held {
 
 /// A and B commit x. B is rolled back while A and C are down, so B and C go on without x.
 pub(super) fn only_copy(options: &Options) -> Held {
-    play(calm(3, 36), options, async |scene| {
+    keeps_only_copy(options, false, false)
+}
+
+/// The same, but the new leader has trimmed its log.
+pub(super) fn only_copy_and_snapshot(options: &Options) -> Held {
+    keeps_only_copy(options, true, false)
+}
+
+/// The same, but A has lost its store, so only its log has the write.
+pub(super) fn only_copy_in_log(options: &Options) -> Held {
+    keeps_only_copy(options, false, true)
+}
+
+fn keeps_only_copy(options: &Options, trims: bool, loses_store: bool) -> Held {
+    let mut plan = calm(3, 36);
+    if trims {
+        plan.tuning = Tuning { snapshot_count: 10, catchup: 5, ..plan.tuning };
+    }
+    play(plan, options, async move |scene| {
         let [a, b, c] = scene.begin().await?;
         scene.world.kill(c).await;
         let saved = scene.world.slots[b].disk.save();
-        must(scene.admin.put(&scene.name(a), "x", "lost").await.is_ok(), "a put fails")?;
+        // The commit index reaches the log with the next entry.
+        for _ in 0..2 {
+            must(scene.admin.put(&scene.name(a), "x", "lost").await.is_ok(), "a put fails")?;
+        }
         scene.world.kill(b).await;
         scene.world.stop(a, LIMIT).await;
         scene.world.slots[b].disk.roll_back(&saved);
         scene.world.start(b).await;
         scene.world.start(c).await;
-        scene.write(b).await?;
+        for _ in 0..if trims { 60 } else { 1 } {
+            scene.write(b).await?;
+            sleep(Duration::from_secs(1)).await;
+        }
+        if loses_store {
+            scene.world.slots[a].disk.cut_store(3);
+        }
         scene.world.start(a).await;
         scene.is_forked(a).await?;
         scene.returns(a).await

@@ -76,6 +76,7 @@ use mainstay_runtime::{Instant, Runtime, buggify, latest, timeout};
 use mainstay_store::auth;
 use mainstay_store::command::Op;
 use mainstay_store::datadir::repair::Finding;
+use mainstay_store::machine::terms;
 use mainstay_store::machine::{Applied, Machine};
 use mainstay_store::wal::Wal;
 use mainstay_store::watch::Hub;
@@ -869,6 +870,18 @@ Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
         let Arrived { envelope, state, staged } = arrived;
         self.snapshots.discard_staged();
         if buggify!("snapshot_is_thrown_away") {
+            self.snapshots.remove(state.storage);
+            return;
+        }
+        let applied = self.applier.applied();
+        if envelope.term >= self.consensus.node().term()
+            && terms::contradicts(&state.storage, applied)
+        {
+            let text = format!(
+                "leader {:x} lacks the committed entry {}",
+                envelope.from.0, applied.index.0
+            );
+            self.member.found(Finding::Forked, text);
             self.snapshots.remove(state.storage);
             return;
         }

@@ -17,6 +17,7 @@ use mainstay_store::datadir::read_store_id;
 use mainstay_store::datadir::rebuild::{self, Identity};
 use mainstay_store::datadir::repair::{Finding, Repair};
 use mainstay_store::machine::snapshot::Sender;
+use mainstay_store::machine::terms;
 use mainstay_store::storage::{Storage, generations};
 use tonic::{Request, Status};
 use tracing::{info, warn};
@@ -127,6 +128,14 @@ impl Recovery<'_> {
             }
             let interrupted = interrupted.take_if(|_| Some(peer.member_id) == source);
             match self.copy(identity, &url, interrupted).await {
+                Ok(storage) if terms::contradicts(&storage, identity.committed) => {
+                    let (dir, index) = (storage.dir(), identity.committed.index.0);
+                    storage.close().wait();
+                    disk.remove_dir_all(&dir)?;
+                    let text = format!("the member at {url} lacks the committed entry {index}");
+                    self.repairs.update(|record| record.note(Finding::Forked, &text)).await?;
+                    return Err(Obstacle::Other(StartError::Forked(text)));
+                }
                 Ok(storage) => return Ok(storage),
                 Err(error) => {
                     obstacle = format!("the member at {url} sent no usable state: {error}")

@@ -129,7 +129,7 @@ impl Membership {
                 self.rejoining.insert(read_hex(&key[ROW_REJOINING.len()..])?);
             }
             // The machine reads these rows.
-            Table::Cluster if key == b"confState" || key == b"imported" => {}
+            Table::Cluster if matches!(key, b"confState" | b"imported" | b"terms") => {}
             // Other members may act on a row of a newer release, so this member must not ignore it.
             _ => return None,
         }

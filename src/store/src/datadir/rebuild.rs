@@ -18,7 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mainstay_runtime::{Disk, OpenMode};
-use mainstay_types::{ClusterId, Index, NodeId};
+use mainstay_types::{ClusterId, Index, LogPosition, NodeId};
 
 use super::{BootError, DataDirPaths, repair};
 use crate::machine::{Machine, MachineOptions, verify};
@@ -32,6 +32,8 @@ pub struct Identity {
     pub cluster_id: ClusterId,
     /// The index before the first entry of the log.
     pub base: Index,
+    /// The last entry that the log knows to be committed.
+    pub committed: LogPosition,
 }
 
 fn request_path(paths: &DataDirPaths) -> PathBuf {
@@ -77,8 +79,10 @@ pub fn identity(
     let (log, recovered) = Wal::open(disk, &paths.log, options)?;
     log.close()?;
     let (id, cluster_id) = (recovered.metadata.member, recovered.metadata.cluster);
-    let base = recovered.mark.map_or(Index(0), |mark| mark.position.index);
-    Ok(Identity { id: NodeId(id), cluster_id: ClusterId(cluster_id), base })
+    let base = recovered.mark.map(|mark| mark.position).unwrap_or_default();
+    let last = recovered.entries.iter().rfind(|it| it.index <= recovered.hard_state.commit);
+    let committed = last.map_or(base, |it| LogPosition { term: it.term, index: it.index });
+    Ok(Identity { id: NodeId(id), cluster_id: ClusterId(cluster_id), base: base.index, committed })
 }
 
 /// Opens the member's own store if its index is unreadable. A copy computes a new index from the

@@ -7,7 +7,7 @@ use mainstay_runtime::buggify;
 use mainstay_types::{FormatLevel, Index, LeaseId, LogPosition, Term};
 
 use super::reader::{lease_key_from, lease_keys, lease_keys_up_to, leased_keys};
-use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, tables};
+use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, tables, terms};
 use crate::auth::{self, Auth, Identity};
 use crate::cluster::{self, Alarm, ChangeError, MembershipError, Version, alarms, level};
 use crate::command::{
@@ -207,7 +207,7 @@ impl Step<'_> {
             return Ok(false);
         }
         match payload {
-            Payload::Empty => self.commit_tables(Vec::new()),
+            Payload::Empty => self.begin_term(),
             Payload::ConfChange(change) => {
                 let read = match conf::read(change) {
                     Ok(read) => Ok(read),
@@ -242,6 +242,15 @@ impl Step<'_> {
             }
         }
         Ok(true)
+    }
+
+    /// Applies the empty entry of a new leader.
+    fn begin_term(&mut self) {
+        let before = self.machine.applied;
+        let is_recorded = before.term < self.position.term
+            && self.machine.shared.read().membership.level() >= level::SELF_HEALING;
+        let write = is_recorded.then(|| terms::add(self.store.storage(), [before, self.position]));
+        self.commit_tables(Vec::from_iter(or_halt(self.store, write.transpose())));
     }
 
     fn is_halted(&self) -> bool {

@@ -51,6 +51,7 @@ mod conf;
 mod reader;
 pub mod snapshot;
 mod tables;
+pub mod terms;
 #[cfg(test)]
 mod tests;
 pub mod verify;
