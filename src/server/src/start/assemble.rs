@@ -27,6 +27,9 @@ use crate::frontend::{ClientResources, DriverLink, Facts, Limits, LocalMember, P
 use crate::transport::grpc::Silence;
 use crate::transport::{Hello, Inbox, Transport};
 
+/// Each entry carries the boot number, so more bits would make the log larger.
+const BOOT_RANDOM_BITS: u32 = 24;
+
 /// A synced watcher that falls behind has at least this long to catch up before a compaction cancels it, and at most twice as
 /// long.
 const CATCH_UP_GRACE: Duration = Duration::from_secs(5);
@@ -54,6 +57,8 @@ pub(super) fn assemble(
     let paths = &repairs.paths;
     let stores = paths.stores.clone();
     let Booted { id, cluster_id, boot, store_id, log, machine, restored, lock, .. } = booted;
+    // A directory that was rolled back repeats its boot numbers, but must not repeat request ids.
+    let boot = (boot << BOOT_RANDOM_BITS) | (runtime.random_u64() >> (64 - BOOT_RANDOM_BITS));
     let (events, own_events) = mpsc::unbounded_channel();
     let (requests, requested) = mpsc::unbounded_channel();
     let reader = machine.reader();
