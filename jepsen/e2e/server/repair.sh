@@ -25,15 +25,20 @@ whole() {
 }
 
 # As with kubeadm, the flags of each member name only the members before it.
-wiped_first_member() {
-    local id old
-    use_tls; cluster 1 "${tls[@]}"
+grow() {
+    local id
     for id in 2 3; do
         initial_cluster $(seq $id)
         until_true 30 e member add m$id --peer-urls "${peers[$id]}" || die "member add"
         start $id --initial-cluster-state existing
     done
     fill
+}
+
+wiped_first_member() {
+    local old
+    use_tls; cluster 1 "${tls[@]}"
+    grow
     old=$(id_of 1)
     crash 1; rm -r m1.etcd
     initial_cluster 1; start 1
@@ -141,5 +146,38 @@ turned_off() {
     like "it names the remedy" 'auto-repair is off.*member replace' "$(tail -n 1 m3.log)"
 }
 
+# Two members start on the wrong directories, and the operator corrects that.
+corrected_directories() {
+    three
+    stop 1 2 3
+    launch 1 --data-dir wrong1; launch 2 --data-dir wrong2; await 1 2
+    launch 3; ended 3
+    like "the third member stops" 'two histories' "$(tail -n 3 m3.log)"
+    stop 1 2
+    launch 1; launch 2; await 1 2; start 3
+    whole
+}
+
+# The first member returns to the time when it was alone, so it commits without the others.
+rolled_back_sole_voter() {
+    use_tls; cluster 1 "${tls[@]}"
+    c put key value >/dev/null
+    stop 1; cp -a m1.etcd alone; start 1
+    grow
+    for _ in {1..10}; do c put key value >/dev/null; done
+    crash 1; rm -r m1.etcd; mv alone m1.etcd
+    launch 1; ended 1
+    like "it keeps its directory" 'two histories' "$(tail -n 3 m1.log)"
+}
+
+foreign_log() {
+    three
+    stop 3; cp -a m3.etcd/member/raft foreign; start 3
+    stop 2; rm -r m2.etcd
+    launch 2 --wal-dir foreign; ended 2
+    like "the member exits" 'the log belongs to another member' "$(tail -n 1 m2.log)"
+    same "the log stays" "" "$(find foreign -name quarantine)"
+}
+
 cases wiped_first_member running_member crash_without_damage restored_directory watched_repair \
-    all_damaged turned_off
+    all_damaged turned_off corrected_directories rolled_back_sole_voter foreign_log

@@ -27,7 +27,7 @@ pub(crate) const REPLACE: &str = "replace this member: run `mainstayctl member r
 pub(crate) const CHOOSE_HISTORY: &str = "There are two histories, and this directory may have the \
     only copy of some writes, so it is never replaced automatically. To keep the history of the \
     other members, move this data directory away and start again. To keep this one, stop the other \
-    members and start once with --force-new-cluster";
+    members, move their data away, and start once with --force-new-cluster";
 
 /// Formats an id as etcd does in logs and metrics.
 pub(crate) fn hex(id: mainstay_types::NodeId) -> String {

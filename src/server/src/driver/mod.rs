@@ -275,7 +275,13 @@ impl Driver {
         let is_damaged = storage.poisoned().is_some() && storage.damage().is_some();
         let finding = match (&reason, self.member.finding()) {
             // Only now is it certain that no client gets another write acknowledged.
-            (_, Some(Finding::Superseded)) if reader.has_writes() => Finding::Forked,
+            (_, Some(Finding::Superseded)) if reader.has_writes() => Finding::Disowned,
+            // A sole voter commits without the members that it has forgotten.
+            (_, Some(Finding::LostPromises))
+                if reader.has_writes() && reader.members().voters().eq([self.settings.id]) =>
+            {
+                Finding::Forked
+            }
             (_, Some(finding)) => finding,
             (StopReason::Failed(_), _) if is_damaged => Finding::Unusable,
             (StopReason::Removed, _) if reader.members().is_replaced(self.settings.id) => {
@@ -287,7 +293,7 @@ impl Driver {
         let text = reason.to_string();
         let recording = repairs.update(|record| record.note(finding, &text));
         match timeout(&self.runtime, STORE_TIMEOUT, recording).await {
-            _ if finding == Finding::Forked => {
+            _ if finding >= Finding::Disowned => {
                 StopReason::Failed(format!("{text}. {CHOOSE_HISTORY}"))
             }
             Ok(Ok(())) if repairs.is_automatic => StopReason::Repair(text),

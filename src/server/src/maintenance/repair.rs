@@ -60,10 +60,14 @@ fn judge(
     is_new: bool,
     peer: &DescribeResponse,
 ) -> Option<Finding> {
+    let (members, has_writes) = (local.reader().members(), local.reader().has_writes());
+    // An operator has given this peer up, for example with --force-new-cluster.
+    if members.is_removed(NodeId(peer.member_id)) {
+        return None;
+    }
     if peer.replaced_store_id == store_id {
         return Some(Finding::LostPromises);
     }
-    let (members, has_writes) = (local.reader().members(), local.reader().has_writes());
     let own = members.member(local.id())?;
     let is_stranger = |id, store_id| {
         store_id != 0 && members.store_of(NodeId(id)).is_some_and(|known| known != store_id)

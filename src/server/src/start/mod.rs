@@ -118,7 +118,10 @@ pub enum StartError {
     #[error(transparent)]
     Restore(#[from] raft::RestoreError),
     /// The directory is blank, and a cluster knows that this member has run before.
-    #[error("member {0:x} has already been bootstrapped, and its data directory is empty")]
+    #[error(
+        "member {0:x} has already been bootstrapped, and has no data. Check --data-dir. For a new \
+         cluster, stop all old members and delete this directory"
+    )]
     Known(u64),
     /// An earlier finding or a request keeps the member from using a part of its directory.
     #[error("{1}")]

@@ -122,7 +122,7 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
     if start.peer_urls().is_empty() {
         start.listen().await;
     }
-    let is_known = start.repairs.finding().is_some();
+    let is_known = start.repairs.finding().is_some() && !config.force_new_cluster;
     match config.initial_cluster_state {
         ClusterState::New => {
             // A discovery service rejects a member that has registered before.

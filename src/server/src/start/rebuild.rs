@@ -146,7 +146,7 @@ impl Recovery<'_> {
     }
 
     /// Reads the identity from the WAL. That takes long, so the attempts share the result.
-    fn identity(&mut self) -> Result<Identity, Obstacle> {
+    pub(super) fn identity(&mut self) -> Result<Identity, Obstacle> {
         if let Some(identity) = self.identity {
             return Ok(identity);
         }

@@ -46,6 +46,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// The most attempts of a repair before the member tries its own data again.
 const ATTEMPTS_MAX: u32 = 64;
 
+/// How often a disowned member asks its peers, which may start at the same time.
+const APPEALS: u32 = 4;
+
 /// A start, until it has a member.
 pub(super) struct Recovery<'a> {
     pub(super) config: &'a Config,
@@ -127,6 +130,9 @@ impl<'a> Recovery<'a> {
     /// Returns the member. It waits as long as a necessary repair may still become possible.
     pub(super) async fn run(mut self) -> Result<(Booted, Origin), StartError> {
         self.review_record().await;
+        if self.repairs.finding() == Some(Finding::Disowned) && self.is_known_again().await {
+            let _ = self.repairs.update(|record| record.finding = None).await;
+        }
         let Record { finding, reason, unfinished, .. } = self.repairs.record();
         if unfinished.is_some() {
             self.show(unfinished);
@@ -184,12 +190,25 @@ impl<'a> Recovery<'a> {
         }
     }
 
+    /// Tells whether a peer lists this directory. The peers may have run on the wrong ones.
+    async fn is_known_again(&mut self) -> bool {
+        let own = datadir::read_store_id(&*self.runtime.disk(), &self.repairs.paths).ok();
+        for _ in 0..APPEALS {
+            let Ok(peers) = self.survey(None).await else { break };
+            if peers.iter().flat_map(|(_, it)| &it.members).any(|it| Some(it.store_id) == own) {
+                return true;
+            }
+            self.runtime.sleep(PAUSE).await;
+        }
+        false
+    }
+
     /// Reads the member from the disk, and creates it first if there is none.
     async fn open(&mut self) -> Result<Booted, StartError> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
         let Record { finding, reason, .. } = self.repairs.record();
         match finding {
-            Some(Finding::Forked) => return Err(StartError::Forked(reason)),
+            Some(Finding::Disowned | Finding::Forked) => return Err(StartError::Forked(reason)),
             _ if !datadir::exists(disk, paths) => {
                 datadir::check_fresh(disk, paths)?;
                 let member = new_member(self).await?;

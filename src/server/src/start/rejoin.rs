@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use mainstay_config::texts;
 use mainstay_proto::internal::RejoinRequest;
 use mainstay_runtime::timeout;
 use mainstay_store::cluster::level;
@@ -26,7 +27,13 @@ impl Recovery<'_> {
     /// Makes one attempt to rejoin.
     pub(super) async fn rejoin(&mut self, reason: &str) -> Result<(), Obstacle> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
-        // A wrong --wal-dir may name the WAL of a running member.
+        let has_value =
+            !matches!(self.repairs.finding(), Some(Finding::Blank | Finding::Superseded));
+        let old_store_id = datadir::read_store_id(disk, paths).ok().filter(|_| has_value);
+        // A wrong --wal-dir may name the WAL of another member, which may even run.
+        let is_unnamed =
+            old_store_id.is_none() && self.repairs.finding() != Some(Finding::Superseded);
+        let owner = if is_unnamed { self.identity().ok() } else { None };
         let wal_lock = disk.lock(&paths.log.join("lock"))?;
         let peers = self.survey(None).await?;
         let Some((url, leader)) = peers.first().filter(|(_, it)| it.leader_id == it.member_id)
@@ -40,19 +47,29 @@ impl Recovery<'_> {
         }
         level::check("cluster", level, self.config.supported_level())
             .map_err(|error| Obstacle::Permanent(error.to_string()))?;
+        // After `member update`, --initial-cluster may still have the old URLs.
+        let find = |urls: Vec<String>| {
+            leader.members.iter().find(|it| urls.iter().any(|url| it.peer_urls.contains(url)))
+        };
+        let own =
+            find(self.own_urls()).or_else(|| find(texts(&self.config.initial_advertise_peer_urls)));
+        if let Some(owner) = owner
+            && (owner.cluster_id.0 != leader.cluster_id
+                || leader
+                    .members
+                    .iter()
+                    .any(|it| it.id == owner.id.0 && it.name != self.config.name))
+        {
+            return Err(Obstacle::Permanent("the log belongs to another member".to_owned()));
+        }
         // A disk that takes no writes would use up another id at each start.
         self.repairs.update(|_| ()).await?;
-        let has_value =
-            !matches!(self.repairs.finding(), Some(Finding::Blank | Finding::Superseded));
         let request = RejoinRequest {
             cluster_id: leader.cluster_id,
             name: self.config.name.clone(),
-            peer_urls: self.own_urls(),
+            peer_urls: own.map_or_else(|| self.own_urls(), |it| it.peer_urls.clone()),
             store_id: self.store_id,
-            old_store_id: datadir::read_store_id(disk, paths)
-                .ok()
-                .filter(|_| has_value)
-                .unwrap_or(0),
+            old_store_id: old_store_id.unwrap_or(0),
         };
         let id = self.ask_leader(url, request).await.map_err(|status| match status.code() {
             Code::FailedPrecondition => Obstacle::Permanent(status.message().to_owned()),

@@ -30,7 +30,9 @@ pub(super) fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
         }
     };
     let (action, source) = match &config.wal_dir {
-        _ if loss == Loss::Store || !has_store => ("restore a backup", "BACKUP".to_owned()),
+        _ if loss == Loss::Store || !has_store => {
+            ("restore a backup", "BACKUP --bump-revision 1000000000 --mark-compacted".to_owned())
+        }
         None => ("salvage the data", old),
         Some(wal) => ("salvage the data", format!("{old} --source-wal-dir {}", path(wal))),
     };

@@ -38,7 +38,7 @@ impl Presence {
         };
         let gone = |path: &Path| {
             let text = "its data was deleted or moved while the member was running; \
-                        put the original back, or replace this member";
+                        put the original back, or restart the member for its repair";
             io(path)(Error::new(ErrorKind::NotFound, text))
         };
         let Some(dir) = &current else { return Err(gone(&self.stores)) };

@@ -48,6 +48,8 @@ pub enum Finding {
     LostPromises,
     /// The cluster has another directory for this member, and this one holds nothing of value.
     Superseded,
+    /// The same, but this one has writes. It starts again only if a peer knows it after all.
+    Disowned,
     /// The directory has writes that its cluster lacks. Only an operator can choose a history.
     Forked,
 }
