@@ -1,14 +1,15 @@
 #!/usr/bin/env python3
 """A member without peers repairs a damaged index from its rows."""
 import glob
-import os
+import hashlib
 import pathlib
+import re
 
 from harness import Member, b64, check, dir, end
 
 flags, everything = ("--data-dir", f"{dir}/m"), {"key": b64("\0"), "range_end": b64("\0")}
 member = Member(*flags)
-keys = sorted(os.urandom(20).hex() for _ in range(1000))
+keys = [hashlib.sha1(str(number).encode()).hexdigest() for number in range(1000)]
 for at in range(0, len(keys), 100):
     puts = [{"request_put": {"key": b64(key), "value": b64(key * 20)}} for key in keys[at:at + 100]]
     member.post("kv/txn", {"success": puts})
@@ -19,11 +20,12 @@ member = Member(*flags)
 member.post("maintenance/defragment", {})
 member.stop()
 
-# The rows are compressed, so only the index has the end of a key in plain text.
-path, ending = pathlib.Path(*glob.glob(f"{dir}/m/member/store/*/data.mdb")), keys[500][10:].encode()
-content = path.read_bytes()
-check("the index has the key", ending in content)
-path.write_bytes(content.replace(ending, b"x" * len(ending)))
+# Only the index has the keys in their order.
+path = pathlib.Path(*glob.glob(f"{dir}/m/member/store/*/data.mdb"))
+first, second = (key[10:].encode() for key in sorted(keys)[500:502])
+content, count = re.subn(b"(?s)%b(?=.{,80}%b)" % (first, second), b"x" * 30, path.read_bytes())
+check("the index has the key", count > 0)
+path.write_bytes(content)
 
 member = Member(*flags)
 check("all keys are back", member.post("kv/range", everything)["kvs"] == expected)
