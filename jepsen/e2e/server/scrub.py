@@ -4,6 +4,7 @@ import glob
 import mmap
 import os
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -53,11 +54,15 @@ def damage(key):
     values[key] = os.urandom(3000)
     member.put(key, values[key])
     await_scrubs(3)
+    # Otherwise, this could also damage the files that a quick repair writes.
+    member.process.send_signal(signal.SIGSTOP)
+    damaged = files()
     with open(image, "r+b") as file, mmap.mmap(file.fileno(), 0) as sectors:
         for part in values[key][500:516], values[key][2500:2516]:
             while (at := sectors.find(part)) >= 0:
                 sectors[at] ^= 1
-    return files()
+    member.process.send_signal(signal.SIGCONT)
+    return damaged
 
 
 values = {}
