@@ -2,6 +2,7 @@
 //! object to an intact store. `STALE_COMMITS=100` makes the campaign longer.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mainstay_types::LeaseId;
@@ -78,10 +79,7 @@ fn judge(file: &[u8], world: &mut World) -> &'static str {
     };
     if at_start(&machine.reader()).is_err() {
         assert!(verify(&machine).is_err(), "the background verification misses it");
-        if machine.storage().verify_digest(Table::Leases, u64::MAX).is_err() {
-            assert!(Sender::new(&machine).next_chunk().is_none(), "stale leases are sent");
-            return "leases";
-        }
+
         let is_recent = at_start_within(&machine.reader(), 0).is_err();
         return if is_recent { "start of any store" } else { "start of a small store" };
     }
@@ -121,7 +119,7 @@ fn no_stale_page_causes_a_wrong_result() {
         verify(world.machine()).unwrap();
     }
     println!("{tally:#?}");
-    assert!(tally.contains_key("leases"), "{tally:?}");
+
     assert!(tally.contains_key("digest") && tally.contains_key("start of any store"), "{tally:?}");
 }
 
@@ -186,6 +184,27 @@ fn a_key_from_etcd_that_its_lease_does_not_list_is_no_damage() {
     let (row, _) = storage.view().read_table(Table::LeaseKeys).unwrap().remove(0);
     storage.maintenance(|txn| txn.delete(Table::LeaseKeys, &row)).unwrap();
     verify(world.machine()).unwrap();
+}
+
+#[test]
+fn no_snapshot_passes_on_a_stale_lease() {
+    let mut world = World::new();
+    let (id, path) = (LeaseId(0x1234_5678), world.dir.path().join("data.mdb"));
+    // Returns the place of the new row, and its bytes with their checksum.
+    let mut grant = |ttl| {
+        world.apply_op(Op::LeaseRevoke { id });
+        world.apply_op(Op::LeaseGrant { id, ttl });
+        settle(world.machine()).unwrap();
+        let (key, value) =
+            world.machine().storage().view().read_table(Table::Leases).unwrap().remove(0);
+        let (row, file) = ([key, value].concat(), std::fs::read(&path).unwrap());
+        let at = file.windows(row.len()).position(|it| it == row).unwrap();
+        (at as u64, file[at..at + row.len() + 4].to_vec())
+    };
+    let ((_, old), (at, _)) = (grant(60), grant(70));
+    std::fs::File::options().write(true).open(&path).unwrap().write_all_at(&old, at).unwrap();
+    assert!(world.machine().storage().view().read_table(Table::Leases).is_ok());
+    assert_eq!(Sender::new(world.machine()).next_chunk(), None);
 }
 
 #[test]
