@@ -281,7 +281,12 @@ fn a_discovered_member_that_lost_its_data_is_rejected() {
         let put = pb::PutRequest { key, value, ..Default::default() };
         client(&rt, &registry).put(put, None).await.expect("put");
         let address = registry.client_addresses()[0].to_string();
-        let flags = ["--discovery-token=t".to_owned(), format!("--discovery-endpoints={address}")];
+        // With repairs, the member would wait for a quorum that its one peer cannot have.
+        let flags = [
+            "--discovery-token=t".to_owned(),
+            format!("--discovery-endpoints={address}"),
+            "--auto-repair=false".to_owned(),
+        ];
         let member = |name| start(neighbour(dir.path(), name, &flags), rt.clone());
         // Both have the default name.
         let (one, two) = tokio::join!(member("1"), member("2"));
