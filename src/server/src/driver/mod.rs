@@ -384,7 +384,10 @@ impl Driver {
         // Stepping down is not enough, because the candidate may still need this member's vote.
         let follows =
             self.consensus.node().leader().is_some_and(|leader| leader != self.settings.id);
-        if self.release_at().is_some_and(|at| now >= at || follows) {
+        // A successor may lead before it knows that the removal is committed. If it is the last
+        // voter, it then needs this member's acknowledgement too.
+        let is_needless = || follows && self.consensus.node().conf_state().voters.len() > 1;
+        if self.release_at().is_some_and(|at| now >= at || is_needless()) {
             self.pending_requests.release_responses();
         }
         if !buggify!("driver_polls_leases_later") {
