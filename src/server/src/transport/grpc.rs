@@ -158,7 +158,7 @@ impl Inner {
         let (own, to_store_id) = (&self.own, self.inbox.store_of(to));
         wire::PeerHello {
             to_store_id: to_store_id.unwrap_or(0),
-            to_durable_index: to_store_id.map_or(0, |id| self.watermarks.of_peer(id)),
+            to_durable_index: to_store_id.map_or(0, |id| self.watermarks.of_peer(to, id)),
             cluster_id: own.cluster_id.0,
             member_id: own.member_id.0,
             to_member_id: to.0,
@@ -219,7 +219,7 @@ impl Inner {
     /// Passes a peer's batch on to the inbox.
     fn deliver(&self, hello: &wire::PeerHello, peer_metrics: &PeerMetrics, batch: wire::PeerBatch) {
         let from = NodeId(hello.member_id);
-        self.watermarks.note_peer(hello.store_id, batch.durable_index);
+        self.watermarks.note_peer(from, hello.store_id, batch.durable_index);
         peer_metrics.received_bytes.add_len(batch.encoded_len());
         let mut messages = Vec::with_capacity(batch.messages.len());
         for message in batch.messages {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mainstay_types::Index;
+use mainstay_types::{Index, NodeId};
 
 use super::grpc::lock;
 
@@ -20,8 +20,8 @@ pub(crate) struct Watermarks {
     /// The end of this member's WAL at its start.
     restored: AtomicU64,
     own: AtomicU64,
-    /// The highest watermark of each peer, by its store id.
-    peers: Mutex<BTreeMap<u64, u64>>,
+    /// The highest watermark of each peer, by its member id and its store id.
+    peers: Mutex<BTreeMap<(NodeId, u64), u64>>,
 }
 
 impl Watermarks {
@@ -39,14 +39,14 @@ impl Watermarks {
         self.own.load(Ordering::SeqCst)
     }
 
-    pub(super) fn note_peer(&self, store_id: u64, index: u64) {
+    pub(super) fn note_peer(&self, peer: NodeId, store_id: u64, index: u64) {
         let mut peers = lock(&self.peers);
-        let known = peers.entry(store_id).or_default();
+        let known = peers.entry((peer, store_id)).or_default();
         *known = index.max(*known);
     }
 
-    pub(super) fn of_peer(&self, store_id: u64) -> u64 {
-        lock(&self.peers).get(&store_id).copied().unwrap_or(0)
+    pub(super) fn of_peer(&self, peer: NodeId, store_id: u64) -> u64 {
+        lock(&self.peers).get(&(peer, store_id)).copied().unwrap_or(0)
     }
 
     /// Checks the watermark that a peer remembers of this member.
