@@ -147,7 +147,6 @@ impl Sender {
                     let storage = self.store.storage();
                     let verify = |table| storage.verify_digest(table, u64::MAX);
                     if let Err(damage) = SMALL_TABLES.into_iter().try_for_each(verify) {
-                        storage.report_damage(damage.clone());
                         storage.poison(damage);
                         self.cursor.stage = Stage::Done;
                         return None;
