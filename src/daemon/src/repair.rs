@@ -1,4 +1,4 @@
-//! What a repair needs from the process: a mark after a crash, and a new start.
+//! Marks a crash in the data directory, and restarts the process for a repair.
 
 use std::ffi::{CString, c_int};
 use std::io;

@@ -23,7 +23,7 @@ pub use status::NodeStatus;
 pub(crate) const REPLACE: &str = "replace this member: run `mainstayctl member replace ID`, and start it with empty directories and \
      the settings that this command prints";
 
-/// What an operator can do about a directory with writes that its cluster lacks.
+/// The remedy for a directory with writes that its cluster lacks.
 pub(crate) const CHOOSE_HISTORY: &str = "There are two histories, and this directory may have the \
     only copy of some writes, so it is never replaced automatically. To keep the history of the \
     other members, move this data directory away and start again. To keep this one, stop the other \

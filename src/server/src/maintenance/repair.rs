@@ -4,7 +4,7 @@
 //! Invariants:
 //! - A member that can still serve leaves only if a peer has an undamaged store, and the others
 //!   keep a quorum without it.
-//! - The word of a peer never makes a member give up a directory with writes.
+//! - A peer that merely rejects a directory with writes never makes the member give it up.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -69,13 +69,13 @@ fn judge(
         return Some(Finding::LostPromises);
     }
     let own = members.member(local.id())?;
-    let is_stranger = |id, store_id| {
+    let is_foreign = |id, store_id| {
         store_id != 0 && members.store_of(NodeId(id)).is_some_and(|known| known != store_id)
     };
-    let strangers = peer.members.iter().filter(|it| is_stranger(it.id, it.store_id)).count();
+    let foreign = peer.members.iter().filter(|it| is_foreign(it.id, it.store_id)).count();
     if peer.cluster_id == local.cluster_id().0
         && peer.leader_id != 0
-        && strangers > members.voters().count() / 2
+        && foreign > members.voters().count() / 2
     {
         // Most members have begun another history, so this one can never have a quorum again.
         return Some(Finding::Superseded);

@@ -1,4 +1,4 @@
-//! What the ports of a member do before the member can serve them.
+//! Serves the ports of a member until the member can do so itself.
 //!
 //! - The peer ports reject each call, and note who has called. So a member without data learns
 //!   where its cluster is, even if its flags name nobody.

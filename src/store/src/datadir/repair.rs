@@ -1,4 +1,4 @@
-//! What a member has found out about its own data, and the old data that a repair keeps.
+//! Records the findings about a member's data, and keeps the old data after a repair.
 //!
 //! The file `member/repair` has the [`Record`] in its first sector, and the crash mark after it.
 //! The file exists from the first start and is overwritten in place, so a full disk can take a
