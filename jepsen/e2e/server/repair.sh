@@ -179,5 +179,41 @@ foreign_log() {
     same "the log stays" "" "$(find foreign -name quarantine)"
 }
 
+# The third member keeps a new cluster from raising its format level, until it is wiped.
+new_cluster() {
+    use_tls; initial_cluster 1 2 3; cluster_flags=("${tls[@]}")
+    launch 1; launch 2; launch 3 --format-level-max=1; await 1 2 3
+    c put key value >/dev/null
+    like "the level is the first one" '"cluster_level":1' "$(c upgrade status -w json)"
+    crash 3; rm -r m3.etcd; start 3
+    whole
+}
+
+# The member has another peer URL than the one in --initial-cluster.
+moved_member() {
+    three
+    stop 3; peers[3]=https://$net.3:$spare_port
+    until_true 30 e member update "$(id_of 3)" --peer-urls "${peers[3]}" || die "member update"
+    rm -r m3.etcd/member/raft; start 3
+    whole
+}
+
+# The members that an operator has given up run again. They lack the later writes.
+forced_cluster() {
+    local id
+    three
+    id=$(id_of 1)
+    stop 1; start 1 --force-new-cluster
+    ended 2; ended 3
+    same "they do not stop the new cluster" OK "$(c put key later)"
+    stop 1; launch 2; launch 3; await 2 3
+    truncate -s 8192 m1.etcd/member/store/*/data.mdb; launch 1
+    soon "they are no source for a rebuild" 'no other member responds' cat m1.log
+    crash 1; rm -r m1.etcd/member/raft; launch 1
+    soon "nor for a rejoin" 'the repair of this member is waiting' cat m1.log
+    same "the directory stays" "$id" "$(at=2 id_of 1; find m1.etcd -name quarantine)"
+}
+
 cases wiped_first_member running_member crash_without_damage restored_directory watched_repair \
-    all_damaged turned_off corrected_directories rolled_back_sole_voter foreign_log
+    all_damaged turned_off corrected_directories rolled_back_sole_voter foreign_log new_cluster \
+    moved_member forced_cluster

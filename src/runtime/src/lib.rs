@@ -617,7 +617,8 @@ impl FileId {
             Err(error) => return Err(error),
         };
         Err(io::Error::other(format!(
-            "the file was {what} while the member was running; put the original back, or replace this member"
+            "the file was {what} while the member was running; put the original back, or \
+             restart the member for its repair"
         )))
     }
 }

@@ -12,6 +12,7 @@ use tracing::warn;
 
 use crate::common::{ServeError, hex};
 use crate::frontend::LocalMember;
+use crate::maintenance::first_level;
 use crate::transport::STORE_HEADER;
 use crate::transport::grpc::describe;
 
@@ -37,15 +38,18 @@ pub(super) async fn replace(
     if bound == Some(request.store_id) {
         return Ok(old.id);
     }
-    if membership.level() < level::SELF_HEALING {
-        return never("the format level of the cluster is too low");
-    }
+
     let owner = membership.owner_of(request.old_store_id);
     let is_own = owner.is_some_and(|owner| owner == old.id || membership.is_replaced(owner));
     if request.old_store_id != 0 && bound.is_some() && !is_own {
         return never("the cluster does not know this data directory, so it may be the only copy");
     }
     check_address(local, old, request.store_id).await?;
+    // A new cluster may have lost the member before it could raise its level.
+    first_level::attempt(local, Some(old.id)).await.map_err(later)?;
+    if local.reader().members().level() < level::SELF_HEALING {
+        return never("the format level of the cluster is too low");
+    }
     let new = NodeId(local.runtime().random_u64().max(1));
     let change = Change::Replace { old: old.id, new, store_id: request.store_id };
     local.cluster().change_members(&change, None, |_| Ok(())).await.map_err(later)?;

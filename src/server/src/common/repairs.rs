@@ -102,6 +102,15 @@ impl Repairs {
             .inspect_err(|error| error!(%error, "the file member/repair cannot be written"))
     }
 
+    /// Drops the finding of a crash or of damage, because the store has proved to be sound.
+    pub(crate) async fn clear_store_finding(&self) {
+        let is_remaining = |finding: &Finding| *finding > Finding::Damaged;
+        if self.finding().is_some() {
+            // After an error, the next start verifies the store again.
+            let _ = self.update(|it| it.finding = it.finding.filter(is_remaining)).await;
+        }
+    }
+
     /// Returns the reason why this member must not begin a repair by itself, if there is one.
     pub(crate) fn refusal(&self) -> Option<&'static str> {
         if !self.is_automatic {

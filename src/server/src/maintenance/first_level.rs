@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use mainstay_store::command::Op;
-use mainstay_types::FormatLevel;
+use mainstay_types::{FormatLevel, NodeId};
 
 use super::Periodic;
 use crate::common::ServeError;
@@ -25,18 +25,20 @@ pub(crate) async fn run(mut member: Periodic) {
         // One entry is enough, so the leader comes first. But its store may have come from a snapshot.
         if local.status().leader == Some(local.id()) || pause == PAUSE.1 {
             // `upgrade status` shows what is in the way.
-            let _ = attempt(&local).await;
+            let _ = attempt(&local, None).await;
         }
         pause = (pause * 2).min(PAUSE.1);
     }
 }
 
-/// Raises the cluster to the level of this member's store, if that is higher.
-pub(crate) async fn attempt(local: &LocalMember) -> Result<(), ServeError> {
+/// Raises the cluster to the level of this member's store, if that is higher. A member that has
+/// `lost` its data is not asked, because it rejoins only with a release that supports the level.
+pub(crate) async fn attempt(local: &LocalMember, lost: Option<NodeId>) -> Result<(), ServeError> {
     let Some(level) = due(local) else { return Ok(()) };
     // A member that lags may not know all members.
     local.read_barrier().await?;
-    let status = UpgradeStatus::ask(local).await;
+    let mut status = UpgradeStatus::ask(local).await;
+    status.members.retain(|member| Some(member.id) != lost);
     status.check(level)?;
     if is_new(&status, level) {
         local.propose(Op::FormatLevelSet { level }).await?;

@@ -102,26 +102,24 @@ fn judge(
 /// Records damage in the store, and stops this member for its rebuild as soon as that is safe.
 pub(crate) async fn watch_damage(mut member: Periodic) {
     let runtime = member.runtime().clone();
-    let has_failed = member.now().is_some_and(|local| local.repairs().finding().is_some());
+    let has_failed =
+        member.now().is_some_and(|local| local.repairs().finding() == Some(Finding::Damaged));
     let earliest = runtime.now() + if has_failed { RETRY_AFTER } else { Duration::ZERO };
-    let mut pause = INTERVAL;
+    let (mut pause, mut is_noted) = (INTERVAL, false);
     while let Some(local) = member.after(pause).await {
         let repairs = local.repairs();
         let Some(damage) = local.reader().store().storage().damage().map(|it| it.to_string())
         else {
-            if repairs.finding() == Some(Finding::Damaged) {
+            if std::mem::take(&mut is_noted) {
                 info!("a snapshot has replaced the damaged store");
-                let _ = repairs
-                    .update(|it| {
-                        it.finding.take_if(|it| *it == Finding::Damaged);
-                    })
-                    .await;
+                repairs.clear_store_finding().await;
                 repairs.show(None);
             }
             continue;
         };
         let reason = format!("the store is damaged: {damage}");
-        if repairs.finding().is_none() {
+        is_noted = true;
+        if repairs.finding() < Some(Finding::Damaged) {
             // After an error, the driver tries again when it stops.
             let _ = repairs.update(|record| record.note(Finding::Damaged, &reason)).await;
         }

@@ -61,21 +61,15 @@ pub(crate) struct Scrubber {
     /// The file with the [`Progress`].
     path: PathBuf,
     interval: Option<Duration>,
-    repairs: bool,
     /// Whether an error has kept the current scrub from reading something.
     has_gaps: bool,
 }
 
 impl Scrubber {
     /// Makes the scrubber of the directory `dir`. Without an interval, it only verifies once.
-    pub(crate) fn new(
-        member: Periodic,
-        dir: &Path,
-        interval: Option<Duration>,
-        repairs: bool,
-    ) -> Self {
+    pub(crate) fn new(member: Periodic, dir: &Path, interval: Option<Duration>) -> Self {
         let worker = member.runtime().worker("scrub");
-        Self { member, worker, path: dir.join("scrub"), interval, repairs, has_gaps: false }
+        Self { member, worker, path: dir.join("scrub"), interval, has_gaps: false }
     }
 
     /// Scrubs whenever that is due, for as long as the member runs.
@@ -130,7 +124,9 @@ impl Scrubber {
             }
             self.member.now()?.metrics().scrubs.wal_findings.inc();
             // The member would stop if the new segment did not fit.
-            if self.repairs && !self.member.now()?.disk_space().is_short() {
+            if self.member.now()?.repairs().is_automatic
+                && !self.member.now()?.disk_space().is_short()
+            {
                 warn!(%damage, "the scrub found damage in the log, and replaces the segment");
                 self.replace_segment(number).await?;
                 self.count_repair(&damage.to_string()).await?;
@@ -226,7 +222,7 @@ impl Scrubber {
         local.metrics().scrubs.store_findings.inc();
         // NB: Without the cached bytes, a defragmentation would end the process with SIGBUS.
         if flaw.cached.is_some() {
-            if !self.repairs {
+            if !local.repairs().is_automatic {
                 error!(
                     damage,
                     "the scrub found damage in the store; defragment it before a restart"
@@ -262,7 +258,13 @@ impl Scrubber {
             (step, verification) = self.paced(pause_factor, 0, work).await?;
             match step {
                 Ok(false) => {}
-                Ok(true) => break,
+                Ok(true) => {
+                    let repairs = self.member.now()?.repairs().clone();
+                    if self.storage()?.damage().is_none() {
+                        repairs.clear_store_finding().await;
+                    }
+                    break;
+                }
                 Err(damage) => {
                     self.member.now()?.metrics().scrubs.store_findings.inc();
                     self.storage()?.report_damage(damage);

@@ -432,7 +432,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
             publish(&config, &local, store_id).await;
             if local.reader().members().members().count() == 1 {
                 // Nobody has to be asked. After an error, the task below tries again.
-                let _ = first_level::attempt(&local).await;
+                let _ = first_level::attempt(&local, None).await;
             }
             recovery::finish(&local).await;
             Ok::<(), StartError>(())
@@ -519,12 +519,7 @@ fn start_maintenance(
         let rename = log_folder::run(Periodic::new(local), paths.member.clone());
         drop(runtime.spawn(Executor::Serve, "log-folder", rename));
     }
-    let scrubber = Scrubber::new(
-        Periodic::new(local),
-        &paths.member,
-        config.scrub_interval,
-        config.auto_repair,
-    );
+    let scrubber = Scrubber::new(Periodic::new(local), &paths.member, config.scrub_interval);
     drop(runtime.spawn(Executor::Serve, "scrub", scrubber.run()));
     if config.auto_defrag {
         drop(runtime.spawn(Executor::Serve, "auto-defrag", auto_defrag::run(Periodic::new(local))));
@@ -691,7 +686,15 @@ async fn boot(recovery: Recovery<'_>, tls: &Certificates) -> Result<(Booted, Ori
     let (mut booted, origin) = recovery.run().await?;
     log_members(&booted, origin);
     if origin != Origin::New && config.force_new_cluster {
+        let before = booted.machine.reader().members();
         stand_alone(&mut booted)?;
+        let after = booted.machine.reader().members();
+        let mut removed = before.voters().filter(|id| after.is_removed(*id));
+        let abandoned = std::array::from_fn(|_| removed.next().map_or(0, |id| id.0));
+        if abandoned[0] != 0 {
+            // The log reports an error, and the operator needs the cluster in any case.
+            let _ = repairs.update(|record| record.abandoned = abandoned).await;
+        }
     }
     let membership = booted.machine.reader().members();
     if membership.is_removed(booted.id) {

@@ -48,6 +48,11 @@ const ATTEMPTS_MAX: u32 = 64;
 
 /// How often a disowned member asks its peers, which may start at the same time.
 const APPEALS: u32 = 4;
+/// The most URLs that a start collects. Anybody on the peer port can name further ones.
+const HEARD_MAX: usize = 128;
+/// How long a start verifies a store that may be usable. A supervisor would kill a longer start
+/// again and again, so the scrubber does the rest while the member serves.
+const VERIFY_TIME: Duration = Duration::from_secs(5);
 
 /// A start, until it has a member.
 pub(super) struct Recovery<'a> {
@@ -247,20 +252,24 @@ impl<'a> Recovery<'a> {
         Ok(booted)
     }
 
-    /// Checks the whole store, and drops the finding if it is sound.
+    /// Verifies the store, and drops the finding if all of it is sound.
     async fn verify(&mut self, reader: Reader) -> Result<(), StartError> {
         info!(reason = self.repairs.record().reason, "verifying the store");
         self.show(None);
         let mut verification = Verification::new(&reader);
+        let (finding, deadline) = (self.repairs.finding(), self.runtime.now() + VERIFY_TIME);
         let damage = loop {
             match verification.step() {
+                Ok(false) if finding < Some(Finding::Unusable) && self.runtime.now() > deadline => {
+                    return Ok(());
+                }
                 Ok(false) => mainstay_runtime::yield_now().await,
                 Ok(true) => break None,
                 Err(damage) => break Some(format!("the store is damaged: {damage}")),
             }
         };
         let is_unusable = reader.store().storage().poisoned().is_some();
-        match (damage, self.repairs.finding()) {
+        match (damage, finding) {
             (Some(reason), finding) if is_unusable || finding == Some(Finding::Unusable) => {
                 return Err(StartError::Recorded(Loss::Store, reason));
             }
@@ -360,6 +369,10 @@ impl<'a> Recovery<'a> {
 
     /// Returns the URLs of all peers that this start has heard of.
     pub(super) fn peer_urls(&mut self) -> Vec<String> {
+        if self.heard.len() > HEARD_MAX {
+            // The real peers call again.
+            self.heard.clear();
+        }
         self.heard.extend(self.repairs.take_callers());
         let own = [self.own_urls(), texts(self.config.initial_self().unwrap_or_default())].concat();
         self.named.union(&self.heard).filter(|url| !own.contains(url)).cloned().collect()
@@ -400,6 +413,8 @@ impl<'a> Recovery<'a> {
             join_all(urls.iter().map(|url| describe(self.runtime, url, tls, subject))).await;
         let mut peers: Vec<_> =
             urls.into_iter().zip(responses).filter_map(|(url, it)| Some((url, it.ok()?))).collect();
+        let abandoned = self.repairs.record().abandoned;
+        peers.retain(|(_, peer)| !peer.members.iter().any(|it| abandoned.contains(&it.id)));
         peers.sort_by_key(|(_, it)| (it.leader_id != it.member_id, u64::MAX - it.applied_index));
         let members = peers.iter().flat_map(|(_, peer)| &peer.members);
         self.heard.extend(members.flat_map(|member| member.peer_urls.clone()));

@@ -41,7 +41,7 @@ impl Recovery<'_> {
             let why = "the other members have no quorum, so they may lack acknowledged writes";
             return Err(Obstacle::Temporary(why.to_owned()));
         };
-        let level = FormatLevel::new(leader.cluster_level);
+        let level = FormatLevel::new(leader.cluster_level.max(leader.store_level));
         if level < level::SELF_HEALING {
             return Err(Obstacle::Permanent(format!("the cluster still has format level {level}")));
         }

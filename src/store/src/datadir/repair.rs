@@ -29,7 +29,7 @@ const RECORD_BYTES: usize = 512;
 pub const CRASH_MARK_OFFSET: u64 = RECORD_BYTES as u64;
 
 /// A longer reason is cut off, so that the record always fits its sector.
-const REASON_CHARS_MAX: usize = 220;
+const REASON_CHARS_MAX: usize = 180;
 
 /// What is wrong with a data directory. A later variant overrides an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -97,6 +97,9 @@ pub struct Record {
     pub times: [u64; 3],
     /// The log index of the last received copy of the state that all voters have agreed with.
     pub confirmed: u64,
+    /// The ids of some members that `--force-new-cluster` has removed, or 0. A cluster that still
+    /// has one of them lacks the later writes, so it is no source for a repair.
+    pub abandoned: [u64; 4],
 }
 
 impl Record {
@@ -237,6 +240,7 @@ mod tests {
             counts: [u32::MAX; 4],
             times: [u64::MAX; 3],
             confirmed: u64::MAX,
+            abandoned: [u64::MAX; 4],
         };
         record.write(&disk, &paths).expect("written");
         let reason = "x".repeat(REASON_CHARS_MAX);

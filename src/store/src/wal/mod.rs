@@ -543,7 +543,7 @@ impl Wal {
     fn check_header(&self) -> Result<(), WalError> {
         let mut magic = [0; 8];
         if self.current.file.read_at(&mut magic, 0).is_ok() && magic == [0; 8] {
-            let text = "the file was emptied while the member was running; replace this member";
+            let text = "the file was emptied while the member was running; restart the member";
             return Err(io::Error::other(text)).at(&self.current.path);
         }
         Ok(())
