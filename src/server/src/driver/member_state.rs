@@ -5,7 +5,7 @@
 //! Invariants:
 //! - After a failed write to the log or the store, the member stops, because only a restart can find out what is on
 //!   disk. The first failure is the reason that it reports.
-//! - A removed member keeps running for a while ([`REMOVED_LINGER`]), and never longer.
+//! - A removed member keeps running for a while ([`REMOVED_LINGER`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub(super) struct MemberState {
     is_corrupt: bool,
     /// When this member last learned of a new leader.
     leader_since: Option<Instant>,
-    /// When this member learned of its removal.
+    /// When the time begins for which a removed member keeps running.
     removed: Option<Instant>,
     failed: Option<StopReason>,
     /// What the failure says about this member's data.
@@ -123,15 +123,15 @@ impl MemberState {
         }
     }
 
-    /// Remembers the removal of this member, which then keeps running for [`REMOVED_LINGER`].
+    /// Remembers the removal of this member, which runs for [`REMOVED_LINGER`] after `from`.
     ///
     /// NB: If a leader removes itself, it may be the only member that knows that the removal is committed. The
     /// other member of a cluster of two cannot find this out alone. So the leader must not stop before it has told
     /// the others.
-    pub(super) fn removed(&mut self, now: Instant) {
+    pub(super) fn removed(&mut self, from: Instant) {
         if self.removed.is_none() {
             info!("this member was removed from the cluster");
-            self.removed = Some(now);
+            self.removed = Some(from);
         }
     }
 

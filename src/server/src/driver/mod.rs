@@ -866,7 +866,12 @@ Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
         let (own, transport) = (self.settings.id, self.consensus.transport());
         transport.set_peers(peer_addresses(&members, own));
         if members.is_removed(own) {
-            self.member.removed(self.runtime.now());
+            // After a crash of both, the last voter may have forgotten that the removal is
+            // committed. Without a leader, it learns that only from its next campaign.
+            let is_needed =
+                members.voters().count() == 1 && self.consensus.node().leader().is_none();
+            let ticks = if is_needed { 2 * self.settings.election_ticks } else { 0 };
+            self.member.removed(self.runtime.now() + self.settings.heartbeat_interval * ticks);
         }
     }
 
