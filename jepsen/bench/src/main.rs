@@ -20,6 +20,7 @@ mod neighbours;
 mod nodes;
 mod pauses;
 mod relay;
+mod repairs;
 mod space;
 mod store;
 mod subject;
@@ -42,6 +43,7 @@ use load::{Done, has_light_client};
 use neighbours::NEIGHBOUR_CASE;
 use nodes::NODE_CASE;
 use pauses::PAUSE_CASE;
+use repairs::{REPAIR_CASE, SCRUB_CASE};
 use space::SPACE_CASE;
 use subject::Subject;
 use volumes::{Profile, VOLUME_CASE, Values};
@@ -105,7 +107,7 @@ struct Options {
     /// The events.bin of jepsen/bench/corpus/record.sh. Without it, Kubernetes objects are generated.
     #[arg(long)]
     corpus: Option<PathBuf>,
-    /// Megabytes of objects in the large store.
+    /// Megabytes of objects in the large store, and of random values in the repaired one.
     #[arg(long, default_value_t = 1_000)]
     large_megabytes: u64,
     /// The memory limit of each Mainstay member with the large store.
@@ -231,6 +233,8 @@ impl Bench {
             PAUSE_CASE,
             NODE_CASE,
             LINK_CASE,
+            REPAIR_CASE,
+            SCRUB_CASE,
         ];
         if !self.is_only_of(&["3 members"]) && !self.is_only_of(&others) {
             let ours =
@@ -264,6 +268,8 @@ impl Bench {
         }
         self.nodes(directory).await?;
         self.links(directory).await?;
+        self.repairs(directory).await?;
+        self.scrub(directory).await?;
         let only = self.options.only.as_deref().unwrap_or_default();
         ensure!(!self.rows.is_empty(), "no case whose name contains {only:?} was measured");
         Ok(())

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use harness::Endpoint;
 use mainstay_proto::etcdserverpb as pb;
 
@@ -30,11 +30,11 @@ pub(super) const VOLUME_CASE: &str = "volume";
 const HEADING: &str = "| updates | rate ours | etcd | × | p99 ms ours | etcd | KB per put ours | etcd | writes per put ours | etcd | errors ours | etcd |\n|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|";
 
 /// The bandwidth of an AWS gp3 volume by default.
-const BYTES_PER_SECOND: u64 = 125_000_000;
+pub(super) const BYTES_PER_SECOND: u64 = 125_000_000;
 /// A disk with slow syncs takes writes only after pauses of this length.
 const SLOW_SYNC: Duration = Duration::from_millis(10);
 /// The size of a random value.
-const VALUE_BYTES: usize = 500;
+pub(super) const VALUE_BYTES: usize = 500;
 /// The largest object that fits into a request of [`Wire`].
 const OBJECT_BYTES_MAX: usize = 16_000;
 /// The time between two compactions, unless the load is short.
@@ -282,6 +282,21 @@ async fn compact_meanwhile(subject: &Subject, time: Duration) -> Result<u64> {
         }
     }
     Ok(errors)
+}
+
+/// Fills a store for [`random_updates`].
+pub(super) async fn random_keys(subject: &Subject, keys: u64) -> Result<()> {
+    let data = Data { keys, objects: None };
+    subject.load((0..keys).map(|number| data.write(number))).await
+}
+
+/// Updates 200 keys a second. Each update must succeed.
+pub(super) async fn random_updates(subject: &Subject, keys: u64, time: Duration) -> Result<Done> {
+    let data = Arc::new(Data { keys, objects: None });
+    let load = updates(subject.plans[0].endpoint.clone(), data, 200, 200, time);
+    let (done, errors) = within(time + Duration::from_secs(120), load).await?;
+    ensure!(errors == 0, "{errors} updates have failed");
+    Ok(done)
 }
 
 /// Updates random keys at a rate, or as fast as possible if that is 0. Also returns the number of errors.

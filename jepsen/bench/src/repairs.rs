@@ -1,0 +1,124 @@
+//! Measures how long a repair takes, and what a scrub costs. etcd has neither. This needs root.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use super::Bench;
+use super::cgroup::Cgroup;
+use super::disks::Disk;
+use super::load::Done;
+use super::subject::Subject;
+use super::volumes::{BYTES_PER_SECOND, VALUE_BYTES, random_keys, random_updates};
+
+/// The names of the cases, for `--only`.
+pub(super) const REPAIR_CASE: &str = "repair";
+pub(super) const SCRUB_CASE: &str = "scrub";
+
+/// The memory of the repaired member, including its page cache.
+const MEMORY_BYTES: u64 = 256_000_000;
+/// The pace of a scrub does not depend on the store's size, so a small one shows all its phases.
+const SCRUB_KEYS: u64 = 40_000;
+/// The most reads per second of a scrub. A volume has one limit for reads and writes, and a cgroup
+/// has two. So the member that scrubs gets this many writes less.
+const SCRUB_IOPS: u64 = 5;
+const START_LIMIT: Duration = Duration::from_secs(600);
+/// The time of one part of a load.
+const SLICE: Duration = Duration::from_secs(2);
+
+impl Bench {
+    /// Returns the cgroup of a case, unless the case is unwanted or impossible.
+    fn group_for(&mut self, case: &str, make: fn() -> Result<Cgroup>) -> Option<Cgroup> {
+        let group = self.wants(case).then(make)?;
+        group.map_err(|error| self.notes.push(format!("SKIPPED: {case}, because {error:#}"))).ok()
+    }
+
+    /// Lets a follower lose its store and then its whole directory, while clients write.
+    pub(super) async fn repairs(&mut self, directory: &Path) -> Result<()> {
+        const HEADING: &str = "| repair in 256 MB | keys | store MB | seconds until ready | \
+            p99 ms of updates |\n|---|--:|--:|--:|--:|";
+        let Some(group) = self.group_for(REPAIR_CASE, || Cgroup::with_memory(MEMORY_BYTES)) else {
+            return Ok(());
+        };
+        let own = directory.join(REPAIR_CASE);
+        let mut subject = Subject::cluster(&self.options.server, &own).await?;
+        let keys = self.options.large_megabytes * 1_000_000 / VALUE_BYTES as u64;
+        random_keys(&subject, keys).await?;
+        let megabytes = subject.status().await?.db_size_in_use / 1_000_000;
+        subject.plans[1].launcher = group.launcher();
+        for (repair, lost) in [("rebuild", "data/member/store"), ("rejoin", "data")] {
+            subject.processes[1].kill();
+            fs::remove_dir_all(subject.plans[1].log.with_file_name(lost))?;
+            let mut done = Done::default();
+            let (process, took) = tokio::select! {
+                biased;
+                started = subject.plans[1].start_and_wait(START_LIMIT) => started?,
+                failed = update_until(&subject, keys, &mut done, || false) => return failed,
+            };
+            subject.processes[1] = process;
+            let (took, p99) = (took.as_secs_f64(), p99_ms(&done));
+            self.report(
+                HEADING,
+                format!("| {repair} | {keys} | {megabytes} | {took:.1} | {p99:.1} |"),
+            );
+        }
+        drop(subject);
+        Ok(fs::remove_dir_all(own)?)
+    }
+
+    /// Loads two servers at the same time, while the first one does a whole daily scrub.
+    pub(super) async fn scrub(&mut self, directory: &Path) -> Result<()> {
+        const HEADING: &str = "| scrub at 500 IOPS | updates | p99 ms with a scrub | without | \
+            change |\n|---|--:|--:|--:|--:|";
+        let Some(group) = self.group_for(SCRUB_CASE, Cgroup::for_disks) else { return Ok(()) };
+        let start = async |name: &str, iops| {
+            let own = directory.join(name);
+            let disk = Disk::mount(&own.join("disk.img"), &own.join("data"), 4 << 30)?;
+            let subject = Subject::start(&self.options.server, &own, 1, &group.launcher()).await?;
+            random_keys(&subject, SCRUB_KEYS).await?;
+            group.limit_writes(&disk.device, Some([iops, BYTES_PER_SECOND]))?;
+            anyhow::Ok((subject, disk))
+        };
+        let mut both = [start("scrubbed", 500 - SCRUB_IOPS).await?, start("control", 500).await?];
+        // This file says that the last scrub was in 1970, and a complete one changes its start.
+        let progress = both[0].0.directory.join("data/member/scrub");
+        fs::write(&progress, [0; 24])?;
+        for (subject, _) in &mut both {
+            subject.restart(START_LIMIT).await?;
+        }
+        // A member first looks at the time after ten seconds.
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let has_ended = || !fs::read(&progress).is_ok_and(|it| it.starts_with(&[0; 8]));
+        let (mut with, mut without) = Default::default();
+        tokio::try_join!(
+            update_until(&both[0].0, SCRUB_KEYS, &mut with, has_ended),
+            update_until(&both[1].0, SCRUB_KEYS, &mut without, has_ended),
+        )?;
+        let (count, with, without) = (with.latencies.len(), p99_ms(&with), p99_ms(&without));
+        ensure!(count > 0, "the scrub has ended before the load began");
+        let change = 100.0 * (with / without - 1.0);
+        let row = format!("| 200 a second | {count} | {with:.1} | {without:.1} | {change:+.0} % |");
+        self.report(HEADING, row);
+        Ok(())
+    }
+}
+
+/// Adds the latencies of updates to `done`, until a condition holds.
+async fn update_until(
+    subject: &Subject,
+    keys: u64,
+    done: &mut Done,
+    has_ended: impl Fn() -> bool,
+) -> Result<()> {
+    while !has_ended() {
+        done.latencies.extend(random_updates(subject, keys, SLICE).await?.latencies);
+        done.latencies.sort();
+    }
+    Ok(())
+}
+
+fn p99_ms(done: &Done) -> f64 {
+    f64::from(done.percentile(0.99)) / 1e3
+}
