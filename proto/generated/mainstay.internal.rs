@@ -535,17 +535,21 @@ pub struct DescribeResponse {
     /// Whether the store still has data of a lower level.
     #[prost(bool, tag = "11")]
     pub is_converting: bool,
-    /// Whether the subject of the request was removed, and its data directory if a rejoin did that.
+    /// Whether the subject of the request was removed.
     #[prost(bool, tag = "12")]
     pub is_subject_removed: bool,
-    #[prost(uint64, tag = "13")]
-    pub replaced_store_id: u64,
+    /// The members that a rejoin has replaced. They have only their `id` and their `store_id`.
+    #[prost(message, repeated, tag = "13")]
+    pub replaced: ::prost::alloc::vec::Vec<PeerMember>,
     /// Whether this member's data is known to be damaged or wrong.
     #[prost(bool, tag = "14")]
     pub is_damaged: bool,
     /// Whether this member is about to stop for its rebuild.
     #[prost(bool, tag = "15")]
     pub is_leaving: bool,
+    /// A hash of this member's --initial-cluster-token.
+    #[prost(uint64, tag = "16")]
+    pub token_hash: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerMember {

@@ -77,6 +77,13 @@ crash_without_damage() {
     whole
 }
 
+restore() {
+    rm -r "m$1.etcd"
+    "$mainstayutl" snapshot restore backup.db --name "m$1" --data-dir "m$1.etcd" "${@:2}" \
+        --initial-cluster "$initial" --initial-advertise-peer-urls "${peers[$1]}" 2>restore.log
+    launch "$1"
+}
+
 # An operator restores one member after the other, with the old flags.
 restored_directory() {
     local old id
@@ -84,12 +91,6 @@ restored_directory() {
     old=$(id_of 3)
     c snapshot save backup.db >/dev/null 2>&1
     c put key unwanted >/dev/null
-    restore() {
-        rm -r "m$1.etcd"
-        "$mainstayutl" snapshot restore backup.db --name "m$1" --data-dir "m$1.etcd" \
-            --initial-cluster "$initial" --initial-advertise-peer-urls "${peers[$1]}" 2>restore.log
-        launch "$1"
-    }
     stop 3; restore 3
     sleep 10
     same "the member does not rejoin" "$old" "$(id_of 3)"
@@ -214,6 +215,45 @@ forced_cluster() {
     same "the directory stays" "$id" "$(at=2 id_of 1; find m1.etcd -name quarantine)"
 }
 
+# The ids of the cluster come from another token than the one in the flags.
+restored_with_another_token() {
+    local id
+    three --initial-cluster-token own
+    c snapshot save backup.db >/dev/null 2>&1
+    stop 1 2 3
+    for id in 1 2 3; do restore $id --initial-cluster-token restored; done
+    await 1 2 3
+    crash 3; rm -r m3.etcd; start 3
+    whole
+}
+
+# The volume of the store is missing for one start, and that of the WAL is not.
+one_volume_returns() {
+    three
+    stop 3; mv m3.etcd/member/raft wal; mv m3.etcd volume
+    start 3 --wal-dir wal
+    stop 3; rm -r m3.etcd; mv volume m3.etcd
+    start 3 --wal-dir wal
+    whole
+}
+
+# The file of the store can be read, but no write to it becomes durable.
+unwritable_store() {
+    local through earlier
+    needs "an unwritable store" strace || return
+    three
+    stop 3
+    through="strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync"
+    through+=" -e inject=fdatasync:error=EIO -P $(realpath m3.etcd/member/store/*/data.mdb)"
+    for earlier in 0 1; do
+        launch 3; ended 3
+        same "no repair follows $earlier failures" "" "$(find m3.etcd -name quarantine)"
+    done
+    start 3
+    same "the second failure causes a rebuild" 1 "$(repairs 3 rebuild)"
+    whole
+}
+
 cases wiped_first_member running_member crash_without_damage restored_directory watched_repair \
     all_damaged turned_off corrected_directories rolled_back_sole_voter foreign_log new_cluster \
-    moved_member forced_cluster
+    moved_member forced_cluster restored_with_another_token one_volume_returns unwritable_store

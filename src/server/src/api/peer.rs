@@ -117,6 +117,11 @@ impl Peer for PeerApi {
             is_learner: member.learner,
             store_id: membership.store_of(member.id).unwrap_or(0),
         });
+        let replaced = membership.replaced().map(|(id, store_id)| wire::PeerMember {
+            id: id.0,
+            store_id,
+            ..Default::default()
+        });
         Ok(Response::new(wire::DescribeResponse {
             cluster_id: self.local.cluster_id().0,
             member_id: self.local.id().0,
@@ -130,10 +135,8 @@ impl Peer for PeerApi {
             store_level: levels.store.get(),
             is_converting: levels.is_converting,
             is_subject_removed: membership.is_removed(subject),
-            replaced_store_id: membership
-                .store_of(subject)
-                .filter(|_| membership.is_removed(subject))
-                .unwrap_or(0),
+            replaced: replaced.collect(),
+            token_hash: self.local.limits().token_hash,
             is_damaged: self.local.is_damaged(),
             is_leaving: self.local.repairs().is_leaving.load(Ordering::SeqCst),
         }))

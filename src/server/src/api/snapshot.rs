@@ -259,6 +259,11 @@ impl Arrival {
             }
             IncomingError::NoSpace(free) => {
                 warn!(free, "the disk has no space for a snapshot from the leader");
+                let repairs = self.target.local.repairs();
+                if let Some(progress) = repairs.progress() {
+                    let obstacle = "the disk has no space for a second store";
+                    repairs.show_obstacle(progress.repair, obstacle, &error.to_string());
+                }
                 // The leader tries again as soon as it has the response.
                 self.target.local.runtime().sleep(NO_SPACE_PAUSE).await;
             }

@@ -284,6 +284,16 @@ impl Driver {
             }
             (_, Some(finding)) => finding,
             (StopReason::Failed(_), _) if is_damaged => Finding::Unusable,
+            (StopReason::Failed(text), _)
+                if storage.poisoned().is_some() && !self.settings.disk_space.is_short() =>
+            {
+                self.member.close_barrier();
+                let now = self.runtime.wall().as_secs();
+                let recording = repairs.update(|record| record.note_failed_write(text, now));
+                // The log reports an error, and the member stops in any case.
+                let _ = timeout(&self.runtime, STORE_TIMEOUT, recording).await;
+                return reason;
+            }
             (StopReason::Removed, _) if reader.members().is_replaced(self.settings.id) => {
                 Finding::LostPromises
             }

@@ -24,6 +24,8 @@ pub struct Limits {
     pub supported_level: FormatLevel,
     /// The format level at which this member was created, as far as its store does not show it.
     pub first_level: FormatLevel,
+    /// A hash of `--initial-cluster-token`.
+    pub token_hash: u64,
     /// The maximum number of learners.
     pub learners_max: u32,
     /// True if membership changes that endanger the quorum are rejected.

@@ -65,7 +65,7 @@ fn judge(
     if members.is_removed(NodeId(peer.member_id)) {
         return None;
     }
-    if peer.replaced_store_id == store_id {
+    if peer.replaced.iter().any(|it| it.store_id == store_id) {
         return Some(Finding::LostPromises);
     }
     let own = members.member(local.id())?;

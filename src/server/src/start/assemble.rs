@@ -8,6 +8,7 @@ use mainstay_budget::Budget;
 use mainstay_config::{Config, Feature, texts};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Executor, Lock, Runtime, latest};
+use mainstay_store::cluster::identity::token_hash;
 use mainstay_store::command::Rejection;
 use mainstay_store::datadir::{self, Booted};
 use mainstay_store::lease::ClockOptions;
@@ -117,6 +118,7 @@ pub(super) fn assemble(
         entry_bytes_max,
         txn_ops_max: config.max_txn_ops,
         supported_level: config.supported_level(),
+        token_hash: token_hash(&config.initial_cluster_token),
         first_level: datadir::first_level(&*runtime.disk(), paths).min(config.supported_level()),
         learners_max: u32::try_from(config.max_learners).unwrap_or(u32::MAX),
         strict_reconfig: config.strict_reconfig_check,

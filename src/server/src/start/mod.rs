@@ -120,7 +120,7 @@ pub enum StartError {
     /// The directory is blank, and a cluster knows that this member has run before.
     #[error(
         "member {0:x} has already been bootstrapped, and has no data. Check --data-dir. For a new \
-         cluster, stop all old members and delete this directory"
+         cluster, stop all members and delete all their directories"
     )]
     Known(u64),
     /// An earlier finding or a request keeps the member from using a part of its directory.

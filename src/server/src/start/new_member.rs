@@ -18,9 +18,9 @@
 //! cluster. A bootstrapping member cannot always tell. etcd bootstraps the new cluster at once. So the new cluster serves an
 //! empty store as soon as it has a majority, even if two directories were lost and the last member still has all data.
 //!
-//! - If the running cluster has a member with an id from these flags, it was bootstrapped with the same flags. The directory
-//!   is lost, and the start fails. The start also fails beside members of etcd, whose data the operator probably wants to
-//!   keep.
+//! - If the running cluster has the token or an id of these flags, the directory is lost, and the
+//!   member rejoins. The start fails beside members of etcd, whose data the operator probably wants
+//!   to keep.
 //! - Otherwise, the ids come from another `--initial-cluster-token`, so the operator may want a new cluster. The
 //!   bootstrapping member waits until no member of the old cluster responds any more, and says so in the log. So clients get
 //!   the old data until the old cluster loses its majority, and the new cluster begins when the last member is replaced or
@@ -36,7 +36,7 @@ use mainstay_net::fetch;
 use mainstay_net::tls::ClientTls;
 use mainstay_proto::internal::DescribeResponse;
 use mainstay_runtime::{Instant, Runtime, timeout};
-use mainstay_store::cluster::identity::bootstrap_member_id;
+use mainstay_store::cluster::identity::{bootstrap_member_id, token_hash};
 use mainstay_store::cluster::{Member, level};
 use mainstay_store::datadir::repair::Finding;
 use mainstay_store::datadir::{self, NewMember};
@@ -78,6 +78,7 @@ struct PeerView {
     members: Vec<Member>,
     /// The members that have published a data directory.
     bound: Vec<NodeId>,
+    token_hash: u64,
 }
 
 impl PeerView {
@@ -152,9 +153,13 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
             start.named.extend(named.iter().flat_map(|(_, urls)| urls.clone()));
             let ids = &initial_members.voters;
             let check = |found: &PeerView| {
-                // With a token of its own, an operator asks for another cluster at the same URLs.
+                // With a new token, an operator asks for another cluster at the same URLs. The ids
+                // of a restored cluster come from another token than the one in its flags. A sole
+                // member is its own quorum, so a mistake would split the cluster.
                 let is_same = found.cluster_id == cluster_id
                     || token == DEFAULT_TOKEN
+                    || found.token_hash == token_hash(token)
+                    || ids.len() == 1
                     || found.members.iter().any(|member| ids.contains(&member.id));
                 match found.predecessor(&config.name, &own_urls) {
                     Some(id) if is_same => Err(known(id)),
@@ -386,6 +391,7 @@ fn peer_view(url: &str, found: DescribeResponse) -> PeerView {
         store_level: FormatLevel::new(found.store_level),
         members: members.collect(),
         bound,
+        token_hash: found.token_hash,
     }
 }
 
@@ -416,6 +422,7 @@ fn read_etcd(url: &str, head: &str, body: &[u8]) -> Option<PeerView> {
         store_level: FormatLevel::FIRST,
         members: serde_json::from_slice(body).ok()?,
         bound: Vec::new(),
+        token_hash: 0,
     })
 }
 

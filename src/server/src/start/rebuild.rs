@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mainstay_proto::etcdserverpb::AlarmType;
-use mainstay_proto::internal::CopyStateRequest;
+use mainstay_proto::internal::{CopyStateRequest, PeerMember};
 use mainstay_runtime::timeout;
 use mainstay_store::codec::chunks::decode_chunk;
 use mainstay_store::datadir::read_store_id;
@@ -115,11 +115,15 @@ impl Recovery<'_> {
         peers.sort_by_key(|(_, peer)| Some(peer.member_id) != source);
         let mut obstacle = "no other member responds".to_owned();
         for (url, peer) in peers {
-            if peer.replaced_store_id == store_id {
+            // The WAL and the store may be on two volumes, of which only one is outdated.
+            let is_replaced = peer.replaced.iter().any(|it| it.id == identity.id.0);
+            let is_own = |it: &PeerMember| it.store_id == store_id;
+            if peer.replaced.iter().any(is_own) || (is_replaced && peer.members.iter().any(is_own))
+            {
                 return Err(Obstacle::Other(StartError::replaced()));
             }
             let own = peer.members.iter().find(|member| member.id == identity.id.0);
-            if peer.is_subject_removed && peer.replaced_store_id == 0 {
+            if peer.is_subject_removed && !is_replaced {
                 return Err(Obstacle::Other(StartError::Removed(identity.id.0)));
             }
             if own.is_none_or(|own| own.store_id != 0 && own.store_id != store_id) {

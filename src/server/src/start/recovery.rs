@@ -313,7 +313,11 @@ impl<'a> Recovery<'a> {
                     return Err(StartError::DataLost { error: Box::new(error), remedy });
                 }
                 Err(Obstacle::Temporary(why)) => {
-                    self.repairs.show_obstacle(repair, &why, &format!("{reason}. {remedy}"));
+                    let error = format!(
+                        "{reason}. Remove the obstacle, and the repair goes on by itself. \
+                         The following is only for an obstacle that is permanent. {remedy}"
+                    );
+                    self.repairs.show_obstacle(repair, &why, &error);
                     self.runtime.sleep(PAUSE).await;
                     attempts -= 1;
                 }

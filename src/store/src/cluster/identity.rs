@@ -12,6 +12,11 @@ pub fn bootstrap_member_id(peer_urls: &[String], token: &str) -> NodeId {
     member_id(peer_urls, token)
 }
 
+/// Returns a number with which members compare their `--initial-cluster-token`.
+pub fn token_hash(token: &str) -> u64 {
+    member_id(&[], token).0
+}
+
 /// Returns the id of a member that is added to a running cluster. It also depends on the current time in
 /// seconds since the Unix epoch. So the same addresses get a new id each second, because the id of a removed
 /// member can never be used again.

@@ -203,6 +203,11 @@ impl Membership {
         self.is_removed(id) && self.stores.contains_key(&id)
     }
 
+    /// Returns the ids that a rejoin has removed, each with its data directory.
+    pub fn replaced(&self) -> impl Iterator<Item = (NodeId, u64)> {
+        self.stores.iter().map(|(id, store)| (*id, *store)).filter(|(id, _)| self.is_removed(*id))
+    }
+
     /// Returns the learners that have replaced voters, and so are promoted without an operator.
     pub fn rejoining(&self) -> &BTreeSet<NodeId> {
         &self.rejoining

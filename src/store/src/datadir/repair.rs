@@ -99,7 +99,9 @@ pub struct Record {
     pub confirmed: u64,
     /// The ids of some members that `--force-new-cluster` has removed, or 0. A cluster that still
     /// has one of them lacks the later writes, so it is no source for a repair.
-    pub abandoned: [u64; 4],
+    pub abandoned: [u64; 2],
+    /// When a write to the store last failed, in seconds since the Unix epoch, or 0.
+    pub write_failed: u64,
 }
 
 impl Record {
@@ -145,6 +147,14 @@ impl Record {
         }
     }
 
+    /// Notes that a write to the store has failed at `now`. One failure proves no damage. A second
+    /// one within a day points to a bad sector, which only a new file avoids.
+    pub fn note_failed_write(&mut self, reason: &str, now: u64) {
+        if is_recent(std::mem::replace(&mut self.write_failed, now), now) {
+            self.note(Finding::Damaged, reason);
+        }
+    }
+
     /// Counts a repair at `now`, in seconds since the Unix epoch.
     pub fn count(&mut self, repair: Repair, reason: &str, now: u64) {
         self.counts[repair as usize] += 1;
@@ -154,8 +164,12 @@ impl Record {
 
     /// Tells whether there were three repairs within a day. Then the machine is probably faulty.
     pub fn is_exhausted(&self, now: u64) -> bool {
-        self.times.iter().all(|time| *time != 0 && time.abs_diff(now) < 24 * 3600)
+        self.times.iter().all(|time| is_recent(*time, now))
     }
+}
+
+fn is_recent(time: u64, now: u64) -> bool {
+    time != 0 && time.abs_diff(now) < 24 * 3600
 }
 
 /// Returns the path of the record.
@@ -240,7 +254,8 @@ mod tests {
             counts: [u32::MAX; 4],
             times: [u64::MAX; 3],
             confirmed: u64::MAX,
-            abandoned: [u64::MAX; 4],
+            abandoned: [u64::MAX; 2],
+            write_failed: u64::MAX,
         };
         record.write(&disk, &paths).expect("written");
         let reason = "x".repeat(REASON_CHARS_MAX);
