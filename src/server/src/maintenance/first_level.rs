@@ -32,7 +32,7 @@ pub(crate) async fn run(mut member: Periodic) {
 }
 
 /// Raises the cluster to the level of this member's store, if that is higher. A member that has
-/// `lost` its data is not asked, because it rejoins only with a release that supports the level.
+/// `lost` its data does not count, because it rejoins only with a release that has the level.
 pub(crate) async fn attempt(local: &LocalMember, lost: Option<NodeId>) -> Result<(), ServeError> {
     let Some(level) = due(local) else { return Ok(()) };
     // A member that lags may not know all members.
