@@ -17,6 +17,7 @@
 //! its name, it could be a successor that starts at this moment.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use clap::{ArgMatches, Command};
 use mainstay_proto::etcdserverpb::{
@@ -29,6 +30,10 @@ use super::{hex_id, lossy};
 use crate::ctl::cli::{Args, arguments, command, switch, text};
 use crate::ctl::failure::{Failure, Outcome, exit};
 use crate::ctl::{Shell, print};
+
+/// How long a member may call a healthy cluster unhealthy. It does so until it has applied the
+/// removal, and until it has been connected to its peers for five seconds.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 pub(super) fn definition() -> Command {
     command("replace", "Replaces a dead member step by step; run it again after each step")
@@ -251,7 +256,18 @@ async fn replace(shell: &Shell, id: Option<u64>, wanted: &Wanted) -> Outcome<Str
         client.member_remove(MemberRemoveRequest { id }, shell.limit()).await.map_err(failed)?;
     }
     let request = MemberAddRequest { peer_urls: wanted.urls.clone(), is_learner: true };
-    let added = client.member_add(request, shell.limit()).await.map_err(failed)?;
+    let deadline = shell.runtime.now() + SETTLE_TIME;
+    let added = loop {
+        match client.member_add(request.clone(), shell.limit()).await {
+            Err(error)
+                if error.detail().contains("unhealthy cluster")
+                    && shell.runtime.now() < deadline =>
+            {
+                shell.runtime.sleep(SETTLE_TIME / 10).await
+            }
+            added => break added.map_err(failed)?,
+        }
+    };
     let new = added.member.as_ref().map_or(0, |member| member.id);
     Ok(format!(
         "Member {old} is removed. Its replacement {new:x} is a learner, which does not vote yet.\n\n\
