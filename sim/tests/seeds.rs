@@ -64,12 +64,6 @@ fn median(mut of: Vec<u64>) -> u64 {
     of[of.len() / 2]
 }
 
-/// Both voters crash while one is removed, and only that one remembers the commit.
-#[test]
-fn a_removed_member_stays_for_the_campaign_of_the_last_voter() {
-    run_all(&[620_224]);
-}
-
 #[test]
 fn the_fixed_seeds_hold() {
     let seeds: Vec<u64> = (0..FIXED).collect();

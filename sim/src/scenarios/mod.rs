@@ -63,6 +63,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("filling-disk-of-one", disks::full_disk::filling_one_of_three),
     ("removed-while-away", membership::removed::run),
     ("removed-leader-thrown-away", membership::removed_leader::run),
+    ("removed-leader-restarts", membership::removed_leader::restarts),
     ("follower-removes-itself", membership::leaving::run),
     ("promoted-too-soon", membership::learner::promoted_too_soon),
     ("damaged-store", disks::damaged_store::run),

@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use crate::run::Options;
+use crate::runtime::time::sleep;
 use crate::scenarios::{Held, calm, must, play};
+use crate::world::{End, Phase};
 
 pub(crate) fn run(options: &Options) -> Held {
     play(calm(2, 12), options, async |scene| {
@@ -24,5 +26,37 @@ pub(crate) fn run(options: &Options) -> Held {
         scene.names.retain(|name| *name != leader);
         let gap = scene.put_until_done(&other, "k", Duration::from_secs(20)).await?;
         must(gap < Duration::from_secs(3), format!("writes resumed only after {gap:?}"))
+    })
+}
+
+/// The other member crashes before it learns that the removal is committed, and returns after the
+/// leader has ended. One more start of the leader must tell it.
+pub(crate) fn restarts(options: &Options) -> Held {
+    play(calm(2, 12), options, async |scene| {
+        scene.raise().await?;
+        scene.settle().await;
+        let (leader, limit) = (scene.leader().await?, Duration::from_secs(20));
+        let (i, id) = (scene.at(&leader), scene.id(&leader).await);
+        scene.names.remove(i);
+        let (other, world) = (scene.names[0].clone(), scene.world.clone());
+        let delay = |by| world.network.slow(world.slots[i].host, world.slots[1 - i].host, by);
+        delay(Duration::from_millis(300));
+        let crash = async {
+            sleep(Duration::from_millis(450)).await;
+            world.kill(1 - i).await;
+        };
+        let (removed, ()) = tokio::join!(scene.admin.member_remove(&leader, id), crash);
+        must(removed.is_ok(), format!("the leader was not removed: {removed:?}"))?;
+        scene.end_of(i, limit).await;
+        world.kill(i).await;
+        delay(Duration::ZERO);
+        world.start(1 - i).await;
+        scene.settle().await;
+        must(world.phase(1 - i) != Phase::Serving, "the other member knows of the removal")?;
+        world.start(i).await;
+        let end = scene.end_of(i, limit).await;
+        let is_out = matches!(&end, Phase::Ended(End::Rejected(why)) if why.contains("removed"));
+        must(is_out, format!("the removed member does not stay out: {end:?}"))?;
+        scene.put_until_done(&other, "k", limit).await.map(drop)
     })
 }

@@ -229,6 +229,7 @@ impl Driver {
     /// Runs until this member is stopped, fails, or is removed from the cluster. Returns the reason.
     pub(crate) async fn run(mut self) -> StopReason {
         self.alarms_changed();
+        self.end_if_removed();
         let mut is_done = self.turn();
         let reason = loop {
             if let Some(reason) = self.finished() {
@@ -873,9 +874,13 @@ Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
     fn members_changed(&mut self) {
         let members = self.applier.reader().members();
         self.member.members_changed(&members);
-        let (own, transport) = (self.settings.id, self.consensus.transport());
-        transport.set_peers(peer_addresses(&members, own));
-        if members.is_removed(own) {
+        self.consensus.transport().set_peers(peer_addresses(&members, self.settings.id));
+        self.end_if_removed();
+    }
+
+    fn end_if_removed(&mut self) {
+        let members = self.member.members();
+        if members.is_removed(self.settings.id) {
             // After a crash of both, the last voter may have forgotten that the removal is
             // committed. Without a leader, it learns that only from its next campaign.
             let is_needed =

@@ -697,7 +697,10 @@ async fn boot(recovery: Recovery<'_>, tls: &Certificates) -> Result<(Booted, Ori
         }
     }
     let membership = booted.machine.reader().members();
-    if membership.is_removed(booted.id) {
+    // The last voter may still have to learn from this member that the removal is committed. Then
+    // the driver ends the start.
+    let is_needed = membership.voters().count() == 1 && !config.force_new_cluster;
+    if membership.is_removed(booted.id) && !is_needed {
         return Err(StartError::Removed(booted.id.0));
     }
     let given = texts(&config.initial_advertise_peer_urls);
