@@ -56,6 +56,7 @@ impl Target {
             repairs: self.local.repairs().clone(),
             stores: self.stores.clone(),
             reserve_bytes: self.local.disk_space().reserve_bytes(),
+            budget_bytes: self.local.budget().bytes(),
             cluster_id: self.local.cluster_id(),
         }
     }

@@ -290,6 +290,8 @@ pub(crate) struct Destination {
     pub(crate) stores: PathBuf,
     /// The reserve of the disk.
     pub(crate) reserve_bytes: u64,
+    /// The memory budget of the member.
+    pub(crate) budget_bytes: usize,
     pub(crate) cluster_id: ClusterId,
 }
 
@@ -438,7 +440,7 @@ impl Incoming {
             free if free < bytes.saturating_add(kept) => Err(IncomingError::NoSpace(free)),
             _ => Ok(()),
         });
-        let dirty_bytes_max = runtime.memory().usable() / 16;
+        let dirty_bytes_max = to.budget_bytes / 8;
         let options = StorageOptions {
             dirty_bytes_max,
             cache_bytes: 2 * dirty_bytes_max,

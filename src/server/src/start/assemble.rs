@@ -192,12 +192,14 @@ pub(super) fn assemble(
     Ok((member, driver))
 }
 
-/// Returns the memory budget that the configuration or the machine allows.
+/// Returns the size of the memory budget that the configuration or the machine allows.
+pub(super) fn budget_bytes(config: &Config, runtime: &Runtime) -> usize {
+    config.memory_budget_bytes.unwrap_or_else(|| Budget::default_bytes(runtime.memory()))
+}
+
 fn budget(config: &Config, runtime: &Runtime) -> Budget {
-    let memory = runtime.memory();
-    let bytes = config.memory_budget_bytes.unwrap_or_else(|| Budget::default_bytes(memory));
-    let budget = Budget::new(runtime, bytes, config.max_request_bytes);
-    let (budget_bytes, usable_bytes) = (budget.bytes(), memory.usable());
+    let budget = Budget::new(runtime, budget_bytes(config, runtime), config.max_request_bytes);
+    let (budget_bytes, usable_bytes) = (budget.bytes(), runtime.memory().usable());
     if budget_bytes > usable_bytes / 4 * 3 {
         tracing::warn!(
             budget_bytes,

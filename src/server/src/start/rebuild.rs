@@ -22,6 +22,7 @@ use mainstay_store::storage::{Storage, generations};
 use tonic::{Request, Status};
 use tracing::{info, warn};
 
+use super::assemble::budget_bytes;
 use super::recovery::{Obstacle, Recovery};
 use super::{StartError, hex};
 use crate::common::Shares;
@@ -166,6 +167,7 @@ impl Recovery<'_> {
             repairs: self.repairs.clone(),
             stores: self.repairs.paths.stores.clone(),
             reserve_bytes: Shares::of(&*self.runtime.disk(), &self.repairs.paths).reserve_bytes,
+            budget_bytes: budget_bytes(self.config, self.runtime),
             cluster_id: identity.cluster_id,
         }
     }
