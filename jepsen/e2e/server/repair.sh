@@ -227,6 +227,16 @@ restored_with_another_token() {
     whole
 }
 
+# A sole member is its own quorum, so a new token must not let it serve beside its cluster.
+first_member_with_a_new_token() {
+    use_tls; cluster 1 "${tls[@]}"
+    grow
+    crash 1; rm -r m1.etcd
+    initial_cluster 1; start 1 --initial-cluster-token new
+    same "it rejoins" 1 "$(repairs 1 rejoin)"
+    whole
+}
+
 # The volume of the store is missing for one start, and that of the WAL is not.
 one_volume_returns() {
     three
@@ -256,4 +266,5 @@ unwritable_store() {
 
 cases wiped_first_member running_member crash_without_damage restored_directory watched_repair \
     all_damaged turned_off corrected_directories rolled_back_sole_voter foreign_log new_cluster \
-    moved_member forced_cluster restored_with_another_token one_volume_returns unwritable_store
+    moved_member forced_cluster restored_with_another_token one_volume_returns unwritable_store \
+    first_member_with_a_new_token

@@ -119,8 +119,8 @@ pub enum StartError {
     Restore(#[from] raft::RestoreError),
     /// The directory is blank, and a cluster knows that this member has run before.
     #[error(
-        "member {0:x} has already been bootstrapped, and has no data. Check --data-dir. For a new \
-         cluster, stop all members and delete all their directories"
+        "member {0:x} has already been bootstrapped, and has no data. Check --data-dir. Only if you \
+         want to discard all data of the cluster, stop all members and delete their directories"
     )]
     Known(u64),
     /// An earlier finding or a request keeps the member from using a part of its directory.

@@ -365,6 +365,7 @@ impl<'a> Recovery<'a> {
         let now = self.runtime.wall().as_secs();
         let change = |record: &mut Record| {
             (record.finding, record.unfinished, record.confirmed) = (None, Some(repair), 0);
+            record.write_failed = 0;
             record.count(repair, reason, now);
         };
         self.repairs.update(change).await?;
