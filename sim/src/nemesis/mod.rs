@@ -269,10 +269,18 @@ impl Nemesis {
         }
     }
 
+    /// Ends the rare code paths and the slow entries.
+    fn end_strain(&self) {
+        crate::runtime::buggify::quiet();
+        for slot in &self.world.slots {
+            lock(&slot.machine).computing = (Duration::ZERO, Duration::ZERO);
+        }
+    }
+
     /// Undoes all faults of links, disks and power, and starts all members.
     pub async fn heal(&self) {
         let world = &self.world;
-        crate::runtime::buggify::quiet();
+        self.end_strain();
         world.network.heal_all();
         world.network.set_params(Params { give_up: Duration::from_secs(10), ..Params::default() });
         for (i, slot) in world.slots.iter().enumerate() {
@@ -280,7 +288,6 @@ impl Nemesis {
             slot.disk.fail_writes(0);
             let mut machine = lock(&slot.machine);
             machine.disk = crate::runtime::DiskParams::default();
-            machine.computing = (Duration::ZERO, Duration::ZERO);
             machine.clock.frozen_at = None;
             drop(machine);
             world.disarm(i);

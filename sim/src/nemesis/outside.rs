@@ -121,7 +121,8 @@ impl Injection {
         }
         if judged {
             let mut admin = self.nemesis.admin();
-            let mut last = String::new();
+            let trims = || crate::runtime::buggify::fired("driver_trims_all");
+            let (trims_before, mut last) = (trims(), String::new());
             let served = within(UNDIALLED_LIMIT, async {
                 // Reading the list needs a read barrier, and so a quorum.
                 while let Err(error) = admin.member_list(&name).await {
@@ -129,7 +130,10 @@ impl Injection {
                     sleep(Duration::from_millis(100)).await;
                 }
             });
-            if served.await.is_none() && self.world().phase(i) == Phase::Serving {
+            if served.await.is_none()
+                && trims() == trims_before
+                && self.world().phase(i) == Phase::Serving
+            {
                 let text = format!("{name} can connect to the others but does not serve: {last}");
                 self.nemesis.found.add(Violation::new("undialled-serves", text));
             }

@@ -15,7 +15,7 @@ use super::{Injection, Nemesis};
 use crate::invariants::Violation;
 use crate::plan::Fault;
 use crate::runtime::rng::Rng;
-use crate::runtime::time::sleep;
+use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
 use crate::world::Phase;
 
@@ -24,6 +24,10 @@ const REPAIR_LIMIT: Duration = Duration::from_secs(120);
 
 /// How long the healthy majority may commit nothing during a repair, without other faults.
 const PAUSE_LIMIT: Duration = Duration::from_secs(30);
+
+/// How long rare code paths and slow entries hinder a repair that happens before the other faults.
+/// They are faults too, and some of them allow no progress at all.
+const STRAIN_LIMIT: Duration = Duration::from_secs(25);
 
 /// The time in which the member hears from its peers, before other faults begin. A member whose
 /// flags name nobody, or whose directory is an old copy, cannot know its past without them.
@@ -59,7 +63,12 @@ impl Nemesis {
         self.wait_for_members().await;
         sleep(length).await;
         *lock(&self.over) = self.world.time.elapsed() + length;
-        Injection { nemesis: self.clone(), rng, length }.run(fault).await;
+        let mut injection = Box::pin(Injection { nemesis: self.clone(), rng, length }.run(fault));
+        if within(STRAIN_LIMIT, &mut injection).await.is_none() {
+            *lock(&self.over) = self.world.time.elapsed();
+            self.end_strain();
+            injection.await;
+        }
     }
 }
 

@@ -102,6 +102,15 @@ pub fn want(name: &'static str) {
     });
 }
 
+/// Returns how often a site has fired in this thread's run.
+pub fn fired(name: &str) -> u64 {
+    assert!(SITES.contains(&name), "no site is called {name}");
+    STATE.with_borrow(|state| {
+        let mut sites = state.iter().flat_map(|state| &state.sites);
+        sites.find(|site| site.name == name).map_or(0, |site| site.passes.fired)
+    })
+}
+
 /// Stops all sites in this thread's run.
 pub fn quiet() {
     STATE.with_borrow_mut(|state| {
