@@ -74,7 +74,7 @@ impl BulkLoader {
     }
 
     fn new(storage: Storage, dirty_bytes_max: usize, unsynced: bool) -> Self {
-        let (batch, batch_bytes_max) = (Memtable::default(), BATCH_BYTES_MAX);
+        let (batch, batch_bytes_max) = (Memtable::default(), BATCH_BYTES_MAX.min(dirty_bytes_max));
         Self {
             storage,
             batch,
