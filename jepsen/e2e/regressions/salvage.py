@@ -57,6 +57,8 @@ def salvage(what, keys, harm):
     token = member.authenticate("ann", "secret")
     found = member.post("kv/range", {"key": b64("k/"), "range_end": b64("k0")}, token)["kvs"]
     check(f"{what}: the keys", [kv["key"] for kv in found] == [b64(f"k/{key}") for key in keys.split()])
+    header = member.post("kv/range", {"key": b64("k/early")}, token)["header"]
+    check(f"{what}: no lost revision is used again", int(header["revision"]) > 10**9)
     check(f"{what}: the lease", member.post("lease/timetolive", {"ID": lease, "keys": True}, token)["keys"] == [b64("k/early")])
     check(f"{what}: the permissions", "permission denied" in member.timed("kv/put", {"key": b64("other")}, token)[1])
     member.stop()

@@ -30,9 +30,7 @@ pub(super) fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
         }
     };
     let (action, source) = match &config.wal_dir {
-        _ if loss == Loss::Store || !has_store => {
-            ("restore a backup", "BACKUP --bump-revision 1000000000 --mark-compacted".to_owned())
-        }
+        _ if loss == Loss::Store || !has_store => ("restore a backup", "BACKUP".to_owned()),
         None => ("salvage the data", old),
         Some(wal) => ("salvage the data", format!("{old} --source-wal-dir {}", path(wal))),
     };
@@ -40,7 +38,8 @@ pub(super) fn remedy(loss: Loss, config: &Config, has_store: bool) -> String {
     let cluster: Vec<String> = urls.iter().map(|url| format!("{}={url}", config.name)).collect();
     format!(
         "If the other members have a quorum, {with_quorum}. Otherwise, {action} into a new cluster: run `mainstayutl snapshot \
-         restore {source} --data-dir {new} --name {} --initial-cluster {} --initial-advertise-peer-urls {}`, and start with \
+         restore {source} --data-dir {new} --name {} --initial-cluster {} --initial-advertise-peer-urls {} \
+         --bump-revision 1000000000 --mark-compacted`, and start with \
          that --data-dir{}",
         word(&config.name),
         word(&cluster.join(",")),
