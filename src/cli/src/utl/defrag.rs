@@ -6,12 +6,16 @@ use clap::{Arg, ArgMatches, Command, value_parser};
 use mainstay_config::LogLevel;
 use mainstay_config::goflag::format_duration;
 use mainstay_runtime::{Disk, Runtime};
+use mainstay_store::mvcc::{CompactionProgress, Store};
 use mainstay_store::storage::Storage;
 
 use super::{failed, log, member_store};
 use crate::ctl::cli::{Args, switch, text};
 use crate::ctl::failure::{Failure, Outcome};
 use crate::ctl::text::{quote, size};
+
+/// The number of rows in one step of a compaction.
+const COMPACTION_ROWS: usize = 10_000;
 
 fn data_dir() -> Arg {
     Arg::new("data-dir")
@@ -48,6 +52,7 @@ fn defragment(runtime: &Runtime, dir: &Path) -> Outcome {
         "current-db-size-in-use": size(used_before),
     });
     log(runtime, LogLevel::Info, "defragmenting", &fields);
+    finish_compaction(&storage)?;
     storage.defragment(&*disk, &dir.join("member/store")).map_err(failed)?;
     let (after, used) = (storage.file_bytes(), storage.used_bytes());
     let took = runtime.now() - began;
@@ -63,6 +68,18 @@ fn defragment(runtime: &Runtime, dir: &Path) -> Outcome {
     });
     log(runtime, LogLevel::Info, "finished defragmenting directory", &fields);
     Storage::close(storage).wait();
+    Ok(())
+}
+
+/// Removes the compacted rows that the member has left, so that the copy does not have them.
+fn finish_compaction(storage: &Storage) -> Outcome {
+    let store = Store::open(storage.clone()).map_err(failed)?;
+    while store.compaction_pending() {
+        let step = storage.maintenance(|txn| store.compaction_step(txn, COMPACTION_ROWS));
+        if step.map_err(failed)?.map_err(failed)? == CompactionProgress::Idle {
+            break;
+        }
+    }
     Ok(())
 }
 

@@ -74,7 +74,27 @@ impl<'a> Admin<'a> {
     /// When the disk has no space for the copy, a disk error occurs, or the member stops.
     pub async fn defragment(&self) -> Result<(), ServeError> {
         self.handle.permit_local_admin(self.caller).await?;
-        self.local.defragment().await
+        // Operators compact and then defragment to erase a value. On a full disk, a compaction
+        // cannot go on, and the defragmentation reports that.
+        let (local, claim) = (self.local.clone(), self.caller.claim.clone());
+        if local.disk_space().is_short() || !local.reader().store().compaction_pending() {
+            return local.defragment().await;
+        }
+        // As in etcd, the work goes on after the client's timeout.
+        let (done, result) = tokio::sync::oneshot::channel();
+        self.local.runtime().spawn(
+            mainstay_runtime::Executor::Serve,
+            "defragment later",
+            async move {
+                let both = async {
+                    local.wait_for_compaction().await?;
+                    local.defragment().await
+                };
+                let _ = done.send(both.await);
+                drop(claim);
+            },
+        );
+        result.await.unwrap_or(Err(ServeError::Stopped))
     }
 
     /// Transfers leadership to another voter. This member must lead.

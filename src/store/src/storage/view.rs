@@ -131,11 +131,12 @@ impl<'s> View<'s> {
         &self,
         after: &[u8],
         last: &[u8],
+        user_key: super::UserKey,
     ) -> Result<Option<(Bytes, Option<Bytes>)>, Damage> {
         if self.packed.is_none() {
             return Ok(None);
         }
-        self.physical().export(after, last).map_err(|error| self.failed(error))
+        self.physical().export(after, last, user_key).map_err(|error| self.failed(error))
     }
 
     /// Returns the keys and sizes of the rows after the row `after`, up to the end of a block. It decompresses nothing. The result is

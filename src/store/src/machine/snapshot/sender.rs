@@ -217,7 +217,9 @@ impl Sender {
         while self.header.level >= PACKED && bytes < CHUNK_BYTES * 3 / 4 {
             let after =
                 if let Bound::Excluded(after) = &self.cursor.next { &after[..] } else { &[] };
-            let Some((key, value)) = view.block_after(after, &self.last)? else { break };
+            let Some((key, value)) = view.block_after(after, &self.last, mvcc::user_key)? else {
+                break;
+            };
             let Some(value) = value else {
                 return Ok((blocks, key.slice(1..).min(self.last.clone())));
             };

@@ -148,9 +148,14 @@ fn a_snapshot_of_packed_rows_has_their_blocks() {
     let keys = |storage: &Storage| {
         let view = storage.view();
         let rows = view.scan(Table::Rows, Bound::Unbounded, Bound::Unbounded);
-        (view.block_after(&[], &[0xff]), Vec::from_iter(rows.map(|(key, _)| key.to_bytes())))
+        (
+            view.block_after(&[], &[0xff], crate::mvcc::user_key),
+            Vec::from_iter(rows.map(|(key, _)| key.to_bytes())),
+        )
     };
-    assert!(keys(&storage).0.unwrap().is_some());
+    let block = keys(&world.machine().storage()).0.unwrap().unwrap().1.unwrap();
+    let (len, rest) = block.split_first_chunk().unwrap();
+    assert_eq!(rest.len(), u32::from_le_bytes(*len) as usize, "compacted rows travel with marks");
     assert_eq!(keys(&storage), keys(&world.machine().storage()));
 }
 

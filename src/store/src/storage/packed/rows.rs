@@ -10,7 +10,7 @@ use quick_cache::{OptionsBuilder, Weighter};
 use super::super::data::Data;
 use super::super::error::StorageError;
 use super::super::lmdb::{Cursor, Order};
-use super::block::{Block, Memo};
+use super::block::{Block, Builder, Memo, UserKey};
 use super::{BLOCKS, DELETED, PhysicalRows, RowKey, physical, unseal};
 
 /// The memory of a cached row in addition to its bytes.
@@ -276,7 +276,7 @@ impl<'t> RowScan<'t> {
     }
 }
 
-/// A block with the marks of its deleted rows, on its way to another member.
+/// A block on its way to another member. Only 0.2.0 sends blocks with marks for deleted rows.
 pub struct SentBlock {
     pub(super) stored: Bytes,
     pub(super) deleted: Bytes,
@@ -309,6 +309,7 @@ impl<'t> PhysicalRows<'t> {
         self,
         after: &[u8],
         last: &[u8],
+        user_key: UserKey,
     ) -> Result<Option<(Bytes, Option<Bytes>)>, StorageError> {
         let start = physical(BLOCKS, after);
         let mut blocks = self.tree.cursor(
@@ -322,11 +323,23 @@ impl<'t> PhysicalRows<'t> {
         if block.key(0)[..] <= *after || block.name()[..] > *last {
             return Ok(Some((Bytes::copy_from_slice(key), None)));
         }
-        let len = u32::try_from(stored.len()).expect("a block is far smaller").to_le_bytes();
-        Ok(Some((
-            Bytes::copy_from_slice(key),
-            Some([&len, stored, self.deleted(&block)?].concat().into()),
-        )))
+        let sent = |key: &[u8], stored: &[u8]| {
+            let len = u32::try_from(stored.len()).expect("a block is far smaller").to_le_bytes();
+            (Bytes::copy_from_slice(key), Some([&len, stored].concat().into()))
+        };
+        let deleted = self.deleted(&block)?;
+        if deleted.is_empty() {
+            return Ok(Some(sent(key, stored)));
+        }
+        // A compacted value may be a secret, so it must not reach another member. The other rows
+        // fit into one block, because the builder's size is beyond any real one.
+        let (mut rows, mut builder) =
+            (OpenBlock::new(block, deleted), Builder::new(usize::MAX >> 5, Some(user_key)));
+        while let Some((key, row)) = rows.next(Order::Ascending)? {
+            builder.add(&key, row.to_bytes());
+        }
+        let rebuilt = builder.finish().first().map(|(key, stored)| sent(key, stored));
+        Ok(Some(rebuilt.unwrap_or_else(|| (Bytes::copy_from_slice(key), None))))
     }
 }
 
