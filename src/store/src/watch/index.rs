@@ -47,7 +47,50 @@ impl Hasher for KeyHasher {
 }
 
 /// The watchers of one range. Each event passes all of them, so they lie in one array.
-type Watching = IndexSet<WatcherKey, BuildHasherDefault<KeyHasher>>;
+/// Most ranges have one watcher, for which a set would take a third of its memory.
+#[derive(Debug, Default)]
+enum Watching {
+    #[default]
+    Empty,
+    One(WatcherKey),
+    Many(Box<IndexSet<WatcherKey, BuildHasherDefault<KeyHasher>>>),
+}
+
+impl Watching {
+    /// Adds a watcher, and returns whether it is new.
+    fn insert(&mut self, watcher: WatcherKey) -> bool {
+        match self {
+            Self::Empty => *self = Self::One(watcher),
+            Self::One(first) if *first == watcher => return false,
+            Self::One(first) => {
+                *self = Self::Many(Box::new(IndexSet::from_iter([*first, watcher])))
+            }
+            Self::Many(all) => return all.insert(watcher),
+        }
+        true
+    }
+
+    /// Removes a watcher, and returns whether it was there.
+    fn remove(&mut self, watcher: WatcherKey) -> bool {
+        match self {
+            Self::Many(all) => all.swap_remove(&watcher),
+            _ => matches!(std::mem::take(self), Self::One(only) if only == watcher),
+        }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &WatcherKey> {
+        let (one, many) = match self {
+            Self::Empty => (None, None),
+            Self::One(only) => (Some(only), None),
+            Self::Many(all) => (None, Some(all.iter())),
+        };
+        one.into_iter().chain(many.unwrap_or_default())
+    }
+
+    fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+}
 
 /// Ranges and their watchers.
 #[derive(Debug, Default)]
@@ -88,7 +131,7 @@ impl Index {
                         priority: scatter(self.drawn),
                         left: None,
                         right: None,
-                        watchers: Watching::from_iter([watcher]),
+                        watchers: Watching::One(watcher),
                     };
                     let (left, right) = split(self.root.take(), start, end);
                     self.root = merge(merge(left, Some(Box::new(node))), right);
@@ -106,7 +149,7 @@ impl Index {
             KeyRange::Span { start, end } => self.find(start, end).map(|node| &mut node.watchers),
         };
         let watchers = watchers.expect("the range is filed");
-        assert!(watchers.swap_remove(&watcher), "the watcher is filed");
+        assert!(watchers.remove(watcher), "the watcher is filed");
         if watchers.is_empty() {
             match range {
                 KeyRange::One(key) => drop(self.keys.remove(key)),
