@@ -474,7 +474,7 @@ impl Step<'_> {
         }
         let Finished { mut set, events, lazily_deleted, revision, lease_changes, publish } =
             finished;
-        for change in &lease_changes {
+        for change in lease_changes {
             set.writes.extend(lease::keys::moved(&change.key, change.from, change.to));
         }
         set.writes.extend(writes);
@@ -545,6 +545,7 @@ impl Step<'_> {
         if usize::try_from(deleted) != Ok(keys.len()) {
             return self.store.halt(Corruption::LeaseKeys(ids[0]));
         }
+        drop(keys);
         self.commit_with(writer.finish(), writes, || {
             let mut state = shared.write();
             for id in ids {

@@ -194,20 +194,10 @@ impl Writer<'_> {
     /// Deletes those of the keys that exist, in the given order, and returns their number. This is for the keys
     /// of a lease, which the caller passes in byte order.
     pub fn delete_keys<'k>(&mut self, keys: impl IntoIterator<Item = &'k Bytes>) -> u64 {
-        let mut deleted = 0;
-        for (at, key) in (1..).zip(keys) {
-            if at % BATCH_KEYS == 0 {
-                self.rest();
-            }
-            match self.do_delete(&KeyRange::One(key.clone())) {
-                Ok(more) => deleted += more,
-                Err(failure) => {
-                    self.rejected(failure);
-                    break;
-                }
-            }
-        }
-        deleted
+        self.delete_each(keys).unwrap_or_else(|damage| {
+            self.store.halt(damage);
+            0
+        })
     }
 
     /// Runs a transaction. It must be the only operation of its entry.
@@ -474,7 +464,7 @@ impl Writer<'_> {
     /// Detaches a key from its lease, because the key is deleted.
     fn detach(&mut self, key: &Bytes, state: &KeyState) {
         if state.lease != LeaseId(0) {
-            let (key, from) = (Bytes::copy_from_slice(key), state.lease);
+            let (key, from) = (key.clone(), state.lease);
             self.lease_changes.push(LeaseChange { key, from, to: LeaseId(0) });
         }
     }

@@ -75,6 +75,9 @@ pub(super) fn check_write(write: &Write) -> Result<(), &'static str> {
 /// The approximate memory that one entry of an ordered map needs in addition to its bytes.
 const ENTRY_OVERHEAD: usize = 96;
 
+/// A long list of writes gives memory back after each so many.
+const SHRINK_WRITES: usize = 1 << 15;
+
 /// A merged run of change sets.
 #[derive(Clone, Default)]
 pub struct Memtable {
@@ -134,13 +137,18 @@ impl Memtable {
     }
 
     /// Adds many writes. Most of them are in ascending order within their table.
-    fn add_runs(&mut self, writes: Vec<Write>) {
+    fn add_runs(&mut self, mut writes: Vec<Write>) {
         let mut runs: [Vec<(Bytes, Option<Bytes>)>; Table::COUNT] = Default::default();
         for table in Table::ALL {
             let count = writes.iter().filter(|write| write.table == table).count();
             runs[table.slot()].reserve_exact(count);
         }
-        for Write { table, key, value } in writes {
+        // The list shrinks while the runs grow, so a huge deletion never has both in full.
+        writes.reverse();
+        while let Some(Write { table, key, value }) = writes.pop() {
+            if writes.len() % SHRINK_WRITES == 0 {
+                writes.shrink_to_fit();
+            }
             let run = &mut runs[table.slot()];
             if run.last().is_some_and(|(last, _)| *last >= key) {
                 let run = std::mem::take(run);

@@ -50,24 +50,57 @@ impl Writer<'_> {
                 self.events.reserve(keys);
             }
             for (key, state) in doomed.drain(..) {
-                self.detach(&key, &state);
-                let before = self.pending.keys.get(&key).map_or(Before::Alive, |it| it.before);
-                let kv = KeyValue { key, ..KeyValue::default() };
-                let (key, state) = self.change(Some(&state), true, kv)?;
-                written.push((key, PendingKey { state, before }));
+                written.push(self.tombstone(key, &state)?);
             }
             if after.is_none() {
                 break;
             }
             self.rest();
         }
+        self.buffer_states(written);
+        Ok(deleted)
+    }
+
+    /// See [`Writer::delete_keys`].
+    pub(super) fn delete_each<'k>(
+        &mut self,
+        keys: impl IntoIterator<Item = &'k Bytes>,
+    ) -> Result<u64, Corruption> {
+        let (mut deleted, mut written) = (0, Vec::<(Bytes, _)>::new());
+        for (at, key) in (1..).zip(keys) {
+            if at == BATCH_KEYS {
+                self.buf = BytesMut::with_capacity(ROWS_BUFFER);
+            }
+            if at % BATCH_KEYS == 0 {
+                self.rest();
+            }
+            if written.last().is_some_and(|(last, _)| last >= key) {
+                self.buffer_states(std::mem::take(&mut written));
+            }
+            if let Some(state) = self.read_view().state(key)?.filter(|state| !state.tombstone) {
+                written.push(self.tombstone(Bytes::copy_from_slice(key), &state)?);
+                deleted += 1;
+            }
+        }
+        self.buffer_states(written);
+        Ok(deleted)
+    }
+
+    /// Buffers the row and the event for the deletion of a key, and returns the key's new state.
+    fn tombstone(&mut self, key: Bytes, old: &KeyState) -> Result<(Bytes, PendingKey), Corruption> {
+        let before = self.pending.keys.get(&key).map_or(Before::Alive, |it| it.before);
+        let (key, state) = self.change(Some(old), true, KeyValue { key, ..KeyValue::default() })?;
+        self.detach(&key, old);
+        Ok((key, PendingKey { state, before }))
+    }
+
+    fn buffer_states(&mut self, written: Vec<(Bytes, PendingKey)>) {
         if written.len() < self.pending.keys.len() / 8 {
             self.pending.keys.extend(written);
         } else {
             // The keys are in ascending order, so building a map of them is much faster than adding each one.
             self.pending.keys.append(&mut BTreeMap::from_iter(written));
         }
-        Ok(deleted)
     }
 
     /// Finds the next keys to delete. Returns the last key that it has passed if there may be more.
