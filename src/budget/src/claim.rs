@@ -3,22 +3,24 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_runtime::Instant;
+use mainstay_runtime::timeout;
+use mainstay_types::IdentityId;
+use tokio::sync::oneshot;
 
-use crate::ledger::{Mark, Signals};
+use crate::ledger::{AccountId, ClaimId, Ledger, PREPAID, Signals, Ticket, Waiter};
+use crate::rules::{REVIEW_INTERVAL, TOO_MUCH_HELD};
 use crate::{Budget, Pool, Shortage};
 
-/// A claim pays for this many bytes of charges in advance. So a small request needs the ledger only to begin and to end.
-const PREPAID: usize = 4 << 10;
-/// The first request of an account that waits looks for memory at least this often. The others wait behind it.
-const POLL_MAX: Duration = Duration::from_millis(16);
-/// When it has waited this long, the pool is not just busy, and other claims have to give way.
-const PATIENCE: Duration = Duration::from_millis(250);
-/// The longest wait in a line that does not move. It is shorter than the usual deadlines of clients, so that they learn the reason.
-const WAIT_MAX: Duration = Duration::from_secs(3);
+/// The properties of a request that decide about its admission.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RequestKind {
+    /// The request stays open as long as its client wants, like a watch stream.
+    pub is_long_lived: bool,
+    /// The request renews leases or is a probe, so it gets memory that others cannot have.
+    pub is_vital: bool,
+}
 
 /// The use of a pool by one connection. Clones share it.
 #[derive(Clone)]
@@ -27,9 +29,8 @@ pub struct Account(Arc<OpenAccount>);
 struct OpenAccount {
     budget: Budget,
     pool: Pool,
-    id: usize,
-    /// The requests that wait for memory, in their order, and when the last one of them got it.
-    line: tokio::sync::Mutex<Instant>,
+    identity: IdentityId,
+    id: AccountId,
 }
 
 impl Drop for OpenAccount {
@@ -40,40 +41,63 @@ impl Drop for OpenAccount {
 
 impl Account {
     pub(crate) fn open(budget: &Budget, pool: Pool, identity: &str) -> Self {
-        let id = budget.ledger().open_account(pool, identity);
-        Self(Arc::new(OpenAccount { budget: budget.clone(), pool, id, line: Default::default() }))
-    }
-
-    /// Tells whether both are the same account.
-    pub fn is(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
+        let mut ledger = budget.ledger();
+        let id = ledger.open_account(pool, identity);
+        let identity = ledger.accounts[id].identity;
+        Self(Arc::new(OpenAccount { budget: budget.clone(), pool, identity, id }))
     }
 
     /// Opens a claim whose request needs `bytes` from its beginning to its end.
     ///
     /// # Errors
-    /// If the pool is nearly full and the account is above its fair share.
-    pub fn admit(&self, bytes: usize) -> Result<Claim, Shortage> {
-        self.open_claim(bytes, Some(Mark::Reject)).ok_or(Shortage::Busy)
-    }
-
-    /// Like [`Account::admit`], but a full pool sheds its heaviest users instead.
-    pub fn claim(&self, bytes: usize) -> Claim {
-        self.open_claim(bytes, None).unwrap_or_default()
-    }
-
-    fn open_claim(&self, bytes: usize, mark: Option<Mark>) -> Option<Claim> {
-        let signals = Arc::new(Signals::default());
-        let mut ledger = self.0.budget.ledger();
-        if mark.is_some_and(|mark| !ledger.allows(self.0.id, bytes + PREPAID, mark)) {
-            ledger.count_rejection(self.0.id);
-            return None;
+    /// If the memory is used up.
+    pub fn admit(&self, bytes: usize, kind: RequestKind) -> Result<Claim, Shortage> {
+        let (mut ledger, bytes) = (self.0.budget.ledger(), bytes + PREPAID);
+        if kind.is_long_lived {
+            ledger.admit_held(self.0.id, bytes, kind.is_vital)?;
+            Ok(self.open_claim(&mut ledger, bytes, 0))
+        } else {
+            ledger.admit(self.0.id, bytes, kind.is_vital)?;
+            Ok(self.open_claim(&mut ledger, 0, bytes))
         }
+    }
+
+    /// Lets a known client pay for the connection on which a request has arrived. If it cannot, the
+    /// connection stays among the new ones. It can make calls there until others displace it.
+    ///
+    /// # Errors
+    /// If the connection stays, and the request is long-lived.
+    pub fn adopt(&self, connection: &Claim, kind: RequestKind) -> Result<(), Shortage> {
+        if self.0.pool == Pool::Clients {
+            connection.transfer_for(self, kind);
+            if kind.is_long_lived && connection.pool() != Some(Pool::Clients) {
+                self.0.budget.ledger().note_rejection(self.0.id, TOO_MUCH_HELD);
+                return Err(Shortage::Busy);
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a claim for memory that cannot be refused.
+    pub fn claim(&self) -> Claim {
+        self.open_claim(&mut self.0.budget.ledger(), 0, PREPAID)
+    }
+
+    /// Opens the claim of a new connection, which holds `bytes`. A full pool closes another one.
+    ///
+    /// # Panics
+    /// In [`Pool::Clients`]. A connection gets there with [`Account::adopt`].
+    pub fn connect(&self, bytes: usize) -> Claim {
+        assert_ne!(self.0.pool, Pool::Clients, "a new connection has no known client");
+        self.open_claim(&mut self.0.budget.ledger(), bytes + PREPAID, 0)
+    }
+
+    fn open_claim(&self, ledger: &mut Ledger, held: usize, base: usize) -> Claim {
+        let signals = Arc::new(Signals::default());
         let id = ledger.open_claim(self.0.id, signals.clone());
-        ledger.set(id, bytes + PREPAID);
-        drop(ledger);
+        ledger.update(id, |row| (row.held, row.base) = (held, base));
         let (first, transferred) = (self.clone(), OnceLock::new());
-        Some(Claim(Some(Arc::new(OpenClaim { first, transferred, id, base: bytes, signals }))))
+        Claim(Some(Arc::new(OpenClaim { first, transferred, id, signals })))
     }
 }
 
@@ -87,8 +111,7 @@ struct OpenClaim {
     /// The account that pays, unless the claim was transferred.
     first: Account,
     transferred: OnceLock<Account>,
-    id: usize,
-    base: usize,
+    id: ClaimId,
     signals: Arc<Signals>,
 }
 
@@ -107,78 +130,57 @@ impl OpenClaim {
         &self.transferred.get().unwrap_or(&self.first).0
     }
 
-    /// Adds bytes if the mark allows it. Without a mark, it always does.
-    fn add(&self, bytes: usize, mark: Option<Mark>) -> bool {
+    /// Adds bytes if they need not wait.
+    fn try_add(&self, bytes: usize) -> bool {
         let charged = &self.signals.charged;
         let prepaid = |before: usize| before.checked_add(bytes).filter(|sum| *sum <= PREPAID);
-        if bytes == 0 || charged.fetch_update(Ordering::Relaxed, Ordering::Relaxed, prepaid).is_ok()
-        {
-            return true;
+        bytes == 0
+            || charged.fetch_update(Ordering::Relaxed, Ordering::Relaxed, prepaid).is_ok()
+            || self.budget().ledger().try_reserve(self.id, bytes)
+    }
+
+    fn add(&self, bytes: usize) {
+        if bytes > 0 && self.signals.charged.fetch_add(bytes, Ordering::Relaxed) + bytes > PREPAID {
+            self.budget().ledger().update(self.id, |_| ());
         }
-        let mut ledger = self.budget().ledger();
-        if mark.is_some_and(|mark| !ledger.allows(ledger.claim(self.id).0, bytes, mark)) {
-            return false;
-        }
-        let sum = charged.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        ledger.set(self.id, self.base + sum.max(PREPAID));
-        true
     }
 
     fn remove(&self, bytes: usize) {
-        let charged = &self.signals.charged;
-        if charged.fetch_sub(bytes, Ordering::Relaxed) > PREPAID {
-            let mut ledger = self.budget().ledger();
-            ledger.set(self.id, self.base + charged.load(Ordering::Relaxed).max(PREPAID));
+        if self.signals.charged.fetch_sub(bytes, Ordering::Relaxed) > PREPAID {
+            self.budget().ledger().update(self.id, |_| ());
         }
     }
 
-    /// Waits in the account's line, and then adds bytes as soon as there is room.
+    /// Waits in the queue until the ledger has added the bytes.
     async fn wait(&self, bytes: usize) -> Result<(), Shortage> {
-        let (account, runtime) = (self.account(), &self.budget().0.runtime);
-        {
-            let mut ledger = self.budget().ledger();
-            let needed = ledger.claim(self.id).1.saturating_add(bytes);
-            let most = ledger.account_max(account.id);
-            if needed > most {
-                ledger.count_rejection(account.id);
-                return Err(Shortage::TooLarge { needed, most });
+        let (runtime, (reply, result)) = (&self.budget().0.runtime, oneshot::channel());
+        let place = self.budget().ledger().enqueue(Waiter { claim: self.id, bytes, reply })?;
+        let mut waiting = Waiting { claim: self, bytes, place, result };
+        loop {
+            match timeout(runtime, REVIEW_INTERVAL, &mut waiting.result).await {
+                Ok(result) => return result.expect("the ledger responds to each waiter"),
+                Err(_) => self.budget().ledger().review(self.account().pool, runtime.now()),
             }
-            ledger.count_wait(account.id);
         }
-        let _waiting = Waiting::new(&self.signals);
-        let began = runtime.now();
-        let mut moved = account.line.lock().await;
-        let (since, mut pause) = (began.max(*moved), Duration::from_millis(1));
-        while !self.add(bytes, Some(Mark::Wait)) {
-            let now = runtime.now();
-            if now - since >= WAIT_MAX {
-                self.budget().ledger().count_rejection(account.id);
-                return Err(Shortage::Busy);
-            }
-            if now - since >= PATIENCE {
-                self.budget().ledger().make_room(self.id, bytes, now);
-            }
-            runtime.sleep(pause).await;
-            pause = POLL_MAX.min(2 * pause);
-        }
-        *moved = runtime.now();
-        Ok(())
     }
 }
 
-/// Marks a claim as waiting.
-struct Waiting<'a>(&'a Signals);
-
-impl<'a> Waiting<'a> {
-    fn new(signals: &'a Signals) -> Self {
-        signals.waiters.fetch_add(1, Ordering::Relaxed);
-        Self(signals)
-    }
+/// A place in a queue. Dropping it also frees bytes that were granted and not taken.
+struct Waiting<'a> {
+    claim: &'a OpenClaim,
+    bytes: usize,
+    place: (IdentityId, Ticket),
+    result: oneshot::Receiver<Result<(), Shortage>>,
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.0.waiters.fetch_sub(1, Ordering::Relaxed);
+        let mut ledger = self.claim.budget().ledger();
+        ledger.dequeue(self.place.0, self.place.1);
+        if self.result.try_recv() == Ok(Ok(())) {
+            self.claim.signals.charged.fetch_sub(self.bytes, Ordering::Relaxed);
+        }
+        ledger.update(self.claim.id, |_| ());
     }
 }
 
@@ -186,10 +188,10 @@ impl Claim {
     /// Charges memory before it is allocated. Waits while the pool is short.
     ///
     /// # Errors
-    /// If the bytes can never fit, or if no request of the account has got memory for three seconds.
+    /// If the bytes cannot fit beside the long-lived memory.
     pub async fn reserve(&self, bytes: usize) -> Result<Charge, Shortage> {
         if let Some(open) = &self.0
-            && !open.add(bytes, Some(Mark::Wait))
+            && !open.try_add(bytes)
         {
             // The box keeps the futures of all callers small.
             Box::pin(open.wait(bytes)).await?;
@@ -197,30 +199,35 @@ impl Claim {
         Ok(self.added(bytes))
     }
 
-    /// Like [`Claim::reserve`], but returns `None` instead of waiting.
-    pub fn try_reserve(&self, bytes: usize) -> Option<Charge> {
-        self.add(bytes, Some(Mark::Wait)).then(|| self.added(bytes))
+    /// Charges long-lived memory. It does not wait, because nobody is about to free such memory.
+    ///
+    /// # Errors
+    /// If the long-lived memory is used up.
+    pub fn hold(&self, bytes: usize) -> Result<Hold, Shortage> {
+        if let Some(open) = &self.0 {
+            let mut ledger = open.budget().ledger();
+            ledger.admit_held(open.account().id, bytes, false)?;
+            ledger.update(open.id, |row| row.held += bytes);
+        }
+        Ok(Hold { claim: self.clone(), bytes })
     }
 
-    /// Like [`Claim::try_reserve`], for memory without which the request cannot free what it holds. It may fill more of the pool.
-    /// Otherwise, requests that hold all the memory would wait for each other.
-    pub fn try_finish(&self, bytes: usize) -> Option<Charge> {
-        self.add(bytes, Some(Mark::Reject)).then(|| self.added(bytes))
+    /// Tells whether the request should use memory that only saves time.
+    pub fn has_spare(&self, bytes: usize) -> bool {
+        self.0.as_ref().is_none_or(|open| open.budget().ledger().has_spare(open.id, bytes))
     }
 
-    /// Charges memory that the request can do without, but only while the pool is nearly empty and the identity has little.
-    pub fn try_spare(&self, bytes: usize) -> Option<Charge> {
-        self.add(bytes, Some(Mark::Spare)).then(|| self.added(bytes))
+    /// Counts and logs that the caller has rejected the request for lack of memory.
+    pub fn note_rejection(&self, reason: &'static str) {
+        if let Some(open) = &self.0 {
+            open.budget().ledger().note_rejection(open.account().id, reason);
+        }
     }
 
     /// Charges memory that cannot be refused, such as data that has arrived. A full pool sheds its heaviest users.
     pub fn charge(&self, bytes: usize) -> Charge {
-        self.add(bytes, None);
+        self.0.iter().for_each(|open| open.add(bytes));
         self.added(bytes)
-    }
-
-    fn add(&self, bytes: usize, mark: Option<Mark>) -> bool {
-        self.0.as_ref().is_none_or(|open| open.add(bytes, mark))
     }
 
     fn added(&self, bytes: usize) -> Charge {
@@ -253,24 +260,55 @@ impl Claim {
     }
 
     /// Returns the identity that pays for the claim.
-    pub fn identity(&self) -> Option<Arc<str>> {
-        self.0.as_ref().map(|open| open.budget().ledger().identity(open.account().id))
+    pub fn identity(&self) -> Option<IdentityId> {
+        self.0.as_ref().map(|open| open.account().identity)
+    }
+
+    /// Returns the name of that identity. Unlike the id, it is never reused for another one.
+    pub fn identity_name(&self) -> Option<Arc<str>> {
+        self.0.as_ref().map(|open| open.budget().ledger().owner(open.account().id).name.clone())
     }
 
     /// Lets another account of the same budget pay for the claim, because the client has turned out to be somebody else.
-    /// Only the first call has an effect.
+    /// It has no effect after an earlier transfer, or if that account cannot hold the memory.
     pub fn transfer(&self, to: &Account) {
-        if let Some(open) = &self.0
+        self.transfer_for(to, RequestKind::default());
+    }
+
+    fn transfer_for(&self, to: &Account, kind: RequestKind) {
+        let Some(open) = self.0.as_ref().filter(|it| it.transferred.get().is_none()) else {
+            return;
+        };
+        let mut ledger = open.budget().ledger();
+        let held = ledger.claims[open.id].held;
+        if (held == 0 || ledger.make_room_to_hold(to.0.id, held, kind.is_vital))
             && open.transferred.set(to.clone()).is_ok()
         {
-            open.budget().ledger().transfer(open.id, to.0.id);
+            ledger.refile(open.id, |row| row.account = to.0.id);
         }
+        ledger.serve_waiters();
     }
 }
 
 impl std::fmt::Debug for Claim {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Claim")
+    }
+}
+
+/// Some long-lived bytes of a claim.
+#[derive(Debug)]
+#[must_use = "dropping a hold frees its bytes"]
+pub struct Hold {
+    claim: Claim,
+    bytes: usize,
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        if let Some(open) = &self.claim.0 {
+            open.budget().ledger().update(open.id, |row| row.held -= self.bytes);
+        }
     }
 }
 
@@ -293,18 +331,15 @@ impl Charge {
         &self.claim
     }
 
-    /// Grows to at least `bytes`, like [`Claim::try_reserve`]. Returns whether it has that many now.
+    /// Grows to at least `bytes` if that needs no wait. Returns whether it has that many now.
     pub fn try_cover(&mut self, bytes: usize) -> bool {
-        bytes <= self.bytes || self.grow(bytes, Some(Mark::Wait))
-    }
-
-    fn grow(&mut self, bytes: usize, mark: Option<Mark>) -> bool {
-        let has_grown = self.claim.add(bytes - self.bytes, mark);
-        if has_grown {
+        if bytes > self.bytes
+            && self.claim.0.as_ref().is_none_or(|open| open.try_add(bytes - self.bytes))
+        {
             self.bytes = bytes;
             self.claim.note_progress();
         }
-        has_grown
+        bytes <= self.bytes
     }
 
     /// Grows to at least `bytes`, like [`Claim::reserve`].
@@ -322,7 +357,8 @@ impl Charge {
     /// Grows or shrinks to exactly `bytes`, like [`Claim::charge`].
     pub fn set(&mut self, bytes: usize) {
         if bytes > self.bytes {
-            self.grow(bytes, None);
+            self.claim.0.iter().for_each(|open| open.add(bytes - self.bytes));
+            self.claim.note_progress();
         } else if let Some(open) = self.claim.0.as_ref().filter(|_| bytes < self.bytes) {
             open.remove(self.bytes - bytes);
         }

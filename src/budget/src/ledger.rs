@@ -1,383 +1,393 @@
-//! The tables of the shared pools, and the rules that decide who waits and who is shed. One lock protects them.
+//! The tables of the budget. One lock protects them. `rules.rs` makes the decisions.
+//!
+//! Invariants ([`Ledger::check`]):
+//! - The sums of each account, identity and pool are those of its claims.
+//! - An identity has a turn exactly while its queue has a waiter.
+//! - The next waiter of each pool does not fit.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
+use std::marker::PhantomData;
+use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use mainstay_runtime::Instant;
+use mainstay_types::IdentityId;
 use slab::Slab;
+use tokio::sync::oneshot;
 
-use crate::{Demand, Pool, Usage};
+use crate::{Demand, Pool, Shortage, Sizes, Usage};
 
-/// A claim without progress for this long is stalled. It gives way to a request that waits.
-const STALL: Duration = Duration::from_secs(1);
-/// The least time between two searches for claims that should give way. A search visits all claims.
-const SEARCH_PAUSE: Duration = Duration::from_millis(20);
+/// A claim pays for this many bytes of charges in advance. So a small request needs the ledger only
+/// to begin and to end, and it never waits.
+pub(crate) const PREPAID: usize = 2 << 10;
 
-/// More than this makes no connection faster. So in a large pool, an account waits although there is room.
-const ACCOUNT_BYTES_ENOUGH: usize = 256 << 20;
-/// However many accounts there are, one with a few small requests does not wait, and is not taken for stalled.
-const LIGHT_BYTES: usize = 128 << 10;
-/// A charge of at most this size is small, like that for the beginning of a request.
-const SMALL_BYTES: usize = 32 << 10;
-/// An identity that uses this many bytes gets no spare memory.
-const SPARE_BYTES_MAX: usize = 64 << 20;
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct AccountId(usize);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ClaimId(usize);
+
+/// Rows that are found by one type of id.
+pub(crate) struct Table<Id, Row>(Slab<Row>, PhantomData<Id>);
+
+macro_rules! table {
+    ($id:ident, $row:ident) => {
+        impl Table<$id, $row> {
+            pub(crate) fn iter(&self) -> impl Iterator<Item = ($id, &$row)> {
+                self.0.iter().map(|(id, row)| ($id(id), row))
+            }
+        }
+
+        impl Index<$id> for Table<$id, $row> {
+            type Output = $row;
+
+            fn index(&self, id: $id) -> &$row {
+                &self.0[id.0]
+            }
+        }
+
+        impl IndexMut<$id> for Table<$id, $row> {
+            fn index_mut(&mut self, id: $id) -> &mut $row {
+                &mut self.0[id.0]
+            }
+        }
+    };
+}
+
+table!(IdentityId, IdentityRow);
+table!(AccountId, AccountRow);
+table!(ClaimId, ClaimRow);
 
 /// The state of a claim that is used without the ledger's lock.
 #[derive(Default)]
 pub(crate) struct Signals {
     /// The sum of the claim's charges.
-    pub(crate) charged: AtomicUsize,
+    pub charged: AtomicUsize,
     /// Grows whenever the request makes progress.
-    pub(crate) progress: AtomicUsize,
-    pub(crate) waiters: AtomicUsize,
-    pub(crate) is_shed: AtomicBool,
-    pub(crate) on_shed: AtomicWaker,
+    pub progress: AtomicUsize,
+    pub is_shed: AtomicBool,
+    pub on_shed: AtomicWaker,
+}
+
+/// The bytes of some claims.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Sums {
+    /// The long-lived memory.
+    pub held: usize,
+    /// The memory that is freed when requests end.
+    pub transient: usize,
+    /// The part of `transient` whose requests do not wait for more.
+    pub running: usize,
+}
+
+impl Sums {
+    pub(crate) fn total(self) -> usize {
+        self.held + self.transient
+    }
+
+    /// Replaces one term of the sums. Returns the change in the number of active users.
+    fn replace(&mut self, old: Self, new: Self) -> isize {
+        let was_active = self.transient > 0;
+        self.held = self.held - old.held + new.held;
+        self.transient = self.transient - old.transient + new.transient;
+        self.running = self.running - old.running + new.running;
+        isize::from(self.transient > 0) - isize::from(was_active)
+    }
+}
+
+/// A place in the queue of an identity: a virtual time, the age of the claim, and a serial number.
+pub(crate) type Ticket = (u64, u64, u64);
+
+/// The place of an identity among those that wait. The one with the fewest running bytes is first.
+type Turn = (usize, Ticket, IdentityId);
+
+/// A reservation in a queue.
+pub(crate) struct Waiter {
+    pub claim: ClaimId,
+    pub bytes: usize,
+    pub reply: oneshot::Sender<Result<(), Shortage>>,
 }
 
 #[derive(Default)]
-struct PoolRow {
-    limit: usize,
-    used: usize,
-    /// The bytes of claims that were shed and are about to be freed.
-    leaving: usize,
-    names: BTreeMap<Arc<str>, usize>,
-    /// The number of identities that use memory.
-    active: usize,
+pub(crate) struct PoolRow {
+    pub sums: Sums,
+    /// The part of the sums whose claims were shed, and are about to be freed.
+    pub leaving: Sums,
+    names: BTreeMap<Arc<str>, IdentityId>,
+    /// The number of identities with transient memory.
+    pub active: usize,
+    /// The identities that hold more than the margin.
+    pub large: BTreeSet<IdentityId>,
+    turns: BTreeSet<Turn>,
+    /// The virtual time of the queues, in bytes.
+    pub clock: u64,
+    /// Whether a waiter was served since the last review.
+    pub has_moved: bool,
+    pub next_review: Instant,
+    pub waits: u64,
+    pub rejections: u64,
     /// The bytes in use at the last [`Ledger::take_demand`], and the demand since then.
     baseline: usize,
     demand: Demand,
-    next_search: Instant,
-    waits: u64,
-    rejections: u64,
 }
 
-struct IdentityRow {
-    pool: Pool,
-    name: Arc<str>,
-    used: usize,
+pub(crate) struct IdentityRow {
+    pub pool: Pool,
+    pub name: Arc<str>,
+    pub sums: Sums,
     accounts: usize,
-    /// The number of accounts that use memory.
-    active: usize,
+    /// The number of accounts with transient memory.
+    pub active: usize,
+    pub queue: BTreeMap<Ticket, Waiter>,
+    turn: Option<Turn>,
 }
 
-struct AccountRow {
-    identity: usize,
-    used: usize,
+pub(crate) struct AccountRow {
+    pub identity: IdentityId,
+    pub sums: Sums,
+    /// The virtual time of its last waiter.
+    pub finish: u64,
 }
 
-struct ClaimRow {
-    account: usize,
-    used: usize,
-    /// The number of claims that were opened before this one.
-    serial: u64,
+pub(crate) struct ClaimRow {
+    pub account: AccountId,
+    /// The bytes that are counted in the sums of its account.
+    pub sums: Sums,
+    pub held: usize,
+    /// The transient bytes that the claim needs until its end.
+    pub base: usize,
+    /// The number of its reservations that are in a queue.
+    pub waiters: usize,
+    /// Whether it has had a reservation.
+    pub has_begun: bool,
     /// Whether the claim was shed, and its bytes are expected to be freed soon.
-    is_leaving: bool,
-    signals: Arc<Signals>,
-    /// The progress at the last search, and the first search that saw it.
-    seen: Option<(usize, Instant)>,
-}
-
-/// How full a pool may be after a charge for an account above its fair share, in eighths.
-#[derive(Clone, Copy)]
-pub(crate) enum Mark {
-    /// For memory that only saves time. It applies within the fair share too.
-    Spare = 2,
-    Wait = 6,
-    Reject = 7,
+    pub is_leaving: bool,
+    pub serial: u64,
+    pub signals: Arc<Signals>,
+    /// The progress at the last review, and the first review that saw it.
+    pub seen: Option<(usize, Instant)>,
 }
 
 pub(crate) struct Ledger {
+    pub sizes: Sizes,
+    /// The part of `sizes.clients` that really exists.
+    pub clients: usize,
+    /// The limit for `clients` while an entry has borrowed the rest, and the end of that.
+    pub loan: Option<(usize, Instant)>,
+    /// The last report for [`Pool::Tables`].
+    pub tables: usize,
     pools: [PoolRow; Pool::ALL.len()],
-    identities: Slab<IdentityRow>,
-    accounts: Slab<AccountRow>,
-    claims: Slab<ClaimRow>,
-    serial: u64,
+    pub identities: Table<IdentityId, IdentityRow>,
+    pub accounts: Table<AccountId, AccountRow>,
+    pub claims: Table<ClaimId, ClaimRow>,
+    pub serial: u64,
+    /// The last rejection that is not in the log yet: the identity, and the reason.
+    pub unlogged: Option<(Arc<str>, &'static str)>,
+}
+
+impl Index<Pool> for Ledger {
+    type Output = PoolRow;
+
+    fn index(&self, pool: Pool) -> &PoolRow {
+        &self.pools[pool as usize]
+    }
+}
+
+impl IndexMut<Pool> for Ledger {
+    fn index_mut(&mut self, pool: Pool) -> &mut PoolRow {
+        &mut self.pools[pool as usize]
+    }
 }
 
 impl Ledger {
-    pub(crate) fn new(limits: [usize; Pool::ALL.len()]) -> Self {
-        let pools = limits.map(|limit| PoolRow { limit, ..PoolRow::default() });
+    pub(crate) fn new(sizes: Sizes) -> Self {
         Self {
-            pools,
-            identities: Slab::new(),
-            accounts: Slab::new(),
-            claims: Slab::new(),
+            sizes,
+            clients: sizes.clients,
+            loan: None,
+            tables: 0,
+            pools: Default::default(),
+            identities: Table(Slab::new(), PhantomData),
+            accounts: Table(Slab::new(), PhantomData),
+            claims: Table(Slab::new(), PhantomData),
             serial: 0,
+            unlogged: None,
         }
     }
 
-    pub(crate) fn used(&self, pool: Pool) -> usize {
-        self.pools[pool as usize].used
-    }
-
     pub(crate) fn usage(&self, pool: Pool) -> Usage {
-        let PoolRow { limit, used, waits, rejections, ref names, .. } = self.pools[pool as usize];
-        let all = names.iter().map(|(name, id)| (name.clone(), self.identities[*id].used));
+        let PoolRow { sums, waits, rejections, ref names, .. } = self[pool];
+        let all = names.iter().map(|(name, id)| (name.clone(), self.identities[*id].sums.total()));
         let mut identities: Vec<_> = all.filter(|(_, used)| *used > 0).collect();
         identities.sort_by_key(|(_, used)| Reverse(*used));
-        Usage { limit, used, identities, waits, rejections }
+        Usage { used: sums.total(), held: sums.held, identities, waits, rejections }
     }
 
     pub(crate) fn take_demand(&mut self) -> Demand {
         self.pools.iter_mut().fold(Demand::default(), |sum, pool| {
-            pool.baseline = pool.used;
+            pool.baseline = pool.sums.total();
             let Demand { peak, charged } = std::mem::take(&mut pool.demand);
             Demand { peak: sum.peak + peak, charged: sum.charged.saturating_add(charged) }
         })
     }
 
-    pub(crate) fn open_account(&mut self, pool: Pool, name: &str) -> usize {
+    pub(crate) fn open_account(&mut self, pool: Pool, name: &str) -> AccountId {
         let names = &mut self.pools[pool as usize].names;
         let identity = names.get(name).copied().unwrap_or_else(|| {
             let name: Arc<str> = name.into();
-            let row = IdentityRow { pool, name: name.clone(), used: 0, accounts: 0, active: 0 };
-            *names.entry(name).or_insert(self.identities.insert(row))
+            let row = IdentityRow {
+                pool,
+                name: name.clone(),
+                sums: Sums::default(),
+                accounts: 0,
+                active: 0,
+                queue: BTreeMap::new(),
+                turn: None,
+            };
+            *names.entry(name).or_insert(IdentityId(self.identities.0.insert(row)))
         });
         self.identities[identity].accounts += 1;
-        self.accounts.insert(AccountRow { identity, used: 0 })
+        AccountId(self.accounts.0.insert(AccountRow { identity, sums: Sums::default(), finish: 0 }))
     }
 
-    pub(crate) fn close_account(&mut self, account: usize) {
-        let identity = self.accounts.remove(account).identity;
+    pub(crate) fn close_account(&mut self, account: AccountId) {
+        let AccountRow { identity, sums, .. } = self.accounts.0.remove(account.0);
+        assert_eq!(sums, Sums::default(), "a claim has outlived its account");
         self.identities[identity].accounts -= 1;
         if self.identities[identity].accounts == 0 {
-            let IdentityRow { pool, name, .. } = self.identities.remove(identity);
-            self.pools[pool as usize].names.remove(&name);
+            let IdentityRow { pool, name, .. } = self.identities.0.remove(identity.0);
+            self[pool].names.remove(&name);
         }
     }
 
-    pub(crate) fn open_claim(&mut self, account: usize, signals: Arc<Signals>) -> usize {
+    /// Opens a claim without any bytes.
+    pub(crate) fn open_claim(&mut self, account: AccountId, signals: Arc<Signals>) -> ClaimId {
         self.serial += 1;
-        let serial = self.serial;
-        self.claims.insert(ClaimRow {
+        ClaimId(self.claims.0.insert(ClaimRow {
             account,
-            used: 0,
-            serial,
+            sums: Sums::default(),
+            held: 0,
+            base: 0,
+            waiters: 0,
+            has_begun: false,
             is_leaving: false,
+            serial: self.serial,
             signals,
             seen: None,
-        })
+        }))
     }
 
-    pub(crate) fn close_claim(&mut self, claim: usize) {
-        self.set(claim, 0);
-        self.claims.remove(claim);
+    pub(crate) fn close_claim(&mut self, claim: ClaimId) {
+        self.count(claim, Sums::default());
+        assert_eq!(self.claims.0.remove(claim.0).waiters, 0, "a waiter has outlived its claim");
+        self.serve_waiters();
     }
 
-    /// Moves a claim with its bytes to another account.
-    pub(crate) fn transfer(&mut self, claim: usize, account: usize) {
-        let used = self.claims[claim].used;
-        self.set(claim, 0);
-        self.claims[claim].account = account;
-        self.set(claim, used);
+    pub(crate) fn owner(&self, account: AccountId) -> &IdentityRow {
+        &self.identities[self.accounts[account].identity]
     }
 
-    /// Returns the account of a claim, and the bytes of the claim.
-    pub(crate) fn claim(&self, claim: usize) -> (usize, usize) {
-        (self.claims[claim].account, self.claims[claim].used)
-    }
-
-    pub(crate) fn identity(&self, account: usize) -> Arc<str> {
-        self.identities[self.accounts[account].identity].name.clone()
-    }
-
-    fn pool_of(&self, account: usize) -> Pool {
-        self.identities[self.accounts[account].identity].pool
-    }
-
-    /// Returns the bytes of an account's pool up to a mark.
-    pub(crate) fn level(&self, account: usize, mark: Mark) -> usize {
-        self.pools[self.pool_of(account) as usize].limit / 8 * mark as usize
-    }
-
-    /// Returns the most bytes that an account can reserve.
-    pub(crate) fn account_max(&self, account: usize) -> usize {
-        let level = self.level(account, Mark::Wait);
-        level.min(ACCOUNT_BYTES_ENOUGH.max(level / 3))
-    }
-
-    /// Returns the fair share of an account, which counts as active even if it is not.
-    fn fair_share(&self, account: usize) -> usize {
-        let account = &self.accounts[account];
-        let identity = &self.identities[account.identity];
-        let pool = &self.pools[identity.pool as usize];
-        let identities = pool.active + usize::from(identity.used == 0);
-        let accounts = identity.active + usize::from(account.used == 0);
-        pool.limit / 2 / identities / accounts
-    }
-
-    /// Returns how much an account may have after a charge of `bytes`, although its pool is short.
-    ///
-    /// Among many accounts, the fair share is only a few requests. A modest client exceeds it whenever the member is slow for a
-    /// moment. So small charges may go further, and then they displace heavier users.
-    fn tolerated(&self, account: usize, bytes: usize) -> usize {
-        let PoolRow { limit, used, .. } = self.pools[self.pool_of(account) as usize];
-        let is_modest = bytes <= SMALL_BYTES && used <= limit + limit / 2;
-        self.fair_share(account).max(LIGHT_BYTES).max(if is_modest { limit / 16 } else { 0 })
-    }
-
-    /// Tells whether an account may have more bytes.
-    pub(crate) fn allows(&self, account: usize, bytes: usize, mark: Mark) -> bool {
-        let after = |used: usize| used.saturating_add(bytes);
-        let fits = after(self.used(self.pool_of(account))) <= self.level(account, mark);
-        let AccountRow { identity, used } = self.accounts[account];
-        match mark {
-            Mark::Spare => fits && after(self.identities[identity].used) <= SPARE_BYTES_MAX,
-            Mark::Wait if after(used) > self.account_max(account) => false,
-            Mark::Wait | Mark::Reject => fits || after(used) <= self.tolerated(account, bytes),
-        }
-    }
-
-    pub(crate) fn count_wait(&mut self, account: usize) {
-        self.pools[self.pool_of(account) as usize].waits += 1;
-    }
-
-    pub(crate) fn count_rejection(&mut self, account: usize) {
-        self.pools[self.pool_of(account) as usize].rejections += 1;
-    }
-
-    /// Sets the bytes of a claim. If the pool is too full then, the heaviest users lose claims.
-    pub(crate) fn set(&mut self, claim: usize, bytes: usize) {
+    /// Changes a claim, and brings all sums up to date. It makes no decision.
+    pub(crate) fn edit(&mut self, claim: ClaimId, edit: impl FnOnce(&mut ClaimRow)) {
         let row = &mut self.claims[claim];
-        let before = std::mem::replace(&mut row.used, bytes);
-        // Also counts the active users: a sum becomes active when it leaves zero.
-        let change = |sum: &mut usize, active: &mut usize| {
-            *active -= usize::from(*sum > 0);
-            *sum = *sum - before + bytes;
-            *active += usize::from(*sum > 0);
-        };
+        edit(row);
+        let charged = row.signals.charged.load(Ordering::Relaxed);
+        let (held, transient) = (row.held, row.base + charged.saturating_sub(PREPAID));
+        let running = if row.waiters == 0 { transient } else { 0 };
+        self.count(claim, Sums { held, transient, running });
+    }
+
+    /// Like [`Ledger::edit`], for a change of the account or of `is_leaving`.
+    pub(crate) fn refile(&mut self, claim: ClaimId, edit: impl FnOnce(&mut ClaimRow)) {
+        self.count(claim, Sums::default());
+        self.edit(claim, edit);
+    }
+
+    fn count(&mut self, claim: ClaimId, new: Sums) {
+        let row = &mut self.claims[claim];
+        let old = std::mem::replace(&mut row.sums, new);
         let account = &mut self.accounts[row.account];
-        let identity = &mut self.identities[account.identity];
+        let id = account.identity;
+        let identity = &mut self.identities[id];
         let pool = &mut self.pools[identity.pool as usize];
-        change(&mut account.used, &mut identity.active);
-        change(&mut identity.used, &mut pool.active);
-        pool.used = pool.used - before + bytes;
-        pool.demand.peak = pool.demand.peak.max(pool.used.saturating_sub(pool.baseline));
-        pool.demand.charged = pool.demand.charged.saturating_add(bytes.saturating_sub(before));
+        identity.active = identity.active.wrapping_add_signed(account.sums.replace(old, new));
+        pool.active = pool.active.wrapping_add_signed(identity.sums.replace(old, new));
+        pool.sums.replace(old, new);
         if row.is_leaving {
-            pool.leaving = pool.leaving - before + bytes;
+            pool.leaving.replace(old, new);
         }
-        if bytes > before && pool.used > pool.limit + pool.limit / 8 && !row.is_leaving {
-            // The tasks of the shed claims have not had their turn yet. Only the running one can free its memory at once.
-            let (pool, account) = (identity.pool, row.account);
-            if self.accounts[account].used > self.tolerated(account, bytes - before) {
-                return self.mark_shed(pool, claim);
-            }
+        if new.held > old.held && identity.sums.held > self.sizes.margin {
+            pool.large.insert(id);
+        } else if new.held < old.held && identity.sums.held <= self.sizes.margin {
+            pool.large.remove(&id);
         }
-        let (account, pool) =
-            (self.claims[claim].account, self.pool_of(self.claims[claim].account));
-        let row = &self.pools[pool as usize];
-        if bytes > before && row.used - row.leaving > row.limit {
-            // Shedding more than is necessary makes the searches rare.
-            self.shed(pool, self.level(account, Mark::Reject), |_, _| true);
-        }
+        let Demand { peak, charged } = &mut pool.demand;
+        *peak = pool.sums.total().saturating_sub(pool.baseline).max(*peak);
+        *charged = charged.saturating_add(new.total().saturating_sub(old.total()));
+        self.file_turn(id);
     }
 
-    fn mark_shed(&mut self, pool: Pool, claim: usize) {
-        let (row, claim) = (&mut self.pools[pool as usize], &mut self.claims[claim]);
-        (claim.is_leaving, claim.seen) = (true, None);
-        row.leaving += claim.used;
-        row.rejections += u64::from(!claim.signals.is_shed.swap(true, Ordering::Release));
-        claim.signals.on_shed.wake();
+    /// Updates the turn of an identity after a change of its queue or of its sums.
+    pub(crate) fn file_turn(&mut self, id: IdentityId) {
+        let identity = &mut self.identities[id];
+        let turn = identity.queue.keys().next().map(|first| (identity.sums.running, *first, id));
+        let turns = &mut self.pools[identity.pool as usize].turns;
+        if let Some(old) = std::mem::replace(&mut identity.turn, turn) {
+            turns.remove(&old);
+        }
+        turns.extend(turn);
     }
 
-    /// Sheds claims for one that has waited for `bytes` in vain. A claim gives way if its account is above its fair share, and
-    /// - it is stalled, and belongs to another account that has more than is [tolerated](Self::tolerated), or
-    /// - its identity is heavier than the waiting one would be, or
-    /// - it waits too, and the waiting claims alone leave no room. Otherwise, they would block each other.
-    pub(crate) fn make_room(&mut self, waiting: usize, bytes: usize, now: Instant) {
-        let own = self.claims[waiting].account;
-        let pool = self.pool_of(own);
-        if now < self.pools[pool as usize].next_search {
-            return;
-        }
-        self.pools[pool as usize].next_search = now + SEARCH_PAUSE;
-        for (_, claim) in &mut self.claims {
-            let progress = claim.signals.progress.load(Ordering::Relaxed);
-            claim.seen = claim.seen.filter(|(seen, _)| *seen == progress).or(Some((progress, now)));
-            // Something else keeps this memory, such as a blocked connection. So that has to give way as well.
-            if claim.is_leaving && claim.seen.is_some_and(|(_, since)| now - since >= STALL) {
-                claim.is_leaving = false;
-                let pool = self.identities[self.accounts[claim.account].identity].pool;
-                self.pools[pool as usize].leaving -= claim.used;
-            }
-        }
-        let weight = |ledger: &Self, account: usize| {
-            ledger.identities[ledger.accounts[account].identity].used
-        };
-        let target = self.level(own, Mark::Wait).saturating_sub(bytes);
-        let waits = |claim: &ClaimRow| claim.signals.waiters.load(Ordering::Relaxed) > 0;
-        let all = self.claims.iter().map(|(_, claim)| claim);
-        let blocked =
-            all.filter(|it| waits(it) && !it.is_leaving && self.pool_of(it.account) == pool);
-        let is_deadlock = blocked.map(|claim| claim.used).sum::<usize>() > target;
-        self.shed(pool, target, |ledger, id| {
-            let claim @ ClaimRow { account, seen, .. } = &ledger.claims[id];
-            let is_stalled = *account != own
-                && ledger.accounts[*account].used > ledger.tolerated(*account, claim.used)
-                && seen.is_some_and(|(_, since)| now - since >= STALL);
-            let gives_way = if waits(claim) { is_deadlock } else { is_stalled }
-                || weight(ledger, *account) > weight(ledger, own) + bytes;
-            id != waiting && gives_way
-        });
+    /// Returns the waiter of a pool that is served next.
+    pub(crate) fn next_waiter(&self, pool: Pool) -> Option<(IdentityId, Ticket, &Waiter)> {
+        let &(_, ticket, identity) = self[pool].turns.first()?;
+        Some((identity, ticket, &self.identities[identity].queue[&ticket]))
     }
 
-    /// Sheds eligible claims of accounts above their fair share, until the others have at most `target` bytes.
-    ///
-    /// Each one is from the heaviest account of the heaviest identity. There, claims that wait go first, because they have
-    /// not done their work yet, and then the largest ones. Among equals, the one with the least progress goes, and then the
-    /// oldest one.
-    fn shed(&mut self, pool: Pool, target: usize, is_eligible: impl Fn(&Self, usize) -> bool) {
-        // The bytes that stay and the eligible claims, by identity and account.
-        let mut tree: BTreeMap<usize, BTreeMap<usize, (usize, BinaryHeap<_>)>> = BTreeMap::new();
-        for (id, claim) in &self.claims {
-            if claim.is_leaving || self.pool_of(claim.account) != pool {
-                continue;
-            }
-            let accounts = tree.entry(self.accounts[claim.account].identity).or_default();
-            let (used, claims) = accounts.entry(claim.account).or_default();
-            *used += claim.used;
-            let is_above = self.accounts[claim.account].used > self.fair_share(claim.account);
-            if is_above && !claim.signals.is_shed.load(Ordering::Relaxed) && is_eligible(self, id) {
-                let waits = claim.signals.waiters.load(Ordering::Relaxed) > 0;
-                let merit = (claim.signals.progress.load(Ordering::Relaxed), claim.serial);
-                claims.push((waits, claim.used, Reverse(merit), id));
+    /// Takes a waiter from its queue, if it is still there.
+    pub(crate) fn dequeue(&mut self, identity: IdentityId, ticket: Ticket) -> Option<Waiter> {
+        let waiter = self.identities[identity].queue.remove(&ticket)?;
+        self.edit(waiter.claim, |row| row.waiters -= 1);
+        self.file_turn(identity);
+        Some(waiter)
+    }
+
+    /// Asserts the invariants of the module.
+    pub(crate) fn check(&self) {
+        fn add<K: Ord>(to: &mut BTreeMap<K, (Sums, usize)>, key: K, sums: Sums) {
+            let (total, active) = to.entry(key).or_default();
+            total.replace(Sums::default(), sums);
+            *active += usize::from(sums.transient > 0);
+        }
+        let (mut accounts, mut identities, mut pools, mut leaving) = Default::default();
+        for (_, claim) in self.claims.iter() {
+            add(&mut accounts, claim.account, claim.sums);
+            if claim.is_leaving {
+                add(&mut leaving, self.owner(claim.account).pool, claim.sums);
             }
         }
-        let mut accounts = Vec::new();
-        let mut identities: Vec<BinaryHeap<_>> = Vec::new();
-        let mut heaviest = BinaryHeap::new();
-        for of_identity in tree.into_values() {
-            heaviest.push((
-                of_identity.values().map(|(used, _)| used).sum::<usize>(),
-                identities.len(),
-            ));
-            let entry = |(used, claims): (usize, BinaryHeap<_>)| {
-                let next = claims.peek().copied();
-                accounts.push(claims);
-                (used, next, accounts.len() - 1)
-            };
-            identities.push(of_identity.into_values().map(entry).collect());
+        for (id, account) in self.accounts.iter() {
+            assert_eq!(account.sums, accounts.remove(&id).unwrap_or_default().0, "{id:?}");
+            add(&mut identities, account.identity, account.sums);
         }
-        while self.pools[pool as usize].used - self.pools[pool as usize].leaving > target
-            && let Some((of_identity, identity)) = heaviest.pop()
-        {
-            let Some((of_account, _, account)) = identities[identity].pop() else { continue };
-            let mut freed = 0;
-            if let Some((_, bytes, _, id)) = accounts[account].pop() {
-                self.mark_shed(pool, id);
-                freed = bytes;
-                identities[identity].push((
-                    of_account - bytes,
-                    accounts[account].peek().copied(),
-                    account,
-                ));
+        for (id, identity) in self.identities.iter() {
+            let pool = &self[identity.pool];
+            assert_eq!((identity.sums, identity.active), identities[&id], "{id:?}");
+            assert_eq!(pool.large.contains(&id), identity.sums.held > self.sizes.margin, "{id:?}");
+            let has_turn = identity.turn.is_some_and(|turn| pool.turns.contains(&turn));
+            assert_eq!(has_turn, !identity.queue.is_empty(), "{id:?}");
+            add(&mut pools, identity.pool, identity.sums);
+        }
+        for pool in Pool::SHARED {
+            let row = &self[pool];
+            assert_eq!((row.sums, row.active), pools.remove(&pool).unwrap_or_default(), "{pool:?}");
+            assert_eq!(row.leaving, leaving.remove(&pool).unwrap_or_default().0, "{pool:?}");
+            if let Some((.., &Waiter { claim, bytes, .. })) = self.next_waiter(pool) {
+                assert!(!self.fits(claim, bytes), "{bytes} bytes wait although they fit");
             }
-            heaviest.push((of_identity - freed, identity));
         }
     }
 }

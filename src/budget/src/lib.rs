@@ -1,62 +1,66 @@
 //! The memory budget of a member. Everything whose size a client or a peer chooses is charged to it.
 //!
-//! The budget is divided into [`Pool`]s, so that no use of memory can starve another one. Some pools have one owner, such as
-//! the Raft log, which keeps to its [limit](Budget::limit) and [reports](Budget::report) its use. The others are shared:
+//! An eighth of the budget is a floor for Raft and the store. Their parts keep to their
+//! [limits](Budget::limit), [report](Budget::report) their use, and never wait for clients. Clients
+//! share the rest. Caches and clients without a login borrow what they leave unused.
 //!
 //! ```text
-//!   pool ── identity ── account ── claim ── charge
+//!   pool ── identity ── account ── claim ── charge or hold
 //!           a user or    one of its  one of its  some bytes, freed
 //!           an address   connections requests    when it is dropped
 //! ```
 //!
-//! Half of a shared pool is divided equally among the identities that use it, and then among their accounts. An account
-//! within this *fair share* never waits. All others compete for the rest:
+//! **Long-lived memory** is for connections, streams, watchers and tables. It may fill seven
+//! eighths of a pool, and then newcomers are rejected. Renewals may use a further *margin*. So may
+//! an identity with less than half as much as another one, which it displaces after that.
 //!
-//! | the pool is filled to | an account above its fair share |
-//! |---|---|
-//! | 3/4 | waits for memory ([`Claim::reserve`]), which slows its client down |
-//! | 7/8 | gets no new claims ([`Account::admit`]) |
-//! | the limit | loses claims, if it is the heaviest account of the heaviest identity ([`Claim::shed`]) |
-//!
-//! Invariants:
-//! - The bytes of a pool are the sum of its claims. A claim counts until its last charge is dropped.
-//! - After each charge, the claims that were not shed fit into the pool, or all of them are within their fair shares.
-//! - While shed claims still overfill the pool by an eighth, a heavy account loses each claim that grows.
-//! - The fair shares fill at most half of a pool. An account within its share is never shed.
+//! **Transient memory** is for requests. It counts twice, and its *room* is the rest of the pool.
+//! Half of the room is divided into *fair shares* for the active identities, and then for their
+//! accounts.
+//! - Beyond half of the room, a reservation above its share of the rest waits ([`Claim::reserve`]).
+//!   The identity with the least running memory is next.
+//! - The other half is for the waiting requests. If they fill it, further ones above their share
+//!   are rejected ([`Account::admit`]).
+//! - A request loses its memory ([`Claim::shed`]) only if the room overflows, or if the queue
+//!   stands still and the request is stalled or belongs to a hoarder.
 
 #![deny(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod claim;
 mod ledger;
+mod rules;
 #[cfg(test)]
 mod tests;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use mainstay_runtime::{Memory, Runtime};
+use mainstay_runtime::{Instant, LogLimit, Memory, Runtime};
 
-pub use claim::{Account, Charge, Claim};
+pub use claim::{Account, Charge, Claim, Hold, RequestKind};
 use ledger::Ledger;
 
 /// The smallest budget with which a member works, in bytes.
 const BYTES_MIN: usize = 32 << 20;
 
-/// However large the budget is, clients that have not authenticated need no more than this.
-const UNAUTHENTICATED_BYTES_MAX: usize = 32 << 20;
+/// The least memory that the default budget leaves in a cgroup.
+const OUTSIDE_BYTES_MIN: usize = 40 << 20;
+/// The least room for requests, in bytes. A sorted list fits into it.
+const ROOM_MIN: usize = 8 << 20;
+/// How long the clients stay out that have made room for an entry. It is in the store by then.
+const LOAN_TIME: Duration = Duration::from_secs(10);
+/// The time between two log lines about the same client and reason.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A part of the budget.
+/// A use of the budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pool {
-    /// The requests of clients, with their responses and watchers. Shared.
-    Requests,
-    /// The buffers of connections to the client and metrics ports. Shared.
-    Connections,
-    /// The requests of clients that have not authenticated, while authentication is on. Shared.
+    /// The connections, requests and watchers of known clients. Shared.
+    Clients,
+    /// New connections, the metrics port, and clients that lack a necessary login. Shared.
     Unauthenticated,
-    /// Lease renewals and health checks. Shared.
-    Reserve,
     /// The connections and requests on the peer ports. Shared.
     Peers,
     /// The entries of the Raft log that are in memory.
@@ -71,25 +75,23 @@ pub enum Pool {
 
 impl Pool {
     /// All pools.
-    pub const ALL: [Self; 9] = [
-        Self::Requests,
-        Self::Connections,
+    pub const ALL: [Self; 7] = [
+        Self::Clients,
         Self::Unauthenticated,
-        Self::Reserve,
         Self::Peers,
         Self::Log,
         Self::Store,
         Self::Events,
         Self::Tables,
     ];
+    /// The pools that have accounts.
+    const SHARED: [Self; 3] = [Self::Clients, Self::Unauthenticated, Self::Peers];
 
     /// Returns the name of the pool in metrics and messages.
     pub fn name(self) -> &'static str {
         match self {
-            Self::Requests => "requests",
-            Self::Connections => "connections",
+            Self::Clients => "clients",
             Self::Unauthenticated => "unauthenticated",
-            Self::Reserve => "reserve",
             Self::Peers => "peers",
             Self::Log => "log",
             Self::Store => "store",
@@ -97,18 +99,17 @@ impl Pool {
             Self::Tables => "tables",
         }
     }
+}
 
-    /// Returns the pool's part of the budget in 32nds, and how many of the largest requests it must hold in any case.
-    fn size(self) -> (usize, usize) {
-        match self {
-            Self::Requests => (10, 6),
-            Self::Peers => (5, 8),
-            Self::Log => (4, 2),
-            Self::Connections => (4, 0),
-            Self::Store | Self::Tables => (3, 0),
-            Self::Unauthenticated | Self::Reserve | Self::Events => (1, 0),
-        }
-    }
+/// The sizes that follow from the budget, in bytes.
+#[derive(Clone, Copy)]
+struct Sizes {
+    budget: usize,
+    clients: usize,
+    margin: usize,
+    room_min: usize,
+    peers: usize,
+    log: usize,
 }
 
 /// The reason why a request does not get memory.
@@ -135,16 +136,23 @@ pub enum Shortage {
 /// The state of a pool, for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// The size of the pool in bytes.
-    pub limit: usize,
     /// The bytes in use.
     pub used: usize,
+    /// The part of them for connections, streams and watchers.
+    pub held: usize,
     /// The identities with their bytes, the heaviest first.
     pub identities: Vec<(Arc<str>, usize)>,
     /// How often a request had to wait.
     pub waits: u64,
     /// How many requests or connections were rejected or shed.
     pub rejections: u64,
+}
+
+impl Usage {
+    /// Returns the bytes that are freed when the current requests end.
+    pub fn transient(&self) -> usize {
+        self.used - self.held
+    }
 }
 
 /// What was asked of all pools in some time. The fuzzer compares it with what the member has really allocated.
@@ -161,63 +169,169 @@ pub struct Demand {
 pub struct Budget(Arc<Shared>);
 
 struct Shared {
-    limits: [usize; Pool::ALL.len()],
+    sizes: Sizes,
+    /// The memory that the process may use.
+    usable: usize,
     reported: [AtomicUsize; Pool::ALL.len()],
     /// The sum of all increases of `reported`, for [`Demand`].
     reported_growth: AtomicUsize,
     ledger: Mutex<Ledger>,
+    log: LogLimit,
+    last_rejection: Mutex<Option<Instant>>,
     runtime: Runtime,
 }
 
 impl Budget {
-    /// Divides `bytes` into pools. A pool is larger than its part if a request of `request_bytes_max` needs that.
+    /// Makes a budget of `bytes`. It is exceeded if a few requests of `request_bytes_max` need
+    /// that.
     pub fn new(runtime: &Runtime, bytes: usize, request_bytes_max: usize) -> Self {
-        let limits = Pool::ALL.map(|pool| {
-            let (parts, requests) = pool.size();
-            let most =
-                if pool == Pool::Unauthenticated { UNAUTHENTICATED_BYTES_MAX } else { usize::MAX };
-            (bytes / 32 * parts)
-                .min(most)
-                .max(request_bytes_max.saturating_mul(requests))
-                .min(usize::MAX / 16)
-        });
+        let [budget, request] = [bytes, request_bytes_max].map(|it| it.min(usize::MAX / 64));
+        let sizes = Sizes {
+            budget,
+            clients: budget / 8 * 7,
+            margin: budget / 64,
+            room_min: ROOM_MIN.max(6 * request),
+            peers: (budget / 10).max(8 * request),
+            log: (budget / 12).max(2 * request),
+        };
         Self(Arc::new(Shared {
-            limits,
+            sizes,
+            usable: runtime.memory().usable(),
             reported: Default::default(),
             reported_growth: AtomicUsize::new(0),
-            ledger: Mutex::new(Ledger::new(limits)),
+            ledger: Mutex::new(Ledger::new(sizes)),
+            log: LogLimit::new(runtime, LOG_INTERVAL),
+            last_rejection: Mutex::default(),
             runtime: runtime.clone(),
         }))
     }
 
     /// Returns the default budget in bytes.
     ///
-    /// It is half of a cgroup's limit. The other half is for the store's pages, the kernel and the allocator's free memory.
-    /// Without a limit, other programs share the machine, so a large machine gives only an eighth.
+    /// It is three quarters of a cgroup's limit. The rest is for the program, the store's pages,
+    /// the kernel and the allocator's free memory. Without a limit, other programs share the
+    /// machine.
     pub fn default_bytes(memory: Memory) -> usize {
-        let shared = (memory.machine / 8).max(1 << 30).min(memory.machine / 2);
-        memory.limit.map_or(shared, |limit| limit / 2).max(BYTES_MIN)
+        let shared = (memory.machine / 6).max(3 << 29).min(memory.machine / 2);
+        let limited = |limit: usize| limit.saturating_sub(OUTSIDE_BYTES_MIN.max(limit / 4));
+        memory.limit.map_or(shared, limited).max(BYTES_MIN)
     }
 
-    /// Returns the size of all pools in bytes.
+    /// Returns the size of the budget in bytes.
     pub fn bytes(&self) -> usize {
-        self.0.limits.iter().sum()
+        self.0.sizes.budget
     }
 
-    /// Returns the size of a pool in bytes.
+    /// Returns the most bytes that a pool may use. Only the limit of the tables changes.
     pub fn limit(&self, pool: Pool) -> usize {
-        self.0.limits[pool as usize]
+        let Sizes { budget, clients, peers, log, .. } = self.0.sizes;
+        match pool {
+            Pool::Clients | Pool::Unauthenticated => clients,
+            Pool::Peers => peers,
+            Pool::Log => log,
+            Pool::Store => budget / 16,
+            Pool::Events => budget / 48,
+            Pool::Tables => self.ledger().tables_max(),
+        }
+    }
+
+    /// Returns the most bytes that one request of a client can get now.
+    pub fn request_bytes_max(&self) -> usize {
+        self.ledger().request_max(Pool::Clients)
+    }
+
+    /// Returns the most memory for applying one entry, in bytes. An entry cannot be applied in
+    /// parts, so it borrows what the long-lived memory leaves of the process's limit.
+    pub fn entry_bytes_max(&self) -> usize {
+        let (shared, slack) = self.entry_limits();
+        shared.saturating_sub(self.ledger().long_lived()).max(slack)
+    }
+
+    /// Returns the bytes that an entry shares with the long-lived memory, and those that either
+    /// of them can always have.
+    fn entry_limits(&self) -> (usize, usize) {
+        (self.0.usable.saturating_sub(OUTSIDE_BYTES_MIN) / 3 * 2, self.0.usable / 8)
+    }
+
+    /// Disconnects the heaviest clients if a committed entry would not fit beside them. Another
+    /// member may have accepted it, or it ends a lease that was filled before they came.
+    ///
+    /// `weigh` returns the entry's memory in bytes, and is only called if clients hold much. If the
+    /// result is `true`, wait for [`Budget::room_is_made`] before the entry is applied.
+    pub fn make_room(&self, weigh: impl FnOnce() -> usize) -> bool {
+        let ((shared, slack), held) = (self.entry_limits(), self.ledger().long_lived());
+        let bytes = if held > slack { weigh() } else { 0 };
+        let allowed = shared.saturating_sub(bytes) + slack;
+        let is_short = bytes > slack && held > allowed;
+        if is_short {
+            self.ledger().lend(allowed, self.0.runtime.now() + LOAN_TIME);
+        }
+        is_short
+    }
+
+    /// Waits until the shed clients have gone, but at most three seconds.
+    pub async fn room_is_made(&self) {
+        for _ in 0..12 {
+            let have_left = self.ledger()[Pool::Clients].leaving.held == 0;
+            // The last pause lets the allocator return their memory.
+            self.0.runtime.sleep(rules::REVIEW_INTERVAL).await;
+            if have_left {
+                return;
+            }
+        }
+    }
+
+    /// Returns the size that the store's caches should have now, in bytes.
+    pub fn cache_bytes(&self) -> usize {
+        let ledger = self.ledger();
+        let unused = ledger.unused().saturating_sub(ledger[Pool::Unauthenticated].sums.total());
+        (unused / 6).clamp(self.0.sizes.margin, self.bytes() / 12)
+    }
+
+    /// Compares the charges with the real use of memory, and logs the last rejection since the
+    /// previous call. Call it several times a second.
+    pub fn tick(&self) {
+        let (real, now) = (self.0.runtime.anonymous_bytes().unwrap_or(0), self.0.runtime.now());
+        // The kernel and the program's code need the last eighth.
+        self.ledger().fit((self.0.usable / 8 * 7).cast_signed() - real.cast_signed(), now);
+        let Some((client, reason)) = self.ledger().unlogged.take() else { return };
+        *lock(&self.0.last_rejection) = Some(self.0.runtime.now());
+        self.0.log.log(&client, reason, |since, _| {
+            tracing::warn!(
+                client = &*client,
+                reason,
+                since,
+                budget_bytes = self.bytes(),
+                "rejected a client for lack of memory; reduce its load, or raise the member's \
+                 memory limit and any --memory-budget-bytes"
+            );
+        });
+    }
+
+    /// Tells whether [`Budget::tick`] has found one within the last five minutes.
+    pub fn has_rejected_recently(&self) -> bool {
+        lock(&self.0.last_rejection).is_some_and(|at| self.0.runtime.now() - at < 5 * LOG_INTERVAL)
+    }
+
+    /// Asserts the invariants of the ledger. It visits all claims.
+    pub fn check(&self) {
+        self.ledger().check();
     }
 
     /// Notes how many bytes the owner of a pool uses.
     pub fn report(&self, pool: Pool, bytes: usize) {
         let before = self.0.reported[pool as usize].swap(bytes, Ordering::Relaxed);
         self.0.reported_growth.fetch_add(bytes.saturating_sub(before), Ordering::Relaxed);
+        if pool == Pool::Tables && bytes != before {
+            let mut ledger = self.ledger();
+            ledger.tables = bytes;
+            ledger.serve_waiters();
+        }
     }
 
     /// Returns how many bytes of a pool are in use.
     pub fn used(&self, pool: Pool) -> usize {
-        self.ledger().used(pool) + self.0.reported[pool as usize].load(Ordering::Relaxed)
+        self.ledger()[pool].sums.total() + self.0.reported[pool as usize].load(Ordering::Relaxed)
     }
 
     /// Returns the state of a pool.

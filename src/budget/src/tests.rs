@@ -1,18 +1,21 @@
-//! Tests of the rules, with a pool of 10 MiB for requests.
+//! Tests of the rules, with 48 MiB for clients, of which requests get 24 MiB.
 
 use std::future::Future;
 use std::task::{Context, Waker};
-use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use mainstay_runtime::tokio::{Settings, Tokio};
-use mainstay_runtime::{Memory, timeout};
+use proptest::prelude::*;
 
 use super::*;
 
+const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
+const CALL: RequestKind = RequestKind { is_long_lived: false, is_vital: false };
+const STREAM: RequestKind = RequestKind { is_long_lived: true, is_vital: false };
 
 fn run<F: Future>(test: impl FnOnce(Runtime, Budget) -> F) {
-    let main = |runtime: Runtime| test(runtime.clone(), Budget::new(&runtime, 32 * MIB, 0));
+    let main = |runtime: Runtime| test(runtime.clone(), Budget::new(&runtime, 55 * MIB, 0));
     Tokio::start(Settings::default(), main).expect("a runtime");
 }
 
@@ -20,9 +23,19 @@ fn is_shed(claim: &Claim) -> bool {
     claim.poll_shed(&mut Context::from_waker(Waker::noop())).is_ready()
 }
 
-/// Opens a connection with one request that holds these bytes.
-fn holding(budget: &Budget, identity: &str, bytes: usize) -> Charge {
-    budget.account(Pool::Requests, identity).claim(0).charge(bytes)
+/// Opens a connection with one request that has these bytes.
+fn using(budget: &Budget, identity: &str, bytes: usize) -> Charge {
+    budget.account(Pool::Clients, identity).claim().charge(bytes)
+}
+
+/// Opens streams of 32 KiB on new connections until one is rejected.
+fn fill(budget: &Budget, identity: impl Fn(usize) -> String) -> Vec<Claim> {
+    let open = |n| budget.account(Pool::Clients, &identity(n)).admit(30 * KIB, STREAM).ok();
+    (0..10_000).map_while(open).collect()
+}
+
+fn review_at(budget: &Budget, seconds: u64) {
+    budget.ledger().review(Pool::Clients, Instant(Duration::from_secs(seconds)));
 }
 
 #[test]
@@ -31,102 +44,14 @@ fn the_default_follows_the_cgroup_or_the_machine() {
         Budget::default_bytes(Memory { machine: machine * MIB, limit: limit.map(|it| it * MIB) })
             / MIB
     };
-    assert_eq!([256, 40, 4096].map(|limit| default(65_536, Some(limit))), [128, 32, 2048]);
-    assert_eq!([1024, 4096, 65_536].map(|machine| default(machine, None)), [512, 1024, 8192]);
-}
-
-#[test]
-fn everything_is_given_back() {
-    run(|_, budget| async move {
-        assert_eq!(budget.bytes(), 32 * MIB);
-        let mut charge = holding(&budget, "a", MIB);
-        let attached = charge.split(1000).attach(vec![0; 1000].into()).slice(..1);
-        charge.claim().charge(MIB).keep();
-        charge.claim().transfer(&budget.account(Pool::Reserve, "b"));
-        assert_eq!([Pool::Requests, Pool::Reserve].map(|pool| budget.used(pool)), [0, 2 * MIB]);
-        drop(charge);
-        assert_eq!(budget.usage(Pool::Reserve).identities, [("b".into(), MIB + 1000)]);
-        drop(attached);
-        assert_eq!(
-            (budget.used(Pool::Reserve), budget.usage(Pool::Reserve).identities),
-            (0, vec![])
-        );
-    });
-}
-
-#[test]
-fn more_connections_buy_nothing() {
-    run(|_, budget| async move {
-        let modest = holding(&budget, "modest", 2 * MIB);
-        let greedy: Vec<_> = (0..1000).map(|_| holding(&budget, "greedy", 100 << 10)).collect();
-        assert!(!is_shed(modest.claim()));
-        let kept: Vec<_> = greedy.into_iter().filter(|it| !is_shed(it.claim())).collect();
-        assert!(
-            kept.len() > 50 && budget.used(Pool::Requests) <= 10 * MIB,
-            "{} are left",
-            kept.len()
-        );
-
-        assert_eq!(
-            budget.account(Pool::Requests, "greedy").admit(2 * MIB).err(),
-            Some(Shortage::Busy)
-        );
-        assert!(kept[0].claim().try_reserve(100 << 10).is_none());
-        assert!(modest.claim().try_reserve(400 << 10).is_some(), "it is within its share");
-    });
-}
-
-#[test]
-fn a_light_connection_survives_a_heavy_one_of_the_same_identity() {
-    run(|_, budget| async move {
-        let light = holding(&budget, "a", MIB);
-        let heavy = budget.account(Pool::Requests, "a");
-        let flood: Vec<_> = (0..5000).map(|_| heavy.claim(0)).collect();
-        assert!(flood.iter().any(is_shed) && !is_shed(light.claim()));
-        assert!(heavy.admit(0).is_err() && light.claim().try_reserve(MIB).is_some());
-    });
-}
-
-#[test]
-fn a_flood_of_idle_connections_displaces_only_idle_ones() {
-    run(|_, budget| async move {
-        let used = holding(&budget, "a", 50 << 10);
-        used.claim().note_progress();
-        let idle: Vec<_> = (0..1000).map(|_| holding(&budget, "a", 50 << 10)).collect();
-        assert_eq!(
-            [&used, &idle[0], &idle[999]].map(|it| is_shed(it.claim())),
-            [false, true, false]
-        );
-    });
-}
-
-#[test]
-fn a_request_waits_for_a_busy_neighbour_and_displaces_a_stalled_one() {
-    run(|runtime, budget| async move {
-        let (busy, claim) =
-            (holding(&budget, "a", 4 * MIB), holding(&budget, "a", 0).claim().clone());
-        let mut waiting = Box::pin(claim.reserve(4 * MIB));
-        assert!(timeout(&runtime, Duration::from_millis(20), &mut waiting).await.is_err());
-        drop(busy);
-        let stalled = waiting.await.expect("there is room");
-
-        let next = holding(&budget, "a", 0);
-        let gives_way = async move {
-            stalled.claim().shed().await;
-            drop(stalled);
-        };
-        let (granted, ()) = tokio::join!(next.claim().reserve(4 * MIB), gives_way);
-        assert!(granted.is_ok());
-        assert!(matches!(next.claim().reserve(8 * MIB).await, Err(Shortage::TooLarge { .. })));
-        let usage = budget.usage(Pool::Requests);
-        assert_eq!((usage.waits, usage.rejections), (2, 2));
-    });
+    assert_eq!([256, 40, 4096].map(|limit| default(65_536, Some(limit))), [192, 32, 3072]);
+    assert_eq!([1024, 4096, 65_536].map(|machine| default(machine, None)), [512, 1536, 10_922]);
 }
 
 #[test]
 fn the_demand_includes_what_was_freed_again() {
     run(|_, budget| async move {
-        let claim = budget.account(Pool::Requests, "a").claim(0);
+        let claim = budget.account(Pool::Clients, "a").claim();
         let _earlier = claim.charge(MIB);
         budget.take_demand();
         (0..3).for_each(|_| drop(claim.charge(MIB)));
@@ -137,67 +62,239 @@ fn the_demand_includes_what_was_freed_again() {
 }
 
 #[test]
-fn large_stalled_responses_give_way_although_each_connection_is_modest() {
-    run(|runtime, budget| async move {
-        let unread: Vec<_> = (0..15).map(|_| holding(&budget, "a", 500 << 10)).collect();
-        let next = holding(&budget, "a", 0);
-        let _ = timeout(&runtime, Duration::from_millis(2500), next.claim().reserve(MIB)).await;
-        assert!(unread.iter().any(|it| is_shed(it.claim())));
+fn one_client_too_many_harms_nobody() {
+    for identities in [1, 3, 10_000] {
+        run(|_, budget| async move {
+            let served = fill(&budget, |n| (n % identities).to_string());
+            assert_eq!(served.len(), 40 * 32 + 4);
+            assert!(served[0].charge(0).try_cover(2 * MIB), "there is room for a list");
+            let renewal = RequestKind { is_vital: true, ..STREAM };
+            assert!(budget.account(Pool::Clients, "0").admit(KIB, renewal).is_ok());
+            assert!(!served.iter().any(is_shed) && budget.cache_bytes() <= 2 * MIB);
+            budget.tick();
+            assert!(budget.has_rejected_recently());
+            drop(served);
+            assert_eq!((budget.used(Pool::Clients), budget.cache_bytes()), (0, 55 * MIB / 12));
+        });
+    }
+}
+
+#[test]
+fn a_hoarder_gives_way_only_when_the_margin_is_used_up() {
+    run(|_, budget| async move {
+        let mut hoard = fill(&budget, |_| "hoarder".into());
+        let (other, mut streams) = (budget.account(Pool::Clients, "other"), Vec::new());
+        while let Ok(stream) = other.admit(30 * KIB, STREAM) {
+            streams.push(stream);
+            assert!(streams.len() > 24 || !hoard.iter().any(is_shed));
+            hoard.retain(|claim| !is_shed(claim));
+        }
+        assert!(streams.len() > 200 && hoard.len() > 400, "{}, {}", streams.len(), hoard.len());
+        assert!(fill(&budget, |_| "hoarder".into()).is_empty() && !streams.iter().any(is_shed));
+    });
+}
+
+#[test]
+fn new_connections_borrow_free_memory_and_give_it_back() {
+    run(|_, budget| async move {
+        let connect = |_| budget.account(Pool::Unauthenticated, "a").connect(30 * KIB);
+        let mut new: Vec<_> = (0..600).map(connect).collect();
+        assert!(!new.iter().any(is_shed));
+        new[0].transfer(&budget.account(Pool::Clients, "a"));
+        new[1].note_progress();
+        let _known = fill(&budget, |_| "b".into());
+        assert_eq!([0, 1, 2, 599].map(|n| is_shed(&new[n])), [false, false, true, false]);
+        new.retain(|claim| !is_shed(claim));
+        assert!(budget.used(Pool::Unauthenticated) + budget.used(Pool::Clients) <= 48 * MIB);
+    });
+}
+
+#[test]
+fn a_burst_that_needs_memory_in_steps_is_served_without_a_rejection() {
+    for identities in [1, 1000] {
+        run(|_, budget| async move {
+            let request = async |n: usize| {
+                let account = budget.account(Pool::Clients, &(n % identities).to_string());
+                let claim = account.admit(8 * KIB, CALL)?;
+                for _ in 0..4 {
+                    mainstay_runtime::yield_now().await;
+                    claim.reserve(512 * KIB).await?.keep();
+                }
+                Ok::<_, Shortage>(())
+            };
+            futures_util::future::try_join_all((0..1000).map(request)).await.expect("served");
+            assert_eq!(budget.usage(Pool::Clients).rejections, 0);
+        });
+    }
+}
+
+#[test]
+fn the_shares_of_a_growing_burst_leave_room() {
+    for identities in [1, 200] {
+        run(|_, budget| async move {
+            let take_all = |n: usize| {
+                let mut charge = using(&budget, &(n % identities).to_string(), 0);
+                while charge.bytes() < MIB && charge.try_cover(charge.bytes() + 64 * KIB) {}
+                charge
+            };
+            let _all = Vec::from_iter((0..200).map(take_all));
+            assert!(budget.used(Pool::Clients) < 21 * MIB);
+        });
+    }
+}
+
+#[test]
+fn more_connections_buy_nothing() {
+    run(|_, budget| async move {
+        let mut modest = using(&budget, "modest", 2 * MIB);
+        let mut greedy = Vec::new();
+        for _ in 0..1000 {
+            greedy.push(using(&budget, "greedy", 100 * KIB));
+            greedy.retain(|it| !is_shed(it.claim()));
+        }
+        assert!(greedy.len() > 150 && budget.used(Pool::Clients) <= 25 * MIB);
+        let further = budget.account(Pool::Clients, "greedy").admit(MIB, CALL);
+        assert!(further.is_err() && !greedy[0].try_cover(200 * KIB));
+        assert!(!is_shed(modest.claim()) && using(&budget, "light", 0).try_cover(400 * KIB));
+        let mut waiting = Box::pin(modest.cover(3 * MIB));
+        assert!((&mut waiting).now_or_never().is_none());
+        review_at(&budget, 1);
+        greedy.retain(|it| !is_shed(it.claim()));
+        assert_eq!(waiting.now_or_never(), Some(Ok(())), "it is within its share");
+    });
+}
+
+#[test]
+fn a_light_connection_survives_a_heavy_one_of_the_same_identity() {
+    run(|_, budget| async move {
+        let (light, heavy) = (using(&budget, "a", 2 * MIB), budget.account(Pool::Clients, "a"));
+        let charge = |_| Some(heavy.claim().charge(MIB)).filter(|it| !is_shed(it.claim()));
+        // The earlier victims never free their memory.
+        let _flood: Vec<_> = (0..100).filter_map(charge).collect();
+        assert!(budget.used(Pool::Clients) <= 28 * MIB && !is_shed(light.claim()));
+    });
+}
+
+#[test]
+fn a_waiter_displaces_a_stalled_request_but_no_slow_one_and_no_idle_stream() {
+    run(|_, budget| async move {
+        let idle = budget.account(Pool::Clients, "a").admit(KIB, STREAM).expect("room");
+        let [slow, stalled, next] = [5, 6, 0].map(|size| using(&budget, "a", size * MIB));
+        let mut waiting = Box::pin(next.claim().reserve(5 * MIB));
+        for second in 0..=5 {
+            assert!((&mut waiting).now_or_never().is_none() && !is_shed(stalled.claim()));
+            slow.claim().note_progress();
+            review_at(&budget, second);
+        }
+        assert_eq!([&idle, slow.claim(), stalled.claim()].map(is_shed), [false, false, true]);
+        drop(stalled);
+        assert!(waiting.await.is_ok());
+        assert!(matches!(next.claim().reserve(20 * MIB).await, Err(Shortage::TooLarge { .. })));
     });
 }
 
 #[test]
 fn requests_that_all_wait_do_not_block_each_other() {
     run(|_, budget| async move {
-        let account = budget.account(Pool::Requests, "a");
         let request = |held: Charge| async move {
             tokio::select! {
                 biased;
                 () = held.claim().shed() => false,
-                more = held.claim().reserve(MIB) => more.is_ok(),
+                more = held.claim().reserve(2 * MIB) => more.is_ok(),
             }
         };
-        let all: Vec<_> = (0..8).map(|_| account.claim(0).charge(MIB)).collect();
+        let all: Vec<_> = (0..23).map(|_| using(&budget, "a", MIB)).collect();
         let served = futures_util::future::join_all(all.into_iter().map(request)).await;
-        assert_eq!(served.iter().filter(|it| **it).count(), 6);
+        assert_eq!(served.iter().filter(|it| **it).count(), 22);
     });
 }
 
 #[test]
-fn an_idle_stream_is_not_taken_for_stalled_among_many_connections() {
-    run(|runtime, budget| async move {
-        let idle: Vec<_> = (0..300).map(|_| holding(&budget, "a", 20 << 10)).collect();
-        let large = holding(&budget, "a", 0);
-        assert!(
-            timeout(&runtime, Duration::from_millis(1500), large.claim().reserve(4 * MIB))
-                .await
-                .is_err()
-        );
-        assert!(idle.iter().all(|it| !is_shed(it.claim())));
-        assert!(idle[0].claim().try_reserve(20 << 10).is_some());
-    });
-}
-
-#[test]
-fn a_claim_that_grows_is_shed_while_earlier_victims_have_not_freed_their_memory() {
+fn clients_get_less_only_while_the_process_really_lacks_memory() {
     run(|_, budget| async move {
-        let account = budget.account(Pool::Requests, "a");
-        let mut held = Vec::new();
-        for _ in 0..100 {
-            held.extend(Some(account.claim(0).charge(MIB)).filter(|it| !is_shed(it.claim())));
+        let served = fill(&budget, |_| "a".into());
+        budget.ledger().fit(-(10 << 20), Instant::default());
+        assert!(served[0].charge(0).try_cover(2 * MIB) && !served.iter().any(is_shed));
+        let most = served.len();
+        drop(served);
+        assert!(fill(&budget, |_| "a".into()).len() < most * 2 / 3);
+        budget.ledger().fit(100 << 20, Instant::default());
+        assert_eq!(fill(&budget, |_| "a".into()).len(), most);
+    });
+}
+
+#[test]
+fn clients_make_room_only_for_an_entry_that_this_member_would_not_accept() {
+    run(|runtime, _| async move {
+        let usable = runtime.memory().usable();
+        let budget = Budget::new(&runtime, usable / 4 * 3, 0);
+        let largest = budget.entry_bytes_max();
+        assert!(!budget.make_room(|| unreachable!("nobody holds memory")));
+        let open = |name, bytes| budget.account(Pool::Clients, name).admit(bytes, STREAM);
+        let [light, heavy] = [open("a", MIB), open("b", usable / 2)].map(|it| it.expect("room"));
+        assert!(!budget.make_room(|| budget.entry_bytes_max()) && !is_shed(&heavy));
+        assert!(budget.make_room(|| largest) && is_shed(&heavy) && !is_shed(&light));
+        drop(heavy);
+        budget.tick();
+        assert!(open("b", usable / 2).is_err());
+        budget.ledger().fit(isize::MAX, runtime.now() + LOAN_TIME);
+        assert!(open("b", usable / 2).is_ok());
+    });
+}
+
+#[test]
+fn higher_limits_never_lower_a_ceiling() {
+    run(|runtime, _| async move {
+        let ceilings = |(bytes, request): (usize, usize)| {
+            let budget = Budget::new(&runtime, bytes * MIB, request * MIB);
+            let (request, tables) = (budget.request_bytes_max(), budget.limit(Pool::Tables));
+            [request, tables, fill(&budget, |_| "a".into()).len()]
+        };
+        let all = [(32, 1), (32, 50), (64, 50), (256, 50)].map(ceilings);
+        assert!((0..3).all(|kind| all.is_sorted_by_key(|it| it[kind])), "{all:?}");
+    });
+}
+
+proptest! {
+    #[test]
+    fn the_invariants_hold_and_everything_is_given_back(
+        steps in proptest::collection::vec((0..11_u8, any::<usize>(), 8..24_u32), 1..300),
+    ) {
+        run(|_, budget| async move { take_steps(&budget, steps) });
+    }
+}
+
+/// Each step has an action, a random number that chooses its object, and the logarithm of a size.
+fn take_steps(budget: &Budget, steps: Vec<(u8, usize, u32)>) {
+    let pool = |n| if n < 6 { Pool::Clients } else { Pool::Unauthenticated };
+    let accounts = Vec::from_iter((0..8).map(|n| budget.account(pool(n), &(n % 3).to_string())));
+    let (mut claims, mut kept) = (Vec::new(), Vec::<Box<dyn std::any::Any>>::new());
+    for (second, (action, n, size)) in (0..).zip(steps) {
+        let (account, bytes) = (&accounts[n % 8], 1 << size);
+        let claim: Claim = claims.get(n / 8 % claims.len().max(1)).cloned().unwrap_or_default();
+        let before = budget.usage(Pool::Clients);
+        let used = before.used + budget.used(Pool::Tables);
+        match action {
+            0 => claims.extend(account.admit(bytes, CALL)),
+            1 => claims.extend(account.admit(bytes, STREAM)),
+            2 => kept.push(Box::new(claim.hold(bytes))),
+            3 => kept.push(Box::new(claim.charge(bytes))),
+            4 | 5 => {
+                let mut waiting = Box::pin(async move { claim.reserve(bytes).await });
+                kept.push(Box::new(((&mut waiting).now_or_never(), waiting)));
+            }
+            6 => claim.transfer(&accounts[n % 6]),
+            7 => budget.report(Pool::Tables, bytes),
+            8 => review_at(budget, second),
+            9 if !claims.is_empty() => drop(claims.swap_remove(n % claims.len())),
+            _ if !kept.is_empty() => drop(kept.swap_remove(n % kept.len())),
+            _ => {}
         }
-        assert!(budget.used(Pool::Requests) < 12 * MIB, "{} claims keep their memory", held.len());
-    });
-}
-
-#[test]
-fn a_modest_backlog_of_small_requests_displaces_heavier_connections() {
-    run(|_, budget| async move {
-        let _many: Vec<_> = (0..100).map(|_| holding(&budget, "a", 0)).collect();
-        let heavy: Vec<_> = (0..9).map(|_| holding(&budget, "a", MIB + (20 << 10))).collect();
-        let modest = budget.account(Pool::Requests, "a");
-        let backlog: Vec<_> =
-            (0..45).map(|_| modest.admit(9 << 10).expect("it is modest")).collect();
-        assert!(!backlog.iter().any(is_shed) && heavy.iter().any(|it| is_shed(it.claim())));
-    });
+        budget.check();
+        let has_rejected = budget.usage(Pool::Clients).rejections > before.rejections;
+        assert!(!has_rejected || action > 5 || used + bytes > 17 * MIB, "memory is free");
+    }
+    drop((claims, kept, accounts));
+    assert_eq!(Pool::SHARED.map(|pool| budget.used(pool)), [0; 3]);
+    assert_eq!(budget.ledger().identities.iter().count(), 0);
 }

@@ -286,7 +286,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("grpc-keepalive-min-time", MEMBER, Duration(|r| &mut r.grpc_keepalive_min_time), Fills("grpc_keepalive_min_time"), "Shortest allowed interval between two pings of a client."),
     flag("grpc-keepalive-interval", MEMBER, Duration(|r| &mut r.grpc_keepalive_interval), Fills("grpc_keepalive_interval"), "Interval between two pings of the server; 0 means the default."),
     flag("grpc-keepalive-timeout", MEMBER, Duration(|r| &mut r.grpc_keepalive_timeout), Fills("grpc_keepalive_timeout"), "Time in which a client must respond to a ping; 0 means the default."),
-    flag("memory-budget-bytes", MEMBER, Uint(|r| &mut r.memory_budget_bytes), Fills("memory_budget_bytes"), "Memory for requests, connections, the log and other buffers; 0 means half of the cgroup's limit, or a part of the machine's memory."),
+    flag("memory-budget-bytes", MEMBER, Uint(|r| &mut r.memory_budget_bytes), Fills("memory_budget_bytes"), "Memory for requests, connections, the log and other buffers; 0 means three quarters of the cgroup's limit, or a part of the machine's memory."),
     flag("format-level-max", MEMBER, Uint32(|r| &mut r.format_level_max), Fills("format_level_max"), "Highest format level that this member supports, as if it ran an older release; 0 means the newest level of this release."),
     flag("serving-threads", MEMBER, Uint32(|r| &mut r.serving_threads), Fills("serving_threads"), "Number of threads that serve clients; 0 means one for each CPU that the process may use."),
     flag("socket-reuse-port", MEMBER, Bool(|r| &mut r.socket_reuse_port), Fills("socket_reuse_port"), "Set SO_REUSEPORT on the listening sockets."),

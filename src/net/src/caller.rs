@@ -3,10 +3,10 @@
 use std::any::Any;
 use std::sync::{Arc, Mutex};
 
-use http::HeaderValue;
 use http::request::Parts;
-use mainstay_budget::{Account, Budget, Claim, Pool, Shortage};
-use mainstay_types::ConnectionId;
+use http::{Extensions, HeaderValue};
+use mainstay_budget::{Account, Budget, Claim, Pool, RequestKind, Shortage};
+use mainstay_types::{ConnectionId, Origin};
 
 use crate::http2::pipelining::Pipeline;
 use crate::http2::stream_executor::Starter;
@@ -14,9 +14,9 @@ use crate::lock;
 use crate::tls::PeerIdentity;
 
 /// The buffers of HTTP and TLS for an idle connection.
-const CONNECTION_BYTES: usize = 28 << 10;
+const CONNECTION_BYTES: usize = 36 << 10;
 /// The state of a stream, and the futures and channels of its handler.
-const REQUEST_BYTES: usize = 8 << 10;
+const REQUEST_BYTES: usize = 7 << 10;
 /// The memory of a header in addition to its name and value.
 const HEADER_BYTES: usize = 128;
 /// The number of accounts that a connection remembers.
@@ -43,6 +43,13 @@ pub struct ConnectionInfo {
     /// Counts the connection as open. After an upgrade, the handler must keep its `ConnectionInfo` until it closes the
     /// connection.
     pub(crate) _open: Option<Arc<dyn Any + Send + Sync>>,
+}
+
+/// Returns the origin of a request with these extensions.
+pub fn origin(extensions: &Extensions) -> Origin {
+    let identity = extensions.get().and_then(Claim::identity).unwrap_or_default();
+    let connection = extensions.get::<Arc<ConnectionInfo>>();
+    connection.map_or(Origin::Internal, |it| Origin::Client(identity, it.connection))
 }
 
 /// The memory of one connection. The default has no limit.
@@ -73,7 +80,7 @@ impl ConnectionMemory {
     /// Charges a new connection from `address`. If the pool is full, a connection of the heaviest identity is closed.
     pub(crate) fn open(budget: Option<&Budget>, pool: Pool, address: &str) -> Self {
         let identity = address.rsplit_once(':').map_or("local", |(host, _)| host).to_owned();
-        let claim = budget.map(|budget| budget.account(pool, &identity).claim(CONNECTION_BYTES));
+        let claim = budget.map(|budget| budget.account(pool, &identity).connect(CONNECTION_BYTES));
         Self {
             budget: budget.cloned(),
             identity,
@@ -83,12 +90,10 @@ impl ConnectionMemory {
     }
 
     /// Notes the name in the client's certificate.
-    pub(crate) fn certified(&mut self, name: &str) {
-        if let Some((budget, pool)) = self.budget.as_ref().zip(self.claim.pool())
-            && !name.is_empty()
-        {
+    pub(crate) fn certified(&mut self, name: &str, pool: Pool) {
+        if !name.is_empty() {
             self.identity = format!("user:{name}");
-            self.claim.transfer(&budget.account(pool, &self.identity));
+            self.account(pool).iter().for_each(|account| self.claim.transfer(account));
         }
     }
 
@@ -138,15 +143,17 @@ impl ConnectionMemory {
     /// Opens a claim for data that the client does not read. The account of its last request pays.
     pub(crate) fn backlog(&self) -> Claim {
         let last = lock(&self.accounts).last.clone();
-        last.map_or_else(|| self.claim.clone(), |account| account.claim(0))
+        last.map_or_else(|| self.claim.clone(), |account| account.claim())
     }
 
-    /// Opens the claim of a request in the first of these accounts that has room.
+    /// Opens the claim of a request. The connection itself moves to the first known client.
     pub(crate) fn admit(
         &self,
         head: &Parts,
-        accounts: [Option<Account>; 2],
+        account: Account,
+        kind: RequestKind,
     ) -> Result<Claim, Shortage> {
+        account.adopt(&self.claim, kind)?;
         self.claim.note_progress();
         let headers = head
             .headers
@@ -155,17 +162,8 @@ impl ConnectionMemory {
         let bytes = REQUEST_BYTES
             + head.uri.path_and_query().map_or(0, |it| it.as_str().len())
             + headers.sum::<usize>();
-        let mut claim = Ok(Claim::default());
-        for account in accounts.into_iter().flatten() {
-            claim = account.admit(bytes);
-            let last = &mut lock(&self.accounts).last;
-            if !last.as_ref().is_some_and(|last| last.is(&account)) {
-                *last = Some(account);
-            }
-            if claim.is_ok() {
-                break;
-            }
-        }
+        let claim = account.admit(bytes, kind);
+        lock(&self.accounts).last = Some(account);
         claim
     }
 }

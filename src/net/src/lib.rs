@@ -29,7 +29,7 @@ mod options;
 mod silence;
 pub mod tls;
 
-pub use caller::{ConnectionInfo, ConnectionMemory};
+pub use caller::{ConnectionInfo, ConnectionMemory, origin};
 pub use channel::{Change, Channel, ChannelOptions, Page, was_not_sent};
 pub use http1_client::fetch;
 pub use listener::body::RequestBody;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::request::Parts;
-use mainstay_budget::{Account, Budget, Pool};
+use mainstay_budget::{Account, Budget, Pool, RequestKind};
 use mainstay_types::ConnectionId;
 use tokio::sync::Semaphore;
 
@@ -58,8 +58,9 @@ impl Options {
     }
 }
 
-/// Returns the account that pays for a request, and one that pays if the first one has no room.
-pub type Payers = Arc<dyn Fn(&Parts, &ConnectionInfo) -> [Option<Account>; 2] + Send + Sync>;
+/// Returns the account that pays for a request, and the kind of the request.
+pub type Payers =
+    Arc<dyn Fn(&Parts, &ConnectionInfo) -> (Option<Account>, RequestKind) + Send + Sync>;
 
 /// The maximum number of connections that several listeners may serve together.
 ///
@@ -105,15 +106,15 @@ pub enum Endpoint {
 }
 
 impl Endpoint {
-    /// Returns the pool for the connections.
+    /// Returns the pool for new connections.
     pub(super) fn connection_pool(self) -> Pool {
-        if self == Self::Peer { Pool::Peers } else { Pool::Connections }
+        if self == Self::Peer { Pool::Peers } else { Pool::Unauthenticated }
     }
 
     /// Returns the pool for the usual requests.
     pub(super) fn pool(self) -> Pool {
         match self {
-            Self::Client => Pool::Requests,
+            Self::Client => Pool::Clients,
             Self::Peer => Pool::Peers,
             Self::Metrics => Pool::Unauthenticated,
         }
@@ -121,7 +122,12 @@ impl Endpoint {
 
     /// Returns for how many streams with a full window that pool should have room.
     pub(super) fn streams_expected(self) -> usize {
-        if self == Self::Peer { 16 } else { 256 }
+        if self == Self::Peer { 16 } else { 2048 }
+    }
+
+    /// Returns for how many streams with the largest window that pool should have room.
+    pub(super) fn largest_windows(self) -> usize {
+        if self == Self::Peer { 4 } else { 16 }
     }
 }
 

@@ -226,6 +226,11 @@ pub trait System: Resolver + 'static {
         Memory { machine: 8 << 30, limit: None }
     }
 
+    /// Returns the bytes of this process that the kernel cannot reclaim, if they are known.
+    fn anonymous_bytes(&self) -> Option<usize> {
+        None
+    }
+
     /// Returns the kernel's data about this process, or `None` in a simulation.
     fn process(&self) -> Option<Process> {
         None

@@ -277,7 +277,9 @@ fn serving() -> io::Result<::tokio::runtime::Runtime> {
         .enable_all()
         .on_thread_unpark(yielding::woke_up)
         .event_interval(SERVE_POLLS)
-        .global_queue_interval(SERVE_POLLS / 2)
+        // Tasks that another thread has woken go first. Otherwise, the driver's responses would
+        // wait for several heavy turns for each new connection before them.
+        .global_queue_interval(1)
         .build()
 }
 
@@ -443,6 +445,13 @@ impl System for Tokio {
 
     fn memory(&self) -> super::Memory {
         super::Memory::of_this_process()
+    }
+
+    fn anonymous_bytes(&self) -> Option<usize> {
+        // The second and third numbers are the resident pages and those of them that have a file.
+        let text = std::fs::read_to_string("/proc/self/statm").ok()?;
+        let pages = |at| text.split(' ').nth(at)?.parse::<usize>().ok();
+        Some(pages(1)?.saturating_sub(pages(2)?) * rustix::param::page_size())
     }
 
     fn descriptors_max(&self) -> usize {

@@ -130,14 +130,23 @@ impl fmt::Display for FormatLevel {
     }
 }
 
+/// Data counts for the quota as if it had shrunk at most this many times. Kubernetes objects shrink
+/// up to about twenty times.
+pub const QUOTA_COMPRESSION_MAX: u64 = 50;
+
 /// The source of a request. Fair queues and limits treat each origin separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
     /// The member itself.
     Internal,
-    /// A client's connection.
-    Client(ConnectionId),
+    /// A connection, and the identity that pays for the request.
+    Client(IdentityId, ConnectionId),
 }
+
+/// A user, a certificate or an address that has a connection now. Identities share a member's
+/// memory and CPU time equally.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct IdentityId(pub usize);
 
 counter!(Term);
 counter!(Index);

@@ -52,7 +52,9 @@ fn every_job_runs_once() {
             for number in 0..2 {
                 let done = done.clone();
                 let job = move || (done.fetch_add(1, Ordering::SeqCst), number).1;
-                let response = block_on(pool.run(Origin::Client(ConnectionId(of)), job));
+                let response = block_on(
+                    pool.run(Origin::Client(mainstay_types::IdentityId(0), ConnectionId(of)), job),
+                );
                 assert_eq!(response.ok(), Some(number), "the response to another request");
             }
         })

@@ -161,10 +161,12 @@ impl Store {
     fn of(metrics: &Scrape) -> Option<Self> {
         let file_bytes = metrics.value("etcd_mvcc_db_total_size_in_bytes")?;
         let used_bytes = metrics.value("etcd_mvcc_db_total_size_in_use_in_bytes")?;
+        let logical_bytes = metrics.value("mainstay_store_logical_bytes").unwrap_or(0.0);
+        let least = logical_bytes / mainstay_types::QUOTA_COMPRESSION_MAX as f64;
         Some(Self {
             file_bytes,
             used_bytes,
-            counted_bytes: if metrics.is_mainstay() { used_bytes } else { file_bytes },
+            counted_bytes: if metrics.is_mainstay() { used_bytes.max(least) } else { file_bytes },
             quota_bytes: metrics.value("etcd_server_quota_backend_bytes").filter(|it| *it > 0.0),
         })
     }

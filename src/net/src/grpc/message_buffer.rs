@@ -157,6 +157,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Reader<B> 
                 message.reserve_exact(length - message.len());
             }
             message.extend_from_slice(&piece);
+            self.charge.claim().note_progress();
         }
         Ok(())
     }

@@ -67,7 +67,8 @@ impl Parts {
 /// The messages of a stream, as they arrive from a channel.
 pub struct Messages<T>(Arc<Mutex<Channel<T>>>);
 
-type Channel<T> = mpsc::Receiver<Result<(T, Charge), Status>>;
+/// A channel always has memory for 32 items, so the box saves kilobytes in each idle stream.
+type Channel<T> = mpsc::Receiver<Result<(Box<T>, Charge), Status>>;
 
 impl<T: prost::Message + 'static> Messages<T> {
     /// Makes a stream from the receiving side of a channel.
@@ -89,7 +90,7 @@ impl<T> Stream for Messages<T> {
     type Item = Result<T, Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        lock(&self.0).poll_recv(cx).map_ok(|(message, _)| message)
+        lock(&self.0).poll_recv(cx).map_ok(|(message, _)| *message)
     }
 }
 
@@ -153,7 +154,7 @@ impl<T: prost::Message + 'static> http_body::Body for ZeroCopyBody<T> {
                             parts.charge.merge(charge);
                         }
                         parts.small.extend(head);
-                        write(message, parts);
+                        write(*message, parts);
                     }
                     Err(status) => *end = End::Due(*status),
                 },
@@ -216,7 +217,7 @@ mod tests {
         let (send, messages) = mpsc::channel(10);
         texts()
             .into_iter()
-            .for_each(|text| send.try_send(Ok((text, Charge::default()))).expect("room"));
+            .for_each(|text| send.try_send(Ok((Box::new(text), Charge::default()))).expect("room"));
         end.into_iter().for_each(|end| send.try_send(Err(end)).expect("room"));
         let mut response = Response::new(Body::from("tonic's"));
         response.extensions_mut().insert(Messages::new(messages).zero_copy(Text::write));

@@ -50,7 +50,7 @@ pub(crate) async fn connection(
     let (claim, connection) = (memory.claim().clone(), options.connections.next_id());
     let mut caller = ConnectionInfo {
         connection,
-        address: address.clone(),
+        address,
         memory,
         _open: Some(open),
         ..ConnectionInfo::default()
@@ -65,7 +65,7 @@ pub(crate) async fn connection(
         };
         let Some((socket, version, ahead)) = opened else { return Ok(()) };
         if let Some(identity) = &caller.identity {
-            caller.memory.certified(identity.common_name());
+            caller.memory.certified(identity.common_name(), options.endpoint.pool());
         }
         let socket = cork_reading(socket, ahead, Socket::read_from);
         if version != http::Version::HTTP_2 {
@@ -81,10 +81,8 @@ pub(crate) async fn connection(
         () = claim.shed() => Err(SHED.into()),
         result = served => result,
     };
-    match result {
-        Ok(()) => {}
-        Err(error) if error.to_string() == SHED => shared.log_shortage(&address),
-        Err(error) => tracing::debug!(%error, "a connection ended early"),
+    if let Err(error) = result {
+        tracing::debug!(%error, "a connection ended early");
     }
 }
 

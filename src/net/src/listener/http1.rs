@@ -79,7 +79,7 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             || lock(&responding).poll_shed(cx).is_ready();
         if is_shed && done.is_pending() { Poll::Ready(Err(SHED.into())) } else { done.map(Ok) }
     };
-    turns(shared, &cork, turn, phases).await
+    turns(shared, &caller, &cork, turn, phases).await
 }
 
 /// The body of a response. It keeps the claim of its request.

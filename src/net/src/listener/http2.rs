@@ -133,11 +133,11 @@ pub(super) async fn serve<T: AsyncRead + AsyncWrite + Unpin>(
             return Poll::Ready(Err("the client has provoked too many resets".into()));
         }
         // All streams get the same window, and a client with many of them fills the link anyway.
-        let window_max = window(pool / 4 / streams.count().max(1));
+        let window_max = window(pool / options.endpoint.largest_windows() / streams.count().max(1));
         link.poll(cx, shared, state, window_max, &mut connection)?;
         backlog.poll_shed(cx, &caller.memory, state.held, state.written).map(|()| Err(SHED.into()))
     };
-    turns(shared, &cork, turn, phases).await
+    turns(shared, &caller, &cork, turn, phases).await
 }
 
 fn builder(settings: &Http2, window: u32) -> Builder {

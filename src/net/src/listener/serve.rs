@@ -233,21 +233,6 @@ pub(crate) struct Shared {
     pub(crate) gate: std::sync::Mutex<super::turns::Gate>,
 }
 
-impl Shared {
-    /// Logs that a request or a connection of a client was rejected for lack of memory.
-    pub(super) fn log_shortage(&self, remote_addr: &str) {
-        let host = remote_addr.rsplit_once(':').map_or(remote_addr, |(host, _)| host);
-        self.problems.log(host, "memory", |since, left_out| {
-            tracing::warn!(
-                remote_addr,
-                since,
-                left_out,
-                "rejected a client that uses more than its share of the memory budget"
-            );
-        });
-    }
-}
-
 async fn accept<S: Handler>(
     threads: Arc<Threads>,
     sites: Vec<Site<S>>,

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use axum::BoxError;
 use http::request::Parts;
-use mainstay_budget::{Claim, Shortage};
+use mainstay_budget::{Claim, RequestKind, Shortage};
 use mainstay_runtime::{Runtime, buggify, latest};
+use mainstay_types::IdentityId;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::serve::{Phase, Shared, reached};
@@ -37,14 +38,12 @@ pub(super) fn admit(
     caller: &Arc<ConnectionInfo>,
     head: &mut Parts,
 ) -> Result<Claim, Shortage> {
-    let accounts = match &shared.options.payers {
+    let (account, kind) = match &shared.options.payers {
         Some(payers) => payers(head, caller),
-        None => [caller.memory.account(shared.options.endpoint.pool()), None],
+        None => (caller.memory.account(shared.options.endpoint.pool()), RequestKind::default()),
     };
-    let claim = caller
-        .memory
-        .admit(head, accounts)
-        .inspect_err(|_| shared.log_shortage(&caller.address))?;
+    let claim = account.map(|account| caller.memory.admit(head, account, kind));
+    let claim = claim.transpose()?.unwrap_or_default();
     if let Some(identity) = &caller.identity {
         head.extensions.insert(identity.clone());
     }
@@ -60,11 +59,14 @@ pub(super) fn admit(
 ///
 /// They share that time by start-time fair queuing (Goyal, Vin and Cheng, 1996). Short turns are free. So a connection that was taken
 /// for heavy by mistake, because the kernel had preempted it, goes first until it is light again.
+/// A turn costs more if its identity has more connections in the line, so those buy no time.
 #[derive(Default)]
 pub(crate) struct Gate {
     /// The connection that may run.
     holder: Option<Ticket>,
     waiting: BTreeMap<Ticket, Waker>,
+    /// The number of tickets of each identity.
+    tickets: BTreeMap<Option<IdentityId>, u32>,
     /// The virtual time, and the number of tickets so far.
     clock: Ticket,
 }
@@ -106,6 +108,9 @@ struct Weight<'a> {
     gate: &'a Mutex<Gate>,
     /// Grows with each short turn, and shrinks with each long one.
     credit: i32,
+    claim: Claim,
+    /// The identity that the connection had when it got its ticket.
+    identity: Option<IdentityId>,
     ticket: Option<Ticket>,
     /// The virtual time at which the last turn behind the gate has ended.
     finish: Duration,
@@ -113,9 +118,9 @@ struct Weight<'a> {
 
 impl<'a> Weight<'a> {
     /// A new connection has earned nothing, so its first long turn makes it heavy.
-    fn new(runtime: &'a Runtime, gate: &'a Mutex<Gate>) -> Self {
+    fn new(runtime: &'a Runtime, gate: &'a Mutex<Gate>, claim: Claim) -> Self {
         let credit = CREDIT_MIN + LONG_TURN_COST - 1;
-        Self { runtime, gate, credit, ticket: None, finish: Duration::ZERO }
+        Self { runtime, gate, credit, claim, identity: None, ticket: None, finish: Duration::ZERO }
     }
 
     /// Runs a turn, unless the connection has to wait for it. Only one task may call it.
@@ -127,6 +132,8 @@ impl<'a> Weight<'a> {
         if self.credit < CREDIT_MIN {
             let mut gate = lock(self.gate);
             if self.ticket.is_none() {
+                self.identity = self.claim.identity();
+                *gate.tickets.entry(self.identity).or_default() += 1;
                 self.ticket = Some(gate.join(self.finish, cx.waker()));
                 return Poll::Pending;
             } else if gate.holder != self.ticket {
@@ -138,32 +145,37 @@ impl<'a> Weight<'a> {
         let took = self.runtime.now() - began;
         self.credit = (self.credit + if took >= LONG_TURN { -LONG_TURN_COST } else { 1 })
             .clamp(2 * CREDIT_MIN, CREDIT_MAX);
-        if let Some(ticket) = self.ticket.take() {
-            let cost = if took < LONG_TURN { Duration::ZERO } else { took.min(TURN_COST_MAX) };
-            self.finish = ticket.0 + cost;
-            lock(self.gate).leave(ticket, cost);
-        }
+        self.leave(if took < LONG_TURN { Duration::ZERO } else { took.min(TURN_COST_MAX) });
         done
+    }
+
+    /// Gives the ticket back, if there is one.
+    fn leave(&mut self, cost: Duration) {
+        let Some(ticket) = self.ticket.take() else { return };
+        let mut gate = lock(self.gate);
+        let tickets = gate.tickets.remove(&self.identity).expect("the ticket is counted");
+        gate.tickets.extend((tickets > 1).then_some((self.identity, tickets - 1)));
+        self.finish = ticket.0 + cost * tickets;
+        gate.leave(ticket, cost * tickets);
     }
 }
 
 impl Drop for Weight<'_> {
     fn drop(&mut self) {
-        if let Some(ticket) = self.ticket {
-            lock(self.gate).leave(ticket, Duration::ZERO);
-        }
+        self.leave(Duration::ZERO);
     }
 }
 
 /// Runs the turns of a connection until its end. The second argument of `turn` says that the client must be told to disconnect.
 pub(super) async fn turns<T: AsyncRead + AsyncWrite + Unpin>(
     shared: &Shared,
+    caller: &ConnectionInfo,
     cork: &Cork<T>,
     mut turn: impl FnMut(&mut Context<'_>, bool) -> Poll<Result<(), BoxError>>,
     phases: &mut latest::Receiver<Phase>,
 ) -> Result<(), BoxError> {
     let (mut draining, mut goes_away) = (false, false);
-    let mut weight = Weight::new(&shared.runtime, &shared.gate);
+    let mut weight = Weight::new(&shared.runtime, &shared.gate, caller.memory.claim().clone());
     loop {
         let turns = poll_fn(|cx| {
             weight.poll(cx, |cx| {
@@ -206,7 +218,8 @@ mod tests {
                 };
                 weight.poll(&mut Context::from_waker(Waker::noop()), turn).is_ready()
             };
-            let [mut first, mut second, mut light] = [(); 3].map(|()| Weight::new(&runtime, &gate));
+            let [mut first, mut second, mut light] =
+                [(); 3].map(|()| Weight::new(&runtime, &gate, Claim::default()));
             light.credit = CREDIT_MAX;
             assert!(runs(&mut first) && runs(&mut second));
             assert!(!runs(&mut first) && !runs(&mut second) && !runs(&mut second));

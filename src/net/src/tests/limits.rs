@@ -5,9 +5,9 @@ use mainstay_budget::{Budget, Pool};
 use super::*;
 use crate::http2::frames::{RST_STREAM, SETTINGS};
 
-/// Starts a server whose pools have 10 MiB for requests and 4 MiB for connections.
+/// Starts a server with 9 MiB for clients.
 async fn limited(rt: &Runtime) -> (Server, Budget) {
-    let budget = Budget::new(rt, 32 << 20, 0);
+    let budget = Budget::new(rt, 10 << 20, 0);
     let options =
         Options { budget: Some(budget.clone()), ..Options::new(Endpoint::Client, Security::Plain) };
     (server(rt, &Address::tcp("127.0.0.1", 0), options).await, budget)
@@ -50,14 +50,14 @@ fn a_flood_of_requests_stays_within_the_pool_and_spares_its_neighbour() {
         let flood: Vec<u8> =
             (0..3000).flat_map(|n| request(2 * n + 1, "Hang", b"", &[0; 5])).collect();
         socket.write_all(&flood).await.expect("write");
-        until(&rt, || budget.usage(Pool::Requests).rejections > 2000).await;
-        assert!(budget.used(Pool::Requests) <= 10 << 20);
+        until(&rt, || budget.usage(Pool::Clients).rejections > 2000).await;
+        assert!(budget.used(Pool::Clients) <= 9 << 20);
         assert_eq!(
             echo(&channel(&rt, server.serving.address()), "hi").await.expect("served"),
             "hi"
         );
         drop(socket);
-        until(&rt, || budget.used(Pool::Requests) == 0).await;
+        until(&rt, || budget.usage(Pool::Clients).transient() == 0).await;
     });
 }
 
@@ -80,7 +80,7 @@ fn a_response_that_nobody_reads_ends_at_its_deadline() {
                 break;
             }
         }
-        until(&rt, || budget.used(Pool::Requests) == 0).await;
+        until(&rt, || budget.usage(Pool::Clients).transient() == 0).await;
     });
 }
 
@@ -104,11 +104,11 @@ fn idle_connections_give_way_to_new_ones_before_busy_ones_do() {
         let busy = channel(&rt, server.serving.address());
         echo(&busy, "before").await.expect("served");
         let mut idle = Vec::new();
-        for _ in 0..300 {
+        for _ in 0..400 {
             idle.push(rt.connect(server.serving.address()).await.expect("connect"));
         }
         assert_eq!(idle[0].read(&mut [0]).await.expect("closed"), 0);
-        until(&rt, || budget.used(Pool::Connections) <= 4 << 20).await;
+        until(&rt, || budget.used(Pool::Unauthenticated) <= 8 << 20).await;
         assert!(busy.is_connected());
         echo(&channel(&rt, server.serving.address()), "after").await.expect("served");
     });

@@ -2,10 +2,9 @@
 //!
 //! | request | pool | identity |
 //! |---|---|---|
-//! | a lease renewal or a health check | `Reserve`, while that has room | as below |
 //! | without a valid token or certificate, while authentication is on | `Unauthenticated` | the certificate or the address |
-//! | any other one on a metrics port | `Unauthenticated` | the certificate or the address |
-//! | all others | `Requests` | the user, the certificate or the address |
+//! | on a metrics port | `Unauthenticated` | the certificate or the address |
+//! | all others | `Clients` | the user, the certificate or the address |
 //!
 //! This is only for accounting. The services check the caller again.
 
@@ -13,7 +12,7 @@ use std::sync::Arc;
 
 use http::request::Parts;
 use http::{Extensions, HeaderMap};
-use mainstay_budget::{Account, Claim, Pool};
+use mainstay_budget::{Account, Claim, Pool, RequestKind};
 use mainstay_net::grpc::Intake;
 use mainstay_net::{ConnectionInfo, Payers};
 use tonic::metadata::MetadataMap;
@@ -21,15 +20,18 @@ use tonic::{Request, Status};
 
 use super::{Api, ServedBy, credentials, fail, token};
 
-/// Tells whether a path is for probes, which need no credentials.
-fn is_probe(path: &str) -> bool {
-    ["/health", "/livez", "/readyz", "/grpc.health.v1.Health/Check"]
+/// Classifies a request of gRPC or of the JSON gateway by its path.
+fn kind(path: &str) -> RequestKind {
+    let is_probe = ["/health", "/livez", "/readyz", "/grpc.health.v1.Health/Check"]
         .iter()
-        .any(|prefix| path.starts_with(prefix))
-}
-
-fn is_renewal(path: &str) -> bool {
-    matches!(path, "/etcdserverpb.Lease/LeaseKeepAlive" | "/v3/lease/keepalive")
+        .any(|prefix| path.starts_with(prefix));
+    let method = path.rsplit('/').next().unwrap_or_default();
+    let is = |names: &[&str]| names.iter().any(|name| method.eq_ignore_ascii_case(name));
+    let is_renewal = is(&["LeaseKeepAlive", "keepalive"]);
+    RequestKind {
+        is_long_lived: is_renewal || is(&["Watch", "Lock", "Campaign", "Observe"]),
+        is_vital: is_renewal || is_probe,
+    }
 }
 
 /// Returns the most bytes that one byte of a method's message can need after decoding, including itself.
@@ -50,36 +52,23 @@ impl Api {
     pub fn payers(&self) -> Payers {
         let api = self.clone();
         Arc::new(move |head, connection| {
-            let path = head.uri.path();
-            let usual = api.account(Pool::Requests, &head.headers, connection);
-            let reserve = match &usual {
-                Some(_) if is_renewal(path) => {
-                    api.account(Pool::Reserve, &head.headers, connection)
-                }
-                _ if is_probe(path) => connection.memory.account(Pool::Reserve),
-                _ => None,
-            };
-            [reserve, usual.or_else(|| connection.memory.account(Pool::Unauthenticated))]
+            let account = api.account(&head.headers, connection);
+            let account = account.or_else(|| connection.memory.account(Pool::Unauthenticated));
+            (account, kind(head.uri.path()))
         })
     }
 
     /// Returns the choice of accounts for a metrics port.
     pub fn payers_for_metrics() -> Payers {
         Arc::new(|head, ConnectionInfo { memory, .. }| {
-            let reserve = is_probe(head.uri.path()).then(|| memory.account(Pool::Reserve));
-            [reserve.flatten(), memory.account(Pool::Unauthenticated)]
+            (memory.account(Pool::Unauthenticated), kind(head.uri.path()))
         })
     }
 
-    /// Returns the account of a client in a pool, or `None` if it should have authenticated and has not.
-    fn account(
-        &self,
-        pool: Pool,
-        headers: &HeaderMap,
-        connection: &ConnectionInfo,
-    ) -> Option<Account> {
+    /// Returns the account of a client, or `None` if it should have authenticated and has not.
+    fn account(&self, headers: &HeaderMap, connection: &ConnectionInfo) -> Option<Account> {
         if !self.handle.is_auth_enabled() {
-            return connection.memory.account(pool);
+            return connection.memory.account(Pool::Clients);
         }
         let user = || {
             self.handle.user(&credentials(
@@ -89,8 +78,8 @@ impl Api {
             ))
         };
         match token(headers) {
-            Some(token) => connection.memory.account_of(pool, token, user),
-            None => user().and_then(|_| connection.memory.account(pool)),
+            Some(token) => connection.memory.account_of(Pool::Clients, token, user),
+            None => user().and_then(|_| connection.memory.account(Pool::Clients)),
         }
     }
 
@@ -98,7 +87,7 @@ impl Api {
     pub(super) fn recognise(&self, claim: &Claim, headers: &HeaderMap, extensions: &Extensions) {
         if claim.pool() == Some(Pool::Unauthenticated)
             && let Some(connection) = extensions.get::<Arc<ConnectionInfo>>()
-            && let Some(account) = self.account(Pool::Requests, headers, connection)
+            && let Some(account) = self.account(headers, connection)
         {
             claim.transfer(&account);
         }

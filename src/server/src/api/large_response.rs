@@ -23,7 +23,7 @@ use tonic::{Response, Status};
 use super::send_timeout::SendTimeout;
 use super::status::rejected;
 use super::{Api, convert, fail};
-use crate::frontend::{Caller, Chunked};
+use crate::frontend::{CHUNK_BYTES, Caller, Chunked};
 
 /// Responses with at least this many bytes of keys and values are encoded on another thread.
 pub(super) const LARGE_BYTES: usize = 256 << 10;
@@ -118,7 +118,6 @@ pub(super) struct ChunkedRange {
     working: Charge,
     /// The memory for the next chunk, if it is reserved already.
     next: Option<Charge>,
-    chunk_bytes: usize,
 }
 
 impl ChunkedRange {
@@ -128,7 +127,7 @@ impl ChunkedRange {
         read: impl FnOnce(&mut dyn LongRange) -> Result<T, Rejection> + Send + 'static,
     ) -> Result<(T, Charge), Status> {
         let mut charge = self.next.take().unwrap_or_else(|| self.working.split(0));
-        charge.cover(self.chunk_bytes).await.map_err(no_memory)?;
+        charge.cover(CHUNK_BYTES).await.map_err(no_memory)?;
         let chunk = self.range.next(move |range| read(&mut **range)).await.map_err(fail)?;
         Ok((chunk.map_err(|rejection| rejected(&rejection))?, charge))
     }
@@ -148,17 +147,12 @@ impl Api {
         range: Box<dyn LongRange>,
         first: Option<Charge>,
     ) -> Result<ChunkedRange, Status> {
-        let (working_bytes, chunk_bytes) = (range.working_bytes(), self.handle.chunk_bytes());
+        let working_bytes = range.working_bytes();
         // With two reservations, requests could block each other.
         let mut next = first.unwrap_or_else(|| caller.claim.charge(0));
-        next.cover(working_bytes + chunk_bytes).await.map_err(no_memory)?;
+        next.cover(working_bytes + CHUNK_BYTES).await.map_err(no_memory)?;
         let working = next.split(working_bytes);
-        Ok(ChunkedRange {
-            range: self.handle.chunked(caller, range),
-            working,
-            next: Some(next),
-            chunk_bytes,
-        })
+        Ok(ChunkedRange { range: self.handle.chunked(caller, range), working, next: Some(next) })
     }
 
     /// Reads the keys of a response in chunks. Other long reads get their turn between two chunks.
@@ -184,10 +178,7 @@ impl Api {
     ) -> Result<Draft, Status> {
         let mut draft = Draft::default();
         draft.push(head(of, header));
-        let has_spare = || {
-            !buggify!("responses_do_not_fit")
-                && caller.claim.try_spare(self.handle.chunk_bytes()).is_some()
-        };
+        let has_spare = || !buggify!("responses_do_not_fit") && caller.claim.has_spare(CHUNK_BYTES);
         // A transaction may have thousands of ranges, so even the first chunk stays only if it has been read, or there is memory.
         let (mut fits, mut has_rest) = (first.is_some() || has_spare(), false);
         let (mut range, mut has_begun) = (self.chunked(caller, range, first).await?, false);

@@ -138,7 +138,7 @@ impl Maintenance for Api {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let caller = self.admit(&request, ServedBy::Anyone).await?;
         let guard = self.handle.stream_guard(&caller).map_err(fail)?;
-        self.handle.reserve(&caller, 2 * self.handle.chunk_bytes()).await.map_err(fail)?.keep();
+        self.handle.reserve(&caller, 2 * crate::frontend::CHUNK_BYTES).await.map_err(fail)?.keep();
         let backup = self.handle.backup(&caller).await.map_err(fail)?;
         Ok(Response::new(Box::pin(super::backup::stream(&self.handle, backup, guard))))
     }

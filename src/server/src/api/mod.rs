@@ -35,7 +35,6 @@ pub mod upgrade;
 pub mod watch;
 
 use std::future::Future;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
@@ -45,7 +44,7 @@ use mainstay_net as net;
 use mainstay_net::tls::PeerIdentity;
 use mainstay_proto::etcdserverpb::ResponseHeader;
 use mainstay_store::command::Secret;
-use mainstay_types::{Origin, Revision};
+use mainstay_types::Revision;
 use tonic::{Request, Status};
 
 use crate::common::{Credentials, ServeError};
@@ -163,10 +162,7 @@ impl Api {
                 self.certificates_authenticate,
             ),
             claim: request.extensions().get::<Claim>().cloned().unwrap_or_default(),
-            origin: request
-                .extensions()
-                .get::<Arc<net::ConnectionInfo>>()
-                .map_or(Origin::Internal, |info| Origin::Client(info.connection)),
+            origin: net::origin(request.extensions()),
         };
         // The token may be newer than this member's table, until the admission has waited for it.
         let unknown = (admission.claim.pool() == Some(Pool::Unauthenticated))

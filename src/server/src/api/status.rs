@@ -17,7 +17,10 @@ use crate::common::ServeError;
 pub fn status(error: &ServeError) -> Status {
     let (code, text) = match error {
         ServeError::Rejected(rejection, _) => return rejected(rejection),
-        ServeError::NoSpaceForCopy(..) | ServeError::TablesFull(_) | ServeError::TooManyAlarms => {
+        ServeError::NoSpaceForCopy(..)
+        | ServeError::TablesFull(_)
+        | ServeError::EntryTooLarge(_)
+        | ServeError::TooManyAlarms => {
             return Status::resource_exhausted(format!("mainstay: {error}"));
         }
         ServeError::NoMemory(shortage) => return mainstay_net::grpc::no_memory(*shortage),

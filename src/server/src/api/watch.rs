@@ -64,7 +64,7 @@ const EVENTS_PER_TURN: usize = 256;
 /// A stream that requires a leader ends after this number of election timeouts without a leader.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
-type Responses = mpsc::Sender<Result<(EncodedWatchResponse, Charge), Status>>;
+type Responses = mpsc::Sender<Result<(Box<EncodedWatchResponse>, Charge), Status>>;
 
 /// Turns the receiver of a channel into the stream type that tonic needs.
 pub(super) struct Receiver<T>(pub(super) mpsc::Receiver<T>);
@@ -185,8 +185,6 @@ struct Backlog {
     encoded: usize,
     /// The number of requests since the last turn for events.
     requests: usize,
-    /// Whether the last watcher was rejected for lack of memory. The next ones do not wait for it then.
-    is_short: bool,
 }
 
 impl Backlog {
@@ -304,7 +302,7 @@ impl Session {
         response: EncodedWatchResponse,
         charge: Charge,
     ) -> Result<(), Gone> {
-        self.responses.send(Ok((response, charge))).await.map_err(|_| Gone)
+        self.responses.send(Ok((Box::new(response), charge))).await.map_err(|_| Gone)
     }
 
     /// Waits until something is due, and the client has read the last portion.
@@ -416,16 +414,7 @@ impl Session {
             prev_kv: create.prev_kv,
             fragment: create.fragment,
         };
-        let is_short = |result: &Result<_, _>| {
-            matches!(result, Err(WatchError::Denied(ServeError::NoMemory(_))))
-        };
-        let (mut registered, mut revision) = self.watchers.register(spec.clone());
-        if is_short(&registered) && !backlog.is_short {
-            // The shortage may pass soon.
-            drop(self.unless_gone(self.watchers.claim().reserve(spec.cost() + TAKE_BYTES)).await?);
-            (registered, revision) = self.watchers.register(spec);
-        }
-        backlog.is_short = is_short(&registered);
+        let (registered, revision) = self.watchers.register(spec);
         // NB: Clients would apply an earlier progress report to the new watcher too.
         (0..backlog.forget(None)).for_each(|_| self.watchers.request_progress());
         let response = match registered {

@@ -44,6 +44,12 @@ pub enum ServeError {
         "there is no memory for further {0}; remove some, or raise the server's --memory-budget-bytes"
     )]
     TablesFull(&'static str),
+    /// Applying a command would need more than this many bytes.
+    #[error(
+        "the request deletes or copies more keys than fit into {0} bytes of memory; split it into \
+         smaller ranges, or raise the memory limit of all members"
+    )]
+    EntryTooLarge(usize),
     /// Clients have raised too many alarms that concern no member.
     #[error("there are too many alarms; clear some with `alarm disarm`")]
     TooManyAlarms,

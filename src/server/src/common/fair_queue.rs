@@ -1,28 +1,36 @@
-//! A fair queue: round-robin over client connections.
+//! A fair queue: round-robin over identities, and then over the connections of each one.
 //!
 //! With a plain queue, a client that sends a thousand requests at once makes everybody else wait for all of them.
 //! Here, each connection has a queue of its own, and the next item always comes from the next connection. So a client
-//! with one request waits for at most one item of each other connection.
+//! with one request waits for at most one item of each other connection. More
+//! connections give an identity no more turns.
 //!
 //! Invariants:
 //! - The items of one connection stay in their order.
-//! - A connection has a place in `order` exactly while it has items.
+//! - An identity and a connection each have one place exactly while they have items.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use mainstay_types::Origin;
+use mainstay_types::{IdentityId, Origin};
 
 /// The queue. See the module docs.
 pub(crate) struct FairQueue<T> {
     queues: BTreeMap<Origin, VecDeque<T>>,
-    /// The connections with items. The first one is next.
-    order: VecDeque<Origin>,
+    /// The identities with items. The first one is next. `None` is the member itself.
+    order: VecDeque<Option<IdentityId>>,
+    /// The same for the connections of each identity.
+    connections: BTreeMap<Option<IdentityId>, VecDeque<Origin>>,
     len: usize,
 }
 
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        Self { queues: BTreeMap::new(), order: VecDeque::new(), len: 0 }
+        Self {
+            queues: BTreeMap::new(),
+            order: VecDeque::new(),
+            connections: BTreeMap::new(),
+            len: 0,
+        }
     }
 }
 
@@ -31,7 +39,12 @@ impl<T> FairQueue<T> {
     pub(crate) fn push(&mut self, of: Origin, item: T) {
         let queue = self.queues.entry(of).or_default();
         if queue.is_empty() {
-            self.order.push_back(of);
+            let identity = if let Origin::Client(identity, _) = of { Some(identity) } else { None };
+            let connections = self.connections.entry(identity).or_default();
+            if connections.is_empty() {
+                self.order.push_back(identity);
+            }
+            connections.push_back(of);
         }
         queue.push_back(item);
         self.len += 1;
@@ -39,13 +52,20 @@ impl<T> FairQueue<T> {
 
     /// Takes the next item, with its connection.
     pub(crate) fn pop(&mut self) -> Option<(Origin, T)> {
-        let of = self.order.pop_front()?;
+        let identity = self.order.pop_front()?;
+        let connections = self.connections.get_mut(&identity).expect("it has a place");
+        let of = connections.pop_front().expect("an identity with a place has a connection");
         let queue = self.queues.get_mut(&of).expect("a connection with a place has a queue");
         let item = queue.pop_front().expect("a connection with a place has an item");
         if queue.is_empty() {
             self.queues.remove(&of);
         } else {
-            self.order.push_back(of);
+            connections.push_back(of);
+        }
+        if connections.is_empty() {
+            self.connections.remove(&identity);
+        } else {
+            self.order.push_back(identity);
         }
         self.len -= 1;
         Some((of, item))
@@ -60,7 +80,11 @@ impl<T> FairQueue<T> {
             removed.extend(unwanted);
         }
         self.queues.retain(|_, queue| !queue.is_empty());
-        self.order.retain(|of| self.queues.contains_key(of));
+        self.connections.retain(|_, connections| {
+            connections.retain(|of| self.queues.contains_key(of));
+            !connections.is_empty()
+        });
+        self.order.retain(|identity| self.connections.contains_key(identity));
         self.len -= removed.len();
         removed
     }
@@ -79,8 +103,10 @@ impl<T> FairQueue<T> {
     pub(crate) fn check(&self) {
         let items: usize = self.queues.values().map(VecDeque::len).sum();
         assert_eq!(items, self.len, "the number of items is wrong");
-        assert_eq!(self.order.len(), self.queues.len(), "a connection has no place, or two");
-        let stray = self.order.iter().find(|of| !self.queues.contains_key(of));
+        assert_eq!(self.order.len(), self.connections.len(), "an identity has no place, or two");
+        let places = || self.order.iter().flat_map(|identity| &self.connections[identity]);
+        assert_eq!(places().count(), self.queues.len(), "a connection has no place, or two");
+        let stray = places().find(|of| !self.queues.contains_key(of));
         assert!(stray.is_none(), "{stray:?} has a place and no items");
     }
 }
@@ -90,7 +116,17 @@ mod tests {
     use super::*;
 
     fn client(connection: u64) -> Origin {
-        Origin::Client(mainstay_types::ConnectionId(connection))
+        Origin::Client(Default::default(), mainstay_types::ConnectionId(connection))
+    }
+
+    #[test]
+    fn more_connections_give_an_identity_no_more_turns() {
+        let mut queue = FairQueue::default();
+        (0..100).for_each(|connection| queue.push(client(connection), false));
+        let other = Origin::Client(IdentityId(1), mainstay_types::ConnectionId(100));
+        (0..2).for_each(|_| queue.push(other, true));
+        assert_eq!([(); 4].map(|()| queue.pop().expect("an item").1), [false, true, false, true]);
+        queue.check();
     }
 
     #[test]

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     fn client(connection: u64) -> Origin {
-        Origin::Client(mainstay_types::ConnectionId(connection))
+        Origin::Client(Default::default(), mainstay_types::ConnectionId(connection))
     }
 
     type Queue = Arc<Mutex<VecDeque<Job>>>;

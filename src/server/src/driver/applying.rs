@@ -25,9 +25,10 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use mainstay_budget::Budget;
 use mainstay_metrics::Metrics;
 use mainstay_raft::{Entry, Payload, SnapshotRequest};
-use mainstay_runtime::{Instant, Runtime, Worker, buggify};
+use mainstay_runtime::{Executor, Instant, Runtime, Worker, buggify};
 use mainstay_store::cluster::alarms::{Alarm, NOSPACE};
 use mainstay_store::command::Command;
 use mainstay_store::machine::{Applied, ApplyError, Changes, Machine, MachineError, Reader};
@@ -88,6 +89,7 @@ pub(super) struct Applier {
     store_writer: StoreWriter,
     events: mpsc::UnboundedSender<Event>,
     metrics: Arc<Metrics>,
+    budget: Budget,
 }
 
 /// Publishes the events of applied entries to the watchers, for one slice of work. The others stay in `applied`.
@@ -112,6 +114,12 @@ fn publish(hub: &Mutex<Hub>, applied: &mut Applied) {
     }
     drop(hub);
     applied.events.drain(..done);
+}
+
+/// Returns the memory for applying an entry now.
+fn memory_bytes(machine: &Machine, entry: &Entry) -> usize {
+    let Payload::Command(command) = &entry.payload else { return 0 };
+    Command::decode(command).map_or(0, |command| machine.reader().memory_bytes(&command.op))
 }
 
 fn lock(hub: &Mutex<Hub>) -> MutexGuard<'_, Hub> {
@@ -143,6 +151,7 @@ impl Applier {
             store_writer,
             events,
             metrics: settings.metrics.clone(),
+            budget: settings.budget.clone(),
         }
     }
 
@@ -243,34 +252,46 @@ impl Applier {
         let (clock, events) = (self.runtime.clone(), self.events.clone());
         // A simulated job is one step. With a second one, clients see the store while it is ahead of the hub, as with real threads.
         let later = buggify!("events_are_published_late").then(|| self.worker.clone());
+        let (budget, worker, runtime) = (self.budget.clone(), self.worker.clone(), clock.clone());
         self.worker.run(move || {
             let began = clock.now();
-            let page = entries.make_contiguous();
-            let (mut applied, mut done) = machine.apply_inline(page);
-            if done == 0 {
-                match machine.try_apply(&page[0]) {
-                    Ok(long) => (applied, done) = (long, 1),
-                    // The member stops, so it does not need the machine back.
-                    Err(error @ ApplyError::Damaged(_)) => {
-                        return drop(events.send(Event::ApplyFailed(error.to_string())));
+            let (mut applied, mut done) = machine.apply_inline(entries.make_contiguous());
+            let waits = done == 0 && budget.make_room(|| memory_bytes(&machine, &entries[0]));
+            let apply = move || {
+                if done == 0 {
+                    match machine.try_apply(&entries[0]) {
+                        Ok(long) => (applied, done) = (long, 1),
+                        // The member stops, so it does not need the machine back.
+                        Err(error @ ApplyError::Damaged(_)) => {
+                            return drop(events.send(Event::ApplyFailed(error.to_string())));
+                        }
+                        Err(error) => {
+                            return drop(events.send(Event::Unreadable(error.to_string())));
+                        }
                     }
-                    Err(error) => return drop(events.send(Event::Unreadable(error.to_string()))),
                 }
-            }
-            apply_metrics::count(&metrics, &applied);
-            let finish = move || {
-                publish(&hub, &mut applied);
-                let took = clock.now() - began;
-                apply_metrics::time(&metrics, &applied, took);
-                let left = entries.split_off(done);
-                let back = ApplyFinished { machine, done: entries.into(), left, applied, took };
-                // An error means that the driver has ended, so nobody needs the machine.
-                let _ = events.send(Event::ApplyFinished(Box::new(back)));
+                apply_metrics::count(&metrics, &applied);
+                let finish = move || {
+                    publish(&hub, &mut applied);
+                    let took = clock.now() - began;
+                    apply_metrics::time(&metrics, &applied, took);
+                    let left = entries.split_off(done);
+                    let back = ApplyFinished { machine, done: entries.into(), left, applied, took };
+                    // An error means that the driver has ended, so nobody needs the machine.
+                    let _ = events.send(Event::ApplyFinished(Box::new(back)));
+                };
+                match later {
+                    Some(worker) => worker.run(finish),
+                    None => finish(),
+                }
             };
-            match later {
-                Some(worker) => worker.run(finish),
-                None => finish(),
+            if !waits {
+                return apply();
             }
+            drop(runtime.spawn(Executor::Serve, "room for an entry", async move {
+                budget.room_is_made().await;
+                worker.run(apply);
+            }));
         });
     }
 

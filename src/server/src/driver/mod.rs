@@ -466,7 +466,11 @@ impl Driver {
             .report(Pool::Tables, reader.lease_bytes() + reader.auth_bytes() + tokens);
         let store = reader.store();
         store.storage().fit_read_ahead(self.settings.cache_bytes);
-        store.storage().fit_caches(self.settings.budget.limit(Pool::Log));
+        store.storage().fit_caches(self.settings.budget.cache_bytes());
+        self.settings.budget.tick();
+        if cfg!(debug_assertions) {
+            self.settings.budget.check();
+        }
         if let Some(why) = store.storage().poisoned() {
             self.fail(why);
         }

@@ -264,7 +264,7 @@ mod tests {
     const OPEN: Load =
         Load { room: Lanes { small: true, large: true }, proposed: Lanes { small: 0, large: 0 } };
     const FULL: Load = Load { proposed: Lanes { small: MB, large: 2 * MB }, ..OPEN };
-    const CLIENT: Origin = Origin::Client(ConnectionId(1));
+    const CLIENT: Origin = Origin::Client(mainstay_types::IdentityId(0), ConnectionId(1));
 
     fn proposed(
         bytes: usize,

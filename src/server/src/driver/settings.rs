@@ -25,8 +25,6 @@ pub(crate) struct Settings {
     pub(crate) catchup_entries: u64,
     /// The number of applied entries after which the log in memory is trimmed again.
     pub(crate) trim_every: u64,
-    /// The most memory that applying one entry should take.
-    pub(crate) entry_bytes_max: usize,
     /// About how much of the store's file the kernel can keep in memory.
     pub(crate) cache_bytes: usize,
     /// The store's quota, if it has one.

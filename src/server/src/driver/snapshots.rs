@@ -440,7 +440,7 @@ impl Incoming {
             free if free < bytes.saturating_add(kept) => Err(IncomingError::NoSpace(free)),
             _ => Ok(()),
         });
-        let dirty_bytes_max = to.budget_bytes / 8;
+        let dirty_bytes_max = to.budget_bytes / 12;
         let options = StorageOptions {
             dirty_bytes_max,
             cache_bytes: 2 * dirty_bytes_max,

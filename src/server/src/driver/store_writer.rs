@@ -82,7 +82,6 @@ pub(crate) struct StoreWriter {
     compact_revision: Option<Revision>,
     awaits_compaction: bool,
     budget: Budget,
-    deferred_bytes_max: usize,
     /// The memory of the changes after the last applied entry or written batch.
     unwritten: Unwritten,
     /// The size of the entries that are applied and not in a closed batch. A start would have to read them.
@@ -168,7 +167,6 @@ impl StoreWriter {
             compact_revision: None,
             awaits_compaction: false,
             budget: settings.budget.clone(),
-            deferred_bytes_max: settings.entry_bytes_max,
             unwritten: Unwritten::default(),
             entry_bytes: 0,
         }
@@ -177,7 +175,7 @@ impl StoreWriter {
     /// Tells whether the changes in memory fill their pool, so that applying has to wait for a batch.
     pub(crate) fn is_behind(&self) -> bool {
         self.unwritten.total >= self.budget.limit(Pool::Store)
-            || self.unwritten.deferred > self.deferred_bytes_max
+            || self.unwritten.deferred > self.budget.bytes() / 8
     }
 
     /// Returns the longest time before an applied entry is in a closed batch.

@@ -16,8 +16,6 @@ use crate::common::{DiskSpace, NodeStatus, Repairs};
 pub struct Limits {
     /// The largest encoded command, in bytes.
     pub request_bytes_max: usize,
-    /// The most memory that applying one command may take.
-    pub entry_bytes_max: usize,
     /// The most operations in a transaction.
     pub txn_ops_max: usize,
     /// The highest format level that this member supports.

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use mainstay_budget::{Charge, Claim, Pool};
+use mainstay_budget::{Charge, Claim};
 use mainstay_metrics::Metrics;
 use mainstay_runtime::{Runtime, latest, timeout};
 use mainstay_store::auth::{Auth, Identity, LeaseKeys, Permissions, Principal};
@@ -18,8 +18,7 @@ use mainstay_store::command::{
 };
 use mainstay_store::command::{KeyValue, LongRange};
 use mainstay_store::machine::LeaseInfo;
-use mainstay_store::mvcc::Passes;
-use mainstay_store::mvcc::Read;
+use mainstay_store::mvcc::{CostWalk, Read};
 use mainstay_types::{ClusterId, LeaseId, NodeId, Origin, Revision, Term};
 use tokio::sync::Notify;
 
@@ -38,8 +37,9 @@ use crate::common::status::NodeStatus;
 /// A transaction that reads at most this many keys takes a few milliseconds.
 const CHUNK_KEYS: u64 = 4096;
 
-/// The usual size of a chunk of a long read.
-const CHUNK_BYTES: usize = 1 << 20;
+/// The memory for one chunk of a long read, as keys and in its encoded form. A chunk ends with the
+/// value that makes it full. If that is a very large one, the rest is charged afterwards.
+pub(crate) const CHUNK_BYTES: usize = 2 << 20;
 /// The memory for listing a lease.
 const LEASE_BYTES: usize = 64;
 /// The serving thread reads at most this many keys of leases for a request.
@@ -393,7 +393,7 @@ impl Handle {
             let read = match store.try_read(range).transpose() {
                 Some(read) => read,
                 None => {
-                    charge.cover(self.chunk_bytes()).await?;
+                    charge.cover(CHUNK_BYTES).await?;
                     let (store, range) = (store.clone(), range.clone());
                     self.job(caller, move || store.read(&range)).await?
                 }
@@ -402,7 +402,7 @@ impl Handle {
                 read.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))?;
             let bytes = match &read {
                 Read::Done(outcome) => 2 * KeyValue::weight(&outcome.kvs),
-                Read::Long(read) => read.working_bytes() + self.chunk_bytes(),
+                Read::Long(read) => read.working_bytes() + CHUNK_BYTES,
             };
             if charge.try_cover(bytes) {
                 // The result stays at its revision, so later changes of permissions do not matter.
@@ -446,7 +446,7 @@ impl Handle {
             let page = store.range(&wanted);
             page.map_err(|rejection| ServeError::Rejected(rejection, store.revision()))
         };
-        let mut charge = self.reserve(caller, self.chunk_bytes()).await?;
+        let mut charge = self.reserve(caller, CHUNK_BYTES).await?;
         let mut page = self.chunk(caller, page).await??;
         charge.set(KeyValue::weight(&page.kvs));
         if let Some(first) = page.kvs.first_mut() {
@@ -479,12 +479,6 @@ impl Handle {
     /// When the request gets no memory.
     pub async fn reserve(&self, caller: &Caller, bytes: usize) -> Result<Charge, ServeError> {
         Ok(caller.claim.reserve(bytes).await?)
-    }
-
-    /// Returns the memory for one chunk of a long read, as keys and in its encoded form. A chunk ends with the value that makes it
-    /// full. If that is a very large one, the rest is charged afterwards.
-    pub fn chunk_bytes(&self) -> usize {
-        2 * CHUNK_BYTES.min(self.local.budget().limit(Pool::Requests) / 8)
     }
 
     /// Runs long work on a background thread, if the work cannot be split.
@@ -527,21 +521,15 @@ impl Handle {
         let auth = self.permit(caller, check)?;
         let store = self.local.reader().store();
         let reading = || (store.clone(), txn.clone());
-        let passes = Passes::of_compares(&txn);
-        if !passes.is_empty() {
-            let store = store.clone();
-            Box::pin(
-                self.job(caller, move || {
-                    super::proposing::check_passes(&store, &passes, usize::MAX)
-                }),
-            )
-            .await??;
+        let walk = CostWalk::of_compares(&txn);
+        if !walk.is_done() {
+            Box::pin(super::proposing::afford(&self.local, caller, walk)).await?;
         }
         loop {
             let prompt = if txn.has_only_single_keys() {
                 store.try_txn_read_only(&txn)
             } else {
-                charge.cover(self.chunk_bytes()).await?;
+                charge.cover(CHUNK_BYTES).await?;
                 let (store, txn) = reading();
                 let try_read = move || {
                     if store.about_txn(&txn) <= CHUNK_KEYS {
@@ -555,7 +543,7 @@ impl Handle {
             let outcome = match prompt.transpose() {
                 Some(outcome) => outcome,
                 None => {
-                    charge.cover(self.chunk_bytes()).await?;
+                    charge.cover(CHUNK_BYTES).await?;
                     let (store, txn) = reading();
                     self.job(caller, move || store.txn_read_only(&txn)).await?
                 }
@@ -665,8 +653,9 @@ impl Handle {
                 Some(token) => (token?, reader.auth().revision()),
                 None => {
                     let letters = Authentication::letters(runtime);
-                    let op = AuthOp::Authenticate { user: user.clone(), token: letters };
-                    match self.local.propose(Op::Auth(op)).await? {
+                    let op = Op::Auth(AuthOp::Authenticate { user: user.clone(), token: letters });
+                    super::proposing::check_tables(&self.local, &caller.claim, &op)?;
+                    match self.local.propose(op).await? {
                         Outcome::Authenticated { token, auth_revision, .. } => {
                             (token, auth_revision)
                         }
@@ -837,7 +826,7 @@ impl Handle {
         let mut bytes = reader.weigh_lease(id, INLINE_LEASE_BYTES, weight);
         let is_short = bytes <= INLINE_LEASE_BYTES;
         if !is_short {
-            let (reader, most) = (reader.clone(), self.local.budget().limit(Pool::Requests));
+            let (reader, most) = (reader.clone(), self.local.budget().request_bytes_max());
             bytes = self.job(caller, move || reader.weigh_lease(id, most, weight)).await?;
         }
         let charge = self.reserve(caller, bytes).await?;

@@ -192,7 +192,6 @@ impl LocalMember {
     /// [`ServeError::Stopped`], the command may still be applied. A write is rejected when the store has reached
     /// its quota or the disk is nearly full.
     pub async fn propose(&self, op: Op) -> Result<Outcome, ServeError> {
-        super::proposing::check_tables(self, &Default::default(), &op)?;
         self.driver().check_space(&op).await?;
         self.driver().submit_own(op).await
     }

@@ -27,6 +27,7 @@ pub(crate) use client_resources::ClientResources;
 pub use cluster_link::{HashOf, Levels, PeerCalls, PeerHash};
 pub(crate) use driver_link::DriverLink;
 pub(crate) use facts::{Facts, Limits};
+pub(crate) use handle::CHUNK_BYTES;
 pub use handle::{Admission, Caller, Handle, StreamGuard};
 pub use local_member::LocalMember;
 pub(crate) use local_member::WeakMember;

@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_budget::{Charge, Claim, Pool, Shortage};
+use mainstay_budget::{Charge, Claim, Pool};
 use mainstay_runtime::Instant;
-use mainstay_store::command::{AuthOp, Command, KeyRange, Op, Put, Rejection, Txn, TxnOp};
-use mainstay_store::mvcc::Passes;
-use mainstay_store::mvcc::{Store, WriteCost};
+use mainstay_store::command::{AuthOp, Command, Op, Put, Rejection, Txn, TxnOp};
+use mainstay_store::mvcc::{Cost, CostWalk};
 use mainstay_types::LeaseId;
 
+use super::chunked::Chunked;
 use super::handle::Caller;
 use super::local_member::LocalMember;
 use crate::common::ServeError;
@@ -24,14 +24,11 @@ const INLINE_OPS_MAX: usize = 128;
 
 /// A command of at most this size needs no charge. Its request pays for more, and the driver drops it at its next tick if that ends.
 const FREE_BYTES: usize = 512;
-/// The compares of one write may pass this many keys, or all keys twice if that is more. All later writes wait for them.
-const COMPARED_KEYS_MAX: u64 = 1_000_000;
-
-/// Comparing a key takes about as long as writing this many bytes.
-const COMPARED_KEY_BYTES: usize = 16;
+/// Reading this many bytes takes about as long as writing one.
+const READ_BYTES_PER_WRITTEN: usize = 8;
 
 /// See [`FullLeases::check`].
-const LEASE_SAMPLES: usize = 8;
+const LEASE_SAMPLES: usize = 64;
 
 /// A lease counts as full for this long before it is weighed again.
 const FULL_LEASE_TIME: Duration = Duration::from_secs(1);
@@ -58,63 +55,56 @@ pub(super) async fn encode(
         // The boxes keep the future of each request small.
         Box::pin(local.resources().full_leases().check(local, caller, id, added)).await?;
     }
-    let (data, cost) = if matches!(
-        command.op,
-        Op::Txn(_) | Op::DeleteRange(_) | Op::Put(Put { ignore_value: true, .. })
-    ) {
-        let (store, most) = (local.reader().store(), local.limits().entry_bytes_max);
-        if ops <= INLINE_OPS_MAX && store.passes(&command.op, most).is_empty() {
-            examine(&store, command, most)?
-        } else {
-            let (command, background) = (command.clone(), local.resources().background());
-            let examine = move || {
-                let examined = examine(&store, &command, most)?;
-                check_passes(&store, &store.passes(&command.op, most), most)
-                    .map(|bytes| (examined.0, examined.1.max(bytes)))
-            };
-            Box::pin(background.job(caller.origin, examine)).await??
-        }
+    let prepare = |command: &Command| (command.encode(), CostWalk::of(&command.op));
+    let (data, walk) = if ops <= INLINE_OPS_MAX {
+        prepare(command)
     } else {
-        (command.encode(), 0)
+        let (command, background) = (command.clone(), local.resources().background());
+        Box::pin(background.job(caller.origin, move || prepare(&command))).await?
     };
+    let cost = if walk.is_done() {
+        Cost::default()
+    } else {
+        Box::pin(afford(local, caller, walk)).await?
+    };
+    let cost = cost.memory_bytes + cost.read_bytes / READ_BYTES_PER_WRITTEN;
     if data.len() + cost <= FREE_BYTES {
         return Ok((data, Charge::default()));
     }
     // A large entry borrows memory from outside the budget. The charge keeps a client from having many of them, and the
     // driver weighs the proposal by it.
-    let cost = cost.min(local.facts().budget.limit(Pool::Requests) / 4);
+    let cost = if cost == 0 { 0 } else { cost.min(local.budget().request_bytes_max() / 4) };
     Ok((data, caller.claim.reserve(cost).await?))
 }
 
-/// Returns an encoded command and the cost of applying it in bytes, if it needs at most `most` bytes of memory.
-fn examine(store: &Store, command: &Command, most: usize) -> Result<(Bytes, usize), ServeError> {
-    let cost = store.write_cost(&command.op);
-    if cost.bytes > most {
-        return Err(Shortage::TooLarge { needed: cost.bytes, most }.into());
+/// Finds the cost of a command, and rejects it as soon as that is too high. A long walk runs in
+/// chunks on another thread, and it ends when the caller gives up.
+pub(super) async fn afford(
+    local: &LocalMember,
+    caller: &Caller,
+    mut walk: CostWalk,
+) -> Result<Cost, ServeError> {
+    let (store, most) = (local.reader().store(), local.budget().entry_bytes_max());
+    walk.begin(&store);
+    let (mut cost, mut is_done) = (walk.cost(), walk.is_done());
+    let mut walk = Chunked::new(local, caller.origin, (walk, store.clone()));
+    loop {
+        if cost.memory_bytes > most {
+            caller.claim.note_rejection("one request deletes or copies too many keys");
+            return Err(ServeError::EntryTooLarge(most));
+        } else if cost.reads_too_much(&store) {
+            caller.claim.note_rejection("one transaction passes the same keys too often");
+            return Err(ServeError::Rejected(Rejection::TooManyOps, store.revision()));
+        } else if is_done {
+            return Ok(cost);
+        }
+        let chunk = |(walk, store): &mut (CostWalk, _)| {
+            walk.advance(store);
+            (walk.cost(), walk.is_done())
+        };
+        (cost, is_done) = walk.next(chunk).await?;
+        caller.claim.note_progress();
     }
-    if cost.compared_keys > COMPARED_KEYS_MAX
-        && cost.compared_keys > 2 * store.about(&KeyRange::all())
-    {
-        return Err(ServeError::Rejected(Rejection::TooManyOps, store.revision()));
-    }
-    let compared = usize::try_from(cost.compared_keys).unwrap_or(usize::MAX);
-    Ok((command.encode(), cost.bytes.saturating_add(compared.saturating_mul(COMPARED_KEY_BYTES))))
-}
-
-/// Reads what a command would delete and compare, and rejects it if that is too much. Returns the memory for the deleted names.
-pub(super) fn check_passes(
-    store: &Store,
-    passes: &Passes,
-    most: usize,
-) -> Result<usize, ServeError> {
-    let needed = store.deleted_name_bytes(passes, most);
-    if needed > most {
-        return Err(Shortage::TooLarge { needed, most }.into());
-    }
-    if store.compares_too_much(passes) {
-        return Err(ServeError::Rejected(Rejection::TooManyOps, store.revision()));
-    }
-    Ok(needed)
 }
 
 /// Rejects a command that would add to the tables in memory while they fill their pool. Each table may have an eighth of the pool in
@@ -140,13 +130,15 @@ pub(super) fn check_tables(local: &LocalMember, claim: &Claim, op: &Op) -> Resul
     let limit = local.facts().budget.limit(Pool::Tables);
     let fills = |level| used.iter().sum::<usize>() >= level && used[kind] >= limit / 8;
     if fills(limit) {
+        claim.note_rejection("too many leases, users, roles or tokens");
         return Err(ServeError::TablesFull(name));
     }
     if let Op::LeaseGrant { id, .. } = op
         && fills(limit - limit / 8)
-        && let Some(identity) = claim.identity()
+        && let Some(identity) = claim.identity_name()
         && !local.resources().last_leases().admit(local, identity, *id, limit / LAST_LEASE_BYTES)
     {
+        claim.note_rejection("too many leases");
         return Err(ServeError::TablesFull("leases of this client"));
     }
     Ok(())
@@ -203,7 +195,7 @@ impl FullLeases {
         id: LeaseId,
         added: usize,
     ) -> Result<(), ServeError> {
-        let (runtime, most) = (local.runtime(), local.limits().entry_bytes_max);
+        let (runtime, most) = (local.runtime(), local.budget().entry_bytes_max());
         let found = self.lock().get(&id).copied();
         let is_due = match found {
             Some(at) => runtime.now() >= at + FULL_LEASE_TIME,
@@ -218,7 +210,11 @@ impl FullLeases {
             full.retain(|other, _| *other != id && local.reader().lease(*other).is_some());
             full.extend(is_full.then(|| (id, runtime.now())));
         }
-        if is_full { Err(ServeError::TablesFull("keys on this lease")) } else { Ok(()) }
+        if is_full {
+            caller.claim.note_rejection("too many keys on one lease");
+            return Err(ServeError::TablesFull("keys on this lease"));
+        }
+        Ok(())
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<LeaseId, Instant>> {
@@ -248,7 +244,7 @@ impl Size {
     fn add_put(&mut self, put: &Put) {
         if put.lease != LeaseId(0) {
             *self.leases.entry(put.lease).or_default() +=
-                WriteCost::deleted_key_bytes(put.key.len());
+                Cost::deleted_key_bytes(put.key.len(), true);
         }
     }
 

@@ -74,7 +74,7 @@ pub(super) async fn check_write(
         return rejected;
     }
     if over {
-        warn!(quota, "message exceeded backend quota; raising alarm");
+        warn!(quota, counted_bytes = used, "message exceeded backend quota; raising alarm");
     }
     let alarm = Op::Alarm { action: AlarmAction::ActivateAutomatic, member: own, alarm: NOSPACE };
     driver.submit_own(alarm).await?;

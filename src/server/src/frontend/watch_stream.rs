@@ -17,9 +17,6 @@ use crate::common::error::ServeError;
 /// If a stream has freed no memory for this long, its client is not reading.
 const READ_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// A stream that holds events looks for memory this often.
-const MEMORY_POLL: Duration = Duration::from_millis(20);
-
 /// The reason for not adding a watcher.
 #[derive(Debug)]
 pub enum WatchError {
@@ -63,7 +60,6 @@ async fn reserve_patiently(
     let mut before = usize::MAX;
     loop {
         match claim.reserve(bytes).await {
-            Err(Shortage::Busy) => {}
             // The client may still be reading an earlier response.
             Err(Shortage::TooLarge { needed, most }) if bytes <= most && needed < before => {
                 before = needed;
@@ -155,20 +151,7 @@ impl WatchStream {
     /// # Errors
     /// If the bytes can never fit.
     pub async fn reserve_rest(&self, bytes: usize) -> Result<Charge, Shortage> {
-        let clock = self.handle.runtime();
-        let ahead_of_others = async {
-            loop {
-                match self.claim().try_finish(bytes) {
-                    Some(charge) => return charge,
-                    None => clock.sleep(MEMORY_POLL).await,
-                }
-            }
-        };
-        tokio::select! {
-            biased;
-            charge = ahead_of_others => Ok(charge),
-            result = reserve_patiently(clock, self.claim(), bytes) => result,
-        }
+        reserve_patiently(self.handle.runtime(), self.claim(), bytes).await
     }
 
     /// Takes up to about `bytes_max` bytes of due events and reports. Also returns the watchers that have just

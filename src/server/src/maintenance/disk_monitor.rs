@@ -89,7 +89,7 @@ impl Watched {
     fn reusable_bytes(&self) -> u64 {
         let Some(member) = self.member.upgrade() else { return 0 };
         let store = member.reader().store();
-        store.storage().file_bytes().saturating_sub(store.storage().quota_bytes())
+        store.storage().file_bytes().saturating_sub(store.storage().occupied_bytes())
     }
 
     /// Warns if the data fits the quota only because it is compressed. Returns whether it has.

@@ -110,12 +110,8 @@ pub(super) fn assemble(
     let alarm =
         disk_space::is_alarm_raised(id, &reader.alarms(), ahead.map(|entry| &entry.payload));
     let disk_space = Arc::new(DiskSpace::new(alarm, Shares::of(&*runtime.disk(), paths)));
-    let spare_bytes = runtime.memory().usable().saturating_sub(budget.bytes());
-    // An entry cannot be applied in parts, so a large one may borrow from the memory outside the budget.
-    let entry_bytes_max = (spare_bytes / 4).max(budget.limit(mainstay_budget::Pool::Store));
     let limits = Limits {
         request_bytes_max: config.max_request_bytes,
-        entry_bytes_max,
         txn_ops_max: config.max_txn_ops,
         supported_level: config.supported_level(),
         token_hash: token_hash(&config.initial_cluster_token),
@@ -144,8 +140,8 @@ pub(super) fn assemble(
             request_timeout: config.request_timeout(),
             catchup_entries: config.snapshot_catchup_entries,
             trim_every: config.snapshot_count,
-            entry_bytes_max,
-            cache_bytes: spare_bytes / 2,
+
+            cache_bytes: runtime.memory().usable().saturating_sub(budget.bytes() / 3 * 2) / 2,
             quota_bytes: config.quota_backend_bytes,
             priority_requests: config.feature_gates.enabled(Feature::PriorityRequest),
             election_ticks: config.election_ticks(),
@@ -200,11 +196,11 @@ pub(super) fn budget_bytes(config: &Config, runtime: &Runtime) -> usize {
 fn budget(config: &Config, runtime: &Runtime) -> Budget {
     let budget = Budget::new(runtime, budget_bytes(config, runtime), config.max_request_bytes);
     let (budget_bytes, usable_bytes) = (budget.bytes(), runtime.memory().usable());
-    if budget_bytes > usable_bytes / 4 * 3 {
+    if budget_bytes > usable_bytes / 5 * 4 {
         tracing::warn!(
             budget_bytes,
             usable_bytes,
-            "the memory budget leaves too little for the rest of the process; lower --memory-budget-bytes or --max-request-bytes, or give the member more memory"
+            "the memory budget leaves too little for the rest of the process; lower --memory-budget-bytes, or give the member more memory"
         );
     } else {
         tracing::info!(budget_bytes, usable_bytes, "set the memory budget");

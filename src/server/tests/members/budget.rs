@@ -7,7 +7,7 @@ use pb::request_op::Request as Op;
 use super::auth::{CHEAP, set_up, told, user};
 use super::*;
 
-/// The pool for requests has 10 MiB.
+/// Requests have 14 MiB.
 const SMALL: &str = "--memory-budget-bytes=33554432";
 
 fn put(key: impl Into<bytes::Bytes>, bytes: usize) -> pb::PutRequest {
@@ -37,7 +37,6 @@ fn an_anonymous_client_cannot_make_the_member_read_a_large_message() {
         let anonymous = client(&rt, &server);
         set_up(&anonymous).await;
         let applied = server.local().status().applied;
-        // The large one would not fit into the pool `unauthenticated`.
         for bytes in [1, 1 << 20] {
             let rejected =
                 anonymous.put(put("a", bytes), None).await.map_err(told).expect_err("no user");
@@ -65,13 +64,13 @@ fn a_burst_that_exceeds_the_budget_is_slowed_down_and_leaves_nothing_behind() {
         let puts = (0..40).map(|n| (kv.clone(), put(format!("k{n}"), 400 << 10)));
         let puts = puts.map(|(mut kv, put)| async move { kv.put(put).await });
         futures_util::future::try_join_all(puts).await.expect("no put is rejected");
-        // The response is larger than the pool.
+        // The response is larger than the memory for running requests.
         let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
         assert_eq!(kv.clone().range(all).await.expect("a list").into_inner().kvs.len(), 40);
 
         let budget = server.local().budget();
-        assert!(budget.usage(Pool::Requests).waits > 0);
-        while budget.used(Pool::Requests) > 0 {
+        assert!(budget.usage(Pool::Clients).waits > 0);
+        while budget.usage(Pool::Clients).transient() > 0 {
             rt.sleep(Duration::from_millis(10)).await;
         }
         server.stop().await;
@@ -116,7 +115,8 @@ fn a_stream_ends_with_the_reason_why_its_message_was_not_read() {
     run(|rt| async move {
         let server = start(config(dir.path(), &[SMALL]), rt.clone()).await.expect("started");
         let channel = Channel::new(&rt, ChannelOptions::new(server.client_addresses()[0].clone()));
-        for (bytes, reason) in [(3 << 20, "larger than max"), (1 << 20, "--memory-budget-bytes")] {
+        for (bytes, reason) in [(3 << 20, "larger than max"), (2_096_000, "--memory-budget-bytes")]
+        {
             let create =
                 pb::WatchCreateRequest { key: vec![1; bytes].into(), ..Default::default() };
             let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
@@ -222,7 +222,7 @@ fn the_unread_value_of_a_leader_is_charged() {
             body.send_data(b"\0\0\0\0\x0a\x0a\x08election"[..].into(), true).expect("a body");
             unread.push(response.await.expect("a response"));
         }
-        assert!(server.local().budget().used(Pool::Requests) >= 8 << 20);
+        assert!(server.local().budget().used(Pool::Clients) >= 8 << 20);
         server.stop().await;
     });
 }
@@ -248,7 +248,7 @@ fn the_keys_of_a_lease_are_charged_before_they_are_read() {
                 .await
         };
         futures_util::future::try_join_all((0..10).map(ask)).await.expect("none is shed");
-        assert!(server.local().budget().usage(Pool::Requests).waits > 0);
+        assert!(server.local().budget().usage(Pool::Clients).waits > 0);
         server.stop().await;
     });
 }
@@ -267,6 +267,44 @@ fn invented_alarms_are_limited_and_real_ones_are_not() {
         let raised = futures_util::future::join_all((1..100).map(|member| raise(member, 77))).await;
         assert_eq!(raised.iter().flatten().count(), 32);
         raise(server.local().id().0, 1).await.expect("it is about a member");
+        server.stop().await;
+    });
+}
+
+#[test]
+fn a_defragmentation_right_after_a_compaction_drops_the_compacted_values() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let flags = ["--compaction-batch-limit=1", "--compaction-sleep-interval=50ms"];
+        let server = start(config(dir.path(), &flags), rt.clone()).await.expect("started");
+        let mut kv = kv(&rt, &server);
+        for _ in 0..20 {
+            kv.put(put("secret", 100_000)).await.expect("a put");
+        }
+        kv.compact(pb::CompactionRequest { revision: 21, physical: false }).await.expect("done");
+        let channel = Channel::new(&rt, ChannelOptions::new(server.client_addresses()[0].clone()));
+        let mut maintenance = pb::maintenance_client::MaintenanceClient::new(channel);
+        maintenance.defragment(pb::DefragmentRequest {}).await.expect("done");
+        assert!(!server.local().reader().store().compaction_pending());
+        server.stop().await;
+    });
+}
+
+#[test]
+fn the_quota_bounds_data_that_compresses_to_nothing() {
+    let dir = tempfile::tempdir().expect("dir");
+    run(|rt| async move {
+        let flags = ["--quota-backend-bytes=1000000", "--backend-batch-interval=1ms"];
+        let server = start(config(dir.path(), &flags), rt.clone()).await.expect("started");
+        let (mut kv, store, mut puts) = (kv(&rt, &server), server.local().reader().store(), 0);
+        while puts < 250 && kv.put(put("k", 250_000)).await.is_ok() {
+            puts += 1;
+            while store.storage().overlay_bytes() > 0 {
+                rt.sleep(Duration::from_millis(1)).await;
+            }
+        }
+        assert!((100..=200).contains(&puts), "{puts} puts fit");
+        drop(store);
         server.stop().await;
     });
 }

@@ -98,7 +98,7 @@ fn events_that_exceed_the_budget_together_reach_all_streams() {
             }
         };
         tokio::join!(futures_util::future::join_all(reads), writes);
-        while server.local().budget().used(Pool::Requests) > 0 {
+        while server.local().budget().used(Pool::Clients) > 100_000 {
             rt.sleep(Duration::from_millis(10)).await;
         }
         server.stop().await;

@@ -12,8 +12,9 @@ use crate::auth::Auth;
 use crate::cluster::alarms::CORRUPT;
 use crate::cluster::{Alarm, Membership};
 use crate::command::KeyRange;
+use crate::command::Op;
 use crate::lease::{self, Leases};
-use crate::mvcc::WriteCost;
+use crate::mvcc::{Cost, CostWalk};
 use crate::mvcc::{LeaseChange, Store};
 use crate::storage::{Damage, Table};
 
@@ -133,7 +134,17 @@ impl Reader {
 
     /// Tells whether the end of a lease would need more memory than `bytes_max`. It may pass all keys of the lease.
     pub fn is_lease_heavier(&self, id: LeaseId, bytes_max: usize) -> bool {
-        self.weigh_lease(id, bytes_max, WriteCost::deleted_key_bytes) > bytes_max
+        self.weigh_lease(id, bytes_max, |len| Cost::deleted_key_bytes(len, true)) > bytes_max
+    }
+
+    /// Returns the memory for applying a command now. It passes all keys that the command deletes.
+    pub fn memory_bytes(&self, op: &Op) -> usize {
+        let lease = |id| self.weigh_lease(id, usize::MAX, |len| Cost::deleted_key_bytes(len, true));
+        match op {
+            Op::LeaseRevoke { id } => lease(*id),
+            Op::LeaseExpire { leases, .. } => leases.iter().map(|it| lease(it.id)).sum(),
+            _ => CostWalk::of(op).finish(&self.store()).memory_bytes,
+        }
     }
 
     /// Adds up the keys of a lease, until the sum exceeds `most`. `weight` gets about the length of each key.

@@ -236,9 +236,15 @@ fn a_lease_weighs_as_much_as_the_deletion_of_its_keys() {
     }
     let reader = world.machine().reader();
     assert!(
-        reader.is_lease_heavier(lease, 1500 * 512) && !reader.is_lease_heavier(lease, 1500 * 600)
+        reader.is_lease_heavier(lease, 1500 * 512) && !reader.is_lease_heavier(lease, 1500 * 700)
     );
     assert!(!reader.is_lease_heavier(LeaseId(6), 0));
+}
+
+fn cost(store: &crate::mvcc::Store, op: &Op) -> crate::mvcc::Cost {
+    let mut walk = crate::mvcc::CostWalk::of(op);
+    walk.begin(store);
+    walk.finish(store)
 }
 
 #[test]
@@ -248,13 +254,19 @@ fn the_cost_of_a_small_command_follows_the_state() {
     let store = world.machine().reader().store();
     let keep = |key| TxnOp::Put(Put { key: bytes(key), ignore_value: true, ..Put::default() });
     let copies = Op::Txn(Txn { success: vec![keep("k0"), keep("k1")], ..Txn::default() });
-    assert!(store.write_cost(&copies).bytes > 4 << 20);
+    assert!(cost(&store, &copies).memory_bytes > 4 << 20);
     let delete = Op::DeleteRange(DeleteRange { range: KeyRange::all(), prev_kv: false });
-    assert_eq!(store.write_cost(&delete).bytes, 3 * 512);
+    assert_eq!(
+        cost(&store, &delete).memory_bytes,
+        3 * crate::mvcc::Cost::deleted_key_bytes(2, false)
+    );
+    let both = vec![TxnOp::DeleteRange(DeleteRange { range: KeyRange::all(), prev_kv: false })];
+    let both = Op::Txn(Txn { success: both.clone(), failure: both, ..Txn::default() });
+    assert_eq!(cost(&store, &both).memory_bytes, cost(&store, &delete).memory_bytes);
     assert!(store.storage().unwritten().total > 6 << 20, "memtables and dirty pages count");
     world.apply_op(delete.clone());
     world.flush();
-    assert_eq!((store.write_cost(&delete).bytes, store.storage().unwritten().total), (0, 0));
+    assert_eq!((cost(&store, &delete).memory_bytes, store.storage().unwritten().total), (0, 0));
 }
 
 #[test]
@@ -270,7 +282,7 @@ fn a_deletion_is_weighed_by_the_names_of_its_own_keys() {
     let needs = |start, end| {
         let range = KeyRange::from_wire(bytes(start), bytes(end));
         let delete = Op::DeleteRange(DeleteRange { range, prev_kv: false });
-        store.deleted_name_bytes(&store.passes(&delete, most), most)
+        cost(&store, &delete).memory_bytes
     };
     assert!(needs("long/", "long0") > most && needs("short/", "short0") < most);
 }
@@ -288,9 +300,7 @@ fn deletions_are_weighed_by_the_tombstones_that_they_pass() {
     let store = world.machine().reader().store();
     let is_too_long = |count| {
         let success = vec![TxnOp::DeleteRange(delete.clone()); count];
-        store.compares_too_much(
-            &store.passes(&Op::Txn(Txn { success, ..Txn::default() }), usize::MAX),
-        )
+        cost(&store, &Op::Txn(Txn { success, ..Txn::default() })).reads_too_much(&store)
     };
     assert!(is_too_long(300) && !is_too_long(30));
 }

@@ -1,247 +1,197 @@
-//! Estimates what applying a command will cost, before it is proposed.
+//! Finds what applying a command will cost, before it is proposed.
 //!
-//! A small command can delete a million keys, or copy a large value many times. Every member has to apply a committed entry, so only
-//! the proposing member can reject such a command. The state may change before the entry is applied, so the estimate is no guarantee.
+//! A small command can delete a million keys, or copy a large value many times. Every member has to
+//! apply a committed entry, so only the proposing member can reject such a command. Averages say
+//! nothing, because a client can choose the longest keys. So a [`CostWalk`] passes the keys of both
+//! branches. The state may change before the entry is applied, so the result is no guarantee.
 
+use std::cmp::Reverse;
+
+use super::Store;
 use super::read_view::{Direction, Flow, bounds_after};
-use super::scan::BATCH_KEYS;
-use super::{Read, Store};
-use crate::command::{
-    CompareTarget, KeyRange, KeyValue, LongRange, Op, Put, Range, RangeChunk, Txn, TxnOp,
-};
+use crate::command::{CompareTarget, KeyRange, Op, Put, Txn, TxnOp};
 
 /// The memory for deleting one key, without its name: row, state, event and dirty pages.
-const DELETED_KEY_BYTES: usize = 512;
-
+const DELETED_KEY_BYTES: usize = 416;
 /// The memory holds about this many copies of a deleted key's name, and of a copied value.
 const COPIES: usize = 3;
-
-/// A range with more keys is counted exactly, because the estimate includes keys that are deleted already.
-const ESTIMATED_KEYS_MAX: u64 = 1000;
+/// A longer key has a row of its own in the index, which can leave most of a dirty page empty.
+const PACKED_KEY_BYTES_MAX: usize = 480;
+const PAGE_BYTES: usize = 4096;
+/// Passing a key takes about as long as reading this many bytes.
+const PASSED_KEY_BYTES: usize = 256;
+/// A command may read this many bytes, or the whole store twice if that is more.
+const READ_BYTES_MAX: usize = 256 << 20;
+/// The bytes that [`CostWalk::begin`] and [`CostWalk::advance`] read.
+const FIRST_STEP_BYTES: usize = 32 << 10;
+const STEP_BYTES: usize = 2 << 20;
 
 /// The cost of a command beyond its own size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WriteCost {
+pub struct Cost {
     /// The memory that it needs until its changes are durable.
-    pub bytes: usize,
-    /// The number of keys that its compares of ranges pass.
-    pub compared_keys: u64,
+    pub memory_bytes: usize,
+    /// The keys, tombstones and values that it passes. All later writes wait for that.
+    pub read_bytes: usize,
 }
 
-impl WriteCost {
-    /// Returns the memory for deleting a key whose name has this length.
-    pub fn deleted_key_bytes(len: usize) -> usize {
-        DELETED_KEY_BYTES + COPIES * len
+impl Cost {
+    /// Returns the memory for deleting a key whose name has this length. A key with a lease also
+    /// has a row in the table of that lease's keys.
+    pub fn deleted_key_bytes(len: usize, has_lease: bool) -> usize {
+        let pages = if len > PACKED_KEY_BYTES_MAX { (COPIES * len).min(PAGE_BYTES) } else { 0 };
+        let bytes = DELETED_KEY_BYTES + COPIES * len + pages;
+        if has_lease { bytes + bytes / 2 } else { bytes }
+    }
+
+    /// Tells whether the command would take too long.
+    pub fn reads_too_much(self, store: &Store) -> bool {
+        let keys = || store.about(&KeyRange::all()) * PASSED_KEY_BYTES as u64;
+        self.read_bytes > READ_BYTES_MAX
+            && self.read_bytes as u64 > 2 * (store.storage().logical_bytes() + keys())
     }
 }
 
-/// The compares and deletions of a transaction may read this many bytes, or the whole store twice if that is more.
-const COMPARED_BYTES_MAX: usize = 256 << 20;
-/// So many compares of single values are never too long.
-const COMPARED_VALUES_FREE: usize = 16;
+/// The thing that a command does with each key of a range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    CompareState,
+    CompareValue,
+    CopyValue,
+    Delete,
+}
 
-/// The parts of a command whose cost depends on the lengths of stored keys and values. Averages say nothing about those, because
-/// a client can choose the longest ones.
+/// A walk over the ranges of a command. It holds no view between its steps.
 #[derive(Debug, Default)]
-pub struct Passes {
-    deleted: Vec<Range>,
-    /// The ranges of compares and of deletions. Many of them may pass the same keys and tombstones.
-    compared: Vec<Range>,
+pub struct CostWalk {
+    /// The ranges that are left. The last one is next, and it has the lowest start.
+    ranges: Vec<(KeyRange, Action)>,
+    /// The last key that the walk has passed in that range.
+    after: Option<Vec<u8>>,
+    /// The highest deleted key so far. Deletions may overlap, but each key is deleted only once.
+    deleted: Vec<u8>,
+    cost: Cost,
 }
 
-impl Passes {
-    /// Tells whether there is nothing to read.
-    pub fn is_empty(&self) -> bool {
-        self.deleted.is_empty() && self.compared.is_empty()
+impl CostWalk {
+    /// Prepares the walk for a command. For most commands, it is done at once.
+    pub fn of(op: &Op) -> Self {
+        let mut walk = Self::default();
+        match op {
+            Op::Put(put) => walk.add_put(put),
+            Op::DeleteRange(delete) => walk.add_span(&delete.range, Action::Delete),
+            Op::Txn(txn) => walk.add_txn(txn),
+            _ => {}
+        }
+        walk.ranges.sort_by_cached_key(|(range, _)| Reverse(range.to_wire().0));
+        walk
     }
 
-    fn delete(&mut self, range: &KeyRange) {
-        if matches!(range, KeyRange::Span { .. }) {
-            let keys = Range { keys_only: true, ..Range::newest(range.clone()) };
-            self.deleted.push(keys.clone());
-            self.compared.push(keys);
+    /// Prepares the walk for a transaction without writes, unless it cannot read too much.
+    pub fn of_compares(txn: &Txn) -> Self {
+        let mut walk = Self::default();
+        walk.add_txn(txn);
+        if walk.ranges.len() > 2 { walk } else { Self::default() }
+    }
+
+    fn add_span(&mut self, range: &KeyRange, action: Action) {
+        if matches!(range, KeyRange::Span { .. }) && !range.is_empty() {
+            self.ranges.push((range.clone(), action));
         }
     }
 
-    fn add(&mut self, txn: &Txn) {
+    fn add_put(&mut self, put: &Put) {
+        if put.ignore_value {
+            self.ranges.push((KeyRange::One(put.key.clone()), Action::CopyValue));
+        }
+    }
+
+    fn add_txn(&mut self, txn: &Txn) {
         for compare in &txn.compares {
-            let keys_only = compare.target != CompareTarget::Value;
-            if !keys_only || matches!(compare.range, KeyRange::Span { .. }) {
-                self.compared.push(Range { keys_only, ..Range::newest(compare.range.clone()) });
+            if compare.target != CompareTarget::Value {
+                self.add_span(&compare.range, Action::CompareState);
+            } else if !compare.range.is_empty() {
+                self.ranges.push((compare.range.clone(), Action::CompareValue));
             }
         }
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
-                TxnOp::DeleteRange(delete) => self.delete(&delete.range),
-                TxnOp::Txn(inner) => self.add(inner),
-                TxnOp::Put(_) | TxnOp::Range(_) => {}
+                TxnOp::Put(put) => self.add_put(put),
+                TxnOp::DeleteRange(delete) => self.add_span(&delete.range, Action::Delete),
+                TxnOp::Txn(inner) => self.add_txn(inner),
+                TxnOp::Range(_) => {}
             }
         }
     }
 
-    /// Forgets the compares if they are too few to exceed their limit.
-    fn without_few_compares(mut self) -> Self {
-        let spans =
-            self.compared.iter().filter(|it| matches!(it.range, KeyRange::Span { .. })).count();
-        if spans <= 2 && self.compared.len() <= COMPARED_VALUES_FREE {
-            self.compared.clear();
+    /// Returns the cost so far.
+    pub fn cost(&self) -> Cost {
+        self.cost
+    }
+
+    /// Tells whether the cost is complete.
+    pub fn is_done(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
+    /// Does a step that is short enough for a thread that serves clients.
+    pub fn begin(&mut self, store: &Store) {
+        self.step(store, FIRST_STEP_BYTES, false);
+    }
+
+    /// Does a step of a few milliseconds. It may first have to complete a deferred deletion.
+    pub fn advance(&mut self, store: &Store) {
+        self.step(store, STEP_BYTES, true);
+    }
+
+    /// Does all remaining steps, and returns the cost.
+    pub fn finish(mut self, store: &Store) -> Cost {
+        while !self.is_done() {
+            self.advance(store);
         }
-        self
+        self.cost
     }
 
-    /// Returns the passes of a transaction that only reads.
-    pub fn of_compares(txn: &Txn) -> Self {
-        let mut passes = Self::default();
-        passes.add(txn);
-        passes.without_few_compares()
-    }
-}
-
-impl Store {
-    /// Returns the passes of a command that could exceed their limits, if it may use `bytes_max` bytes of memory.
-    pub fn passes(&self, op: &Op, bytes_max: usize) -> Passes {
-        let mut passes = Passes::default();
-        match op {
-            Op::DeleteRange(delete) => passes.delete(&delete.range),
-            Op::Txn(txn) => passes.add(txn),
-            _ => {}
-        }
-        if !passes.deleted.is_empty() && COPIES * self.storage().index_bytes() <= bytes_max {
-            passes.deleted.clear();
-        }
-        passes.without_few_compares()
-    }
-
-    /// Returns the memory for the names of the deleted keys. It stops reading when that exceeds `bytes_max`.
-    pub fn deleted_name_bytes(&self, passes: &Passes, bytes_max: usize) -> usize {
-        COPIES * self.passed_bytes(&passes.deleted, bytes_max / COPIES)
-    }
-
-    /// Tells whether the compares and deletions would take too long. It reads about as much as they may.
-    pub fn compares_too_much(&self, passes: &Passes) -> bool {
-        let all = usize::try_from(self.storage().logical_bytes()).unwrap_or(usize::MAX);
-        let most = COMPARED_BYTES_MAX.max(all.saturating_mul(2));
-        let mut bytes = 0;
-        passes.compared.iter().any(|range| {
-            bytes += self.passed_bytes(std::slice::from_ref(range), most - bytes);
-            bytes += self.tombstone_bytes(&range.range, most.saturating_sub(bytes));
-            bytes > most
-        })
-    }
-
-    /// Weighs the deleted keys that a walk of a range passes, until they have more than `most` bytes.
-    fn tombstone_bytes(&self, range: &KeyRange, most: usize) -> usize {
-        let (mut bytes, mut after) = (0, None::<Vec<u8>>);
-        while bytes <= most && !range.is_empty() {
-            // A view keeps old pages in use, so each one reads only some keys.
-            let (entered, start) = (self.inner.enter_with(self.inner.published()), after.take());
+    fn step(&mut self, store: &Store, bytes: usize, may_wait: bool) {
+        let Self { ranges, after, deleted, cost } = self;
+        let end = cost.read_bytes + bytes;
+        while cost.read_bytes < end
+            && let Some((range, action)) = ranges.last()
+        {
+            let published = store.inner.published();
+            if !may_wait && store.is_deferred(range) {
+                return;
+            }
+            let (entered, start) = (store.inner.enter_with(published), after.take());
+            let view = entered.read_view(entered.revision);
             let (from, to) = bounds_after(range, start.as_deref(), Direction::Up);
-            let mut passed = 0;
-            let walked =
-                entered.read_view(entered.revision).walk(from, to, Direction::Up, |key, state| {
-                    bytes += if state.tombstone { key.len() + KeyValue::OVERHEAD_BYTES } else { 0 };
-                    passed += 1;
-                    after = (passed == BATCH_KEYS || bytes > most).then(|| key.to_vec());
-                    Ok(if after.is_some() { Flow::Stop } else { Flow::Go })
-                });
+            cost.read_bytes += PASSED_KEY_BYTES;
+            let walked = view.walk(from, to, Direction::Up, |key, state| {
+                let row_bytes = || view.row_data(state.id).map(|row| row.map_or(0, |it| it.len()));
+                cost.read_bytes += PASSED_KEY_BYTES + key.len();
+                match action {
+                    _ if state.tombstone => {}
+                    Action::CompareValue => cost.read_bytes += row_bytes()?,
+                    Action::CopyValue => {
+                        let bytes = row_bytes()?;
+                        cost.read_bytes += bytes;
+                        cost.memory_bytes += COPIES * bytes;
+                    }
+                    Action::Delete if key > &deleted[..] => {
+                        key.clone_into(deleted);
+                        cost.memory_bytes += Cost::deleted_key_bytes(key.len(), state.lease.0 != 0);
+                    }
+                    Action::Delete | Action::CompareState => {}
+                }
+                let pauses = cost.read_bytes >= end && matches!(range, KeyRange::Span { .. });
+                *after = pauses.then(|| key.to_vec());
+                Ok(if pauses { Flow::Stop } else { Flow::Go })
+            });
+            // Running the command will report any damage.
             if walked.is_err() || after.is_none() {
-                break;
+                *after = None;
+                ranges.pop();
             }
         }
-        bytes
-    }
-
-    /// Reads ranges until they have more than `most` bytes, and returns their bytes. Running the command will report any error.
-    fn passed_bytes(&self, ranges: &[Range], most: usize) -> usize {
-        let mut bytes = 0;
-        for range in ranges {
-            match self.read(range) {
-                Ok(Read::Done(outcome)) => bytes += KeyValue::weight(&outcome.kvs),
-                Ok(Read::Long(mut read)) => {
-                    while bytes <= most
-                        && let Ok(RangeChunk::Keys(kvs)) = read.next_chunk()
-                    {
-                        bytes += KeyValue::weight(&kvs);
-                    }
-                }
-                Err(_) => {}
-            }
-            if bytes > most {
-                break;
-            }
-        }
-        bytes
-    }
-
-    /// Estimates the cost of a command. It reads a few rows for each large deletion and each put that keeps its value.
-    pub fn write_cost(&self, op: &Op) -> WriteCost {
-        match op {
-            Op::DeleteRange(delete) => {
-                WriteCost { bytes: self.deletion_bytes(&delete.range), compared_keys: 0 }
-            }
-            Op::Put(put) => WriteCost { bytes: self.copied_bytes(put), compared_keys: 0 },
-            Op::Txn(txn) => self.txn_cost(txn),
-            _ => WriteCost::default(),
-        }
-    }
-
-    fn txn_cost(&self, txn: &Txn) -> WriteCost {
-        let [success, failure] = [&txn.success, &txn.failure].map(|ops| {
-            let mut sum = WriteCost::default();
-            for op in ops {
-                match op {
-                    TxnOp::Put(put) => sum.bytes += self.copied_bytes(put),
-                    TxnOp::DeleteRange(delete) => sum.bytes += self.deletion_bytes(&delete.range),
-                    TxnOp::Txn(inner) => {
-                        let inner = self.txn_cost(inner);
-                        sum.bytes += inner.bytes;
-                        sum.compared_keys += inner.compared_keys;
-                    }
-                    TxnOp::Range(_) => {}
-                }
-            }
-            sum
-        });
-        let spans = txn.compares.iter().filter(|it| matches!(it.range, KeyRange::Span { .. }));
-        let own: u64 = spans.map(|compare| self.about(&compare.range)).sum();
-        WriteCost {
-            bytes: success.bytes.max(failure.bytes),
-            compared_keys: own + success.compared_keys.max(failure.compared_keys),
-        }
-    }
-
-    fn deletion_bytes(&self, range: &KeyRange) -> usize {
-        if matches!(range, KeyRange::One(_)) {
-            return 0;
-        }
-        let (mut keys, all) = (self.about(range), self.about(&KeyRange::all()));
-        if keys > ESTIMATED_KEYS_MAX {
-            keys = match self.try_read(&Range { count_only: true, ..Range::newest(range.clone()) })
-            {
-                Ok(Some(Read::Done(counted))) => counted.count,
-                _ => keys,
-            };
-        }
-        let [keys, all] = [keys.min(self.live_keys()), all.max(1)]
-            .map(|it| usize::try_from(it).unwrap_or(usize::MAX));
-        keys.saturating_mul(WriteCost::deleted_key_bytes(self.storage().index_bytes() / all))
-    }
-
-    /// Returns the memory for the value that a put copies from its key's newest row.
-    fn copied_bytes(&self, Put { key, ignore_value, .. }: &Put) -> usize {
-        if !ignore_value {
-            return 0;
-        }
-        let published = self.inner.published();
-        if self.is_deferred(&KeyRange::One(key.clone())) {
-            return 0;
-        }
-        let entered = self.inner.enter_with(published);
-        let read_view = entered.read_view(entered.revision);
-        // Applying the command will find any damage again.
-        let found = read_view.find(key).ok().flatten();
-        found
-            .and_then(|found| read_view.row_data(found.id).ok()?)
-            .map_or(0, |row| COPIES * row.len())
     }
 }

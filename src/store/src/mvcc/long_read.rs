@@ -39,13 +39,8 @@ impl Allowance {
     }
 }
 
-/// A read keeps about this much in memory to sort a result. See `sorting.rs`.
-const SORTING_BYTES: usize = 4 << 20;
-
-/// Returns how much a long read keeps in memory to sort its result.
-pub(super) fn sorting_bytes() -> usize {
-    buggify!("read_sorts_few_keys", 1000, SORTING_BYTES)
-}
+/// A read may always keep this much in memory to sort a result.
+const SORTING_BYTES_MIN: usize = 1 << 20;
 
 /// A read that continues in chunks at one revision. It holds no lock and no view between them.
 #[derive(Clone)]
@@ -56,6 +51,7 @@ pub struct LongRead {
     /// See [`ReadView::rows`](super::read_view::ReadView::rows).
     rows: u32,
     current: Revision,
+    sorting_bytes: usize,
     _reading: Reading,
     /// `None` before the first batch.
     begun: Option<Begun>,
@@ -70,7 +66,17 @@ impl LongRead {
         current: Revision,
         reading: Reading,
     ) -> Self {
-        Self { store, request, at, rows: ALL_ROWS, current, _reading: reading, begun: None }
+        let sorting_bytes = store.sorting_bytes(&request);
+        Self {
+            store,
+            request,
+            at,
+            rows: ALL_ROWS,
+            current,
+            sorting_bytes,
+            _reading: reading,
+            begun: None,
+        }
     }
 
     /// Lets the read see only the first rows of its revision. Its [`Reading`] must keep the revision before.
@@ -87,7 +93,7 @@ impl LongRead {
         let Self { store, request, at, rows, .. } = self;
         if self.begun.is_none() {
             let published = store.inner.published();
-            let mut scan = Scan::new(request, sorting_bytes());
+            let mut scan = Scan::new(request, self.sorting_bytes);
             scan.rows = *rows;
             self.begun = Some(store.begin(request, *at, published, scan)?);
         }
@@ -114,12 +120,24 @@ impl LongRange for LongRead {
         Order::of(request).filter(|_| !request.count_only).map_or(0, |order| {
             let keys = usize::try_from(store.about(&request.range)).unwrap_or(usize::MAX);
             let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-            order.working_bytes(keys, limit.unwrap_or(usize::MAX), SORTING_BYTES)
+            order.working_bytes(keys, limit.unwrap_or(usize::MAX), self.sorting_bytes)
         })
     }
 }
 
 impl Store {
+    /// Returns how much a read keeps in memory to sort its result (`sorting.rs`). Like the caches,
+    /// it follows the free memory. So only a range that is large for the member needs several
+    /// walks.
+    pub(super) fn sorting_bytes(&self, request: &Range) -> usize {
+        if Order::of(request).is_none() {
+            return 0;
+        }
+        let all = usize::try_from(self.storage().logical_bytes()).unwrap_or(usize::MAX);
+        let bytes = (self.storage().cache_bytes_max() / 2).min(all).max(SORTING_BYTES_MIN);
+        buggify!("read_sorts_few_keys", 1000, bytes)
+    }
+
     /// Tells whether a range of a transaction should be read later, because that takes long.
     pub(super) fn is_long(&self, request: &Range) -> bool {
         let keys = buggify!("range_is_read_later", 0, LONG_KEYS);

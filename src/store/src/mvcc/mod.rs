@@ -82,7 +82,7 @@ mod tests;
 
 pub use codec::{last_row_key, user_key};
 pub use compaction::{CompactionGuard, CompactionProgress, HistoryGuard};
-pub use cost::{Passes, WriteCost};
+pub use cost::{Cost, CostWalk};
 pub use etcd_compat::{EtcdRow, EtcdRowError, RowImporter, facts as etcd_facts};
 pub use hash::{HashJob, HashKv};
 pub use history::Budget;

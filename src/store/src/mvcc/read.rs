@@ -15,7 +15,7 @@ use mainstay_runtime::buggify;
 use mainstay_types::Revision;
 
 use super::counting::{Count, Counting};
-use super::long_read::{LongRead, sorting_bytes};
+use super::long_read::LongRead;
 use super::read_view::{ALL_ROWS, Corruption, ReadView};
 use super::scan::{BATCH_BYTES, BATCH_KEYS, Scan};
 use super::store::{Published, Store};
@@ -178,13 +178,14 @@ impl Store {
     }
 
     fn read_in_mode(&self, request: &Range, mode: ReadMode) -> Result<Option<Read>, Rejection> {
+        let sorting_bytes = self.sorting_bytes(request);
         self.again(|| {
             let published = self.inner.published();
             mode.permits(|| self.is_deferred(&request.range))?;
             let current = published.revision;
             let at = read_at(request.revision, current, published.compact)?;
             let stopped = |stop| self.stopped(stop, request.revision <= 0);
-            let scan = Scan::new(request, sorting_bytes());
+            let scan = Scan::new(request, sorting_bytes);
             let begun = self.begin(request, at, published, scan).map_err(stopped)?;
             if begun.is_short(at) {
                 return self.complete(request, begun, at, current).map(Read::Done).map_err(stopped);

@@ -18,7 +18,7 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use mainstay_types::Revision;
 
-use super::long_read::{Allowance, LongRead, sorting_bytes};
+use super::long_read::{Allowance, LongRead};
 use super::read::{ReadMode, Retry, blocking};
 use super::read_view::{Corruption, Direction, Flow, Found, ReadView};
 use super::scan::{BATCH_KEYS, Scan};
@@ -303,7 +303,7 @@ impl Store {
         // A span of few keys may still have large values. Only its first batch shows that.
         let reading = matches!(request.range, KeyRange::Span { .. }).then(|| self.reading(at));
         let stopped = |stop| self.stopped(stop, newest);
-        let scan = Scan::new(request, sorting_bytes());
+        let scan = Scan::new(request, self.sorting_bytes(request));
         let begun = self.begin(request, at, published, scan).map_err(stopped)?;
         if let Some(reading) = reading.filter(|_| !begun.is_short(at)) {
             allowance.spend_all();

@@ -405,6 +405,11 @@ impl Storage {
         cache.iter().for_each(|cache| cache.resize(bytes / 2));
     }
 
+    /// Returns the last size from [`Storage::fit_caches`].
+    pub fn cache_bytes_max(&self) -> usize {
+        self.shared.cache_bytes.load(Ordering::Relaxed)
+    }
+
     /// Sets the limits for the next commits. A conversion of rows waits while the disk is nearly full.
     pub fn fit_space(&self, space: Space) {
         *self.shared.space.lock().expect("it is only copied") = space;
@@ -653,9 +658,14 @@ impl Storage {
         state.used_bytes = used_bytes;
     }
 
-    /// Returns the bytes that count for the quota: the pages in use and the data that the next commits will
-    /// add. Without the latter, the store could exceed the quota by the size of the overlay.
+    /// Returns the bytes that count for the quota. Data counts with its compressed size, but with
+    /// at least a fiftieth of its full size. So the quota also bounds backups, restores and hashes.
     pub fn quota_bytes(&self) -> u64 {
+        self.occupied_bytes().max(self.logical_bytes() / mainstay_types::QUOTA_COMPRESSION_MAX)
+    }
+
+    /// Returns the bytes of the pages in use, and of the data that the next commits will add.
+    pub fn occupied_bytes(&self) -> u64 {
         let state = self.shared.read();
         state.used_bytes + u64::try_from(state.overlay.bytes()).expect("a size in memory fits")
     }

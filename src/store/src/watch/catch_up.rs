@@ -4,9 +4,14 @@
 //! from which history is needed. The caller reads the history, and [`Plan::select`] finds the events of each watcher.
 //! [`Hub::supply`] queues them. One read serves all streams that need any part of it.
 //!
-//! Streams are served round-robin. Every second plan is for a stream that has only just fallen behind, because one read is usually enough
-//! for it. The turns of a stream alternate between its watcher with the lowest `next` and the one with the highest. So new
-//! watchers do not have to wait for one that begins at revision 1, and this one does not have to wait for them.
+//! Every second plan continues a *shared pass*, at the lowest revision that any stream needs. It
+//! collects the other watchers on its way. So however their revisions differ, the history is read
+//! about twice.
+//!
+//! The other plans serve the streams round-robin. Every second one is for a stream that has only
+//! just fallen behind, because one read is usually enough for it. The turns of a stream alternate
+//! between its watcher with the lowest `next` and the one with the highest. So new watchers do not
+//! have to wait for one that begins at revision 1, and this one does not have to wait for them.
 //!
 //! Between the steps, other things can happen. None of them is a problem, because history never changes and is
 //! only removed from its beginning:
@@ -16,7 +21,7 @@
 //! - A snapshot is installed. The history from the old store is the same.
 //! - A watcher is cancelled, or loses queued events. It then gets nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use mainstay_runtime::buggify;
@@ -39,14 +44,21 @@ pub(super) type Turn = (bool, u64);
 #[derive(Default)]
 pub(super) struct Turns {
     streams: BTreeMap<Turn, StreamId>,
+    /// The same streams by the lowest revision that they need.
+    by_revision: BTreeSet<(Revision, StreamId)>,
     tickets: u64,
-    /// Whether the last plan preferred the streams that have had a turn before.
-    served_old: bool,
+    /// The number of plans so far.
+    plans: u64,
 }
 
 impl Turns {
     /// Adds or removes a stream, depending on whether it waits. Returns whether it was added.
     pub fn file(&mut self, id: StreamId, stream: &mut Stream, is_fresh: bool) -> bool {
+        let lowest = stream.unsynced.first().filter(|_| stream.waits()).map(|(next, _)| *next);
+        if let Some(old) = std::mem::replace(&mut stream.lowest, lowest) {
+            self.by_revision.remove(&(old, id));
+        }
+        self.by_revision.extend(lowest.map(|lowest| (lowest, id)));
         if !stream.waits() {
             self.remove(stream);
         } else if stream.turn.is_none() {
@@ -87,6 +99,8 @@ pub struct Plan {
     streams: Vec<(StreamId, usize, Vec<Planned>)>,
     portion_bytes: usize,
     steps: usize,
+    /// Whether it belongs to the shared pass, which does not use up the turn of a stream.
+    is_shared: bool,
     /// The key of the next new watcher.
     younger: WatcherKey,
 }
@@ -102,6 +116,7 @@ struct Planned {
 #[derive(Debug)]
 pub struct Supply {
     streams: Vec<(StreamId, Vec<Share>)>,
+    is_shared: bool,
     /// The compact revision.
     compact: Revision,
 }
@@ -143,7 +158,7 @@ impl Plan {
                 streams.push((id, shares));
             }
         }
-        Supply { streams, compact }
+        Supply { streams, is_shared: self.is_shared, compact }
     }
 }
 
@@ -162,14 +177,20 @@ impl Hub {
 
     /// Chooses the watchers that get history next. Returns `None` if no watcher can get any.
     pub fn plan(&mut self) -> Option<Plan> {
-        self.turns.served_old = !self.turns.served_old ^ buggify!("hub_serves_another_first");
-        let (turns, first) = (&self.turns.streams, (self.turns.served_old, 0));
-        let in_turn = turns.range(first..).chain(turns.range(..first));
+        let Turns { streams: turns, by_revision, plans, .. } = &mut self.turns;
+        *plans += u64::from(!turns.is_empty()) + u64::from(buggify!("hub_serves_another_first"));
+        let (is_shared, first) = (*plans % 2 == 0, (*plans % 4 == 3, 0));
+        let order: &mut dyn Iterator<Item = &StreamId> = if is_shared {
+            &mut by_revision.iter().map(|(_, id)| id)
+        } else {
+            &mut turns.range(first..).chain(turns.range(..first)).map(|(_, id)| id)
+        };
         let (mut from, mut streams, mut left) = (None, Vec::new(), self.options.slice);
-        for (_, id) in in_turn.take(self.options.slice) {
+        for id in order.take(self.options.slice) {
             let stream = &self.streams[id];
-            let due =
-                if stream.deepest_next { stream.unsynced.first() } else { stream.unsynced.last() };
+            // Memory that the stream has waited for belongs to the watcher whose turn it is.
+            let is_deepest = stream.deepest_next || (is_shared && stream.credit.bytes() == 0);
+            let due = if is_deepest { stream.unsynced.first() } else { stream.unsynced.last() };
             let (due, _) = *due.expect("the stream waits");
             let from = *from.get_or_insert(due);
             let end = Revision(from.0 + READ_REVISIONS);
@@ -192,26 +213,40 @@ impl Hub {
             }
         }
         let (portion_bytes, steps) = (self.options.stream_bytes / 32, 2 * self.steps_max());
-        Some(Plan { from: from?, streams, portion_bytes, steps, younger: self.next_watcher })
+        Some(Plan {
+            from: from?,
+            streams,
+            portion_bytes,
+            steps,
+            is_shared,
+            younger: self.next_watcher,
+        })
     }
 
-    /// Queues the history for the watchers of a plan. Their streams then wait behind all others.
+    /// Queues the history for the watchers of a plan. After its turn, a stream waits behind all
+    /// others.
     pub fn supply(&mut self, supply: Supply) {
         for (id, shares) in supply.streams {
             let Some(stream) = self.streams.get_mut(&id).filter(|it| !it.closed) else { continue };
+            let is_turn = !supply.is_shared || stream.credit.bytes() > 0;
             stream.queue.charge.merge(stream.credit.split(usize::MAX));
             let before = stream.queue.items().len();
             let need = shares.into_iter().find_map(|share| self.hand_out(share, supply.compact));
             let stream = self.streams.get_mut(&id).expect("the stream is open");
-            // A watcher that has to wait for memory keeps its turn.
-            stream.deepest_next ^= need.is_none() || stream.queue.items().len() > before;
+            // A watcher that has to wait for memory keeps its turn, or gets the next one.
+            let is_served = need.is_none() || stream.queue.items().len() > before;
+            if is_turn {
+                stream.deepest_next ^= is_served;
+                self.turns.remove(stream);
+            } else {
+                stream.deepest_next |= !is_served;
+            }
             stream.full = stream.queue.sums().history_bytes >= self.options.stream_bytes;
             stream.need = need;
             if need.is_some() {
                 stream.wake();
             }
             stream.queue.shrink();
-            self.turns.remove(stream);
             self.turns.file(id, stream, false);
         }
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasherDefault;
 use std::sync::Arc;
 
-use mainstay_budget::{Budget, Charge, Claim, Pool};
+use mainstay_budget::{Budget, Charge, Claim, Hold, Pool};
 use mainstay_runtime::buggify;
 use mainstay_types::Revision;
 
@@ -86,7 +86,7 @@ pub(super) struct Watcher {
     pub guard: Option<GuardKey>,
     /// The number of the last delivery with its events: see [`Deliveries`].
     delivery: Option<u64>,
-    _charge: Charge,
+    _hold: Hold,
 }
 
 impl Watcher {
@@ -151,6 +151,8 @@ pub(super) struct Stream {
     pub credit: Charge,
     /// The place among the streams that wait for history.
     pub turn: Option<Turn>,
+    /// The revision under which it waits for the shared pass.
+    pub lowest: Option<Revision>,
     /// Whether the next turn is for the watcher with the lowest `next`, or for the one with the highest.
     pub deepest_next: bool,
     /// The oldest revision of the queued ring events. `Hub::heads` contains the stream under this revision.
@@ -287,6 +289,7 @@ impl Hub {
             need: None,
             credit: claim.charge(0),
             turn: None,
+            lowest: None,
             deepest_next: true,
             head: None,
         };
@@ -349,10 +352,8 @@ impl Hub {
         if spec.start < 0 {
             return Err(RegisterError::NegativeStart);
         }
-        // The watchers of a stream must leave memory for their events.
-        let headroom = self.options.stream_bytes.min(self.streams[&stream].watchers.len() << 8);
-        let charge = self.stream(stream).credit.claim().try_reserve(spec.cost() + headroom);
-        let charge = charge.ok_or(RegisterError::NoMemory)?.split(spec.cost());
+        let hold = self.stream(stream).credit.claim().hold(spec.cost());
+        let hold = hold.map_err(|_| RegisterError::NoMemory)?;
         let watch_id = self.choose_id(stream, spec.id)?;
         spec.id = watch_id;
         spec.detach();
@@ -368,7 +369,7 @@ impl Hub {
             reported: Revision(0),
             guard: None,
             delivery: None,
-            _charge: charge,
+            _hold: hold,
         };
         let key = self.next_watcher;
         self.next_watcher += 1;

@@ -15,7 +15,7 @@ use mainstay_types::Revision;
 use proptest::prelude::*;
 
 use super::spec::Wake;
-use super::tests::{Store, account};
+use super::tests::{Store, account, try_reserve};
 use super::{CatchUpBatch, Delivery, Hub, HubOptions, Plan, StreamId, WatchSpec};
 use crate::command::{Event, KeyRange};
 
@@ -128,7 +128,7 @@ struct Client {
 
 impl Client {
     fn open(hub: &mut Hub, account: &Account) -> Self {
-        let claim = account.claim(0);
+        let claim = account.claim();
         let flag = Arc::<WakeFlag>::default();
         Self {
             id: hub.open_stream(flag.clone(), &claim),
@@ -262,9 +262,9 @@ impl World {
             Step::Tidy => _ = self.hub.tidy(),
             Step::Hog if self.hogged.is_empty() => {
                 let claims = self.streams.iter().map(|client| client.claim.clone());
-                for claim in [self.account.claim(0)].into_iter().chain(claims) {
-                    for bytes in [1 << 14, 1 << 7] {
-                        self.hogged.extend(std::iter::from_fn(|| claim.try_reserve(bytes)));
+                for claim in [self.account.claim()].into_iter().chain(claims) {
+                    for bytes in [1 << 18, 1 << 13, 1 << 7] {
+                        self.hogged.extend(std::iter::from_fn(|| try_reserve(&claim, bytes)));
                     }
                 }
             }
@@ -305,7 +305,7 @@ impl World {
     /// Takes messages from a stream and compares them with the model.
     fn take(&mut self, stream: usize, events: usize) {
         let Client { id, flag, more, watchers, claim, need } = &mut self.streams[stream];
-        if let Some(charge) = need.and_then(|bytes| claim.try_reserve(bytes)) {
+        if let Some(charge) = need.and_then(|bytes| try_reserve(claim, bytes)) {
             self.hub.grant(*id, charge);
         }
         flag.response();

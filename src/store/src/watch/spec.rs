@@ -11,7 +11,9 @@ use super::event::Encoded;
 use crate::command::{Event, KeyRange, RangeEnd};
 
 /// The memory of a watcher without its keys: its entries in all tables, and its queued reports.
-const WATCHER_BYTES: usize = 768;
+const WATCHER_BYTES: usize = 368;
+/// A watcher of a range also needs a node in the index.
+const RANGE_BYTES: usize = 128;
 
 /// A client's request for a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +40,7 @@ impl WatchSpec {
     /// Returns the memory of the watcher in bytes. The index may keep a second copy of its keys.
     pub fn cost(&self) -> usize {
         let (start, end) = self.range.to_wire();
-        WATCHER_BYTES + 2 * (start.len() + end.len())
+        WATCHER_BYTES + RANGE_BYTES * usize::from(!end.is_empty()) + 2 * (start.len() + end.len())
     }
 
     /// Copies the keys, so that they do not keep the buffer of their request in memory.

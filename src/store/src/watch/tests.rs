@@ -360,10 +360,15 @@ fn an_event_is_encoded_as_the_message_it_is() {
     }
 }
 
-/// Returns a budget, and an account in its pool of requests, which has about `bytes`.
+pub(super) fn try_reserve(claim: &Claim, bytes: usize) -> Option<mainstay_budget::Charge> {
+    let mut charge = claim.charge(0);
+    charge.try_cover(bytes).then_some(charge)
+}
+
+/// Returns a budget with `bytes` for clients, and an account in it. Requests get at least 8 MiB.
 pub(super) fn account(bytes: usize) -> (Budget, Account) {
-    let budget = Budget::new(&RUNTIME, bytes / 10 * 32, 0);
-    let account = budget.account(Pool::Requests, "a");
+    let budget = Budget::new(&RUNTIME, bytes / 7 * 8, 0);
+    let account = budget.account(Pool::Clients, "a");
     (budget, account)
 }
 
@@ -416,7 +421,7 @@ fn a_watcher_whose_history_is_damaged_ends_and_the_others_go_on() {
         (hub_with_small_slices(), Store::new(), account(64 << 20));
     put(&mut hub, &mut store, 1, 1);
     hub.expire_guards();
-    let stream = watch_all(&mut hub, &account.claim(0), 1, 1);
+    let stream = watch_all(&mut hub, &account.claim(), 1, 1);
     hub.register(stream, WatchSpec::new(KeyRange::all())).expect("a watcher");
     assert!(round(&mut hub, |from| Ok(CatchUpBatch::new(Vec::new(), from))));
     assert!(hub.plan().is_none(), "the damage is not read again and again");
@@ -434,13 +439,13 @@ fn hub_with_small_slices() -> Hub {
 fn a_stream_with_many_watchers_is_closed_in_slices() {
     let (mut hub, mut store, (budget, account)) =
         (hub_with_small_slices(), Store::new(), account(64 << 20));
-    let stream = watch_all(&mut hub, &account.claim(0), 5000, 0);
+    let stream = watch_all(&mut hub, &account.claim(), 5000, 0);
     put(&mut hub, &mut store, 1, 1);
     briefly(|| hub.close_stream(stream));
     put(&mut hub, &mut store, 1, 1);
     while briefly(|| round(&mut hub, |_| panic!("nobody needs history"))) {}
     hub.check();
-    assert_eq!((hub.counts(), budget.used(Pool::Requests)), (HubCounts::default(), 0));
+    assert_eq!((hub.counts(), budget.used(Pool::Clients)), (HubCounts::default(), 0));
 }
 
 #[test]
@@ -499,14 +504,30 @@ fn a_new_watcher_gets_its_turn_on_a_lagging_stream() {
 }
 
 #[test]
+fn watchers_at_different_revisions_share_their_passes() {
+    let (mut store, mut hub) =
+        (Store::new(), Hub::new(Revision(1), HubOptions::default(), Arc::new(Silent)));
+    (0..20_000).for_each(|_| put(&mut hub, &mut store, 1, 1));
+    for number in 0..200 {
+        let stream = hub.open_stream(Arc::new(Silent), &Claim::default());
+        let quiet = WatchSpec::new(KeyRange::One("quiet".into()));
+        hub.register(stream, WatchSpec { start: 2 + number * 77 % 200 * 99, ..quiet })
+            .expect("a watcher");
+    }
+    let reads = (0..).take_while(|_| round(&mut hub, |from| store.read(from, 200))).count();
+    assert_eq!(hub.counts().unsynced, 0);
+    assert!(reads <= 2 * 100 + 2, "{reads} reads, and one pass has 100");
+}
+
+#[test]
 fn watchers_are_rejected_when_their_memory_is_used_up() {
     let (mut hub, mut store, (budget, account)) =
         (hub_with_small_slices(), Store::new(), account(1 << 20));
-    let stream = watch_all(&mut hub, &account.claim(0), 1, 0);
+    let stream = watch_all(&mut hub, &account.claim(), 1, 0);
     let spec = WatchSpec::new(KeyRange::One(vec![1; 100].into()));
-    let error = (0..2000).find_map(|_| hub.register(stream, spec.clone()).err());
+    let error = (0..3000).find_map(|_| hub.register(stream, spec.clone()).err());
     assert_eq!(error, Some(RegisterError::NoMemory));
-    assert!(budget.used(Pool::Requests) > 1 << 19);
+    assert!(budget.used(Pool::Clients) > 500_000);
     put(&mut hub, &mut store, 1, 50_000);
     assert_eq!(count_events(&hub.take(stream, 1)), 1, "there is memory left for events");
 }
@@ -613,8 +634,8 @@ fn a_revision_with_many_changes_in_any_order_is_filtered_for_each_watcher() {
 fn streams_take_turns_when_memory_is_short() {
     for start in [0, 2] {
         let (mut hub, mut store, (budget, account)) =
-            (hub_with_small_slices(), Store::new(), account(4 << 20));
-        let claims: Vec<_> = (0..100).map(|_| account.claim(0)).collect();
+            (hub_with_small_slices(), Store::new(), account(8 << 20));
+        let claims: Vec<_> = (0..100).map(|_| account.claim()).collect();
         let early = if start == 0 { 0 } else { 5 };
         (0..early).for_each(|_| put(&mut hub, &mut store, 1, 200_000));
         let streams: Vec<_> = claims.iter().map(|it| watch_all(&mut hub, it, 1, start)).collect();
@@ -624,29 +645,29 @@ fn streams_take_turns_when_memory_is_short() {
             while round(&mut hub, |from| store.read(from, 10)) {}
             let taken: Vec<_> = streams.iter().map(|stream| hub.take(*stream, 1 << 20)).collect();
             let unread: usize = taken.iter().map(count_events).sum();
-            assert!((unread * 200_000..4 << 20).contains(&budget.used(Pool::Requests)));
+            assert!((unread * 200_000..5 << 20).contains(&budget.used(Pool::Clients)));
             events += unread;
             let needs: Vec<_> = taken.into_iter().map(|it| it.need).collect();
             for ((stream, claim), need) in streams.iter().zip(&claims).zip(needs) {
-                if let Some(charge) = need.and_then(|need| claim.try_reserve(need.bytes)) {
+                if let Some(charge) = need.and_then(|need| try_reserve(claim, need.bytes)) {
                     hub.grant(*stream, charge);
                 }
             }
             hub.check();
         }
-        assert_eq!((events, budget.usage(Pool::Requests).rejections), (500, 0));
+        assert_eq!((events, budget.usage(Pool::Clients).rejections), (500, 0));
     }
 }
 
 #[test]
 fn queues_that_nobody_reads_keep_to_the_budget() {
     let (mut hub, mut store, (budget, account)) =
-        (hub_with_small_slices(), Store::new(), account(4 << 20));
-    (0..100).for_each(|_| _ = watch_all(&mut hub, &account.claim(0), 1, 0));
+        (hub_with_small_slices(), Store::new(), account(8 << 20));
+    (0..100).for_each(|_| _ = watch_all(&mut hub, &account.claim(), 1, 0));
     (0..1000).for_each(|_| put(&mut hub, &mut store, 1, 1));
     let counts = hub.counts();
     assert_eq!(counts.unsynced, 100);
-    assert!((counts.queued_events * ITEM_BYTES..4 << 20).contains(&budget.used(Pool::Requests)));
+    assert!((counts.queued_events * ITEM_BYTES..5 << 20).contains(&budget.used(Pool::Clients)));
     hub.check();
 }
 

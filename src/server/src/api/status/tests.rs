@@ -99,6 +99,7 @@ serve_errors! {
     NoBackup("why".to_owned()) => FailedPrecondition, "mainstay: why";
     TablesFull("leases") => ResourceExhausted, "mainstay: there is no memory for further leases; remove some, or raise the server's --memory-budget-bytes";
     NoMemory(mainstay_budget::Shortage::Busy) => Unavailable, "mainstay: the member is short of memory, and this client uses more than its share; try again later";
+    EntryTooLarge(9) => ResourceExhausted, "mainstay: the request deletes or copies more keys than fit into 9 bytes of memory; split it into smaller ranges, or raise the memory limit of all members";
     TooManyAlarms => ResourceExhausted, "mainstay: there are too many alarms; clear some with `alarm disarm`";
     NoLeader => Unavailable, "etcdserver: no leader";
     Timeout => Unavailable, "etcdserver: request timed out";

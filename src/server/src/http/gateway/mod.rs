@@ -30,10 +30,8 @@ use axum::response::Response;
 use axum::routing::any;
 use bytes::Bytes;
 use mainstay_budget::Claim;
-use mainstay_net::ConnectionInfo;
 use mainstay_net::grpc::parse_timeout;
 use mainstay_runtime::BoxFuture;
-use mainstay_types::Origin;
 use prost_reflect::MethodDescriptor;
 use tonic::Status;
 use tower_service::Service;
@@ -141,11 +139,7 @@ where
     ) -> Result<Response, Status> {
         let (parts, body) = request.into_parts();
         let (body, failed) = Requests::new(body, method, self.text_bytes_max);
-        let connection = parts.extensions.get::<Arc<ConnectionInfo>>();
-        let (of, local) = (
-            connection.map_or(Origin::Internal, |it| Origin::Client(it.connection)),
-            self.local.clone(),
-        );
+        let (of, local) = (mainstay_net::origin(&parts.extensions), self.local.clone());
         let offload: Offload = Arc::new(move |work| {
             let local = local.clone();
             Box::pin(async move { local.job(of, work).await.map_err(|error| status(&error))? })

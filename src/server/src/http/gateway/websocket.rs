@@ -100,7 +100,7 @@ pub(super) fn accept(
         // The listener counts this connection as long as its `ConnectionInfo` exists.
         let caller = request.extensions().get::<Arc<ConnectionInfo>>().cloned().unwrap_or_default();
         let claim = request.extensions().get::<Claim>().cloned().unwrap_or_default();
-        let _unwritten = claim.charge(UNWRITTEN_BYTES);
+        let Ok(_read_buffer) = claim.hold(READ_BUFFER_BYTES) else { return };
         let Ok(upgraded) = upgrading.await else { return };
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BUFFER_BYTES)
@@ -122,7 +122,7 @@ pub(super) fn accept(
         let write = async {
             let mut body = respond(inner).await.into_body();
             // A long line comes in several pieces, which become frames of one message.
-            let mut part = Data::Text;
+            let (mut part, mut write_buffer) = (Data::Text, claim.charge(0));
             while let Some(frame) = body.frame().await {
                 // The client has got a part of a message, so the connection must not end in the usual way.
                 let Ok(frame) = frame else { return };
@@ -130,6 +130,8 @@ pub(super) fn accept(
                 let ends_line = piece.ends_with(b"\n");
                 piece.truncate(piece.len() - usize::from(ends_line));
                 let is_last = ends_line || body.is_end_stream();
+                write_buffer.set(write_buffer.bytes().max(piece.len()));
+                let _unwritten = claim.charge(UNWRITTEN_BYTES);
                 let frame = Frame::message(piece, OpCode::Data(part), is_last);
                 if outgoing.send(Message::Frame(frame)).await.is_err() {
                     return;

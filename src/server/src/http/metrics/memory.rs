@@ -12,14 +12,21 @@ const IDENTITIES_MAX: usize = 5;
 const NAME_CHARS_MAX: usize = 64;
 
 pub(super) fn budget(page: &mut Page, budget: &Budget) {
+    page.gauge(
+        "mainstay_memory_budget_bytes",
+        "The size of the memory budget.",
+        budget.bytes() as u64,
+    );
+    let help = "Whether a client was rejected for lack of memory in the last five minutes.";
+    page.gauge(
+        "mainstay_memory_rejected_recently",
+        help,
+        u64::from(budget.has_rejected_recently()),
+    );
     let pools = Pool::ALL.map(|pool| (pool.name(), budget.usage(pool)));
     let mut by_pool = |metric, value: fn(&Usage) -> u64| {
         page.family(metric, pools.iter().map(|(pool, usage)| ([("pool", *pool)], value(usage))));
     };
-    by_pool(
-        ("mainstay_memory_budget_bytes", "gauge", "The size of each pool of the memory budget."),
-        |it| it.limit as u64,
-    );
     by_pool(
         ("mainstay_memory_used_bytes", "gauge", "The bytes that are charged to each pool."),
         |it| it.used as u64,

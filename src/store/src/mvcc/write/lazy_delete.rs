@@ -14,11 +14,8 @@ use super::deleting::ROWS_BUFFER;
 use super::{Failure, LeaseChange, Writer, next_row};
 use crate::command::{DeleteRange, KeyRange, KeyValue, RangeEnd, RowId};
 use crate::mvcc::read_view::{ALL_ROWS, Copier, Corruption, Direction, Flow, ReadView, span};
-use crate::mvcc::{codec, counts};
+use crate::mvcc::{Cost, codec, counts};
 use crate::storage::{Damage, Deferred, KeptView, Part, Storage, Table, View, Write};
-
-/// The estimated memory for the row and the new state of one key.
-const KEY_BYTES: usize = 400;
 
 /// The deletion of all existing keys of a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +33,8 @@ pub(super) struct LazyDelete {
     /// The revision of the deletion.
     main: Revision,
     before: KeptView,
+    /// The memory for deleting a key of the mean length.
+    key_bytes: usize,
 }
 
 impl Writer<'_> {
@@ -72,7 +71,10 @@ impl Writer<'_> {
             let main = self.base.next();
             let before = self.store.storage().keep_view();
             let lazily_deleted = LazyDeleted { range: range.clone(), keys };
-            self.lazy_delete = Some(LazyDelete { lazily_deleted, counts, main, before });
+            let all = usize::try_from(self.store.about(&KeyRange::all())).unwrap_or(usize::MAX);
+            let key_bytes =
+                Cost::deleted_key_bytes(self.store.storage().index_bytes() / all.max(1), false);
+            self.lazy_delete = Some(LazyDelete { lazily_deleted, counts, main, before, key_bytes });
             self.lease_changes = leased;
         }
         Ok(keys)
@@ -106,7 +108,7 @@ impl LazyDelete {
         };
         let keys = Part { table: Table::Keys, from: start.clone(), to };
         let count = usize::try_from(self.lazily_deleted.keys).expect("the keys fit in memory");
-        storage.defer(vec![rows, keys], count * KEY_BYTES, move || self.writes(count))
+        storage.defer(vec![rows, keys], count * self.key_bytes, move || self.writes(count))
     }
 
     fn writes(self, count: usize) -> Result<Vec<Write>, Damage> {
@@ -131,14 +133,13 @@ fn writes(
         count_check: None,
     };
     let mut writes = Vec::with_capacity(2 * count);
-    let mut states = Vec::with_capacity(count);
     let (mut buf, mut copier) = (BytesMut::with_capacity(ROWS_BUFFER), Copier::default());
     let (from, to) = range.bounds();
     read_view.walk(from, to, Direction::Up, |key, state| {
         if state.tombstone {
             return Ok(Flow::Go);
         }
-        let sub = u32::try_from(states.len()).expect("an entry has fewer changes");
+        let sub = u32::try_from(writes.len() / 2).expect("an entry has fewer changes");
         let id = RowId::new(main, sub);
         let kv = KeyValue { key: copier.keep(key), ..KeyValue::default() };
         let (row, fields, state) = next_row(id, Some(&state), true, &kv, &mut buf)?;
@@ -146,13 +147,12 @@ fn writes(
         buf.extend_from_slice(&codec::row_key(id));
         writes.push(Write::put(Table::Rows, buf.split().freeze(), row));
         let stored = state.encode(&key, &mut buf);
-        states.push(Write::put(Table::Keys, key, stored));
+        writes.push(Write::put(Table::Keys, key, stored));
         Ok(Flow::Go)
     })?;
-    if states.len() != count {
-        let found = i64::try_from(states.len()).unwrap_or(i64::MAX);
+    if writes.len() / 2 != count {
+        let found = i64::try_from(writes.len() / 2).unwrap_or(i64::MAX);
         return Err(Corruption::Live { found, counted: count as u64 });
     }
-    writes.append(&mut states);
     Ok(writes)
 }

@@ -1,0 +1,420 @@
+//! Decides who gets memory, who waits, and who is rejected. The crate's documentation has the
+//! rules.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mainstay_runtime::Instant;
+use mainstay_types::IdentityId;
+
+use crate::ledger::{AccountId, ClaimId, ClaimRow, Ledger, PREPAID, Sums, Ticket, Waiter};
+use crate::{Pool, ROOM_MIN, Shortage};
+
+/// The time between two looks at a queue that may be stuck. Each one visits all claims.
+pub(crate) const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
+/// A request without progress for this long is stalled.
+const STALL: Duration = Duration::from_secs(5);
+/// Transient memory takes about twice its size, because the allocator reuses freed buffers late,
+/// and the sockets have copies.
+const TRANSIENT_COST: usize = 2;
+/// An identity that uses this many bytes gets no memory that would only save time.
+const SPARE_BYTES_MAX: usize = 64 << 20;
+
+/// The reasons for rejections in the log.
+pub(crate) const TOO_MUCH_HELD: &str = "too many connections, streams, watchers or leases";
+const TOO_MANY_REQUESTS: &str = "too many requests at once";
+const TOO_LARGE: &str = "a request needs too much memory";
+const LARGE_ENTRY: &str = "a large deletion needs the memory";
+const STALLED: &str = "the client has stopped reading or sending";
+
+impl Ledger {
+    /// Returns the size that a shared pool has now, and the most long-lived memory in it.
+    fn size(&self, pool: Pool) -> (usize, usize) {
+        let sizes = &self.sizes;
+        let (size, tables, kept) = match pool {
+            Pool::Clients => (self.clients, self.tables, ROOM_MIN),
+            Pool::Unauthenticated => (self.unused().max(2 * sizes.margin), 0, 0),
+            _ => (sizes.peers, 0, 0),
+        };
+        let size_held = size - kept.clamp(size / 8, size / 2);
+        (size.saturating_sub(tables), size_held.saturating_sub(tables))
+    }
+
+    /// Returns the bytes that known clients need, with the overhead of their transient memory.
+    fn needed(&self) -> usize {
+        let Sums { held, transient, .. } = self[Pool::Clients].sums;
+        self.tables + held + TRANSIENT_COST * transient
+    }
+
+    /// Returns the bytes that known clients could have and do not need.
+    pub(crate) fn unused(&self) -> usize {
+        self.clients.saturating_sub(self.needed())
+    }
+
+    /// Lets clients grow only by the memory that is really `free`, which may be negative. They keep
+    /// at least half of their part, because the excess may not be theirs.
+    pub(crate) fn fit(&mut self, free: isize, now: Instant) {
+        let used = self.needed() + self[Pool::Unauthenticated].sums.total();
+        self.clients =
+            used.saturating_add_signed(free).clamp(self.sizes.clients / 2, self.sizes.clients);
+        self.loan.take_if(|(_, end)| *end <= now);
+        self.clients = self.loan.map_or(self.clients, |(most, _)| self.clients.min(most));
+        self.serve_waiters();
+    }
+
+    /// Returns the long-lived bytes of all pools.
+    pub(crate) fn long_lived(&self) -> usize {
+        self.tables + Pool::SHARED.iter().map(|pool| self[*pool].sums.held).sum::<usize>()
+    }
+
+    /// Reduces the long-lived memory to `allowed` bytes, and keeps it there until `end`.
+    pub(crate) fn lend(&mut self, allowed: usize, end: Instant) {
+        self.clients = self.clients.min(allowed + ROOM_MIN);
+        self.loan = Some((self.clients, end));
+        let target = allowed.saturating_sub(self.tables);
+        self.shed(Pool::Clients, |it| it.held, target, LARGE_ENTRY, |_, _| true);
+        self.trim(Pool::Unauthenticated);
+        self.serve_waiters();
+    }
+
+    /// Returns the size up to which the tables may grow. Nothing can displace them, so they leave
+    /// some memory for connections. Connections and watchers also leave some for them.
+    pub(crate) fn tables_max(&self) -> usize {
+        let eighth = self.sizes.clients / 8;
+        (7 * eighth).saturating_sub(self[Pool::Clients].sums.held).clamp(eighth, 6 * eighth)
+    }
+
+    /// Returns the memory for the requests of a pool.
+    pub(crate) fn room(&self, pool: Pool) -> usize {
+        let left = self.size(pool).0.saturating_sub(self[pool].sums.held);
+        match pool {
+            Pool::Clients => (left / TRANSIENT_COST).max(self.sizes.room_min),
+            Pool::Unauthenticated => left.clamp(self.sizes.margin, self.sizes.budget / 4),
+            // The streams of peers keep their buffers, so they must not wait at half of their part.
+            _ => self.sizes.peers / 2 * 3,
+        }
+    }
+
+    /// Returns the most transient bytes of one claim.
+    pub(crate) fn request_max(&self, pool: Pool) -> usize {
+        self.room(pool) / 4 * 3
+    }
+
+    /// Divides half of some bytes fairly. Returns the parts of an account's identity and of the
+    /// account. Both count as active.
+    fn shares(&self, account: AccountId, bytes: usize) -> (usize, usize) {
+        let (own, identity) = (self.accounts[account].sums, self.owner(account));
+        let identities = self[identity.pool].active + usize::from(identity.sums.transient == 0);
+        let of_identity = bytes / 2 / identities;
+        (of_identity, of_identity / (identity.active + usize::from(own.transient == 0)))
+    }
+
+    fn is_within_share(&self, account: AccountId, more: usize) -> bool {
+        let (_, share) = self.shares(account, self.room(self.owner(account).pool));
+        self.accounts[account].sums.transient.saturating_add(more) <= share
+    }
+
+    pub(crate) fn note_rejection(&mut self, account: AccountId, reason: &'static str) {
+        let owner = self.owner(account);
+        let (pool, name) = (owner.pool, owner.name.clone());
+        self[pool].rejections += 1;
+        self.unlogged = Some((name, reason));
+    }
+
+    /// Decides about a new request. A vital one may use all of the room.
+    pub(crate) fn admit(
+        &mut self,
+        account: AccountId,
+        bytes: usize,
+        is_vital: bool,
+    ) -> Result<(), Shortage> {
+        let pool = self.owner(account).pool;
+        let most = self.room(pool) / 8 * if is_vital { 8 } else { 7 };
+        if self[pool].sums.transient + bytes <= most || self.is_within_share(account, bytes) {
+            return Ok(());
+        }
+        self.note_rejection(account, TOO_MANY_REQUESTS);
+        Err(Shortage::Busy)
+    }
+
+    /// Decides about more long-lived memory.
+    pub(crate) fn admit_held(
+        &mut self,
+        account: AccountId,
+        bytes: usize,
+        is_vital: bool,
+    ) -> Result<(), Shortage> {
+        if self.make_room_to_hold(account, bytes, is_vital) {
+            return Ok(());
+        }
+        self.note_rejection(account, TOO_MUCH_HELD);
+        Err(Shortage::Busy)
+    }
+
+    /// Tells whether an account may hold more bytes, after it has displaced a hoarder if necessary.
+    pub(crate) fn make_room_to_hold(
+        &mut self,
+        account: AccountId,
+        bytes: usize,
+        is_vital: bool,
+    ) -> bool {
+        let (pool, own) = (self.owner(account).pool, self.owner(account).sums.held + bytes);
+        let (most, margin) = (self.size(pool).1, self.sizes.margin);
+        if self[pool].sums.held + bytes <= most + if is_vital { margin } else { 0 } {
+            return true;
+        }
+        // The factor keeps two identities from displacing each other in turn.
+        let hoards = |sums: Sums| sums.held > margin.max(2 * own);
+        if !self[pool].large.iter().any(|id| hoards(self.identities[*id].sums)) {
+            return false;
+        }
+        let fits = |it: &Self| it[pool].sums.held - it[pool].leaving.held + bytes <= most + margin;
+        if !fits(self) {
+            let is_eligible = |it: &Self, claim: &ClaimRow| hoards(it.owner(claim.account).sums);
+            self.shed(pool, |it| it.held, most.saturating_sub(bytes), TOO_MUCH_HELD, is_eligible);
+        }
+        fits(self)
+    }
+
+    /// Tells whether a claim may have more transient bytes when it is its turn.
+    pub(crate) fn fits(&self, claim: ClaimId, bytes: usize) -> bool {
+        let account = self.claims[claim].account;
+        let identity = self.owner(account);
+        let room = self.room(identity.pool);
+        let after = self[identity.pool].sums.transient.saturating_add(bytes);
+        if after <= room / 2 {
+            return true;
+        } else if after > room / 8 * 9 || self.check_size(claim, bytes).is_err() {
+            return false;
+        }
+        // These are shares of the free room. With shares of all of it, the early clients of a burst
+        // would keep their large ones, and the later ones would make it overflow.
+        let free = room.saturating_sub(after);
+        self.accounts[account].sums.transient + bytes <= self.shares(account, free.max(room / 8)).1
+            || identity.sums.running + bytes <= self.shares(account, free).0
+            || (after <= room && self.runs_alone(claim))
+    }
+
+    /// Tells whether the other running requests have so little memory that waiting is useless.
+    fn runs_alone(&self, claim: ClaimId) -> bool {
+        let (claim, pool) = (&self.claims[claim], self.owner(self.claims[claim].account).pool);
+        self[pool].sums.running - claim.sums.running <= self.room(pool) / 16
+    }
+
+    fn check_size(&self, claim: ClaimId, bytes: usize) -> Result<(), Shortage> {
+        let claim = &self.claims[claim];
+        let needed = claim.sums.transient.saturating_add(bytes);
+        let most = self.request_max(self.owner(claim.account).pool);
+        if needed > most { Err(Shortage::TooLarge { needed, most }) } else { Ok(()) }
+    }
+
+    /// Tells whether there are bytes for a request that can do without them.
+    pub(crate) fn has_spare(&self, claim: ClaimId, bytes: usize) -> bool {
+        let identity = self.owner(self.claims[claim].account);
+        self[identity.pool].sums.transient + bytes <= self.room(identity.pool) / 8
+            && identity.sums.transient + bytes <= SPARE_BYTES_MAX
+    }
+
+    /// Reserves bytes if they need not wait.
+    pub(crate) fn try_reserve(&mut self, claim: ClaimId, bytes: usize) -> bool {
+        let account = self.claims[claim].account;
+        let is_next = self.next_waiter(self.owner(account).pool).is_none()
+            || self.is_within_share(account, bytes);
+        let is_granted = is_next && self.fits(claim, bytes);
+        if is_granted {
+            self.grant(claim, bytes);
+            self.serve_waiters();
+        }
+        is_granted
+    }
+
+    fn grant(&mut self, claim: ClaimId, bytes: usize) {
+        self.edit(claim, |row| {
+            row.signals.charged.fetch_add(bytes, Ordering::Relaxed);
+            (row.has_begun, row.seen) = (true, None);
+        });
+        self.trim(Pool::Unauthenticated);
+    }
+
+    /// Puts a reservation into the queue of its identity.
+    ///
+    /// The accounts share that queue by self-clocked fair queuing (Golestani, 1994). But a request
+    /// that has begun goes first. Otherwise, ever more requests would hold a part of their memory.
+    pub(crate) fn enqueue(&mut self, waiter: Waiter) -> Result<(IdentityId, Ticket), Shortage> {
+        let Waiter { claim, bytes, .. } = waiter;
+        let ClaimRow { account, serial, has_begun, ref signals, .. } = self.claims[claim];
+        let goes_first = has_begun && signals.charged.load(Ordering::Relaxed) > PREPAID;
+        self.check_size(claim, bytes).inspect_err(|_| self.note_rejection(account, TOO_LARGE))?;
+        let (pool, identity) = (self.owner(account).pool, self.accounts[account].identity);
+        let finish = self[pool].clock.max(self.accounts[account].finish) + bytes as u64;
+        if !goes_first {
+            self.accounts[account].finish = finish;
+        }
+        self.serial += 1;
+        let ticket = (if goes_first { 0 } else { finish }, serial, self.serial);
+        self.identities[identity].queue.insert(ticket, waiter);
+        self.edit(claim, |row| row.waiters += 1);
+        self[pool].waits += 1;
+        self.serve_waiters();
+        Ok((identity, ticket))
+    }
+
+    /// Responds to the next waiters of all pools, until one does not fit.
+    pub(crate) fn serve_waiters(&mut self) {
+        for pool in Pool::SHARED {
+            while let Some((identity, ticket, &Waiter { claim, bytes, .. })) =
+                self.next_waiter(pool)
+            {
+                let result = self.check_size(claim, bytes);
+                if result.is_ok() && !self.fits(claim, bytes) {
+                    break;
+                }
+                let waiter = self.dequeue(identity, ticket).expect("it is in the queue");
+                match result {
+                    Ok(()) => self.grant(claim, bytes),
+                    Err(_) => self.note_rejection(self.claims[claim].account, TOO_LARGE),
+                }
+                (self[pool].clock, self[pool].has_moved) = (self[pool].clock.max(ticket.0), true);
+                waiter.reply.send(result).expect("a waiter leaves its queue before it ends");
+            }
+        }
+    }
+
+    /// Changes a claim, whatever memory there is. A pool that overflows sheds its heaviest users.
+    pub(crate) fn update(&mut self, claim: ClaimId, edit: impl FnOnce(&mut ClaimRow)) {
+        let before = self.claims[claim].sums.total();
+        self.edit(claim, edit);
+        let ClaimRow { account, sums, is_leaving, .. } = self.claims[claim];
+        if sums.total() > before {
+            let pool = self.owner(account).pool;
+            // The tasks of shed claims may not have run yet. Only this one can free memory at once.
+            if self[pool].sums.transient > self.room(pool) / 8 * 9
+                && sums.transient > 0
+                && !is_leaving
+                && !self.is_within_share(account, 0)
+            {
+                self.mark_shed(claim, TOO_MANY_REQUESTS);
+            }
+            self.trim(pool);
+            self.trim(Pool::Unauthenticated);
+        }
+        self.serve_waiters();
+    }
+
+    /// Sheds claims if a pool overflows. It sheds more than is necessary, so searches are rare.
+    fn trim(&mut self, pool: Pool) {
+        let (sums, leaving) = (self[pool].sums, self[pool].leaving);
+        let (room, held_max) = (self.room(pool), self.size(pool).1);
+        if sums.transient - leaving.transient > room {
+            let is_eligible = |it: &Self, claim: &ClaimRow| !it.is_within_share(claim.account, 0);
+            self.shed(pool, |it| it.transient, room / 8 * 7, TOO_MANY_REQUESTS, is_eligible);
+        }
+        // Nobody knows who is behind a new connection, so it displaces others of its kind.
+        if pool != Pool::Clients && sums.held - leaving.held > held_max {
+            self.shed(pool, |it| it.held, held_max / 16 * 15, TOO_MUCH_HELD, |_, _| true);
+        }
+    }
+
+    /// Frees memory for a queue that has not moved since the last call.
+    pub(crate) fn review(&mut self, pool: Pool, now: Instant) {
+        if now < self[pool].next_review {
+            return;
+        }
+        self[pool].next_review = now + REVIEW_INTERVAL;
+        let is_stalled = |it: &ClaimRow| it.seen.is_some_and(|(_, since)| now - since >= STALL);
+        let busy = self.claims.iter().filter(|(_, claim)| claim.sums.transient > 0);
+        for id in Vec::from_iter(busy.map(|(id, _)| id)) {
+            let claim = &mut self.claims[id];
+            let progress = claim.signals.progress.load(Ordering::Relaxed);
+            claim.seen = claim.seen.filter(|(seen, _)| *seen == progress).or(Some((progress, now)));
+            if claim.is_leaving && is_stalled(claim) {
+                // Something else keeps this memory, such as a blocked connection.
+                self.refile(id, |row| row.is_leaving = false);
+            }
+        }
+        if !std::mem::take(&mut self[pool].has_moved)
+            && let Some((.., &Waiter { claim, bytes, .. })) = self.next_waiter(pool)
+        {
+            if self.runs_alone(claim) {
+                // The waiters themselves leave no room.
+                let (serial, target) =
+                    (self.claims[claim].serial, self.room(pool).saturating_sub(bytes));
+                let is_eligible = |_: &Self, it: &ClaimRow| it.waiters > 0 && it.serial != serial;
+                self.shed(pool, |it| it.transient, target, TOO_MANY_REQUESTS, is_eligible);
+            } else {
+                let (own, half) =
+                    (self.owner(self.claims[claim].account).sums, self.room(pool) / 2);
+                // Slow readers make progress, but they must not keep all memory from another
+                // identity.
+                let hoards = |sums: Sums| sums.transient > half.max(2 * (own.transient + bytes));
+                let is_hoarded = |it: &Self, claim: &ClaimRow| hoards(it.owner(claim.account).sums);
+                let target = (2 * half)
+                    .saturating_sub(2 * self[pool].active * (own.running + bytes) + bytes);
+                self.shed(
+                    pool,
+                    |it| it.transient,
+                    target.max(half.saturating_sub(bytes)),
+                    TOO_MANY_REQUESTS,
+                    is_hoarded,
+                );
+                // A small call may wait for a long job, and ending it would not help.
+                let is_eligible = |it: &Self, claim: &ClaimRow| {
+                    is_stalled(claim) && (claim.has_begun || !it.is_within_share(claim.account, 0))
+                };
+                self.shed(pool, |it| it.running, self.room(pool) / 16, STALLED, is_eligible);
+            }
+        }
+        self.serve_waiters();
+    }
+
+    fn mark_shed(&mut self, claim: ClaimId, reason: &'static str) {
+        self.refile(claim, |row| (row.is_leaving, row.seen) = (true, None));
+        let ClaimRow { account, ref signals, .. } = self.claims[claim];
+        if !signals.is_shed.swap(true, Ordering::Release) {
+            signals.on_shed.wake();
+            self.note_rejection(account, reason);
+        }
+    }
+
+    /// Sheds eligible claims until the `weight` of the others is at most `target` bytes.
+    ///
+    /// Each one is from the heaviest identity. There, requests that have not begun go first, those
+    /// of the heaviest account before the others. Then come the largest, the one with the least
+    /// progress, and the oldest.
+    fn shed(
+        &mut self,
+        pool: Pool,
+        weight: fn(Sums) -> usize,
+        target: usize,
+        reason: &'static str,
+        is_eligible: impl Fn(&Self, &ClaimRow) -> bool,
+    ) {
+        let mut identities = BTreeMap::<_, (usize, BinaryHeap<_>)>::new();
+        for (id, claim) in self.claims.iter() {
+            let (bytes, account) = (weight(claim.sums), &self.accounts[claim.account]);
+            if bytes == 0 || claim.is_leaving || self.owner(claim.account).pool != pool {
+                continue;
+            }
+            let (sum, victims) = identities.entry(account.identity).or_default();
+            *sum += bytes;
+            if !claim.signals.is_shed.load(Ordering::Relaxed) && is_eligible(self, claim) {
+                let is_queued = claim.waiters > 0 && !claim.has_begun;
+                let merit = (claim.signals.progress.load(Ordering::Relaxed), claim.serial);
+                victims.push((is_queued, weight(account.sums), bytes, Reverse(merit), id));
+            }
+        }
+        let mut heaviest: BinaryHeap<_> =
+            identities.iter_mut().map(|(id, (sum, victims))| (*sum, victims.pop(), *id)).collect();
+        while weight(self[pool].sums) - weight(self[pool].leaving) > target
+            && let Some((sum, victim, identity)) = heaviest.pop()
+        {
+            if let Some((.., bytes, _, claim)) = victim {
+                self.mark_shed(claim, reason);
+                let next = identities.get_mut(&identity).and_then(|(_, victims)| victims.pop());
+                heaviest.push((sum - bytes, next, identity));
+            }
+        }
+    }
+}
