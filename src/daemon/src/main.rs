@@ -29,7 +29,7 @@ use mainstay_server::{StartError, StopReason, start};
 use mainstay_store::datadir::DataDirPaths;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: memory::Allocator = memory::Allocator;
 
 /// The functions of the log that the runtime uses.
 const LOG: ProcessLog =

@@ -6,11 +6,82 @@
 
 #![allow(unsafe_code)]
 
+use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::c_long;
 use std::time::Duration;
 
 use libmimalloc_sys::{mi_collect, mi_option_get, mi_option_set, mi_option_t};
 use mainstay_runtime::{Executor, Runtime};
+use mimalloc::MiMalloc;
+use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
+
+/// A block of at least this size has a mapping of its own. The usual requests need no such blocks.
+const MAPPED_BYTES_MIN: usize = 4 << 20;
+/// The alignment that every mapping has.
+const PAGE_BYTES_MIN: usize = 4096;
+
+/// The allocator. Huge blocks bypass mimalloc, so they grow without a copy and return to the kernel
+/// at once. Otherwise, the lists of one large deletion would take twice the memory.
+pub(crate) struct Allocator;
+
+fn is_mapped(layout: Layout) -> bool {
+    layout.size() >= MAPPED_BYTES_MIN && layout.align() <= PAGE_BYTES_MIN
+}
+
+// SAFETY: A block's layout decides where it comes from, and the caller passes the same layout when
+// it resizes or frees the block. A new mapping is aligned to a page and filled with zeros.
+unsafe impl GlobalAlloc for Allocator {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        unsafe {
+            if is_mapped(layout) { self.alloc_zeroed(layout) } else { MiMalloc.alloc(layout) }
+        }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        if !is_mapped(layout) {
+            return unsafe { MiMalloc.alloc_zeroed(layout) };
+        }
+        let (null, access) = (std::ptr::null_mut(), ProtFlags::READ | ProtFlags::WRITE);
+        unsafe { mmap_anonymous(null, layout.size(), access, MapFlags::PRIVATE) }
+            .unwrap_or(null)
+            .cast()
+    }
+
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        if is_mapped(layout) {
+            // After an error, the block only stays in use.
+            let _ = unsafe { munmap(block.cast(), layout.size()) };
+        } else {
+            unsafe { MiMalloc.dealloc(block, layout) }
+        }
+    }
+
+    unsafe fn realloc(&self, block: *mut u8, old: Layout, size: usize) -> *mut u8 {
+        unsafe {
+            let new = Layout::from_size_align_unchecked(size, old.align());
+            match (is_mapped(old), is_mapped(new)) {
+                (false, false) => MiMalloc.realloc(block, old, size),
+                #[cfg(target_os = "linux")]
+                (true, true) => rustix::mm::mremap(
+                    block.cast(),
+                    old.size(),
+                    size,
+                    rustix::mm::MremapFlags::MAYMOVE,
+                )
+                .unwrap_or(std::ptr::null_mut())
+                .cast(),
+                _ => {
+                    let moved = self.alloc(new);
+                    if !moved.is_null() {
+                        moved.copy_from_nonoverlapping(block, size.min(old.size()));
+                        self.dealloc(block, old);
+                    }
+                    moved
+                }
+            }
+        }
+    }
+}
 
 /// The option with the milliseconds until free memory is given back. The library has no name for it.
 const PURGE_DELAY: mi_option_t = 15;
@@ -59,6 +130,17 @@ pub(crate) fn give_back(runtime: &Runtime) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_block_keeps_its_content_when_it_crosses_the_size_for_mappings() {
+        let mut numbers = Vec::new();
+        (0..2_000_000_u64).for_each(|number| numbers.push(number));
+        for len in [1_000_000, 1000] {
+            numbers.truncate(len);
+            numbers.shrink_to_fit();
+            assert!(numbers.iter().copied().eq(0..len as u64));
+        }
+    }
 
     /// The number of the option may change with the library. Then its default is most likely different, too.
     #[test]
