@@ -136,7 +136,7 @@ lost_quorum() {
 nobody_responds() {
     patient 1
     crash 1
-    finds "nobody responds" 'does not respond.* 0 of 13 checks passed.*exit 2' --supervisor=systemd
+    finds "nobody responds" 'does not respond.* 0 of 14 checks passed.*exit 2' --supervisor=systemd
     obey 'it is down'; recovered
 }
 
@@ -406,7 +406,7 @@ forced_cluster() {
 unchecked() {
     cluster 1
     finds "what was skipped" 'SKIPPED \[backup\].*SKIPPED \[clocks\]|SKIPPED \[clocks\].*SKIPPED \[backup\]' --verbose --skip=clocks
-    like "the summary" 'No problem found. [0-9]+ of 13 checks passed, [0-9] skipped.*exit 0' "$got"
+    like "the summary" 'No problem found. [0-9]+ of 14 checks passed, [0-9] skipped.*exit 0' "$got"
     save backup.db; gzip backup.db
     finds "a check that could not run" '^UNKNOWN \[backup\].*compressed.*examination is incomplete.*1 could not run.*exit 3' --backups=backup.db.gz
     soon "the same as JSON" '^\{"status":"unknown","findings":\[\].*"backup":"unknown"' doctor -w json --backups=backup.db.gz

@@ -179,7 +179,8 @@ fn make_room(facts: &Facts, finding: &mut Finding) {
             facts.command(&format!("compaction --physical {revision}")),
         );
     }
-    let has_free_pages = stores().any(|(_, it)| it.used_bytes < 0.8 * it.counted_bytes);
+    let has_free_pages =
+        stores().any(|(_, it)| it.used_bytes < 0.8 * it.counted_bytes.min(it.file_bytes));
     if facts.service() == "etcd" && (revision.is_some() || has_free_pages) {
         finding.step(
             "Shrink the files. Each member pauses while it does that",

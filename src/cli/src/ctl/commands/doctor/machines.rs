@@ -1,4 +1,4 @@
-//! The checks of what each member runs on: certificates, clock, disk and file descriptors.
+//! The checks of what each member runs on: certificates, clock, disk, files and memory.
 
 use std::time::Duration;
 
@@ -259,6 +259,26 @@ pub(super) fn files(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
                     "Raise the limit, and restart",
                     Action::AllowFiles((limit * 2.0).max(65_536.0)),
                 );
+        }
+        Ok(())
+    })
+}
+
+pub(super) fn memory(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
+    check.each_member(facts, |check, seen| {
+        if Facts::metric(seen, "mainstay_memory_rejected_recently", "a memory budget")? > 0.0 {
+            let name = seen.name();
+            let mut problem =
+                format!("{name} has rejected clients for lack of memory in the last 5 min.");
+            if let Some((client, bytes)) = facts.stats(seen).budget.and_then(|it| it.heaviest) {
+                problem += &format!(" Now {client} uses the most, {}.", units::bytes(Some(bytes)));
+            }
+            let advice = "Find the client and the reason. Then reduce that load, or raise the \
+                          member's memory limit and any --memory-budget-bytes";
+            check
+                .add(Warning, runbook::MEMORY, problem)
+                .why("Clients do not repeat a rejected write or a rejected watcher.")
+                .act(facts, seen, advice, Action::SearchLog("lack.of.memory"));
         }
         Ok(())
     })

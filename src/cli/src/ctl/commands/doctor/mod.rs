@@ -37,11 +37,12 @@ use crate::ctl::supervisor::Supervisor;
 use crate::ctl::{Shell, print};
 
 /// The checks by their names. Causes come before their effects.
-const CHECKS: [(&str, fn(&Facts, &mut Check) -> Result<(), Gap>); 13] = [
+const CHECKS: [(&str, fn(&Facts, &mut Check) -> Result<(), Gap>); 14] = [
     ("certificates", machines::certificates),
     ("clocks", machines::clocks),
     ("disk", machines::disk),
     ("files", machines::files),
+    ("memory", machines::memory),
     ("network", members::network),
     ("health", members::health),
     ("elections", members::elections),

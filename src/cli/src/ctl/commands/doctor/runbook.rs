@@ -30,6 +30,7 @@ runbooks! {
     LOST_MEMBER = "lost-member.md",
     LOST_QUORUM = "lost-quorum.md",
     MEMBERSHIP = "setup.md#a-change-of-the-membership-is-unfinished",
+    MEMORY = "setup.md#clients-are-rejected-for-lack-of-memory",
     NETWORK = "unstable.md#members-cannot-reach-each-other",
     NOSPACE = "nospace.md",
     REPAIR = "damaged-member.md#a-repair-runs-or-has-ended",

@@ -74,7 +74,7 @@ fn a_check_that_could_not_run_changes_the_exit_code_and_a_skipped_one_only_the_s
     assert!(text.contains("UNKNOWN [disk] m1 has finished no sync meanwhile.\n"), "{text}");
     assert!(
         text.ends_with(
-            "The examination is incomplete. 7 of 13 checks passed, 1 could not run, 5 skipped.\n"
+            "The examination is incomplete. 7 of 14 checks passed, 1 could not run, 6 skipped.\n"
         ),
         "{text}"
     );
@@ -84,7 +84,7 @@ fn a_check_that_could_not_run_changes_the_exit_code_and_a_skipped_one_only_the_s
     );
     let report = examine(&facts, &["disk"]);
     assert_eq!((report.exit_code(), report.text(false).as_str()), (0, ""));
-    assert!(report.text(true).ends_with("No problem found. 7 of 13 checks passed, 6 skipped.\n"));
+    assert!(report.text(true).ends_with("No problem found. 7 of 14 checks passed, 7 skipped.\n"));
 }
 
 #[test]
@@ -220,4 +220,12 @@ fn a_member_that_lags_is_named() {
 fn a_pasted_command_runs_nothing_that_a_url_contains() {
     assert_eq!(quoted("https://a:1"), "https://a:1");
     assert_eq!(quoted("http://a/';$(b)"), r"'http://a/'\'';$(b)'");
+}
+
+#[test]
+fn a_recent_rejection_for_lack_of_memory_is_a_finding() {
+    let found = problems(|at, _, it| {
+        it.scrape = Scrape::parse(&format!("mainstay_memory_rejected_recently {}", at % 2));
+    });
+    assert_eq!(found, ["m2 has rejected clients for lack of memory in the last 5 min."]);
 }
