@@ -1,11 +1,11 @@
 //! Runs a few fixed seeds with limits. `sim swarm --limits` runs more.
 #![cfg(madsim)]
 
-use sim::plan::{Abuse, Plan};
+use sim::plan::{Abuse, FleetLoad, Plan};
 use sim::run::{self, Options, Report};
 
 /// Together, they have every situation. In the last one, a snapshot takes eleven minutes.
-const FIXED: [u64; 7] = [0, 7, 16, 27, 108, 121, 61];
+const FIXED: [u64; 14] = [0, 1, 6, 7, 10, 11, 15, 16, 17, 108, 111, 121, 128, 61];
 
 fn run(seed: u64) -> Report {
     let result = run::run_plan(Plan::draw_with_limits(seed), &Options::default());
@@ -26,7 +26,8 @@ fn the_fixed_seeds_with_limits_hold_and_replay() {
 fn the_fixed_seeds_with_limits_have_every_situation() {
     let limits = FIXED.map(|seed| Plan::draw_with_limits(seed).limits.expect("it has limits"));
     let abuses = Abuse::ALL.iter().map(|abuse| abuse.name());
-    for name in abuses.chain(["slow-links", "slow-snapshot", "distant-snapshot"]) {
+    let loads = FleetLoad::ALL.iter().map(|load| load.name());
+    for name in abuses.chain(loads).chain(["slow-links", "slow-snapshot", "distant-snapshot"]) {
         assert!(limits.iter().any(|limits| limits.has(name)), "no seed has {name}");
     }
 }

@@ -50,6 +50,7 @@
 //! assert_eq!(lost.evidence, [4, 5]);
 //! ```
 
+pub mod abuse;
 pub mod blob;
 mod compare;
 mod explain;

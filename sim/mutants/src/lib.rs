@@ -23,7 +23,8 @@
 //! - `checks`: the simulator's checks that describe exactly this defect.
 //! - `tests`: the unit tests that must fail with the mutant. They belong to the level `unit`.
 //! - `draws`: the rare situations without which no seed of the level L1 can show the defect, such as `users`. A trial
-//!   runs only seeds that draw them. With a situation such as `gzip-bombs`, the seeds have plans with limits.
+//!   runs only seeds that draw them. With a situation such as `gzip-watches`, the seeds have plans
+//!   with limits.
 //! - `missed`: why seeds did not find it at first, for a mutant that once survived.
 //! - `note`: anything else that a reader of `sim/MUTANTS.md` should know.
 //!

@@ -283,6 +283,14 @@ pub const CHECKS: &[Check] = &[
         "the memory budget",
         "a member never allocates more than its budget",
     ),
+    check("L1", "memory-is-free", "the memory budget", "nobody is rejected while memory is free"),
+    check("L1", "charges-match-heap", "the memory budget", "charges are close to the real use"),
+    check(
+        "L1",
+        "stable-overload",
+        "the memory budget",
+        "a full member serves its clients, and recovers when they leave",
+    ),
     check(
         "L1",
         "well-behaved-client",

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{Plan, calm};
+use super::{Abuse, Plan, calm, kinds};
 use crate::runtime::network::Bandwidth;
 use crate::runtime::rng::Rng;
 
@@ -35,6 +35,8 @@ pub struct Limits {
 pub enum Trouble {
     /// Abusive clients, all at the same time.
     Neighbours(Vec<Abuse>),
+    /// Polite clients fill the member. They are spread over this many machines.
+    Fleet(FleetLoad, usize),
     /// A few of the largest values are written, and each needs more than an election timeout on the links between members.
     SlowLinks(Link),
     /// A member was away while this many bytes were written, and needs a snapshot over this link.
@@ -63,37 +65,16 @@ impl Link {
 }
 
 kinds! {
-    /// The kinds of abusive clients.
-    Abuse {
-        /// An anonymous client or a user opens many streams, and sends a compressed message on each.
-        GzipBombs = "gzip-bombs",
-        /// An anonymous client sends tiny requests, and reads nothing from its socket.
-        UnreadResponses = "unread-responses",
-        /// The same with requests that are malformed.
-        MalformedRequests = "malformed-requests",
-        /// An anonymous client sends large puts, one after the other.
-        RefusedPuts = "refused-puts",
-        /// An anonymous client or a user sends transactions with as many puts and deletes as fit.
-        HugeTransactions = "huge-transactions",
-        /// A user asks for many long lists with a short deadline.
-        ExpiredLists = "expired-lists",
-        /// A user asks for many long lists, and reads only their first bytes.
-        UnreadLists = "unread-lists",
-        /// A user reads a large value hundreds of times in one transaction.
-        NestedReads = "nested-reads",
-        /// A user writes more than the budget in large values.
-        LargeValues = "large-values",
-        /// A user opens thousands of watches of one prefix, and writes many of its keys in one transaction.
-        ManyWatchers = "many-watchers",
-        /// A user falls far behind with a watch, and then creates another one on the same stream.
-        LaggingWatch = "lagging-watch",
-    }
-}
-
-impl Abuse {
-    /// Tells whether a member does much for such a client, so that it takes long to simulate.
-    pub fn is_costly(self) -> bool {
-        matches!(self, Self::LargeValues | Self::ManyWatchers | Self::LaggingWatch)
+    /// The things with which a fleet of polite clients fills a member.
+    FleetLoad {
+        /// Each client has a connection with one watcher.
+        Connections = "fleet-connections",
+        /// Each client has a connection on which it renews a lease.
+        Sessions = "fleet-sessions",
+        /// Each client has many watchers on one stream.
+        Watchers = "fleet-watchers",
+        /// Each client has many streams with one watcher.
+        Streams = "fleet-streams",
     }
 }
 
@@ -103,7 +84,10 @@ impl Plan {
         let rng = &mut Rng::new(seed, "limits");
         let mut budget = *rng.pick(&[32, 32, 32, 48]) << 20;
         let request_max = *rng.pick(&[256, 512]) << 10;
-        let trouble = Trouble::draw(rng, request_max);
+        let (mut trouble, fleet) = (Trouble::draw(rng, request_max), &mut Rng::new(seed, "fleet"));
+        if fleet.below(5) == 0 {
+            trouble = Trouble::Fleet(*fleet.pick(FleetLoad::ALL), *fleet.pick(&[1, 3, 50]));
+        }
         // A single member takes a third of the time to simulate.
         let is_alone = matches!(trouble, Trouble::Neighbours(_)) && rng.below(3) == 0;
         let mut plan = calm(if is_alone { 1 } else { 3 }, seed);
@@ -116,7 +100,7 @@ impl Plan {
         // A snapshot has no tokens, so the member that returns would reject the operator.
         let allows_auth = !matches!(trouble, Trouble::CatchUp(..));
         let refuses =
-            matches!(&trouble, Trouble::Neighbours(all) if all.contains(&Abuse::RefusedPuts));
+            matches!(&trouble, Trouble::Neighbours(all) if all.contains(&Abuse::RejectedPuts));
         plan.limits = Some(Limits {
             budget,
             request_max,
@@ -161,10 +145,12 @@ impl Trouble {
 }
 
 impl Limits {
-    /// Tells whether the run has a situation: an [`Abuse`], `slow-links`, `slow-snapshot` or `distant-snapshot`.
+    /// Tells whether the run has a situation: an [`Abuse`], a [`FleetLoad`], `slow-links`,
+    /// `slow-snapshot` or `distant-snapshot`.
     pub fn has(&self, name: &str) -> bool {
         match &self.trouble {
             Trouble::Neighbours(abuses) => abuses.iter().any(|abuse| abuse.name() == name),
+            Trouble::Fleet(load, _) => load.name() == name,
             Trouble::SlowLinks(_) => name == "slow-links",
             Trouble::CatchUp(_, link) if link.is_long() => name == "distant-snapshot",
             Trouble::CatchUp(..) => name == "slow-snapshot",

@@ -16,8 +16,11 @@ mod rare;
 use std::fmt;
 use std::time::Duration;
 
+pub use checker::abuse::Abuse;
+use checker::kinds;
+
 pub use self::background_load::BackgroundLoad;
-pub use self::limits::{Abuse, Limits, Link, Trouble};
+pub use self::limits::{FleetLoad, Limits, Link, Trouble};
 pub use self::rare::Rare;
 use crate::runtime::network::Params;
 use crate::runtime::rng::Rng;
@@ -149,30 +152,6 @@ pub struct Load {
     pub lull: (u64, u64),
     /// The shortest and longest TTL asked for, in seconds.
     pub ttl: (i64, i64),
-}
-
-macro_rules! kinds {
-    ($(#[$doc:meta])* $name:ident { $($(#[$vdoc:meta])* $variant:ident = $text:literal,)* }) => {
-        $(#[$doc])*
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum $name { $($(#[$vdoc])* $variant,)* }
-
-        impl $name {
-            /// All kinds.
-            pub const ALL: &[$name] = &[$($name::$variant),*];
-
-            /// Returns its name.
-            pub fn name(self) -> &'static str {
-                match self { $($name::$variant => $text,)* }
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(self.name())
-            }
-        }
-    };
 }
 
 // After the macro, because the module uses it.

@@ -23,6 +23,7 @@ use crate::runtime::network::Bandwidth;
 use crate::runtime::rng::Rng;
 use crate::runtime::time::{sleep, within};
 use crate::runtime::trace::lock;
+use crate::workload::fleet::Fleet;
 use crate::workload::neighbour::{Neighbour, put};
 use crate::workload::well_behaved::WellBehaved;
 use crate::world::admin::Admin;
@@ -116,7 +117,9 @@ impl Run {
         }
         let trouble = self.limits.trouble.clone();
         let (pause, limit) = match trouble {
-            Trouble::Neighbours(_) => (Duration::from_millis(100), REQUEST_LIMIT),
+            Trouble::Neighbours(_) | Trouble::Fleet(..) => {
+                (Duration::from_millis(100), REQUEST_LIMIT)
+            }
             Trouble::SlowLinks(link) => {
                 (Duration::from_millis(100), REQUEST_LIMIT + link.time_for(self.limits.request_max))
             }
@@ -131,6 +134,11 @@ impl Run {
             sleep(Duration::from_millis(200)).await;
             match trouble {
                 Trouble::Neighbours(abuses) => self.abuse(&abuses, token).await,
+                Trouble::Fleet(load, machines) => {
+                    let (world, slot, budget) =
+                        (self.world.clone(), self.member, self.limits.budget);
+                    Fleet { world, slot, budget, load, machines }.run().await?
+                }
                 Trouble::SlowLinks(link) => self.write_over(link).await?,
                 Trouble::CatchUp(bytes, link) => self.catch_up(bytes, link).await?,
             }

@@ -6,6 +6,7 @@
 
 pub mod abusive_client;
 pub mod draw;
+pub mod fleet;
 pub mod flood;
 pub mod history;
 pub mod inspector;

@@ -28,6 +28,7 @@ use crate::runtime::rng::Rng;
 use crate::runtime::time::{sleep, within};
 use crate::world::endpoint::{CLIENT_PORT, PROBE_PORT};
 
+const GET: &[u8] = b"\x82\x86\x84";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -65,15 +66,51 @@ impl Neighbour {
     pub async fn run(mut self, abuse: Abuse) -> Option<()> {
         sleep(Duration::from_millis(self.rng.below(1_000))).await;
         match abuse {
-            Abuse::GzipBombs => self.send_gzip_bombs().await,
+            Abuse::GzipWatches => self.send_gzip_bombs().await,
             Abuse::UnreadResponses => {
-                // `GET /` with the scheme `http`, from the static table of HPACK.
-                let port = *self.rng.pick(&[PROBE_PORT, CLIENT_PORT]);
-                self.send_without_reading(port, b"\x82\x86\x84").await
+                // `GET /` from the static table of HPACK, or a method without a path.
+                let (port, headers) = *self.rng.pick(&[
+                    (PROBE_PORT, GET),
+                    (CLIENT_PORT, GET),
+                    (CLIENT_PORT, b"\x83"),
+                ]);
+                self.send_without_reading(port, headers, false).await
             }
-            // A method, but no path.
-            Abuse::MalformedRequests => self.send_without_reading(CLIENT_PORT, b"\x83").await,
-            Abuse::RefusedPuts => {
+            Abuse::Resets => self.send_without_reading(CLIENT_PORT, GET, true).await,
+            Abuse::IdleConnections => {
+                let mut sockets = Vec::new();
+                for _ in 0..300 {
+                    sockets.push(self.dial(CLIENT_PORT).await?);
+                }
+                sleep(HOLD).await;
+                Some(())
+            }
+            Abuse::JsonBodies => self.send_json().await,
+            Abuse::UnfinishedPuts => {
+                let put = message(&put("unfinished".to_owned(), self.value_max()));
+                self.open_many(PUT, put.slice(..put.len() - 1), 60, false).await
+            }
+            Abuse::SortedLists => {
+                let list = self.write_list().await?;
+                let sorted = pb::RangeRequest { sort_order: 2, sort_target: 4, limit: 2, ..list };
+                self.open_many(RANGE, message(&sorted), 30, true).await
+            }
+            Abuse::PreviousValues => {
+                let first = put("previous".to_owned(), self.value_max());
+                self.connect(WINDOW_MAX).await?.call(PUT, message(&first)).await?;
+                let copy = pb::PutRequest {
+                    prev_kv: true,
+                    ignore_value: true,
+                    value: Bytes::new(),
+                    ..first
+                };
+                self.open_many(PUT, message(&copy), 150, true).await
+            }
+            Abuse::LeaseGrants => {
+                let grant = message(&pb::LeaseGrantRequest { id: 0, ttl: 60 });
+                self.open_many("/etcdserverpb.Lease/LeaseGrant", grant, 3_000, true).await
+            }
+            Abuse::RejectedPuts => {
                 self.token = None;
                 let put = pb::PutRequest {
                     key: "refused".into(),
@@ -86,9 +123,9 @@ impl Neighbour {
                 let put = put("large".to_owned(), self.value_max());
                 self.put_more_than_the_budget(message(&put)).await
             }
-            Abuse::HugeTransactions => self.send_huge_transactions().await,
+            Abuse::HugeTxn => self.send_huge_transactions().await,
             Abuse::ExpiredLists => self.list(WINDOW_MAX, Some("20m")).await,
-            Abuse::UnreadLists => self.list(WINDOW_MIN, None).await,
+            Abuse::StalledReaders => self.list(WINDOW_MIN, None).await,
             Abuse::NestedReads => self.read_in_nested_transactions().await,
             Abuse::ManyWatchers => self.watch_many_times().await,
             Abuse::LaggingWatch => self.lag_and_create().await,
@@ -110,18 +147,43 @@ impl Neighbour {
         // The message has only an unknown field.
         let mut padding = Vec::new();
         prost::encoding::bytes::encode(15, &vec![0_u8; self.value_max()], &mut padding);
-        let (bomb, mut connection) = (compressed(&padding), self.connect(WINDOW_MAX).await?);
         let path = *self.rng.pick(&[WATCH, WATCH, PUT, "/etcdserverpb.Lease/LeaseKeepAlive"]);
-        let mut open = Vec::new();
-        for _ in 0..2 * self.limits.budget / self.value_max() {
-            open.push(connection.open(path, bomb.clone(), false).await?);
+        self.open_many(path, compressed(&padding), 2 * self.limits.budget / self.value_max(), false)
+            .await
+    }
+
+    /// Sends the same bytes on many streams, and reads no response.
+    async fn open_many(&self, path: &str, bytes: Bytes, count: usize, ends: bool) -> Option<()> {
+        let (mut connection, mut open) = (self.connect(WINDOW_MIN).await?, Vec::new());
+        for _ in 0..count {
+            open.push(connection.open(path, bytes.clone(), ends).await?);
+        }
+        sleep(HOLD).await;
+        Some(())
+    }
+
+    async fn send_json(&self) -> Option<()> {
+        let body = format!(r#"{{"compare":[{}{{}}]}}"#, "{},".repeat(self.value_max() / 3));
+        let head = "POST /v3/kv/txn HTTP/1.1\r\nHost: a\r\nContent-Length";
+        let (request, mut sockets) = (format!("{head}: {}\r\n\r\n{body}", body.len()), Vec::new());
+        for _ in 0..10 {
+            let mut socket = self.dial(CLIENT_PORT).await?;
+            socket.write_all(request.as_bytes()).await.ok()?;
+            sockets.push(socket);
         }
         sleep(HOLD).await;
         Some(())
     }
 
     /// Sends requests with these encoded headers, until the member stops reading them.
-    async fn send_without_reading(&mut self, port: u16, headers: &[u8]) -> Option<()> {
+    async fn send_without_reading(
+        &mut self,
+        port: u16,
+        headers: &[u8],
+        resets: bool,
+    ) -> Option<()> {
+        const RST_STREAM: u8 = 3;
+        const CANCEL: u32 = 8;
         const HEADERS: u8 = 1;
         const SETTINGS: u8 = 4;
         const ACK: u8 = 1;
@@ -132,8 +194,11 @@ impl Neighbour {
         socket.write_all(&std::mem::take(&mut bytes)).await.ok()?;
         sleep(Duration::from_millis(50)).await;
         put_frame(&mut bytes, SETTINGS, ACK, 0, &[]);
-        for stream in (1..300_000).step_by(2) {
+        for stream in (1..if resets { 10_000 } else { 300_000 }).step_by(2) {
             put_frame(&mut bytes, HEADERS, END_HEADERS, stream, headers);
+            if resets {
+                put_frame(&mut bytes, RST_STREAM, 0, stream, &CANCEL.to_be_bytes());
+            }
             if bytes.len() > 16 << 10 {
                 within(HOLD, socket.write_all(&std::mem::take(&mut bytes))).await?.ok()?;
             }
@@ -165,18 +230,24 @@ impl Neighbour {
         Some(())
     }
 
-    /// Asks for a long list again and again. With a deadline, the client reads all that comes.
-    async fn list(&mut self, window: u32, deadline: Option<&'static str>) -> Option<()> {
-        let mut connection = self.connect(window).await?;
+    /// Writes some megabytes, and returns the request that lists them.
+    async fn write_list(&mut self) -> Option<pb::RangeRequest> {
+        let mut connection = self.connect(WINDOW_MAX).await?;
         let size = *self.rng.pick(&[20_000, self.value_max()]);
         for i in 0..*self.rng.pick(&[1 << 20, 3 << 20]) / size {
             connection.call(PUT, message(&put(format!("list/{i}"), size))).await?;
         }
-        let list = message(&pb::RangeRequest {
+        Some(pb::RangeRequest {
             key: "list/".into(),
             range_end: "list0".into(),
             ..Default::default()
-        });
+        })
+    }
+
+    /// Asks for a long list again and again. With a deadline, the client reads all that comes.
+    async fn list(&mut self, window: u32, deadline: Option<&'static str>) -> Option<()> {
+        let (list, mut connection) =
+            (message(&self.write_list().await?), self.connect(window).await?);
         connection.deadline = deadline;
         let mut unread = Vec::new();
         for _ in 0..self.rng.between(200, 600) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use checker::abuse::Abuse;
 use harness::frame;
 use mainstay_proto::etcdserverpb as pb;
 use pb::request_op::Request;
@@ -43,10 +44,9 @@ pub fn data() -> impl Iterator<Item = pb::TxnRequest> {
 
 /// Returns all abusers.
 pub fn all() -> Vec<Abuser> {
-    let abuser =
-        |name, seconds, attacks| Abuser { name, round: Duration::from_secs(seconds), attacks };
-    let calling = |name, seconds, calls: Vec<Calls>| {
-        abuser(name, seconds, calls.into_iter().map(Attack::Calls).collect())
+    let abuser = |seconds, attacks| (Duration::from_secs(seconds), attacks);
+    let calling = |seconds, calls: Vec<Calls>| {
+        abuser(seconds, calls.into_iter().map(Attack::Calls).collect())
     };
     let every = |millis| Some(Duration::from_millis(millis));
     let lists = |prefix, streams| Calls { streams, ..plain(RANGE, &list(prefix)) };
@@ -90,28 +90,24 @@ pub fn all() -> Vec<Abuser> {
         |path, connections, body: String| Attack::Json { path, connections, body: body.into() };
     let text = |bytes: &[u8]| BASE64_STANDARD.encode(bytes);
     let large = list("large/");
-    vec![
-        abuser(
-            "unread-responses",
+    let mut plan = |abuse| match abuse {
+        Abuse::UnreadResponses => abuser(
             10,
             vec![headers(Port::Metrics, b"\x82\x86\x84"), headers(Port::Client, b"\x83")],
         ),
         // The client cancels each stream, or makes the member reset it.
-        abuser(
-            "resets",
+        Abuse::Resets => abuser(
             10,
             vec![
                 opened_and(frame::RST_STREAM, [0, 0, 0, 8]),
                 opened_and(frame::WINDOW_UPDATE, [0; 4]),
             ],
         ),
-        abuser(
-            "idle-connections",
+        Abuse::IdleConnections => abuser(
             20,
             vec![idle(b""), idle(&preface()), idle(b"GET /version HTTP/1.1\r\nHost: a\r\n")],
         ),
-        abuser(
-            "json-bodies",
+        Abuse::JsonBodies => abuser(
             10,
             vec![
                 json(
@@ -135,46 +131,37 @@ pub fn all() -> Vec<Abuser> {
                 ),
             ],
         ),
-        calling(
-            "gzip-watches",
-            10,
-            vec![Calls { streams: 600, stays_open: true, ..gzip(WATCH, &padding) }],
-        ),
-        calling(
-            "rejected-puts",
-            10,
-            vec![Calls { repeat: every(250), ..gzip(PUT, &zeros.encode_to_vec()) }],
-        ),
-        calling("huge-txn", 5, vec![gzip(TXN, &huge_txn().encode_to_vec())]),
-        calling(
-            "unfinished-puts",
+        Abuse::GzipWatches => {
+            calling(10, vec![Calls { streams: 600, stays_open: true, ..gzip(WATCH, &padding) }])
+        }
+        Abuse::RejectedPuts => {
+            calling(10, vec![Calls { repeat: every(250), ..gzip(PUT, &zeros.encode_to_vec()) }])
+        }
+        Abuse::HugeTxn => calling(5, vec![gzip(TXN, &huge_txn().encode_to_vec())]),
+        Abuse::UnfinishedPuts => calling(
             10,
             vec![Calls {
                 body: upload.body.slice(..1_399_000),
                 streams: 100,
                 stays_open: true,
-                ..upload
+                ..upload.clone()
             }],
         ),
-        calling("expired-lists", 5, vec![Calls { deadline: Some("20m"), ..lists("large/", 2000) }]),
-        calling("sorted-lists", 10, vec![sorted("large/"), sorted("small/")]),
-        calling(
-            "nested-reads",
-            5,
-            vec![Calls { reader: Reader::Slow, ..plain(TXN, &nested_reads) }],
-        ),
-        calling(
-            "large-values",
-            10,
-            vec![Calls { repeat: every(250), ..plain(PUT, &put("value", 1_000_000)) }],
-        ),
-        calling(
-            "previous-values",
+        Abuse::ExpiredLists => {
+            calling(5, vec![Calls { deadline: Some("20m"), ..lists("large/", 2000) }])
+        }
+        Abuse::SortedLists => calling(10, vec![sorted("large/"), sorted("small/")]),
+        Abuse::NestedReads => {
+            calling(5, vec![Calls { reader: Reader::Slow, ..plain(TXN, &nested_reads) }])
+        }
+        Abuse::LargeValues => {
+            calling(10, vec![Calls { repeat: every(250), ..plain(PUT, &put("value", 1_000_000)) }])
+        }
+        Abuse::PreviousValues => calling(
             10,
             vec![Calls { streams: 100, reader: Reader::StallsStreams, ..plain(PUT, &previous) }],
         ),
-        calling(
-            "lease-grants",
+        Abuse::LeaseGrants => calling(
             10,
             vec![Calls {
                 streams: 50,
@@ -182,24 +169,21 @@ pub fn all() -> Vec<Abuser> {
                 ..plain("/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { ttl: 60, id: 0 })
             }],
         ),
-        calling(
-            "many-watchers",
+        Abuse::ManyWatchers => calling(
             10,
             vec![
                 watches("fan/", 20_000),
                 Calls { repeat: every(4000), ..plain(TXN, &tree(&[30, 60], &mut fan_out)) },
             ],
         ),
-        calling(
-            "lagging-watch",
+        Abuse::LaggingWatch => calling(
             20,
             vec![
                 Calls { reader: Reader::Slow, ..watches("busy", 2) },
                 Calls { repeat: every(100), ..plain(PUT, &put("busy", 100_000)) },
             ],
         ),
-        calling(
-            "stalled-readers",
+        Abuse::StalledReaders => calling(
             15,
             vec![
                 Calls { reader: Reader::StallsStreams, ..lists("large/", 50) },
@@ -209,7 +193,12 @@ pub fn all() -> Vec<Abuser> {
                 Calls { reader: Reader::StallsSocket, streams: 500, ..watches("", 1) },
             ],
         ),
-    ]
+    };
+    let named = |abuse: &Abuse| {
+        let (round, attacks) = plan(*abuse);
+        Abuser { name: abuse.name(), round, attacks }
+    };
+    Abuse::ALL.iter().map(named).collect()
 }
 
 fn key(name: &str) -> Bytes {
