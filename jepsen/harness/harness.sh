@@ -243,3 +243,11 @@ use_tls() {
 }
 # shifted OFFSET: prints a command that runs another one with a wrong clock. Files keep their true times.
 shifted() { echo "env LD_PRELOAD=$(faketime -m now printenv LD_PRELOAD) FAKETIME=$1 FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1"; }
+
+# needs_cgroups WHAT: like `needs`, for cgroups with a memory limit.
+needs_cgroups() {
+    [ -w /sys/fs/cgroup/memory/cgroup.procs ] && return
+    [ -w /sys/fs/cgroup/cgroup.procs ] && grep -qw memory /sys/fs/cgroup/cgroup.subtree_control && return
+    skip "$1" "this user may not create cgroups with a memory limit"
+    return 1
+}

@@ -5,12 +5,10 @@ set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
 
-if [ -w /sys/fs/cgroup/memory/cgroup.procs ] || { [ -w /sys/fs/cgroup/cgroup.procs ] && grep -qw memory /sys/fs/cgroup/cgroup.subtree_control; }; then
+if needs_cgroups "abusive clients"; then
     # $dir may be in memory, where the members' files would count towards their limits.
     "$bin/jepsen" abuse --server "$server" --ports 11000-19999 --directory "$repository/target/abuse" --seconds 20 --auth --survival-only >report 2>&1
     same "the exit code" 0 $?
     [ $failures = 0 ] || cat report
-else
-    skip "abusive clients" "this user may not create cgroups with a memory limit"
 fi
 verdict

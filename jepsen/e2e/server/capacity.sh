@@ -1,0 +1,12 @@
+#!/usr/bin/env bash
+# A member with 128 MB must carry each load of the capacity benchmark, at a size near etcd's limit.
+set -uo pipefail
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
+
+if needs capacity go && needs_cgroups capacity; then
+    "$repository/scripts/capacity" -check -megabytes 128 "$server" >report 2>&1
+    same "the exit code" 0 $?
+    [ $failures = 0 ] || cat report
+fi
+verdict
