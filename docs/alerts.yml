@@ -61,6 +61,7 @@ groups:
           runbook: "runbooks/damaged-member.md#a-repair-runs-or-has-ended"
       - alert: MainstayQuotaNearlyFull
         expr: etcd_mvcc_db_total_size_in_use_in_bytes{job=~"mainstay.*"} / (etcd_server_quota_backend_bytes > 0) > 0.8
+          or mainstay_store_logical_bytes / 50 / (etcd_server_quota_backend_bytes > 0) > 0.8
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} uses over 80% of its quota.", runbook: "runbooks/nospace.md"}
