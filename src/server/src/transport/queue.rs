@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn a_queue_and_its_batches_are_limited_in_bytes() {
         let test = async |runtime: Runtime| {
-            let budget = Budget::new(&runtime, 128 << 20, 0);
+            let budget = Budget::new(&runtime, 200 << 20, 0);
             let (sender, mut receiver) = Queues::new(budget.clone()).open(Lane::Bulk);
             let mut refused = Vec::new();
             sender.push(propose(30, 1 << 20), &mut refused);
