@@ -37,7 +37,8 @@ pub(super) fn run(options: &Options) -> Held {
             DeleteRange { key: "k".into(), range_end: "\0".into(), ..DeleteRange::default() };
         scene.history.record(2, number(&leader), What::Invoke(Operation::DeleteRange(range)));
         let began = scene.world.time.elapsed();
-        while scene.world.time.elapsed() - began < Duration::from_secs(4) {
+        // One job finds the cost of the deletion, and the next one applies it.
+        while scene.world.time.elapsed() - began < Duration::from_secs(9) {
             sleep(Duration::from_millis(100)).await;
             for name in scene.names.clone() {
                 let now = scene.admin.status(&name).await.map(|status| status.raft_term);

@@ -47,17 +47,19 @@ pub(super) fn hanging_machine(options: &Options) -> Held {
         scene.raise().await?;
         for healthy_count in [0, 1] {
             let leader = scene.leader().await?;
-            // A worker applies the deletion of so many keys.
-            for i in 0..1_500 {
-                must(scene.put(&leader, &format!("k{i:04}")).await, "a put fails")?;
-            }
             let followers = scene.names.iter().filter(|name| **name != leader);
             let healthy = followers.take(healthy_count).last().cloned();
             for slot in scene.world.slots.iter().filter(|it| Some(&it.name) != healthy.as_ref()) {
                 lock(&slot.machine).computing = (HANG, HANG);
             }
             let before = scene.admin.status(&leader).await.map_or(0, |it| it.raft_term);
-            must(scene.admin.delete_from(&leader, "k").await.is_err(), "nothing hangs")?;
+            // A worker applies each change of roles, but none is needed to propose it.
+            let role = mainstay_proto::etcdserverpb::AuthRoleAddRequest {
+                name: format!("role{healthy_count}"),
+            };
+            let mut auth = scene.world.endpoint("administrator").auth(&leader);
+            let added = crate::runtime::time::within(Duration::from_secs(5), auth.role_add(role));
+            must(added.await.is_none(), "nothing hangs")?;
             for slot in &scene.world.slots {
                 lock(&slot.machine).computing = (Duration::ZERO, Duration::ZERO);
             }
