@@ -116,12 +116,6 @@ fn publish(hub: &Mutex<Hub>, applied: &mut Applied) {
     applied.events.drain(..done);
 }
 
-/// Returns the memory for applying an entry now.
-fn memory_bytes(machine: &Machine, entry: &Entry) -> usize {
-    let Payload::Command(command) = &entry.payload else { return 0 };
-    Command::decode(command).map_or(0, |command| machine.reader().memory_bytes(&command.op))
-}
-
 fn lock(hub: &Mutex<Hub>) -> MutexGuard<'_, Hub> {
     hub.lock().expect("a panic with this lock held ends the process")
 }
@@ -256,7 +250,7 @@ impl Applier {
         self.worker.run(move || {
             let began = clock.now();
             let (mut applied, mut done) = machine.apply_inline(entries.make_contiguous());
-            let waits = done == 0 && budget.make_room(|| memory_bytes(&machine, &entries[0]));
+            let waits = done == 0 && budget.make_room(|| machine.memory_bytes(&entries[0].payload));
             let apply = move || {
                 if done == 0 {
                     match machine.try_apply(&entries[0]) {

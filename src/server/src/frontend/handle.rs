@@ -826,8 +826,8 @@ impl Handle {
         let mut bytes = reader.weigh_lease(id, INLINE_LEASE_BYTES, weight);
         let is_short = bytes <= INLINE_LEASE_BYTES;
         if !is_short {
-            let (reader, most) = (reader.clone(), self.local.budget().request_bytes_max());
-            bytes = self.job(caller, move || reader.weigh_lease(id, most, weight)).await?;
+            let reader = reader.clone();
+            bytes = self.job(caller, move || reader.weigh_lease(id, usize::MAX, weight)).await?;
         }
         let charge = self.reserve(caller, bytes).await?;
         let (who, version) = (self.identify(caller, &auth)?, auth.version());

@@ -200,7 +200,8 @@ fn budget(config: &Config, runtime: &Runtime) -> Budget {
         tracing::warn!(
             budget_bytes,
             usable_bytes,
-            "the memory budget leaves too little for the rest of the process; lower --memory-budget-bytes, or give the member more memory"
+            "the memory budget leaves too little for the rest of the process; lower \
+             --memory-budget-bytes, or give the member more memory"
         );
     } else {
         tracing::info!(budget_bytes, usable_bytes, "set the memory budget");

@@ -58,6 +58,14 @@ impl Machine {
         (applied, done)
     }
 
+    /// Returns the bytes of memory for applying the next entry. It passes all keys that the entry
+    /// deletes. A command without permission needs nothing.
+    pub fn memory_bytes(&self, payload: &Payload) -> usize {
+        let (Payload::Command(bytes), reader) = (payload, self.reader()) else { return 0 };
+        let is_permitted = |it: &Command| Rules::of(self).authorise(&reader.store(), it).is_ok();
+        Command::decode(bytes).ok().filter(is_permitted).map_or(0, |it| reader.memory_bytes(&it.op))
+    }
+
     fn apply_while(
         &mut self,
         entries: &[Entry],
@@ -179,6 +187,21 @@ impl Rules {
             (state.alarms.any(alarms::CORRUPT), state.alarms.any(alarms::NOSPACE));
         Self { auth: state.auth.clone(), corrupt, full }
     }
+
+    /// Checks that the user may do that at this point of the log.
+    fn authorise(&self, store: &Store, command: &Command) -> Result<(), Rejection> {
+        let (auth, op) = (&self.auth, &command.op);
+        if !auth.is_enabled() {
+            return Ok(());
+        }
+        let who = Identity { user: command.user.clone(), revision: command.auth_revision };
+        let keys = |lease, from: &[u8]| or_halt(store, lease_key_from(store, lease, from));
+        match command.sender {
+            Sender::Member => Ok(()),
+            Sender::Client { credential } => auth.permits_client(&who, credential, op, &keys),
+            Sender::Unmarked => auth.permits_op(&who, op, &keys),
+        }
+    }
 }
 
 /// The application of entries, one after the other.
@@ -224,7 +247,7 @@ impl Step<'_> {
             Payload::Command(bytes) => {
                 let command = Command::decode(bytes).map_err(|error| error.to_string())?;
                 if let Op::FormatLevelSet { level } = command.op
-                    && self.authorise(&command).is_ok()
+                    && self.rules.authorise(self.store, &command).is_ok()
                 {
                     level::check("cluster", level, self.machine.supported_level)
                         .map_err(|error| error.to_string())?;
@@ -286,7 +309,7 @@ impl Step<'_> {
     }
 
     fn command(&mut self, command: &Command, joins: bool) -> Outcome {
-        if let Err(rejection) = self.authorise(command) {
+        if let Err(rejection) = self.rules.authorise(self.store, command) {
             self.commit_tables(Vec::new());
             return self.rejected(rejection);
         }
@@ -359,23 +382,6 @@ impl Step<'_> {
                 self.done()
             }
             Op::Auth(op) => self.change_auth(op),
-        }
-    }
-
-    /// Checks that the user may do that at this point of the log.
-    fn authorise(&self, command: &Command) -> Result<(), Rejection> {
-        let auth = &self.rules.auth;
-        if !auth.is_enabled() {
-            return Ok(());
-        }
-        let who = Identity { user: command.user.clone(), revision: command.auth_revision };
-        let (op, keys) = (&command.op, |lease, from: &[u8]| {
-            or_halt(self.store, lease_key_from(self.store, lease, from))
-        });
-        match command.sender {
-            Sender::Member => Ok(()),
-            Sender::Client { credential } => auth.permits_client(&who, credential, op, &keys),
-            Sender::Unmarked => auth.permits_op(&who, op, &keys),
         }
     }
 

@@ -134,12 +134,16 @@ impl Reader {
 
     /// Tells whether the end of a lease would need more memory than `bytes_max`. It may pass all keys of the lease.
     pub fn is_lease_heavier(&self, id: LeaseId, bytes_max: usize) -> bool {
-        self.weigh_lease(id, bytes_max, |len| Cost::deleted_key_bytes(len, true)) > bytes_max
+        self.lease_end_bytes(id, bytes_max) > bytes_max
+    }
+
+    fn lease_end_bytes(&self, id: LeaseId, most: usize) -> usize {
+        self.weigh_lease(id, most, |len| Cost::deleted_key_bytes(len, true))
     }
 
     /// Returns the memory for applying a command now. It passes all keys that the command deletes.
-    pub fn memory_bytes(&self, op: &Op) -> usize {
-        let lease = |id| self.weigh_lease(id, usize::MAX, |len| Cost::deleted_key_bytes(len, true));
+    pub(super) fn memory_bytes(&self, op: &Op) -> usize {
+        let lease = |id| self.lease_end_bytes(id, usize::MAX);
         match op {
             Op::LeaseRevoke { id } => lease(*id),
             Op::LeaseExpire { leases, .. } => leases.iter().map(|it| lease(it.id)).sum(),

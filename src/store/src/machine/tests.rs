@@ -433,3 +433,22 @@ fn a_deferred_deletion_has_the_effect_of_an_ordinary_one() {
         assert_eq!(world.machine().reader().store().live_keys(), 1235 + 235 + 1);
     }
 }
+
+#[test]
+fn only_a_permitted_deletion_needs_memory() {
+    use crate::command::{AuthOp, DeleteRange, KeyRange, Put, Secret};
+    let mut world = World::new();
+    world.apply_op(Op::Put(Put { key: vec![b'k'; 1000].into(), ..Put::default() }));
+    let all = DeleteRange { range: KeyRange::all(), prev_kv: false };
+    let deletion = world.command(Op::DeleteRange(all));
+    assert!(world.machine().memory_bytes(&deletion) > 5500, "a long key takes about this much");
+    let root = || "root".to_owned();
+    for op in [
+        AuthOp::UserAdd { user: root(), password: Secret(bytes("")), no_password: true },
+        AuthOp::UserGrantRole { user: root(), role: root() },
+        AuthOp::Enable,
+    ] {
+        world.apply_op(Op::Auth(op));
+    }
+    assert_eq!(world.machine().memory_bytes(&deletion), 0);
+}
