@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::flags;
 use super::goflag::{Flags, quote};
 use super::logline::{LogLevel, LogLine};
 use super::raw::Raw;
 use super::secrets::shown;
+use super::{flags, legacy};
 
 /// The first part of the name of each variable.
 const PREFIX: &str = "ETCD_";
@@ -48,7 +48,8 @@ pub(super) fn apply(
     }
     let on_command_line: BTreeSet<String> = raw.given.iter().map(|flag| variable(flag)).collect();
     let (mut used, mut bad) = (BTreeSet::new(), None);
-    let mut names: Vec<&str> = flags::FLAGS.iter().map(|flag| flag.name).collect();
+    let mut names: Vec<&str> =
+        flags::FLAGS.iter().map(|flag| flag.name).chain(legacy::names()).collect();
     names.sort_unstable();
     for name in names {
         let key = variable(name);

@@ -16,7 +16,8 @@ use saphyr::{LoadableYamlNode, Scalar, Yaml};
 
 use super::flags::{FLAGS, Flag, Slot};
 use super::goflag::quote;
-use super::raw::Raw;
+use super::legacy;
+use super::raw::{DROP_V2_KEYS, Raw};
 
 /// The reason why a configuration file cannot be used.
 #[derive(Debug, PartialEq, Eq)]
@@ -55,6 +56,17 @@ pub(super) fn parse(text: &str) -> Result<Raw, Rejection> {
     if !matches!(root, Yaml::Mapping(_) | Yaml::Value(Scalar::Null)) {
         let why = "json: cannot unmarshal string into Go value of type embed.configYAML";
         return Err(format!("error unmarshaling JSON: while decoding JSON: {why}").into());
+    }
+    for name in legacy::names() {
+        let Some(value) = root.as_mapping_get(name).filter(|it| !is_null(it)) else { continue };
+        if let Some(flag) = legacy::successor(name) {
+            apply(&mut raw, flag, name, value)?;
+            raw.given.insert(name);
+        } else if let Some(value) =
+            boolean(value).map(|on| on.to_string()).or_else(|| self::text(value))
+        {
+            legacy::set(&mut raw, name, &value)?;
+        }
     }
     for flag in FLAGS {
         let Some(keys) = place(flag.name) else { continue };
@@ -137,8 +149,8 @@ fn apply(raw: &mut Raw, flag: &Flag, key: &str, value: &Yaml<'_>) -> Result<(), 
         Slot::Text(at) => *at(raw) = text(value).ok_or_else(|| wrong("string"))?,
         Slot::Set(_) | Slot::Urls(_) | Slot::Choice(..) | Slot::Choices(..) | Slot::Gates(_) => {
             let text = text(value).ok_or_else(|| wrong("string"))?;
-            // etcd ignores the value of `v2-deprecation`, and an empty string keeps the default of the others.
-            if text.is_empty() || flag.name == "v2-deprecation" {
+            // An empty string keeps the default, and etcd ignores a bad `v2-deprecation`.
+            if text.is_empty() || (flag.name == "v2-deprecation" && text != DROP_V2_KEYS) {
                 return Ok(());
             }
             flag.slot.set(raw, &text).map_err(|why| match flag.slot {

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use super::features::FeatureGates;
-use super::goflag::{self, Flags, Nanoseconds, NotANumber};
+use super::goflag::{self, Nanoseconds, NotANumber};
 use super::logline::LogLine;
 use super::raw::{Raw, UniqueUrls};
 
@@ -73,7 +73,7 @@ pub(super) enum Slot {
 }
 
 impl Slot {
-    fn is_boolean(self) -> bool {
+    pub(super) fn is_boolean(self) -> bool {
         matches!(self, Slot::Bool(_) | Slot::Forgotten)
     }
 
@@ -148,19 +148,6 @@ pub(super) fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)
 }
 
-impl Flags for Raw {
-    fn is_boolean(&self, name: &str) -> Option<bool> {
-        find(name).map(|flag| flag.slot.is_boolean())
-    }
-
-    fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
-        let flag = find(name).ok_or_else(|| format!("no such flag -{name}"))?;
-        flag.slot.set(self, value)?;
-        self.given.insert(flag.name);
-        Ok(())
-    }
-}
-
 /// Warns about values that change nothing.
 pub(super) fn warn_of_no_effect(raw: &Raw, log: &mut Vec<LogLine>) {
     let defaults = Raw::default();
@@ -170,6 +157,16 @@ pub(super) fn warn_of_no_effect(raw: &Raw, log: &mut Vec<LogLine>) {
         {
             let fields = vec![("flag", flag.name.into()), ("reason", reason.into())];
             log.push(LogLine::warn("the flag has no effect", fields));
+        }
+        // A negative quota means that there is none.
+        let is_number = matches!(flag.slot, Slot::Int(_) | Slot::Duration(_))
+            && flag.name != "quota-backend-bytes";
+        if (is_number || flag.name == "auto-compaction-retention")
+            && raw.given.iter().any(|name| name.ends_with(flag.name))
+            && flag.slot.print(raw).starts_with('-')
+        {
+            let text = "a negative value has no meaning, and counts as 0";
+            log.push(LogLine::warn(text, vec![("flag", flag.name.into())]));
         }
     }
 }
@@ -313,14 +310,14 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("discovery-cacert", CLUSTERING, Text(|r| &mut r.discovery_cacert), Fills("discovery"), "Discovery: file with the trusted CA."),
     flag("discovery-user", CLUSTERING, Text(|r| &mut r.discovery_user), Fills("discovery"), "Discovery: user, or user:password."),
     flag("discovery-password", CLUSTERING, Text(|r| &mut r.discovery_password), Fills("discovery"), "Discovery: password."),
-    flag("discovery-fallback", CLUSTERING, Choice(|r| &mut r.discovery_fallback, &["exit", "proxy"]), Parser, "What to do if discovery fails. 'exit' is the only value."),
+    flag("discovery-fallback", CLUSTERING, Choice(|r| &mut r.discovery_fallback, &["exit", "proxy"]), NoEffect("there is no v2 proxy, so the server exits"), "What to do if discovery fails."),
     flag("discovery-srv", CLUSTERING, Text(|r| &mut r.discovery_srv), Fills("discovery_srv"), "DNS domain whose SRV records list the members."),
     flag("discovery-srv-name", CLUSTERING, Text(|r| &mut r.discovery_srv_name), Fills("discovery_srv_name"), "Suffix of the name of the SRV service."),
     flag("strict-reconfig-check", CLUSTERING, Bool(|r| &mut r.strict_reconfig_check), Fills("strict_reconfig_check"), "Reject membership changes that could cost the quorum."),
     flag("pre-vote", CLUSTERING, Bool(|r| &mut r.pre_vote), Fills("pre_vote"), "Ask the other members for their support before campaigning."),
     flag("auto-compaction-retention", CLUSTERING, Text(|r| &mut r.auto_compaction_retention), Fills("auto_compaction"), "How much history automatic compaction keeps; 0 switches it off."),
     flag("auto-compaction-mode", CLUSTERING, Text(|r| &mut r.auto_compaction_mode), Fills("auto_compaction"), "'periodic' keeps the history of a duration (a number without a unit means hours), 'revision' keeps a number of revisions."),
-    flag("v2-deprecation", CLUSTERING, Choices(|r| &mut r.v2_deprecation, &["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), UnusedInEtcd("there is no v2 store"), "Phase of the removal of the v2 store (deprecated)."),
+    flag("v2-deprecation", CLUSTERING, Choices(|r| &mut r.v2_deprecation, &["not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), Fills("drops_v2_keys"), "With 'write-only-drop-data', an import from etcd 3.5 gives up its v2 keys."),
     flag("cert-file", SECURITY, Text(|r| &mut r.cert_file), Fills("client_tls.cert_file"), "File with the certificate that clients see."),
     flag("key-file", SECURITY, Text(|r| &mut r.key_file), Fills("client_tls.key_file"), "File with the key of --cert-file."),
     flag("client-cert-file", SECURITY, Text(|r| &mut r.client_cert_file), NoEffect("the server opens no connections to its own client port"), "File with the certificate for connections of this server to its own client port."),

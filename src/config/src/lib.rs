@@ -36,6 +36,7 @@ mod features;
 mod file;
 mod flags;
 pub mod goflag;
+mod legacy;
 mod listeners;
 mod logline;
 mod raw;
@@ -129,6 +130,11 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
         let error = ValidationError::Verify(format!("{} is not a valid flag", quote(word)));
         return Err(reject(args, log, &Logging::default(), error));
     }
+    // etcd 3.7 ignores such a variable or key. So those only prevent an import from etcd 3.5.
+    if let Some(name) = legacy::v2_setting(&raw) {
+        let text = format!("Mainstay has no v2 API. Remove --{name} if no client needs it");
+        return Err(reject(args, log, &Logging::default(), text.into()));
+    }
     if raw.version {
         return Err(Exit { version: true, ..Exit::default() });
     }
@@ -164,7 +170,7 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
     }
     environment::apply_default_retention(&mut raw, env);
     resolve::raise_peer_timeouts(&mut raw, &mut log);
-    let logging = match validate::fallback(&raw).and_then(|()| validate::logging(&raw)) {
+    let logging = match validate::logging(&raw) {
         Ok(logging) => logging,
         Err(error) => return Err(reject(args, log, &Logging::default(), error)),
     };
@@ -206,7 +212,7 @@ fn reject(args: &[String], mut log: Vec<LogLine>, logging: &Logging, why: Valida
     let error = |text: &str| vec![("error", text.into())];
     match why {
         ValidationError::Start(text) => {
-            log.push(LogLine::new(LogLevel::Fatal, "discovery failed", error(&text)));
+            log.push(LogLine::new(LogLevel::Error, "discovery failed", error(&text)).early());
         }
         ValidationError::NoAdvertisedClientUrls => {
             let text =
@@ -237,6 +243,9 @@ const USAGE: &str = "Usage:
   mainstay gateway start [flags]
     Pass TCP connections on to the members of a cluster.
 
+  mainstay check-config [flags]
+    Check the settings, certificates and keys, and exit.
+
   mainstay --version
     Print the version.
 
@@ -245,3 +254,16 @@ const USAGE: &str = "Usage:
 
 Each flag --some-flag may be given as the environment variable ETCD_SOME_FLAG instead.
 ";
+
+impl Flags for Raw {
+    fn is_boolean(&self, name: &str) -> Option<bool> {
+        flags::find(name).map(|flag| flag.slot.is_boolean()).or_else(|| legacy::is_boolean(name))
+    }
+
+    fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+        let Some(flag) = flags::find(name) else { return legacy::set(self, name, value) };
+        flag.slot.set(self, value)?;
+        self.given.insert(flag.name);
+        Ok(())
+    }
+}

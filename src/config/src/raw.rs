@@ -202,3 +202,6 @@ pub(super) const DEFAULT_INITIAL_CLUSTER: &str = "default=http://localhost:2380"
 /// The default of `--log-rotation-config-json`.
 pub(super) const DEFAULT_LOG_ROTATION: &str =
     r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
+
+/// The value of `--v2-deprecation` that gives up the keys of the v2 API.
+pub(super) const DROP_V2_KEYS: &str = "write-only-drop-data";

@@ -6,14 +6,14 @@ use std::time::Duration;
 use super::features::Feature;
 use super::goflag::{Nanoseconds, format_duration};
 use super::logline::{LogLevel, LogLine, Logging};
-use super::raw::{DEFAULT_INITIAL_CLUSTER, Raw};
+use super::raw::{DEFAULT_INITIAL_CLUSTER, DROP_V2_KEYS, Raw};
 use super::settings::{
     AuthToken, AutoCompaction, ClusterState, Config, Discovery, TlsSettings, Tracing, duration,
     duration_or_none, path,
 };
 use super::url::texts;
 use super::validate::{self, ValidationError};
-use super::{bootstrap, flags, listeners};
+use super::{bootstrap, flags, legacy, listeners};
 
 impl Default for Config {
     fn default() -> Config {
@@ -32,6 +32,7 @@ pub(super) fn resolve(
     let auto_compaction = validate::auto_compaction(raw)?;
     let auth_token = validate::auth_token(&raw.auth_token)?;
     flags::warn_of_no_effect(raw, log);
+    legacy::warn(raw, log);
     warn_of_sizes(raw, log);
     validate::warn_of_rotation(raw, log);
     Ok(assemble(raw, logging.clone(), tls, auto_compaction, auth_token, log))
@@ -199,18 +200,23 @@ fn assemble(
     let discovery = discovery(raw);
     let follows = discovery.is_some()
         || raw.name != "default" && raw.initial_cluster == DEFAULT_INITIAL_CLUSTER;
-    let (initial_cluster, initial_cluster_error) =
-        if !validate::uses_initial_cluster(raw) && discovery.is_none() {
-            (Vec::new(), None)
-        } else if follows {
-            let name = if raw.name.is_empty() { "default" } else { raw.name.as_str() };
-            (vec![(name.to_owned(), peer_urls.clone())], None)
-        } else {
-            match bootstrap::parse_initial_cluster(&raw.initial_cluster) {
-                Ok(members) => (members, None),
-                Err(why) => (Vec::new(), Some(format!("error setting up initial cluster: {why}"))),
-            }
-        };
+    let (initial_cluster, initial_cluster_error) = if raw.given.contains("discovery")
+        && raw.initial_cluster == DEFAULT_INITIAL_CLUSTER
+        && discovery.is_none()
+    {
+        // Otherwise, each new member would begin a cluster of its own.
+        (Vec::new(), Some("there is no v2 discovery: use --discovery-endpoints".to_owned()))
+    } else if !validate::uses_initial_cluster(raw) && discovery.is_none() {
+        (Vec::new(), None)
+    } else if follows {
+        let name = if raw.name.is_empty() { "default" } else { raw.name.as_str() };
+        (vec![(name.to_owned(), peer_urls.clone())], None)
+    } else {
+        match bootstrap::parse_initial_cluster(&raw.initial_cluster) {
+            Ok(members) => (members, None),
+            Err(why) => (Vec::new(), Some(format!("error setting up initial cluster: {why}"))),
+        }
+    };
     let bcrypt_cost = bcrypt_cost(raw, log);
     let mut progress = raw.watch_progress_notify_interval;
     if progress > 0 && progress < PROGRESS_INTERVAL_MIN {
@@ -284,6 +290,8 @@ fn assemble(
         at: raw.at.clone(),
         auto_defrag: raw.auto_defrag,
         auto_repair: raw.auto_repair,
+        drops_v2_keys: raw.v2_deprecation.iter().any(|it| it == DROP_V2_KEYS),
+        v2_setting: legacy::v2_setting(raw).map(str::to_owned),
         auto_disarm_nospace: raw.auto_disarm_nospace,
         backend_batch_interval: duration_or_none(raw.backend_batch_interval),
         unsafe_no_fsync: raw.unsafe_no_fsync,

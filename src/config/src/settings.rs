@@ -118,6 +118,10 @@ pub struct Config {
     pub auto_defrag: bool,
     /// Whether the member repairs damaged or lost data without an operator.
     pub auto_repair: bool,
+    /// Whether an import from etcd gives up the keys of the v2 API.
+    pub drops_v2_keys: bool,
+    /// A variable or a key of the file that turns on a part of the v2 API in etcd 3.5.
+    pub v2_setting: Option<String>,
     /// The URL of the archive from which a new member gets its data, or an empty string.
     pub from_archive: String,
     /// The restore point in that archive, as the operator has written it.

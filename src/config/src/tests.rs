@@ -221,8 +221,7 @@ fn flags_reach_the_configuration() {
 fn rejected_flags_end_with_usage_and_exit_2() {
     for (line, message) in [
         ("-x", "flag provided but not defined: -x"),
-        ("--discovery http://x", "flag provided but not defined: -discovery"),
-        ("--enable-v2", "flag provided but not defined: -enable-v2"),
+        ("--enable-v1", "flag provided but not defined: -enable-v1"),
         ("--name", "flag needs an argument: -name"),
         ("---name", "bad flag syntax: ---name"),
         ("--auto-tls=maybe", "invalid boolean value \"maybe\" for -auto-tls: parse error"),
@@ -270,8 +269,8 @@ fn rejected_flags_end_with_usage_and_exit_2() {
             "invalid value \"x\" for flag -discovery-fallback: invalid value",
         ),
         (
-            "--v2-deprecation not-yet",
-            "invalid value \"not-yet\" for flag -v2-deprecation: invalid value \"not-yet\"",
+            "--v2-deprecation never",
+            "invalid value \"never\" for flag -v2-deprecation: invalid value \"never\"",
         ),
         (
             "--feature-gates X=true",
@@ -388,10 +387,6 @@ fn validation_errors_are_etcds_with_exit_1() {
             "--tls-min-version TLS1.3 --cipher-suites TLS_AES_128_GCM_SHA256",
             "cipher suites cannot be configured when only TLS1.3 is enabled",
         ),
-        (
-            "--discovery-fallback proxy --logger x",
-            "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",
-        ),
     ] {
         let exit = rejection(line);
         assert_eq!(exit.code, 1, "{line}");
@@ -455,7 +450,7 @@ fn validation_errors_of_the_listeners_are_fatal() {
     ] {
         let exit = rejection(line);
         assert_eq!(exit.code, 1, "{line}");
-        assert_eq!(reason(&exit), format!("fatal discovery failed: {message}"), "{line}");
+        assert_eq!(reason(&exit), format!("error discovery failed: {message}"), "{line}");
     }
 }
 
@@ -533,6 +528,7 @@ const VALUES: &[(&str, &str, &str)] = &[
     ("tls-max-version", "TLS1.3", ""),
     ("auth-token", "jwt,sign-method=RS256", ""),
     ("metrics", "extensive", ""),
+    ("v2-deprecation", "write-only-drop-data", ""),
     ("log-outputs", "stdout", ""),
     ("log-level", "debug", ""),
     ("log-format", "console", ""),
@@ -1130,4 +1126,39 @@ fn every_choice_of_the_operator_overrides_the_default_retention_of_a_package() {
         std::fs::write(&file, text).expect("written");
         assert_eq!(chosen(&[], &format!("--config-file={}", file.path().display())), expected);
     }
+}
+
+#[test]
+fn the_settings_of_older_versions_work_from_all_sources() {
+    let line = "--experimental-initial-corrupt-check --experimental-corrupt-check-time 7s \
+                --enable-v2=false --proxy=off --discovery-fallback=proxy --v2-deprecation=not-yet";
+    let variables = [
+        ("ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK", "true"),
+        ("ETCD_EXPERIMENTAL_CORRUPT_CHECK_TIME", "7s"),
+    ];
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let text = "experimental-initial-corrupt-check: yes\nproxy: 'off'\n\
+                experimental-corrupt-check-time: 7000000000";
+    std::fs::write(&file, text).expect("written");
+    let from_file = run(&format!("--config-file={}", file.path().display()));
+    for parsed in [run(line), run_in(&variables, ""), from_file] {
+        let Parsed { config, log } = parsed.expect("accepted");
+        assert!(config.feature_gates.enabled(crate::Feature::InitialCorruptCheck));
+        assert_eq!(config.corrupt_check_time, Some(Duration::from_secs(7)));
+        assert_eq!(config.v2_setting, None);
+        assert_eq!(log.iter().filter(|it| it.message.contains("older etcd")).count(), 2);
+    }
+    let both = config("--max-learners=3 --experimental-max-learners=2");
+    assert_eq!(both.max_learners, 3);
+    assert!(reason(&rejection("--enable-v2")).contains("no v2 API"));
+    let ignored_by_3_7 = run_in(&[("ETCD_ENABLE_V2", "true")], "").expect("accepted");
+    assert_eq!(ignored_by_3_7.config.v2_setting.as_deref(), Some("enable-v2"));
+}
+
+#[test]
+fn a_meaningless_negative_value_is_reported() {
+    let warns =
+        |line| run(line).expect("accepted").log.iter().any(|it| it.message.contains("negative"));
+    assert!(warns("--auto-compaction-retention=-1h") && warns("--experimental-max-learners=-1"));
+    assert!(!warns("--quota-backend-bytes=-1"));
 }

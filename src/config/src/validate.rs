@@ -34,15 +34,6 @@ impl From<String> for ValidationError {
     }
 }
 
-/// Rejects the fallback that etcd has removed.
-pub(super) fn fallback(raw: &Raw) -> Result<(), ValidationError> {
-    if raw.discovery_fallback == "proxy" {
-        let text = "v2 proxy is deprecated, and --discovery-fallback can't be configured as";
-        return Err(format!("{text} \"proxy\"").into());
-    }
-    Ok(())
-}
-
 /// Parses the settings of the log. This comes first, because these settings decide how later errors are reported.
 pub(super) fn logging(raw: &Raw) -> Result<Logging, ValidationError> {
     match raw.logger.as_str() {
