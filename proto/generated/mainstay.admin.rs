@@ -38,6 +38,12 @@ pub struct FinalizeUpgradeResponse {
     #[prost(uint32, tag = "2")]
     pub cluster_level: u32,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeFenceResponse {
+    /// The fence afterwards, if there is one.
+    #[prost(message, optional, tag = "1")]
+    pub fence: ::core::option::Option<super::internal::Fence>,
+}
 /// Generated client implementations.
 pub mod upgrade_client {
     #![allow(
@@ -144,6 +150,31 @@ pub mod upgrade_client {
                 .insert(GrpcMethod::new("mainstay.admin.Upgrade", "FinalizeUpgrade"));
             self.inner.unary(req, path, codec).await
         }
+        /// Replaces the fence if it is the expected one. With two equal values, it only reads the fence.
+        pub async fn change_fence(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::internal::FenceChange>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeFenceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.admin.Upgrade/ChangeFence",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.admin.Upgrade", "ChangeFence"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -173,6 +204,14 @@ pub mod upgrade_server {
             request: tonic::Request<super::FinalizeUpgradeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::FinalizeUpgradeResponse>,
+            tonic::Status,
+        >;
+        /// Replaces the fence if it is the expected one. With two equal values, it only reads the fence.
+        async fn change_fence(
+            &self,
+            request: tonic::Request<super::super::internal::FenceChange>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeFenceResponse>,
             tonic::Status,
         >;
     }
@@ -318,6 +357,51 @@ pub mod upgrade_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FinalizeUpgradeSvc(inner);
+                        let codec = crate::proto::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.admin.Upgrade/ChangeFence" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeFenceSvc<T: Upgrade>(pub Arc<T>);
+                    impl<
+                        T: Upgrade,
+                    > tonic::server::UnaryService<super::super::internal::FenceChange>
+                    for ChangeFenceSvc<T> {
+                        type Response = super::ChangeFenceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::internal::FenceChange>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Upgrade>::change_fence(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeFenceSvc(inner);
                         let codec = crate::proto::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -14,7 +14,7 @@ pub struct Extension {
     /// The proposer. Entries of etcd and of earlier releases have neither field.
     #[prost(oneof = "extension::Sender", tags = "3, 4")]
     pub sender: ::core::option::Option<extension::Sender>,
-    #[prost(oneof = "extension::Command", tags = "10, 11, 14, 15, 16, 17")]
+    #[prost(oneof = "extension::Command", tags = "10, 11, 14, 15, 16, 17, 18")]
     pub command: ::core::option::Option<extension::Command>,
 }
 /// Nested message and enum types in `Extension`.
@@ -43,6 +43,8 @@ pub mod extension {
         StateWanted(super::StateWanted),
         #[prost(message, tag = "17")]
         FormatLevelSet(super::FormatLevelSet),
+        #[prost(message, tag = "18")]
+        FenceChange(super::FenceChange),
     }
 }
 /// Identifies a proposal of a member, even after restarts. Without the number of the start, an entry that is
@@ -129,6 +131,27 @@ pub struct FormatLevelSet {
 pub struct StateWanted {
     #[prost(uint64, tag = "1")]
     pub member: u64,
+}
+/// Replaces the cluster's fence, if it is still the expected one. It needs format level 3.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FenceChange {
+    #[prost(message, optional, tag = "1")]
+    pub expected: ::core::option::Option<Fence>,
+    #[prost(message, optional, tag = "2")]
+    pub new: ::core::option::Option<Fence>,
+}
+/// A fenced cluster serves no keys and no leases, because it is about to be replaced by etcd.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Fence {
+    /// A random number, which tells two fences apart.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Backups are made for etcd 3.MINOR.
+    #[prost(uint32, tag = "2")]
+    pub etcd_minor: u32,
+    /// Whether an operator may have the final backup, so that etcd may have served from it.
+    #[prost(bool, tag = "3")]
+    pub is_released: bool,
 }
 /// All messages that waited for the same peer. They are written to the socket together.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -1,6 +1,6 @@
 //! Replaces the members of a running etcd cluster by Mainstay, one after the other, while clients read and write.
 //!
-//! Each step is what an operator does: ask `mainstayctl replace-etcd`, stop etcd, run `mainstayutl import`, and start Mainstay
+//! Each step is what an operator does: ask `mainstayctl replace-etcd`, stop etcd, and start Mainstay
 //! with the same flags. After the first step, the two remaining etcd members serve. After the second one, the two Mainstay
 //! members serve. Leases must survive too, with their keys, and users with their permissions.
 
@@ -27,7 +27,7 @@ const READY_LIMIT: Duration = Duration::from_secs(180);
 const LEASES: i64 = 20;
 const LEASE_SECONDS: i64 = 3_600;
 
-/// Replaces all members, beginning with the one at `first`. The two tools must be beside the server.
+/// Replaces all members, beginning with the one at `first`. `mainstayctl` must be beside the server.
 pub async fn replace(
     members: &mut Members,
     recorder: &Recorder,
@@ -37,7 +37,7 @@ pub async fn replace(
     grant(members, recorder).await.context("leases")?;
     tokio::time::sleep(BETWEEN).await;
     let order: Vec<usize> = (0..MEMBERS).map(|step| (first + step) % MEMBERS).collect();
-    let (ctl, utl) = (server.with_file_name("mainstayctl"), server.with_file_name("mainstayutl"));
+    let ctl = server.with_file_name("mainstayctl");
     for (step, place) in order.iter().copied().enumerate() {
         let name = format!("m{}", place + 1);
         guided(&ctl, members, &[&name], &format!("Replace {name} next")).await?;
@@ -47,8 +47,7 @@ pub async fn replace(
         ensure!(etcd.stop(Duration::from_secs(20)).await, "etcd {} does not stop", place + 1);
         let stopped = begun.elapsed();
         members.kill(place);
-        import(&utl, &members.plans[place].arguments).await?;
-        let imported = begun.elapsed();
+
         members.plans[place].binary = server.to_owned();
         members.restart(place)?;
         // The first member waits for the second one.
@@ -58,10 +57,9 @@ pub async fn replace(
             members.wait_for(*place, deadline, Duration::from_millis(20)).await?;
         }
         println!(
-            "{name} ({}): stopped after {:.2} s, imported after {:.2} s, {} after {:.2} s",
+            "{name} ({}): stopped after {:.2} s, {} after {:.2} s",
             if leads { "the leader" } else { "a follower" },
             stopped.as_secs_f64(),
-            imported.as_secs_f64(),
             if step == 0 { "started" } else { "all that are replaced serve" },
             begun.elapsed().as_secs_f64()
         );
@@ -94,20 +92,6 @@ async fn guided(ctl: &Path, members: &Members, names: &[&str], expected: &str) -
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-}
-
-/// Runs the import with the directories of the server's flags.
-async fn import(tool: &Path, flags: &[String]) -> Result<()> {
-    let mut command = std::process::Command::new(tool);
-    command.arg("import");
-    command.args(
-        flags
-            .iter()
-            .filter(|flag| flag.starts_with("--data-dir=") || flag.starts_with("--wal-dir=")),
-    );
-    let output = tokio::task::spawn_blocking(move || command.output()).await??;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
 }
 
 /// Grants leases, and puts a key on each.

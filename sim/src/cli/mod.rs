@@ -90,7 +90,7 @@ struct Run {
 struct Scenario {
     /// Its name.
     name: Option<String>,
-    /// The first seed of the scenario `archive`.
+    /// The first seed of the scenarios `archive` and `from-etcd`.
     #[arg(long, default_value_t = 0)]
     seed: u64,
     /// The number of its seeds.
@@ -288,6 +288,13 @@ fn play(args: &Scenario) -> bool {
     if name == "archive" {
         let run = |seed| {
             scenarios::archive::run(seed, &options).inspect_err(|failure| println!("{failure}"))
+        };
+        return (args.seed..args.seed + args.seeds).all(|seed| run(seed).is_ok());
+    }
+    if name == "from-etcd" && (args.seed, args.seeds) != (0, 1) {
+        let run = |seed| {
+            scenarios::from_etcd::replace(seed, &options)
+                .inspect_err(|failure| println!("{failure}"))
         };
         return (args.seed..args.seed + args.seeds).all(|seed| run(seed).is_ok());
     }

@@ -1,4 +1,5 @@
 //! The import of a stopped etcd member, with a power loss in every disk call. The member comes from [`Cluster`].
+//! Its operator has tried Mainstay before and gone back to etcd, so there is a stale conversion.
 //!
 //! After each power loss, this checks:
 //! - etcd's files are unchanged. At most, the whole barrier was added to them.
@@ -8,18 +9,19 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
 use std::sync::Arc;
 
 use mainstay_runtime::files::Files;
-use mainstay_store::datadir::import::import;
+use mainstay_runtime::{Disk, Memory};
+use mainstay_store::datadir::import::{self, ImportError, Options};
+use mainstay_store::datadir::takeover::{self, Progress};
 use mainstay_store::datadir::{self, DataDirPaths};
 use mainstay_store::wal::Wal;
 use mainstay_types::FormatLevel;
 
 use super::member::{Content, LOG, RecoveryResult, close, image};
 use super::{Effort, Machine, Row, Trial, fill};
-use crate::etcd::{Cluster, Stopped};
+use crate::etcd::{Cluster, Stopped, files_of_etcd};
 use crate::runtime::disk::{HostDisk, Persistence};
 use crate::runtime::rng::Rng;
 
@@ -38,6 +40,10 @@ pub(super) fn fill_row(effort: Effort) -> Row {
     let cluster = Cluster::new(SEED);
     let member = &cluster.stopped[0];
     let template = Machine::new(None);
+    let earlier = cluster.earlier.iter().find(|it| it.id == member.id).expect("it has all members");
+    cluster.write(earlier, &template.root().join("data")).expect("the directory is new");
+    start(&template.host.boot(), &paths(&template.host), false).expect("nothing crashes");
+    template.host.freeze();
     cluster.write(member, &template.root().join("data")).expect("the directory is new");
     let etcd = files_of_etcd(&template.root());
     let whole = Machine::new(Some(&template.root()));
@@ -61,13 +67,33 @@ fn paths(host: &HostDisk) -> DataDirPaths {
     DataDirPaths::new(&Files, &host.root().join("data"), None)
 }
 
+/// Does what the start of a member does with etcd's directory.
+fn start(disk: &dyn Disk, paths: &DataDirPaths, has_majority: bool) -> Result<(), ImportError> {
+    let _lock = datadir::take(disk, paths)?;
+    match takeover::progress(disk, paths)? {
+        Progress::Done => return Ok(takeover::keep_etcd_out(disk, paths)?),
+        Progress::BarrierStands => return Ok(takeover::finish(disk, paths)?),
+        Progress::Pending => {}
+    }
+    let options = Options::new(FormatLevel::NEWEST, Memory { machine: 1 << 30, limit: None });
+    let mut import = import::Import::open(disk, paths, options)?;
+    while import.result().is_none() {
+        import = import.step()?;
+    }
+    import.prepare(LOG, || 0x5eed)?;
+    if has_majority {
+        import.lock_out(|_| ())?;
+    }
+    Ok(())
+}
+
 /// Runs the import in a process of its own.
 fn run(host: &Arc<HostDisk>, call: Option<u64>) -> Result<(), String> {
     let disk = host.boot();
     if let Some(call) = call {
         host.crash_in(call);
     }
-    let done = import(&disk, &paths(host), LOG, FormatLevel::NEWEST, || 0x5eed, |_| (), &|_, _| ());
+    let done = start(&disk, &paths(host), true);
     host.freeze();
     done.map_err(|error| format!("the import fails: {error}"))
 }
@@ -81,25 +107,6 @@ fn promises(host: &Arc<HostDisk>, cluster: &Cluster, member: &Stopped) -> Result
     };
     host.freeze();
     compared
-}
-
-/// Returns the files of etcd. What is only half written has another name, and is left out.
-fn files_of_etcd(root: &Path) -> BTreeMap<String, Vec<u8>> {
-    let mut files = BTreeMap::new();
-    for dir in ["wal", "snap"] {
-        let dir = root.join("data/member").join(dir);
-        for entry in std::fs::read_dir(&dir).expect("the directory is there") {
-            let path = entry.expect("an entry").path();
-            let name =
-                path.file_name().expect("an entry has a name").to_string_lossy().into_owned();
-            // The first start renames etcd's database, and puts a directory in its place.
-            let name = name.replace("db.before-import", "db");
-            if !name.ends_with(".tmp") && path.is_file() {
-                files.insert(name, std::fs::read(&path).expect("a file can be read"));
-            }
-        }
-    }
-    files
 }
 
 /// The result of an import, as the member finds it when it starts.

@@ -34,8 +34,12 @@ struct Metadata {
 /// Writes all files of a member into its data directory.
 pub fn write(cluster: &Cluster, member: &Stopped, data_dir: &Path) -> io::Result<()> {
     let (wal, snap) = (data_dir.join("member/wal"), data_dir.join("member/snap"));
-    std::fs::create_dir_all(&wal)?;
-    std::fs::create_dir_all(&snap)?;
+    for dir in [&wal, &snap] {
+        if dir.exists() {
+            std::fs::remove_dir_all(dir)?;
+        }
+        std::fs::create_dir_all(dir)?;
+    }
     let mut log = WalWriter::new(cluster, member);
     for record in &member.records {
         log.add(record);
@@ -293,4 +297,23 @@ fn database(cluster: &Cluster, member: &Stopped) -> Vec<u8> {
     let mut bytes = writer.take();
     bytes.extend(writer.finish().expect("the rows are the same").1);
     bytes
+}
+
+/// Returns the files of etcd. What is only half written has another name, and is left out.
+pub fn files_of_etcd(root: &Path) -> BTreeMap<String, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for dir in ["wal", "snap"] {
+        let dir = root.join("data/member").join(dir);
+        for entry in std::fs::read_dir(&dir).expect("the directory is there") {
+            let path = entry.expect("an entry").path();
+            let name =
+                path.file_name().expect("an entry has a name").to_string_lossy().into_owned();
+            // The first start renames etcd's database, and puts a directory in its place.
+            let name = name.replace("db.before-import", "db");
+            if !name.ends_with(".tmp") && path.is_file() {
+                files.insert(name, std::fs::read(&path).expect("a file can be read"));
+            }
+        }
+    }
+    files
 }

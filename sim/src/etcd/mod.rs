@@ -35,6 +35,7 @@ use mainstay_store::cluster::Member;
 use mainstay_store::machine::bootstrap_entries;
 use mainstay_store::wal::Recovered;
 
+pub use self::files::files_of_etcd;
 use self::raft::{Entry, Group, Hard, Record, len, upto};
 use self::state::Request;
 pub use self::state::State;
@@ -61,6 +62,8 @@ pub struct Cluster {
     pub version: &'static str,
     /// Its members.
     pub stopped: Vec<Stopped>,
+    /// Its members at an earlier stop, after which etcd has run again.
+    pub earlier: Vec<Stopped>,
     committed: Vec<Entry>,
     leaders: BTreeMap<u64, u64>,
 }
@@ -198,12 +201,14 @@ impl Cluster {
             group.propose(Arc::new(Request::Publish(*id, name.clone())));
         }
         group.propose(Arc::new(Request::Version(version)));
-        // The import rejects a member whose cluster has no version yet.
+
         group.agree(rng);
         live(&mut group, &mut clients, rng, 60);
         administrate(&mut group, &ids, rng);
         // From here on, nobody changes the members, because the replacement begins.
         let frozen = len(&group.committed);
+        let pause = |i: usize| stop(&group, i, &names[i], frozen, &mut Rng::new(seed, &names[i]));
+        let earlier = (0..MEMBERS).map(pause).collect();
         live(&mut group, &mut clients, rng, 80);
 
         let mut order: Vec<usize> = (0..MEMBERS).collect();
@@ -217,10 +222,10 @@ impl Cluster {
             }
         }
         let Group { committed, leaders, .. } = group;
-        Self { id: cluster_id.0, version, stopped, committed, leaders }
+        Self { id: cluster_id.0, version, stopped, earlier, committed, leaders }
     }
 
-    /// Writes the files of a member into its data directory.
+    /// Writes the files of a member into its data directory, in place of its earlier ones.
     ///
     /// # Errors
     /// If the disk returns an error.

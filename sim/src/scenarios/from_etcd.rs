@@ -1,5 +1,6 @@
-//! The three members of an etcd cluster are replaced one after the other. A kill or a power loss interrupts each import, at any
-//! of its disk calls. Then somebody starts Mainstay on the half import.
+//! The three members of an etcd cluster are replaced one after the other. Before that, the operator
+//! tries each one alone, and goes back to etcd. A kill or a power loss interrupts each start, at any
+//! of its disk calls. In the end, one member gets its old directory back.
 //!
 //! etcd itself does not run. Its members stop before the scenario begins, at states that a history of Raft can have
 //! ([`crate::etcd`]). The history of the clients begins with the responses of etcd. So the usual judgement covers both
@@ -11,29 +12,27 @@ use checker::history::What;
 use checker::op::{KeyValue, LeaseTimeToLive, OPEN_END, Operation, Range, Reply};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_runtime::files::Files;
-use mainstay_store::datadir::import::import;
-use mainstay_store::datadir::{self, DataDirPaths};
+use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::wal::{Wal, WalOptions};
-use mainstay_types::FormatLevel;
 use pb::alarm_request::AlarmAction;
 
 use super::{Act, Held, Scene, calm, must, play};
-use crate::etcd::{Cluster, MEMBERS, Stopped};
+use crate::etcd::{Cluster, MEMBERS, Stopped, files_of_etcd};
 use crate::invariants::Violation;
 use crate::run::Options;
 use crate::runtime::disk::Persistence;
 use crate::runtime::rng::Rng;
 use crate::runtime::time::sleep;
 use crate::workload::number;
+use crate::world::Phase;
 use crate::world::endpoint::{Endpoint, Response};
-use crate::world::{End, Phase};
 
 /// The process number of the clients of etcd, and of the one that reads everything afterwards.
 const BEFORE: u64 = 2;
 const AFTER: u64 = 3;
 
-/// An import makes fewer disk calls than this.
-const CALLS_MAX: u64 = 150;
+/// A start with an import makes about this many disk calls.
+const CALLS_MAX: u64 = 250;
 
 /// Replaces a few clusters.
 pub(super) fn run(options: &Options) -> Held {
@@ -52,9 +51,14 @@ pub fn replace(seed: u64, options: &Options) -> Held {
         let mut rng = Rng::new(seed, "replacement");
         let names = std::mem::take(&mut scene.names);
         begin_history(scene, &cluster);
+        for member in cluster.earlier.iter().chain(&cluster.stopped) {
+            try_and_go_back(scene, &cluster, member, &mut rng).await?;
+        }
         for member in &cluster.stopped {
-            import_member(scene, &cluster, member, &mut rng).await?;
             let i = scene.at(&member.name);
+            for _ in 0..rng.below(4) {
+                interrupted_start(scene, i, &mut rng).await;
+            }
             scene.world.start(i).await;
             scene.names.push(member.name.clone());
             if scene.names.len() == 1 {
@@ -77,7 +81,15 @@ pub fn replace(seed: u64, options: &Options) -> Held {
         for name in scene.names.clone() {
             compare(scene, &cluster, &name, &mut endpoint).await?;
         }
-        Ok(())
+        // The cluster has bound this id to a directory, so the old one must not join its majority.
+        let member = rng.pick(&cluster.stopped);
+        let i = scene.at(&member.name);
+        scene.settle().await;
+        scene.world.wipe(i).await;
+        try_and_go_back(scene, &cluster, member, &mut rng).await?;
+        scene.world.wipe(i).await;
+        scene.world.start(i).await;
+        scene.all_serve(Duration::from_secs(90)).await
     })
 }
 
@@ -102,62 +114,46 @@ fn begin_history(scene: &Scene, cluster: &Cluster) {
     }
 }
 
-/// Imports a member, with interruptions.
-async fn import_member(scene: &Scene, cluster: &Cluster, member: &Stopped, rng: &mut Rng) -> Act {
+/// Starts a member, and ends it at some disk call or a little later.
+async fn interrupted_start(scene: &Scene, i: usize, rng: &mut Rng) {
+    scene.world.start(i).await;
+    scene.world.slots[i].disk.crash_in(rng.between(1, CALLS_MAX));
+    sleep(rng.duration(Duration::ZERO, Duration::from_secs(3))).await;
+    if rng.chance(300_000) {
+        scene.world.kill(i).await;
+    } else {
+        scene.world.power_loss(i, *rng.pick(&Persistence::ALL)).await;
+    }
+}
+
+/// Starts Mainstay on etcd's files while it must not take them over. They have to stay as they are,
+/// and the log that it prepares must have all of etcd's promises.
+async fn try_and_go_back(scene: &Scene, cluster: &Cluster, member: &Stopped, rng: &mut Rng) -> Act {
     let i = scene.at(&member.name);
     let disk = &scene.world.slots[i].disk;
     let data_dir = disk.root().join("data");
-    let paths = DataDirPaths::new(&Files, &data_dir, None);
     let written = cluster.write(member, &data_dir);
     must(written.is_ok(), format!("the files of etcd: {written:?}"))?;
-    let import = |call: Option<u64>| {
-        let process = disk.boot();
-        call.into_iter().for_each(|call| disk.crash_in(call));
-        let random = || scene.world.plan.seed;
-        import(
-            &process,
-            &paths,
-            WalOptions::default(),
-            FormatLevel::NEWEST,
-            random,
-            |_| (),
-            &|_, _| (),
-        )
-    };
-    for _ in 0..rng.between(1, 4) {
-        let interrupted = import(Some(rng.between(1, CALLS_MAX)));
-        if rng.chance(300_000) {
-            scene.world.kill(i).await;
-        } else {
-            scene.world.power_loss(i, *rng.pick(&Persistence::ALL)).await;
-        }
-        let is_whole = datadir::exists(&disk.boot(), &paths);
-        disk.freeze();
-        must(interrupted.is_err() || is_whole, "a finished import is lost")?;
-        if !is_whole {
-            rejects(scene, i).await?;
-        }
+    let files = files_of_etcd(disk.root());
+    interrupted_start(scene, i, rng).await;
+    let waits = rng.chance(700_000);
+    if waits {
+        scene.world.start(i).await;
+        let phase = scene.end_of(i, Duration::from_secs(5)).await;
+        must(!matches!(phase, Phase::Ended(_)), format!("{}: {phase:?}", member.name))?;
     }
-    let imported = import(None);
-    must(imported.is_ok(), format!("{} is not imported: {imported:?}", member.name))?;
     scene.world.power_loss(i, Persistence::Nothing).await;
-    let log = Wal::open(&disk.boot(), &paths.log, WalOptions::default());
+    must(files_of_etcd(disk.root()) == files, format!("etcd is locked out of {}", member.name))?;
+    if !waits {
+        return Ok(());
+    }
+    let prepared = DataDirPaths::new(&Files, &data_dir, None).log.join("takeover");
+    let log = Wal::open(&disk.boot(), &prepared, WalOptions::default());
     disk.freeze();
     let (_, found) = log.map_err(|error| Violation::new("scenario", error.to_string()))?;
     member
         .compare(cluster, &found)
         .map_err(|text| Violation::new("import-keeps-promises", format!("{}: {text}", member.name)))
-}
-
-/// Mainstay does not start on the data of etcd.
-async fn rejects(scene: &Scene, i: usize) -> Act {
-    scene.world.start(i).await;
-    let end = scene.end_of(i, Duration::from_secs(10)).await;
-    let rejected =
-        matches!(&end, Phase::Ended(End::Rejected(text)) if text.contains("of an etcd member"));
-    must(rejected, format!("a start on a half import: {end:?}"))?;
-    scene.world.kill(i).await;
-    Ok(())
 }
 
 /// An operator takes back the alarms of etcd. A member that has space again may have done it already.

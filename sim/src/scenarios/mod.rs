@@ -8,6 +8,7 @@ mod changed_password;
 mod changing_lease;
 mod consistent_list;
 mod disks;
+mod fence;
 pub mod from_etcd;
 mod hanging_log;
 mod lagging_authority;
@@ -107,6 +108,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("locks", locks::run),
     ("replaced-while-one-lags", membership::replaced::run),
     ("from-etcd", from_etcd::run),
+    ("fence", fence::run),
     ("upgrade", upgrade::run),
     ("lost-writes", lost_writes::run),
     ("disk-full-of-free-pages", disks::full_disk::free_pages),

@@ -39,7 +39,9 @@ pub async fn propose_internal_ops(handle: LocalMember, mut rng: Rng) {
         // the operation. With authentication, only users may ask for leases.
         let shut = matches!(
             rejection,
-            Some(Rejection::NoSpace | Rejection::Corrupt | Rejection::UserEmpty)
+            Some(
+                Rejection::NoSpace | Rejection::Corrupt | Rejection::Fenced | Rejection::UserEmpty
+            )
         );
         assert!(shut || rejection == *due, "{op:?} came to {rejection:?}, not {due:?}");
     }

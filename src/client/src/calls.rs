@@ -5,7 +5,8 @@ use std::time::Duration;
 use mainstay_net::Channel;
 use mainstay_proto::admin::upgrade_client::UpgradeClient;
 use mainstay_proto::admin::{
-    FinalizeUpgradeRequest, FinalizeUpgradeResponse, UpgradeStatusRequest, UpgradeStatusResponse,
+    ChangeFenceResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, UpgradeStatusRequest,
+    UpgradeStatusResponse,
 };
 use mainstay_proto::etcdserverpb::auth_client::AuthClient;
 use mainstay_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -15,8 +16,7 @@ use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use mainstay_proto::etcdserverpb::*;
 use mainstay_proto::health::health_client::HealthClient;
 use mainstay_proto::health::{HealthCheckRequest, HealthCheckResponse};
-use mainstay_proto::internal::peer_client::PeerClient;
-use mainstay_proto::internal::{DescribeRequest, DescribeResponse};
+use mainstay_proto::internal::FenceChange;
 use prost::Message;
 use tonic::codegen::tokio_stream::StreamExt;
 use tonic::{Request, Status};
@@ -91,6 +91,8 @@ calls! {
     upgrade_status = UpgradeClient(UpgradeStatusRequest) -> UpgradeStatusResponse, Reads;
     /// Raises the format level of the cluster. A repetition does no harm.
     finalize_upgrade = UpgradeClient(FinalizeUpgradeRequest) -> FinalizeUpgradeResponse, Reads;
+    /// Replaces the fence if it is the expected one. Repeating that does no harm.
+    change_fence = UpgradeClient(FenceChange) -> ChangeFenceResponse, Reads;
     /// Reads, raises or clears alarms.
     alarm = MaintenanceClient(AlarmRequest) -> AlarmResponse, Writes;
     /// Switches authentication on.
@@ -129,8 +131,6 @@ calls! {
     move_leader = MaintenanceClient(MoveLeaderRequest) -> MoveLeaderResponse, Writes;
     /// Asks whether the server knows a service.
     check = HealthClient(HealthCheckRequest) -> HealthCheckResponse, Reads;
-    /// Asks a member of Mainstay about its cluster, at one of its peer URLs.
-    describe = PeerClient(DescribeRequest) -> DescribeResponse, Reads;
 }
 
 impl Client {

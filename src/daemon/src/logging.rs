@@ -158,9 +158,12 @@ pub fn install(sink: Arc<Sink>) -> Installed {
 }
 
 /// Logs why the process must end.
+///
+/// NB: The level is `error`. Bitnami's start script deletes the data directory after any `fatal`
+/// line, and Mainstay also stops to protect data that exists nowhere else.
 pub fn fatal(message: &str, error: &str) {
     if let Some(sink) = INSTALLED.get() {
-        sink.print(&LogLine::new(LogLevel::Fatal, message, vec![("error", error.into())]));
+        sink.print(&LogLine::new(LogLevel::Error, message, vec![("error", error.into())]));
     }
 }
 

@@ -86,7 +86,7 @@ fn version() -> String {
 }
 
 fn main() -> ExitCode {
-    let (args, env) = match given() {
+    let (mut args, env) = match given() {
         Ok(given) => given,
         Err(error) => {
             eprintln!("{error}");
@@ -95,6 +95,10 @@ fn main() -> ExitCode {
     };
     if args.get(1).is_some_and(|arg| arg == "gateway") {
         return gateway(&args);
+    }
+    let only_checks = args.get(1).is_some_and(|arg| arg == "check-config");
+    if only_checks {
+        args.remove(1);
     }
     let parsed = match config::parse(&args, &env) {
         Ok(parsed) => parsed,
@@ -109,6 +113,9 @@ fn main() -> ExitCode {
             return ExitCode::from(exit.code);
         }
     };
+    if only_checks {
+        return check_config(parsed);
+    }
     let config = parsed.config;
     // The log starts threads.
     let gives_back = memory::leave_to_worker();
@@ -152,6 +159,23 @@ fn main() -> ExitCode {
         End::Signal(name) => die_of(name),
         End::Restart => {
             eprintln!("start the server again for its repair: {}", repair::start_again());
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Runs `mainstay check-config`. It prints the warnings of a start, and the error if there is one.
+fn check_config(config::Parsed { config, log }: config::Parsed) -> ExitCode {
+    for line in log.iter().filter(|line| line.level >= LogLevel::Warn) {
+        eprintln!("{}", line.render(LogFormat::Console, &logging::timestamp()));
+    }
+    let checked = Tokio::start(Settings::default(), |runtime| async move {
+        mainstay_server::check_config(&config, &runtime).map_err(|error| error.to_string())
+    });
+    match checked.unwrap_or_else(|error| Err(error.to_string())) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("Error: {error}");
             ExitCode::FAILURE
         }
     }

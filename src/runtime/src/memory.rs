@@ -18,7 +18,16 @@ impl Memory {
     /// Asks the kernel.
     #[must_use]
     pub fn of_this_process() -> Self {
-        Self::read(&|path| std::fs::read_to_string(path).ok())
+        Self::of_process(Path::new("/proc/self"))
+    }
+
+    /// Asks the kernel about the process with this directory in `/proc`.
+    #[must_use]
+    pub fn of_process(dir: &Path) -> Self {
+        let groups = dir.join("cgroup");
+        Self::read(&|path| {
+            std::fs::read_to_string(if path.ends_with("self/cgroup") { &groups } else { path }).ok()
+        })
     }
 
     /// Returns the limit, or else the machine's memory.

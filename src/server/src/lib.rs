@@ -80,4 +80,4 @@ pub use api::convert;
 pub use common::{ServeError, StopReason};
 pub use frontend::LocalMember;
 pub use http::gateway::plain::Translator;
-pub use start::{Server, StartError, start};
+pub use start::{Server, StartError, check_config, start};

@@ -19,6 +19,7 @@ pub(crate) mod failure;
 pub(crate) mod globals;
 mod kubernetes;
 mod lines;
+pub(crate) mod owner;
 pub(crate) mod printer;
 mod probe;
 mod prompt;
@@ -148,15 +149,7 @@ impl Shell {
     /// Makes a client for these endpoints.
     fn client_of(&self, endpoints: Vec<String>) -> Outcome<Client> {
         let credentials = self.credentials()?;
-        self.client_with(endpoints, credentials)
-    }
 
-    /// Makes a client for the peer URLs of a member. Nobody can authenticate there.
-    fn peer_client(&self, urls: Vec<String>) -> Outcome<Client> {
-        self.client_with(urls, Credentials::None)
-    }
-
-    fn client_with(&self, endpoints: Vec<String>, credentials: Credentials) -> Outcome<Client> {
         let it = &self.globals;
         let security = Security {
             cert: it.cert.clone(),

@@ -101,9 +101,14 @@ impl Seen {
         Repair::of(self.scrape()?)
     }
 
-    /// Tells whether the member serves no clients because of its repair.
+    /// Returns `converting`, `waiting` or `joining` for a member that replaces etcd.
+    pub fn import_stage(&self) -> Option<&str> {
+        import_stage(self.scrape()?)
+    }
+
+    /// Tells whether the member serves no clients because of its repair or its import.
     pub fn is_away_for_repair(&self) -> bool {
-        self.status.is_err() && self.repair().is_some()
+        self.status.is_err() && (self.repair().is_some() || self.import_stage().is_some())
     }
 
     /// Returns the member's stats since the oldest of these probes that has reached the same process.
@@ -292,7 +297,12 @@ impl<'s> Prober<'s> {
         };
         for seen in &mut members {
             seen.metrics = readings.remove(&seen.id()).or(seen.metrics.take());
-            if seen.runs_without_leader()
+            if let Some(stage) = seen.import_stage().map(units::printable) {
+                seen.status = Err(Silence {
+                    reason: format!("it replaces etcd, and is {stage}"),
+                    is_denied: false,
+                });
+            } else if seen.runs_without_leader()
                 && let Err(silence) = &mut seen.status
             {
                 *silence =
@@ -390,10 +400,15 @@ impl<'s> Prober<'s> {
         };
         let metrics =
             tried.filter(|_| status.is_err()).and_then(|it| it.metrics.clone()).filter(|it| {
-                it.scrape.value("etcd_server_id").is_none() && Repair::of(&it.scrape).is_some()
+                it.scrape.value("etcd_server_id").is_none()
+                    && (Repair::of(&it.scrape).is_some() || import_stage(&it.scrape).is_some())
             });
         Seen { member: member.clone(), endpoint, status, metrics }
     }
+}
+
+fn import_stage(metrics: &Scrape) -> Option<&str> {
+    metrics.label("mainstay_import_info", None, "stage")
 }
 
 /// Lets an endpoint stand for a member.

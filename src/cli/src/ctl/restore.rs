@@ -7,6 +7,7 @@ use clap::{ArgMatches, Command};
 use mainstay_config::{self as config, Config, LogFormat, LogLevel, LogLine, Url, spaced, texts};
 use mainstay_runtime::{Disk, Runtime, timestamp};
 use mainstay_store::cluster::identity::bootstrap_member_id;
+use mainstay_store::datadir::import::Import;
 use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember};
 use mainstay_store::etcdfile::Image;
 use mainstay_store::machine::backup::{RestoreError, RestoreOptions, Restored, restore};
@@ -17,6 +18,7 @@ use serde_json::Value;
 
 use super::cli::{Args, integer, switch, text};
 use super::failure::{Failure, Outcome, failed};
+use super::owner::KeepOwner;
 use super::text::quote;
 use super::unfinished::{Removals, Unfinished};
 
@@ -121,6 +123,7 @@ impl Restore {
         };
         log(runtime, LogLevel::Info, "restoring snapshot", &facts(Value::Null));
         check_hash(image, skips_hash)?;
+        let _owner = KeepOwner::of(&paths);
         occupy(runtime, &paths, &data_dir, wal_dir.as_deref(), &mut unfinished.hold())?;
         let options = RestoreOptions { bump_revision, level: member.level };
         let (revision, alarms) =
@@ -277,6 +280,21 @@ fn make(
     let log = WalOptions::default();
     datadir::restore(&*runtime.disk(), paths, member, log, random, crash_point, fill)?;
     Ok(told)
+}
+
+/// Runs all steps of an import, and reports the progress every second.
+pub(crate) fn convert(runtime: &Runtime, mut import: Import) -> Outcome<Import> {
+    let mut reported = runtime.now();
+    while import.result().is_none() {
+        import = import.step().map_err(failed)?;
+        if (runtime.now() - reported).as_secs() > 0 {
+            reported = runtime.now();
+            let done = import.pass().converted_bytes + import.pass().reused_bytes;
+            let fields = serde_json::json!({ "bytes": done, "file-bytes": import.source_bytes() });
+            log(runtime, LogLevel::Info, "converting", &fields);
+        }
+    }
+    Ok(import)
 }
 
 /// Prints a log line on standard error, with etcdutl's columns. `fields` is a JSON object.

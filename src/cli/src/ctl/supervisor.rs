@@ -15,7 +15,7 @@ use super::cli::{Args, text};
 const MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
 
 /// The place of the manifest while the pod must not run.
-pub(super) const PARKED: &str = "/etc/kubernetes/etcd.yaml";
+const PARKED: &str = "/etc/kubernetes/etcd.yaml";
 
 /// How long a member may take to say whether it has a key.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -195,7 +195,7 @@ impl Supervisor {
 }
 
 /// Returns the commands that stop the static pod and wait for that. A member closes its peer port last.
-pub(super) fn stop_pod() -> [String; 2] {
+fn stop_pod() -> [String; 2] {
     [
         format!("mv {MANIFEST} {PARKED}"),
         "while ss -Hltn sport = 2380 | grep -q .; do sleep 0.1; done".to_owned(),
@@ -203,6 +203,6 @@ pub(super) fn stop_pod() -> [String; 2] {
 }
 
 /// Returns the command that starts the static pod again.
-pub(super) fn start_pod() -> String {
+fn start_pod() -> String {
     format!("mv {PARKED} {MANIFEST}")
 }

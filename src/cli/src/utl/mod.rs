@@ -4,7 +4,7 @@
 //! - `snapshot restore FILE` creates the data directory of a new cluster's member. Backups of etcd work as well,
 //!   because both servers use the same format. FILE can also be a data directory that does not start, whose data is then
 //!   salvaged.
-//! - `import --data-dir DIR` takes over the data directory of a stopped etcd member, which Mainstay then continues.
+//! - `import --data-dir DIR` converts the data of a stopped etcd member before the server's start.
 //! - `hashkv PATH` computes the hash of the keys in a data directory, a backup or a database of etcd. `endpoint hashkv`
 //!   returns the same number for the same revision.
 //! - `defrag` shrinks the store of a stopped member. `mainstayctl defrag` does it while the member serves.
@@ -32,11 +32,13 @@ use std::path::Path;
 use clap::{ArgMatches, ColorChoice, Command};
 use mainstay_config::ETCD_VERSION;
 use mainstay_runtime::{Disk, Runtime};
+use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::storage::{Storage, StorageOptions, generations};
 
 use crate::ctl::cli::{self, Args, duration, text};
 use crate::ctl::completion;
 use crate::ctl::failure::{Failure, Outcome, exit, failed};
+use crate::ctl::owner::KeepOwner;
 use crate::ctl::printer::{Format, Printable, Style, render};
 use crate::ctl::restore::log;
 
@@ -151,7 +153,9 @@ fn member_store(disk: &dyn Disk, dir: &Path) -> Outcome<Storage> {
         _ => failed(format!("{}: {error}", member.join("lock").display())),
     })?;
     let current = generations::current(disk, &stores).map_err(failed)?;
-    let options = StorageOptions { keep: Some(Box::new(lock)), ..StorageOptions::default() };
+    let owner = KeepOwner::of(&DataDirPaths::new(disk, dir, None));
+    let options =
+        StorageOptions { keep: Some(Box::new((owner, lock))), ..StorageOptions::default() };
     Storage::open(&current, options).map_err(failed)
 }
 

@@ -9,6 +9,7 @@ use mainstay_store::datadir::rebuild::request;
 
 use super::failed;
 use crate::ctl::failure::{Failure, Outcome};
+use crate::ctl::owner::KeepOwner;
 
 pub(super) fn definition() -> Command {
     let paths =
@@ -30,7 +31,9 @@ pub(super) fn run(disk: &dyn Disk, matches: &ArgMatches) -> Outcome<Vec<u8>> {
     let [data_dir] = paths.as_slice() else {
         return Err(Failure::bad_args("rebuild command needs 1 argument: a data directory"));
     };
-    request(disk, &DataDirPaths::new(disk, data_dir, None)).map_err(failed)?;
+    let paths = DataDirPaths::new(disk, data_dir, None);
+    let _owner = KeepOwner::of(&paths);
+    request(disk, &paths).map_err(failed)?;
     let text = format!(
         "The member in {} copies the state of another member at its next start. Restart it now.\n",
         data_dir.display()

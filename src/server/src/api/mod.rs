@@ -103,6 +103,7 @@ pub const METHODS: &[(&str, &str, Streams)] = &[
     ("v3electionpb.Election", "Resign", Streams::Unary),
     ("mainstay.admin.Upgrade", "UpgradeStatus", Streams::Unary),
     ("mainstay.admin.Upgrade", "FinalizeUpgrade", Streams::Unary),
+    ("mainstay.admin.Upgrade", "ChangeFence", Streams::Unary),
     ("grpc.health.v1.Health", "Check", Streams::Unary),
     ("grpc.health.v1.Health", "Watch", Streams::Server),
 ];

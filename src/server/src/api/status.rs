@@ -27,7 +27,7 @@ pub fn status(error: &ServeError) -> Status {
         ServeError::NoBackup(why) => {
             return Status::failed_precondition(format!("mainstay: {why}"));
         }
-        ServeError::NotUpgraded(..) => {
+        ServeError::NotUpgraded(..) | ServeError::NotFinalized => {
             return Status::failed_precondition(format!("mainstay: {error}"));
         }
         ServeError::NotDefragmented(why) => return Status::unknown(format!("mainstay: {why}")),
@@ -109,6 +109,9 @@ pub fn status(error: &ServeError) -> Status {
     Status::new(code, text)
 }
 
+/// The error message of a fenced cluster.
+pub const FENCED: &str = "mainstay: the cluster is fenced; see mainstayctl return-to-etcd";
+
 const LEARNER_NOT_READY: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
 
@@ -139,6 +142,7 @@ pub fn rejected(rejection: &Rejection) -> Status {
         Rejection::InvalidSort => (InvalidArgument, "etcdserver: invalid sort option"),
         Rejection::NoSpace => (ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
         Rejection::Corrupt => (DataLoss, "etcdserver: corrupt cluster"),
+        Rejection::Fenced => (Unavailable, FENCED),
         Rejection::Damaged => (DataLoss, "etcdserver: corrupt cluster"),
         Rejection::PermissionDenied => (PermissionDenied, "etcdserver: permission denied"),
         Rejection::UserEmpty => (InvalidArgument, "etcdserver: user name is empty"),

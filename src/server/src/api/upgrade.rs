@@ -1,7 +1,8 @@
-//! `mainstay.admin.Upgrade`: the format levels of the members, and the end of an upgrade.
+//! `mainstay.admin.Upgrade`: the format levels of the members, the end of an upgrade, and fences.
 
 use mainstay_proto::admin as pb;
 use mainstay_proto::admin::upgrade_server::Upgrade;
+use mainstay_store::command::FenceChange;
 use tonic::{Request, Response, Status};
 
 use super::{Api, ServedBy, fail};
@@ -17,6 +18,15 @@ impl Upgrade for Api {
         let status = self.handle.upgrade_status(&caller).await.map_err(fail)?;
         let members = status.members.into_iter().map(to_wire).collect();
         Ok(Response::new(pb::UpgradeStatusResponse { cluster_level: status.level.get(), members }))
+    }
+
+    async fn change_fence(
+        &self,
+        request: Request<FenceChange>,
+    ) -> Result<Response<pb::ChangeFenceResponse>, Status> {
+        let caller = self.admit(&request, ServedBy::Voter).await?;
+        let fence = self.admin(&caller)?.change_fence(request.into_inner()).await.map_err(fail)?;
+        Ok(Response::new(pb::ChangeFenceResponse { fence }))
     }
 
     async fn finalize_upgrade(

@@ -86,7 +86,7 @@ impl Watch for Api {
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
-        self.handle.check_not_corrupt().map_err(fail)?;
+        self.handle.check_serves_keys().map_err(fail)?;
         let wants_leader = wants_leader(&request);
         let (responses, stream) = mpsc::channel(RESPONSES_MAX);
         let due = Arc::new(Notify::new());
@@ -327,7 +327,7 @@ impl Session {
         if self.api.handle.is_ending() {
             Err(ServeError::Stopped)
         } else {
-            self.api.handle.check_not_corrupt()
+            self.api.handle.check_serves_keys()
         }
     }
 

@@ -109,6 +109,9 @@ pub enum ServeError {
         "the cluster cannot be raised to format level {0}: {1}. Upgrade, start or remove such members, and try again"
     )]
     NotUpgraded(FormatLevel, String),
+    /// The request needs a higher format level.
+    #[error("the cluster has an older format level; run `mainstayctl upgrade finalize` first")]
+    NotFinalized,
     /// The downgrade must not start.
     #[error("{0}")]
     DowngradeError(DowngradeError),

@@ -16,7 +16,7 @@ pub use authentication::Credentials;
 pub(crate) use authentication::{Authentication, TokenKind};
 pub use disk_space::{DiskSpace, Shares};
 pub use error::ServeError;
-pub(crate) use repairs::Repairs;
+pub(crate) use repairs::{ImportStage, Repairs};
 pub use status::NodeStatus;
 
 /// How to replace a member that must not vote again.

@@ -40,6 +40,18 @@ struct State {
     record: Record,
     progress: Option<Progress>,
     callers: BTreeSet<String>,
+    import: Option<ImportStage>,
+}
+
+/// How far a member has come that replaces etcd and does not serve yet.
+#[derive(Clone, Debug)]
+pub(crate) enum ImportStage {
+    /// It converts etcd's data.
+    Converting,
+    /// It waits for a majority. The string tells its peers who it is.
+    Waiting(String),
+    /// It has locked etcd out, and may still need the state of another member.
+    Joining,
 }
 
 /// A repair that runs or waits.
@@ -122,6 +134,14 @@ impl Repairs {
 
     pub(crate) fn progress(&self) -> Option<Progress> {
         self.state().progress.clone()
+    }
+
+    pub(crate) fn import(&self) -> Option<ImportStage> {
+        self.state().import.clone()
+    }
+
+    pub(crate) fn show_import(&self, stage: ImportStage) {
+        self.state().import = Some(stage);
     }
 
     /// Shows that a repair runs, or with `None`, that none does.

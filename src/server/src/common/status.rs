@@ -27,6 +27,8 @@ pub struct NodeStatus {
     pub leader_changes: u64,
     /// Whether the alarm CORRUPT names this member. Then it neither serves reads nor leads.
     pub is_corrupt: bool,
+    /// Whether the cluster is fenced for its return to etcd.
+    pub is_fenced: bool,
     /// Whether entries wait for a quorum or for this member's WAL, and none has become durable for
     /// as long as a request may wait. Reads still work then, because heartbeats need no disk.
     pub(crate) is_stalled: bool,
@@ -52,6 +54,7 @@ impl NodeStatus {
             applied,
             leader_changes: 0,
             is_corrupt: false,
+            is_fenced: false,
             is_stalled: false,
             barrier_is_open: false,
             is_draining: false,

@@ -19,11 +19,13 @@
 //!   can commit entries with its acknowledgements, and writes do not wait for the transfer.
 //! - It serves no clients, because it cannot apply the entry that publishes it.
 //! - The first offer in the log counts. A leader that has not seen one makes one, so there can be several.
-//! - Every imported state knows from which member of etcd it comes. A member that is far behind may get it from a leader
-//!   that is imported itself. The copy is then as good as the original if the offer names the original.
-//! - If a waiting member becomes the leader, it passes leadership on to the member with the state. If that member is
-//!   down, the cluster waits for it. If it is lost for ever before another member has its state, `--force-new-cluster`
-//!   on a waiting member continues with the state of that one and the complete log.
+//! - A member that left etcd early lacks entries that no log has any more. An imported leader sends
+//!   it a *placeholder*: a snapshot without keys, which names the member that has them. So the
+//!   first write does not wait for a copy of the store. A placeholder is never chosen. The majority
+//!   of etcd that committed its position keeps its keys, because those members need no snapshot.
+//! - If a waiting member becomes the leader, it passes leadership on to the member with the state.
+//!   If that member is down, the cluster waits for it. If it is lost for ever, a waiting member
+//!   without a placeholder can continue with `--force-new-cluster`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -31,6 +33,7 @@ use std::time::Duration;
 use mainstay_raft::{Entry, Node, Payload, Role};
 use mainstay_runtime::Instant;
 use mainstay_store::command::{Command, Op};
+use mainstay_store::machine::Machine;
 use mainstay_types::{Index, NodeId};
 use tracing::info;
 
@@ -45,6 +48,7 @@ const RETRY: Duration = Duration::from_secs(2);
 pub(super) struct Imported {
     /// The member of etcd that the machine's state comes from.
     origin: NodeId,
+    is_placeholder: bool,
     /// The committed entries that the machine has not applied.
     parked: VecDeque<Entry>,
     /// The member whose state the cluster uses, once the log names it.
@@ -76,8 +80,10 @@ fn offer(entry: &Entry) -> Option<NodeId> {
 }
 
 impl Imported {
-    pub(super) fn new(origin: NodeId) -> Self {
-        Self { origin, ..Self::default() }
+    /// Returns `None` unless the state of the machine is imported.
+    pub(super) fn of(machine: &Machine) -> Option<Self> {
+        let (origin, is_placeholder) = (machine.imported_from()?, machine.is_placeholder());
+        Some(Self { origin, is_placeholder, ..Self::default() })
     }
 
     /// Keeps committed entries until the machine may apply them.
@@ -92,7 +98,7 @@ impl Imported {
                     "the cluster continues with the state of this member"
                 );
                 self.chosen = Some(member);
-                self.is_settled = member == self.origin;
+                self.is_settled = member == self.origin && !self.is_placeholder;
             }
             self.parked.push_back(entry);
         }
@@ -158,12 +164,14 @@ impl Imported {
     }
 
     /// Continues after the machine got the state of the chosen member, which ends at `at`.
-    pub(super) fn state_replaced(&mut self, at: Index, origin: Option<NodeId>) {
+    pub(super) fn state_replaced(&mut self, at: Index, machine: &Machine) {
         assert!(self.is_switching, "the state was replaced without a reason");
         let old = self.parked.partition_point(|entry| entry.index <= at);
         drop(self.parked.drain(..old));
         self.is_switching = false;
-        self.is_settled = origin.is_none() || origin == self.chosen;
+        let origin = machine.imported_from();
+        self.is_placeholder = machine.is_placeholder();
+        self.is_settled = !self.is_placeholder && (origin.is_none() || origin == self.chosen);
         self.origin = origin.unwrap_or(self.origin);
     }
 

@@ -54,6 +54,8 @@ struct Ahead {
     order: VecDeque<(Index, LeaseId)>,
     /// The last entry that may change whether a lease can be ended: the alarm CORRUPT, or a change of permissions.
     rules: Index,
+    /// The last entry that may fence the cluster, until it is applied.
+    fence: Option<Index>,
 }
 
 impl Ahead {
@@ -106,7 +108,7 @@ impl LeaderLeases {
         self.reject_all(&ServeError::NotPrimaryLessor);
     }
 
-    /// Starts the clock once an entry of the leader's own term is applied.
+    /// Starts the clock once an entry of the leader's own term is applied. A fence stops it.
     pub(crate) fn lead_if_first(
         &mut self,
         reader: &Reader,
@@ -115,7 +117,9 @@ impl LeaderLeases {
         now: Instant,
     ) {
         let term = node.term();
-        if let Some(last) = applied.last().filter(|last| last.term == term)
+        if reader.is_fenced() {
+            self.follow();
+        } else if let Some(last) = applied.last().filter(|last| last.term == term)
             && self.clock.leads() != Some(term)
         {
             reader.with_leases(|leases| self.clock.lead(term, now.0, leases));
@@ -153,7 +157,9 @@ impl LeaderLeases {
         applied: Index,
         now: Instant,
     ) {
-        let may_end = self.ahead.rules <= applied && !reader.has_alarm(alarms::CORRUPT);
+        let may_end = self.ahead.rules <= applied
+            && self.ahead.fence.is_none()
+            && !reader.has_alarm(alarms::CORRUPT);
         match command.op {
             // The grant of a lease that exists has no effect, so it must not delay the renewals of its owner.
             Op::LeaseGrant { id, .. }
@@ -185,6 +191,7 @@ impl LeaderLeases {
                     self.ask_again(lease.id, now);
                 }
             }
+            Op::FenceChange(_) => self.ahead.fence = Some(entry.index),
             Op::Auth(AuthOp::Authenticate { .. }) => {}
             Op::Auth(_) | Op::Alarm { alarm: alarms::CORRUPT, .. } => {
                 self.ahead.rules = entry.index
@@ -196,6 +203,7 @@ impl LeaderLeases {
     /// Updates the clock with the changes of the entries up to `applied`.
     pub(crate) fn applied(&mut self, changes: &[lease::Change], applied: Index, now: Instant) {
         changes.iter().for_each(|change| self.clock.on(change, now.0));
+        self.ahead.fence.take_if(|index| *index <= applied);
         while let Some(&(index, id)) =
             self.ahead.order.front().filter(|(index, _)| *index <= applied)
         {
@@ -217,6 +225,8 @@ impl LeaderLeases {
     /// Renews a lease for a request that has `arrived` at this member, or lets the caller wait.
     pub(crate) fn renew(&mut self, id: LeaseId, arrived: Instant, now: Instant, reply: RenewReply) {
         let renewal = match self.ahead.leases.get(&id) {
+            // Another member may already be sending the final backup. The caller asks again.
+            _ if self.ahead.fence.is_some() => Renewal::NotLeader,
             None => self.clock.renew(id, arrived.0, now.0),
             Some((_, true)) => Renewal::Gone,
             Some((_, false)) => {

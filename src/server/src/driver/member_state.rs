@@ -17,7 +17,7 @@ use mainstay_store::cluster::Membership;
 use mainstay_store::datadir::repair::Finding;
 use mainstay_store::machine::Reader;
 use mainstay_types::{Index, LogPosition, NodeId, Term};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use super::Settings;
 use super::membership_logging::log_changes;
@@ -108,6 +108,9 @@ impl MemberState {
     /// Logs the changes of the members.
     pub(super) fn members_changed(&mut self, members: &Arc<Membership>) {
         log_changes(&self.members, members, self.own);
+        if self.members.fence() != members.fence() {
+            warn!(fence = ?members.fence(), "the fence for the return to etcd has changed");
+        }
         // Applied entries alone wake nobody, and a task waits for the format level.
         self.status.send_if_modified(|_| self.members.level() != members.level());
         self.members = members.clone();
@@ -193,7 +196,11 @@ impl MemberState {
         self.status.send_if_modified(|published| {
             published.is_stalled = self.is_stall_long && self.log_stall.ticks(written(node)) > 0;
             let was_corrupt = std::mem::replace(&mut published.is_corrupt, self.is_corrupt);
-            published.update(node, applied, self.own) | (was_corrupt != self.is_corrupt)
+            let is_fenced = self.members.fence().is_some();
+            let was_fenced = std::mem::replace(&mut published.is_fenced, is_fenced);
+            published.update(node, applied, self.own)
+                | (was_fenced != is_fenced)
+                | (was_corrupt != self.is_corrupt)
         });
     }
 

@@ -211,7 +211,7 @@ impl Driver {
             ),
             snapshots: Snapshots::new(runtime, stores, reading, events.clone(), metrics.clone()),
             consensus: Consensus::new(node, wal, transport, metrics, memory),
-            imported: machine.imported_from().map(Imported::new),
+            imported: Imported::of(&machine),
             transfers: Transfers::default(),
             handover: Handover::new(settings.election_ticks, events.clone()),
             member: MemberState::new(settings.id, &machine.reader(), status),
@@ -949,13 +949,13 @@ Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
         self.pending_requests.snapshot_installed();
         self.snapshots.remove(old);
         self.applier.restore_watchers();
-        let origin = self.applier.machine().imported_from();
+
         if keeps_log {
             let at = meta.position.index;
             self.settings.metrics.snapshot_install.set(0);
             self.consensus.state_replaced(meta);
             if let Some(imported) = &mut self.imported {
-                imported.state_replaced(at, origin);
+                imported.state_replaced(at, self.applier.machine());
             }
             info!(index = at.0, "took over the state of the cluster");
             self.pending_requests.open_reads(at);
@@ -964,7 +964,7 @@ Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
             return;
         }
         // The parked entries are part of the snapshot. If its state is imported, the log after it contains the offer.
-        let before = std::mem::replace(&mut self.imported, origin.map(Imported::new));
+        let before = std::mem::replace(&mut self.imported, Imported::of(self.applier.machine()));
         if let Some(useless) = before.and_then(Imported::into_arrived) {
             self.snapshots.remove(useless.storage);
         }
@@ -1037,8 +1037,10 @@ Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
         let node = self.consensus.node();
         let replaces_log =
             node.wants_snapshot(state.meta.position) || node.status().installing.is_some();
+        // A leader may send its placeholder twice.
+        let is_newer = state.meta.position.index > self.applier.applied().index;
         match &mut self.imported {
-            Some(imported) if imported.needs_state() && !replaces_log => {
+            Some(imported) if imported.needs_state() && is_newer && !replaces_log => {
                 if let Some(older) = imported.keep_state(state) {
                     self.snapshots.remove(older.storage);
                 }

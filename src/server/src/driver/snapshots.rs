@@ -30,6 +30,7 @@ use std::time::Duration;
 use mainstay_metrics::{Metrics, Transfer};
 use mainstay_raft::{Envelope, Message, SnapshotMeta, SnapshotRequest};
 use mainstay_runtime::{Disk, Executor, LogLimit, Runtime, Worker, buggify};
+use mainstay_store::cluster::level;
 use mainstay_store::machine::snapshot::{Chunk, Decoded, ReceiveError, Receiver, Sender};
 use mainstay_store::storage::{Storage, StorageOptions, generations};
 use mainstay_types::{ClusterId, Index, NodeId};
@@ -133,7 +134,12 @@ impl Snapshots {
             self.sent(to, false, Index(0), consensus);
             return;
         }
-        let sender = Sender::new(applier.machine());
+        let machine = applier.machine();
+        let has_placeholders = machine.reader().members().level() >= level::SELF_HEALING;
+        let sender = match machine.imported_from() {
+            Some(_) if has_placeholders => Sender::placeholder(machine),
+            _ => Sender::new(machine),
+        };
         let header = sender.header();
         let at = header.position.index;
         consensus.keep_entries_for(to, at);

@@ -8,7 +8,7 @@
 
 use mainstay_store::auth::{Auth, Principal};
 use mainstay_store::cluster::{self, Change, DowngradeError, Member, Membership, Version};
-use mainstay_store::command::{Op, Rejection};
+use mainstay_store::command::{Fence, FenceChange, Op, Rejection};
 use mainstay_store::machine::backup::FullHash;
 use mainstay_store::mvcc::HashKv;
 use mainstay_types::{FormatLevel, NodeId, Origin};
@@ -195,6 +195,21 @@ impl<'a> Admin<'a> {
             self.handle.propose(self.caller, Op::FormatLevelSet { level }).await?;
         }
         Ok((status.level, level))
+    }
+
+    /// Replaces the cluster's fence if it is the expected one. Returns the fence afterwards.
+    ///
+    /// # Errors
+    /// When the cluster's format level has no fences, or no leader responds in time.
+    pub async fn change_fence(&self, change: FenceChange) -> Result<Option<Fence>, ServeError> {
+        self.handle.auth(self.caller, Auth::permits_admin).await?;
+        if change.new != change.expected {
+            if self.local.reader().members().level() < cluster::level::SELF_HEALING {
+                return Err(ServeError::NotFinalized);
+            }
+            self.handle.propose(self.caller, Op::FenceChange(change)).await?;
+        }
+        Ok(self.local.reader().members().fence())
     }
 
     /// Cancels a downgrade, and returns the version that the cluster had until now.

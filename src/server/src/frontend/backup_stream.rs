@@ -76,7 +76,7 @@ impl BackupStream {
 
     /// Returns the version of the cluster, or an empty string if the cluster has not decided on one.
     pub fn version(&self) -> String {
-        let version = self.local.reader().members().version();
+        let version = self.local.reader().members().backup_version();
         version.map(|version| version.to_string()).unwrap_or_default()
     }
 

@@ -192,6 +192,12 @@ impl ClusterLink {
                 None => Err(ServeError::NoLeader),
             };
             match outcome {
+                Err(_) if self.facts.reader.is_fenced() => {
+                    return Err(ServeError::Rejected(
+                        Rejection::Fenced,
+                        self.facts.reader.revision(),
+                    ));
+                }
                 Err(
                     ServeError::NoLeader | ServeError::NotLeader | ServeError::NotPrimaryLessor,
                 ) if self.runtime.now() < deadline => {

@@ -198,11 +198,25 @@ impl Handle {
         self.permit(caller, check).map(drop)
     }
 
+    /// Refuses to serve keys that are wrong, or that etcd may have changed since.
+    ///
+    /// # Errors
+    /// When the alarm CORRUPT names this member, or the cluster is fenced.
+    pub fn check_serves_keys(&self) -> Result<(), ServeError> {
+        self.check_not_fenced()?;
+        self.check_not_corrupt()
+    }
+
+    fn check_not_fenced(&self) -> Result<(), ServeError> {
+        let is_fenced = self.local.facts().status.borrow().is_fenced;
+        if is_fenced { Err(self.rejected(Rejection::Fenced)) } else { Ok(()) }
+    }
+
     /// Refuses to serve data that is known to be wrong.
     ///
     /// # Errors
     /// When the alarm CORRUPT names this member.
-    pub fn check_not_corrupt(&self) -> Result<(), ServeError> {
+    fn check_not_corrupt(&self) -> Result<(), ServeError> {
         let is_corrupt = self.local.facts().status.borrow().is_corrupt;
         if is_corrupt { Err(ServeError::CorruptMember) } else { Ok(()) }
     }
@@ -383,7 +397,7 @@ impl Handle {
         if linearizable {
             self.read_barrier(caller).await?;
         }
-        self.check_not_corrupt()?;
+        self.check_serves_keys()?;
         self.local.metrics().ranges.inc();
         let check = |auth: &Auth, who: &Identity| auth.permits_read(who, &range.range);
         let auth = self.permit(caller, check)?;
@@ -438,7 +452,7 @@ impl Handle {
     /// # Errors
     /// When the store rejects the range, or the caller may not read it.
     pub async fn page(&self, caller: &Caller, range: &Range) -> Result<RangeOutcome, ServeError> {
-        self.check_not_corrupt()?;
+        self.check_serves_keys()?;
         let check = |auth: &Auth, who: &Identity| auth.permits_read(who, &range.range);
         let auth = self.permit(caller, check)?;
         let (store, wanted) = (self.local.reader().store(), range.clone());
@@ -514,7 +528,7 @@ impl Handle {
         if linearizable {
             self.read_barrier(caller).await?;
         }
-        self.check_not_corrupt()?;
+        self.check_serves_keys()?;
         // A transaction without writes does not affect leases, so the check needs no lease keys.
         let txn = Arc::new(txn);
         let check = |auth: &Auth, who: &Identity| auth.permits_txn(who, &txn, &|_, _| None);
@@ -805,6 +819,7 @@ impl Handle {
         // be at least as new.
         self.read_barrier(caller).await?;
         self.anybody(caller)?;
+        self.check_not_fenced()?;
         Ok(left.and_then(|millis| Some((self.local.reader().lease(id)?, millis))))
     }
 
@@ -855,6 +870,7 @@ impl Handle {
     pub async fn leases(&self, caller: &Caller) -> Result<Vec<LeaseId>, ServeError> {
         self.read_barrier(caller).await?;
         self.anybody(caller)?;
+        self.check_not_fenced()?;
         self.reserve(caller, LEASE_BYTES * self.local.reader().with_leases(|leases| leases.len()))
             .await?
             .keep();

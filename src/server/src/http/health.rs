@@ -31,6 +31,9 @@ async fn read_one_key(local: &LocalMember, serializable: bool) -> Result<(), Str
         if local.status().is_stalled {
             return Err("mainstay: writes do not become durable".to_owned());
         }
+        if local.status().is_fenced {
+            return Err(status::FENCED.to_owned());
+        }
         if local.repairs().record().unfinished.is_some() {
             return Err("mainstay: the member is being repaired".to_owned());
         }

@@ -65,6 +65,8 @@ pub(super) fn text(local: &LocalMember) -> String {
 fn diagnosis(page: &mut Page, local: &LocalMember) {
     let (metrics, runtime) = (local.metrics(), local.runtime());
     page.fact("mainstay_version", "The version of Mainstay.", "version", env!("CARGO_PKG_VERSION"));
+    let is_fenced = u8::from(local.status().is_fenced);
+    page.gauge("mainstay_fenced", "1 while the cluster is returning to etcd.", is_fenced);
     let (cluster, levels) = (local.reader().members().level(), Levels::of(local));
     page.gauge("mainstay_format_level_cluster", "The format level of the cluster.", cluster);
     page.gauge(

@@ -44,7 +44,7 @@ pub fn routes(local: LocalMember) -> Router {
         .with_state(local)
 }
 
-/// Builds the routes of a member that is being repaired. It is alive, and not ready.
+/// Builds the routes of a member that is being repaired or imported. It is alive, and not ready.
 pub(crate) fn repair_routes(repairs: Arc<Repairs>) -> Router {
     Router::new().fallback(move |uri: Uri| {
         let is_serializable = uri.query().is_some_and(|it| it.contains("serializable=true"));
@@ -53,7 +53,8 @@ pub(crate) fn repair_routes(repairs: Arc<Repairs>) -> Router {
             "/livez" | "/livez/serializable_read" => "ok\n".into_response(),
             "/health" if is_serializable => r#"{"health":"true","reason":""}"#.into_response(),
             _ => {
-                let body = r#"{"health":"false","reason":"REPAIR IN PROGRESS"}"#;
+                let work = if repairs.import().is_some() { "IMPORT" } else { "REPAIR" };
+                let body = format!(r#"{{"health":"false","reason":"{work} IN PROGRESS"}}"#);
                 (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
             }
         })

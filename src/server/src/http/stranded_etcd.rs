@@ -25,11 +25,13 @@ pub(super) async fn stream(State(local): State<LocalMember>, headers: HeaderMap)
         && id("x-etcd-cluster-id") == Some(local.cluster_id().0)
         && local.status().leader.is_some()
         && local.read_barrier().await.is_ok()
+        // An etcd that was restored from the final backup may have the same ids.
+        && !local.reader().is_fenced()
         && local.reader().members().member(NodeId(from)).is_some()
     {
         info!(
             remote_peer_id = format!("{from:x}"),
-            "told a member of etcd to stop, because the majority runs Mainstay; import its data directory"
+            "told a member of etcd to stop, because the majority runs Mainstay; replace it too"
         );
         // Without a version, etcd does not look at the status.
         return (StatusCode::GONE, [("x-server-version", SERVER_VERSION)]).into_response();

@@ -2,8 +2,8 @@
 //!
 //! - The peer ports reject each call, and note who has called. So a member without data learns
 //!   where its cluster is, even if its flags name nobody.
-//! - During a repair, the other ports answer probes, or a supervisor would kill the member. They
-//!   speak only HTTP/1, so gRPC clients fail to connect and use another member.
+//! - During a repair or an import, the other ports answer probes, or a supervisor would kill the
+//!   member. They speak only HTTP/1, so gRPC clients fail to connect and use another member.
 
 use std::io;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use tonic::codec::Codec as _;
 use tonic::{Status, Streaming};
 
 use super::services::http_service;
-use crate::common::Repairs;
-use crate::transport::STORE_HEADER;
+use crate::common::{ImportStage, Repairs};
+use crate::transport::{IMPORT_HEADER, STORE_HEADER};
 
 /// The most bytes that are read of a hello.
 const HELLO_BYTES_MAX: usize = 16 << 10;
@@ -87,6 +87,9 @@ async fn reject(call: Request, repairs: Arc<Repairs>, store_id: u64) -> Response
     let state = if repairs.progress().is_some() { "being repaired" } else { "starting" };
     let mut status = Status::unavailable(format!("the member is {state}"));
     status.metadata_mut().insert(STORE_HEADER, store_id.into());
+    if let Some(ImportStage::Waiting(badge)) = repairs.import() {
+        status.metadata_mut().insert(IMPORT_HEADER, badge.parse().expect("it is ASCII"));
+    }
     status.into_http()
 }
 

@@ -5,7 +5,7 @@
 //!
 //! The order is the same as in etcd:
 //! - Listen on all ports. If a port is in use, the start fails before it touches the disk.
-//! - Read the disk, and repair it if necessary ([`recovery`]).
+//! - Read the disk, and [`import`] or repair it if necessary ([`recovery`]).
 //! - Serve peers.
 //! - Publish this member through the log.
 //! - Serve clients. By then, the member has applied everything that a quorum had committed before. So a restarted
@@ -28,7 +28,9 @@ use mainstay_runtime::{
 };
 use mainstay_store::cluster::Membership;
 use mainstay_store::datadir::force_new_cluster::stand_alone;
+use mainstay_store::datadir::import::ImportError;
 use mainstay_store::datadir::salvage::Loss;
+use mainstay_store::datadir::takeover::{self, Progress};
 use mainstay_store::datadir::{self, BootError, Booted, DataDirPaths};
 use mainstay_store::storage::Storage;
 use tokio::sync::{mpsc, oneshot};
@@ -65,6 +67,7 @@ mod discovery;
 mod duplicate_member;
 mod early_ports;
 mod expiry;
+mod import;
 mod new_member;
 mod publish;
 mod rebuild;
@@ -117,6 +120,12 @@ pub enum StartError {
     /// The log and the store do not belong together.
     #[error(transparent)]
     Restore(#[from] raft::RestoreError),
+    /// The data of etcd cannot be imported.
+    #[error(transparent)]
+    Import(#[from] ImportError),
+    /// The start has failed on a directory of etcd. The text says which server can use it now.
+    #[error("{0}. {1}")]
+    OnEtcdData(Box<Self>, &'static str),
     /// The directory is blank, and a cluster knows that this member has run before.
     #[error(
         "member {0:x} has already been bootstrapped, and has no data. Check --data-dir. Only if you \
@@ -301,7 +310,34 @@ impl Server {
 /// NB: The box keeps the translation of the server in this library. The compiler translates an `async fn` where its
 /// future is first used.
 pub fn start(config: Config, runtime: Runtime) -> BoxFuture<'static, Result<Server, StartError>> {
-    Box::pin(assemble_server(config, runtime))
+    let (disk, data_dir, wal_dir) =
+        (runtime.disk(), config.data_dir.clone(), config.wal_dir.clone());
+    let progress = move || {
+        takeover::progress(&*disk, &DataDirPaths::new(&*disk, &data_dir, wal_dir.as_deref())).ok()
+    };
+    Box::pin(async move {
+        let before = progress();
+        assemble_server(config, runtime).await.map_err(|error| {
+            let advice = match (before, progress()) {
+                (None | Some(Progress::Done), _) | (_, None) => return error,
+                _ if matches!(error, StartError::Stopped(StopReason::Repair(_))) => return error,
+                (_, Some(Progress::Pending)) => {
+                    "The files of etcd are unchanged, so etcd can start again"
+                }
+                _ => "etcd is locked out, and Mainstay has all data. Start Mainstay again",
+            };
+            StartError::OnEtcdData(Box::new(error), advice)
+        })
+    })
+}
+
+/// Checks the certificates and keys of a configuration, as a start would. It opens no port.
+///
+/// # Errors
+/// If one of them cannot be used.
+pub fn check_config(config: &Config, runtime: &Runtime) -> Result<(), StartError> {
+    Certificates::load(config, runtime)?;
+    token_kind(config, runtime).map(drop)
 }
 
 async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server, StartError> {

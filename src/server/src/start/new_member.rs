@@ -10,7 +10,7 @@
 //! - A bootstrapping member must not meet a running cluster that it does not belong to. Otherwise, it would bootstrap a
 //!   second cluster beside it. The section below says what it does instead.
 //! - A member that joins must be in the list of members.
-//! - Nobody can form a cluster with members of etcd. An operator replaces them with `mainstayutl import`.
+//! - Nobody can form a cluster with members of etcd. Their own directories are imported instead.
 //!
 //! # A bootstrapping member that meets another cluster
 //!
@@ -236,8 +236,8 @@ fn started(id: NodeId) -> StartError {
 
 fn mixed(url: &str) -> StartError {
     StartError::Bootstrap(format!(
-        "the member at {url} is one of etcd, and Mainstay cannot form a cluster with etcd. To replace a member of etcd, stop \
-         it and run `mainstayutl import` on its data directory"
+        "the member at {url} responds only in HTTP/1. Either it is one of etcd, or a proxy does \
+         not pass HTTP/2. To replace a member of etcd, start Mainstay on its data directory"
     ))
 }
 

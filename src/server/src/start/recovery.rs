@@ -20,7 +20,7 @@ use mainstay_proto::internal::DescribeResponse;
 use mainstay_runtime::{Instant, Lock, Runtime};
 use mainstay_store::datadir::repair::{self, Finding, Record, Repair};
 use mainstay_store::datadir::salvage::{Loss, has_store};
-use mainstay_store::datadir::{self, BootError, Booted, NewMember, rebuild, takeover};
+use mainstay_store::datadir::{self, BootError, Booted, NewMember, rebuild};
 use mainstay_store::machine::Reader;
 use mainstay_store::machine::verify::Verification;
 use mainstay_store::storage::generations;
@@ -32,7 +32,7 @@ use super::early_ports::Port;
 use super::new_member::new_member;
 use super::remedy::remedy;
 use super::{Origin, StartError, hex};
-use crate::common::{Repairs, Shares};
+use crate::common::{ImportStage, Repairs, Shares};
 use crate::frontend::LocalMember;
 use crate::maintenance::corruption::clear_alarm;
 use crate::transport::grpc::{REDIAL, describe};
@@ -107,11 +107,9 @@ impl<'a> Recovery<'a> {
         probe_ports: Vec<&'a mut Port>,
     ) -> Result<Self, StartError> {
         let (disk, paths) = (&*runtime.disk(), &repairs.paths);
-        // `open` meets a loss again.
-        datadir::reject_foreign(disk, paths)
-            .or_else(|error| error.loss().map(drop).ok_or(error))?;
+
         let lock = Arc::new(datadir::take(disk, paths)?);
-        takeover::keep_etcd_out(disk, paths)?;
+
         repairs.load();
         let segment_bytes =
             config.log_segment_bytes.unwrap_or_else(|| Shares::of(disk, paths).segment_bytes);
@@ -134,6 +132,7 @@ impl<'a> Recovery<'a> {
 
     /// Returns the member. It waits as long as a necessary repair may still become possible.
     pub(super) async fn run(mut self) -> Result<(Booted, Origin), StartError> {
+        self.import().await?;
         self.review_record().await;
         if self.repairs.finding() == Some(Finding::Disowned) && self.is_known_again().await {
             let _ = self.repairs.update(|record| record.finding = None).await;
@@ -164,6 +163,9 @@ impl<'a> Recovery<'a> {
             attempts = (attempts * 2).clamp(1, ATTEMPTS_MAX);
         };
         self.repairs.show(self.repairs.record().unfinished);
+        if booted.machine.imported_from().is_some() {
+            self.show_import(ImportStage::Joining);
+        }
         Ok((booted, self.origin))
     }
 
@@ -330,6 +332,14 @@ impl<'a> Recovery<'a> {
     fn show(&mut self, repair: Option<Repair>) {
         self.probe_ports.iter_mut().for_each(|port| port.answer_probes(self.runtime, self.repairs));
         self.repairs.show(repair);
+    }
+
+    /// Answers probes from now on, and shows this stage of an import.
+    pub(super) fn show_import(&mut self, stage: ImportStage) {
+        self.repairs.show_import(stage);
+        for port in &mut self.probe_ports {
+            port.answer_probes(self.runtime, self.repairs);
+        }
     }
 
     /// Creates a member in a directory that has none.

@@ -711,7 +711,11 @@ impl Dialer {
         let is_control = self.lane == Lane::Control;
         if is_control {
             self.peer_metrics.dialled.set(1);
-            info!(peer = hex(self.id), url, "established the stream to a peer");
+            // The message is etcd's, because Bitnami's start script waits for it.
+            info!(
+                peer = hex(self.id),
+                url, "established TCP streaming connection with remote peer"
+            );
             *lock(&self.link) = Some(Link { since: runtime.now(), url: url.to_owned(), channel });
         }
         let mut sign_of_life = runtime.sleep(SIGN_OF_LIFE_INTERVAL);

@@ -65,6 +65,9 @@ pub(crate) fn number_in(headers: &tonic::metadata::MetadataMap, name: &str) -> O
 /// that a rejoining member is about to create.
 pub(crate) const STORE_HEADER: &str = "mainstay-store";
 
+/// The header by which a member says that it has converted the data of etcd, and waits.
+pub(crate) const IMPORT_HEADER: &str = "mainstay-import";
+
 /// The address of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAddress {

@@ -77,6 +77,7 @@ const METHODS: &[(&str, Level, &str)] = &[
     ("Maintenance.Downgrade", Admin, r#"{"action":"CANCEL"}"#),
     ("Upgrade.UpgradeStatus", User, "{}"),
     ("Upgrade.FinalizeUpgrade", Admin, "{}"),
+    ("Upgrade.ChangeFence", Admin, "{}"),
     ("Auth.Authenticate", BadToken, r#"{"name":"root","password":"p"}"#),
     ("Auth.AuthStatus", Anonymous, "{}"),
     ("Auth.UserGet", Admin, r#"{"name":"root"}"#),

@@ -291,7 +291,7 @@ impl Auth {
                 self.permits_lease_end(who, *id, lease_keys)
             }
             Op::Auth(AuthOp::Authenticate { .. }) => Ok(()),
-            Op::Auth(_) => self.permits_admin(who),
+            Op::Auth(_) | Op::FenceChange(_) => self.permits_admin(who),
             // Without a user, such an entry counts as that of a member.
             Op::Compact { .. } | Op::Alarm { .. } if who.user.is_empty() => Ok(()),
             Op::Compact { .. } => self.permits_admin(who),

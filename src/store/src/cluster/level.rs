@@ -16,7 +16,7 @@
 //! |---|---|---|
 //! | 1 | 0.1.0 | |
 //! | 2 | 0.2.0 | the store is packed |
-//! | 3 | 0.3.0 | one entry can replace a member; the store keeps its format |
+//! | 3 | 0.3.0 | one entry can replace a member; fences; placeholders; the store keeps its format |
 
 use mainstay_types::FormatLevel;
 

@@ -12,11 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
+use prost::Message as _;
 
 use super::change::Change;
 use super::identity;
 use super::member::{Member, unknown_field};
 use super::version::{self, DowngradeError, Version};
+use crate::command::Fence;
 use crate::storage::{Table, Write};
 
 /// The maximum number of learners if the proposer does not specify it. It is etcd's default.
@@ -26,6 +28,7 @@ const ROW_CLUSTER_ID: &[u8] = b"clusterID";
 const ROW_VERSION: &[u8] = b"clusterVersion";
 const ROW_DOWNGRADE: &[u8] = b"downgrade";
 const ROW_LEVEL: &[u8] = b"formatLevel";
+const ROW_FENCE: &[u8] = b"fence";
 const ROW_STORE: &[u8] = b"store/";
 const ROW_REJOINING: &[u8] = b"rejoining/";
 const VALUE_REMOVED: &[u8] = b"removed";
@@ -41,6 +44,7 @@ pub struct Membership {
     downgrade: Option<Version>,
     /// The first level has no row.
     level: FormatLevel,
+    fence: Option<Fence>,
     /// The id of the data directory of each member. The votes of the member are in this directory.
     /// A replaced member keeps its row, so that its directory is recognised if it comes back.
     stores: BTreeMap<NodeId, u64>,
@@ -128,8 +132,10 @@ impl Membership {
             Table::Cluster if key.starts_with(ROW_REJOINING) => {
                 self.rejoining.insert(read_hex(&key[ROW_REJOINING.len()..])?);
             }
+            Table::Cluster if key == ROW_FENCE => self.fence = Some(Fence::decode(value).ok()?),
             // The machine reads these rows.
-            Table::Cluster if matches!(key, b"confState" | b"imported" | b"terms") => {}
+            Table::Cluster
+                if matches!(key, b"confState" | b"imported" | b"placeholder" | b"terms") => {}
             // Other members may act on a row of a newer release, so this member must not ignore it.
             _ => return None,
         }
@@ -337,6 +343,23 @@ impl Membership {
             let value = Bytes::copy_from_slice(&level.get().to_be_bytes());
             writes.push(Write::put(Table::Cluster, ROW_LEVEL, value));
         }
+    }
+
+    /// Returns the fence, if the cluster is returning to etcd.
+    pub fn fence(&self) -> Option<Fence> {
+        self.fence
+    }
+
+    /// Replaces or lifts the fence.
+    pub fn set_fence(&mut self, fence: Option<Fence>, writes: &mut Vec<Write>) {
+        self.fence = fence;
+        let value = fence.map(|fence| fence.encode_to_vec().into());
+        writes.push(Write { table: Table::Cluster, key: Bytes::from_static(ROW_FENCE), value });
+    }
+
+    /// Returns the version of etcd that backups are made for.
+    pub fn backup_version(&self) -> Option<Version> {
+        self.fence.map(|fence| Version::new(3, fence.etcd_minor.into(), 0)).or(self.version)
     }
 
     /// Returns the target of the downgrade, if there is one.

@@ -237,6 +237,7 @@ impl Op {
             | Self::MemberStoreSet { .. }
             | Self::StateOffer { .. }
             | Self::FormatLevelSet { .. }
+            | Self::FenceChange(_)
             | Self::StateWanted { .. } => {
                 let command = self.to_extension();
                 let command_number = command_number(&command);
@@ -288,6 +289,7 @@ impl Op {
             Self::FormatLevelSet { level } => {
                 Ours::FormatLevelSet(internal::FormatLevelSet { level: level.get() })
             }
+            Self::FenceChange(change) => Ours::FenceChange(*change),
             _ => unreachable!("etcd has this operation"),
         }
     }
@@ -381,6 +383,7 @@ impl Op {
             Ours::FormatLevelSet(set) => {
                 Self::FormatLevelSet { level: FormatLevel::new(set.level) }
             }
+            Ours::FenceChange(change) => Self::FenceChange(change),
             Ours::StateOffer(offer) => Self::StateOffer { member: NodeId(offer.member) },
             Ours::StateWanted(wanted) => Self::StateWanted { member: NodeId(wanted.member) },
         }
@@ -398,6 +401,7 @@ fn command_number(command: &extension::Command) -> u32 {
         Ours::StateOffer(_) => 15,
         Ours::StateWanted(_) => 16,
         Ours::FormatLevelSet(_) => 17,
+        Ours::FenceChange(_) => 18,
     }
 }
 

@@ -35,6 +35,7 @@ use bytes::Bytes;
 pub use codec::DecodeError;
 pub use etcd_compat::from_etcd;
 pub use long_range::{Later, LaterOf, LongRange, RangeChunk};
+pub use mainstay_proto::internal::{Fence, FenceChange};
 use mainstay_types::{FormatLevel, LeaseId, NodeId, Term};
 pub use outcome::{
     Event, KeyValue, OpOutcome, Outcome, RangeOutcome, Rejection, RowId, TxnOutcome,
@@ -216,6 +217,8 @@ pub enum Op {
         /// The new level.
         level: FormatLevel,
     },
+    /// Raises, releases or lifts the cluster's fence.
+    FenceChange(FenceChange),
     /// Changes users, roles, or whether authentication is on.
     Auth(AuthOp),
 }

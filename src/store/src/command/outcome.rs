@@ -354,6 +354,8 @@ pub enum Rejection {
     NoSpace,
     /// The alarm CORRUPT is active.
     Corrupt,
+    /// The cluster is fenced for its return to etcd.
+    Fenced,
     /// A stored row of this member is damaged. The member is stopping, but its peers are not.
     Damaged,
     /// The user does not have the permission.

@@ -103,6 +103,7 @@ impl Op {
             Self::MemberStoreSet { .. }
             | Self::StateOffer { .. }
             | Self::FormatLevelSet { .. }
+            | Self::FenceChange(_)
             | Self::StateWanted { .. } => "Unknown",
         }
     }
@@ -126,6 +127,7 @@ impl Op {
             Self::MemberAttributes { .. } => "cluster_member_attr_set".to_owned(),
             Self::MemberStoreSet { .. } => "member_store_set".to_owned(),
             Self::FormatLevelSet { level } => format!("format_level_set:<level:{level} >"),
+            Self::FenceChange(_) => "fence_change".to_owned(),
             Self::Auth(_) => "auth".to_owned(),
             Self::StateOffer { .. } => "state_offer".to_owned(),
             Self::StateWanted { .. } => "state_wanted".to_owned(),

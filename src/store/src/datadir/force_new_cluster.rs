@@ -25,6 +25,9 @@ use crate::wal::WalBatch;
 /// # Errors
 /// If the disk returns an error, or if the log has an entry of a newer release.
 pub fn stand_alone(booted: &mut Booted) -> Result<(), BootError> {
+    if booted.machine.is_placeholder() {
+        return Err(BootError::Placeholder);
+    }
     let own = booted.id;
     let restored = &mut booted.restored;
     let is_alone = restored.conf_state.members() == BTreeSet::from([own]);

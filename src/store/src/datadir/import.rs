@@ -1,44 +1,46 @@
-//! Imports the data directory of a stopped etcd member (`mainstayutl import`).
+//! Imports the data directory of a stopped etcd member.
 //!
-//! [`import`] first checks everything and changes nothing. If it rejects, etcd can start again. It then builds
-//! Mainstay's log and store beside etcd's files, and finally makes it impossible for etcd to start on them
-//! ([`takeover`]). It can be interrupted at any time and started again.
+//! An [`Import`] checks etcd's files, and converts them in `member/import`. It holds etcd's lock
+//! and changes none of etcd's files, so etcd can start again as soon as the import is dropped. Only
+//! [`Import::lock_out`] ends that ([`takeover`]). A rehearsal does the same with a backup of the
+//! running member, and leaves its conversion for the real import.
 //!
-//! The member keeps its ids, its term, its vote and its log. So the members of a running cluster can be replaced one
-//! after the other. Mainstay and etcd do not understand each other. So the cluster needs a majority on one side, and with
-//! three members, two etcd members serve after the first replacement and two Mainstay members after the second.
-//!
-//! The import uses only the runtime's disk. So the simulator runs it as the tool does, and takes the power at each step.
+//! The member keeps its ids, its term, its vote and its log. So the members of a running cluster
+//! can be replaced one after the other. Mainstay and etcd do not understand each other, and the
+//! side with the majority serves.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use mainstay_runtime::{Disk, Lock, OpenMode};
-use mainstay_types::{FormatLevel, LogPosition};
-use serde_json::json;
+use mainstay_budget::Budget;
+use mainstay_runtime::{Disk, Lock, Memory, OpenMode};
+use mainstay_types::{FormatLevel, Index, LogPosition};
 
-use super::takeover::{self, Barrier, EtcdState, Progress};
-use super::{BootError, DataDirPaths};
+use super::takeover::{self, Barrier, EtcdState};
+use super::{BootError, DataDirPaths, io};
 use crate::command;
 use crate::etcdfile::rows::Facts;
-use crate::etcdfile::{EtcdWal, FileError, Image, WalEntry};
-use crate::machine::backup::{self, EtcdMember, RestoreError, TakeoverError};
+use crate::etcdfile::{EtcdWal, FileError, Image, ReadOptions, WalEntry};
+use crate::machine::backup::{
+    Conversion, EtcdMember, Pass, RestoreError, TakeoverError, Workspace,
+};
+use crate::machine::{Machine, MachineOptions};
+use crate::storage::Storage;
 use crate::wal::{HardState, WalOptions, WalRecord};
 
 /// The advice if etcd has to repair its files first.
-const REPAIR: &str = "Start etcd on this directory once, stop it with SIGTERM when it serves, and import again. Nothing \
-                      was changed";
+const REPAIR: &str = "Start etcd on this directory once, and stop it with SIGTERM when it serves";
 
 /// Why a member cannot be taken over.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// There is no stopped member of etcd.
+    /// The message says what the operator has to change.
     #[error("{0}")]
     Rejected(String),
     /// etcd has not finished its work on the files.
     #[error("{0}. {repair}", repair = REPAIR)]
     Unclean(String),
     /// A file is damaged, incomplete or unreadable.
-    #[error("{0}. {repair}", repair = REPAIR)]
+    #[error(transparent)]
     File(#[from] FileError),
     /// The state of the member is one that Mainstay cannot continue.
     #[error(transparent)]
@@ -51,172 +53,323 @@ pub enum ImportError {
     Restore(#[from] RestoreError),
 }
 
-/// Takes over the directory, or completes a takeover that was interrupted. `random` and `crash_point` come from the
-/// runtime. `log` gets messages about the progress, with their details as a JSON object.
-///
-/// # Errors
-/// If the directory cannot be taken over. Then etcd can still start there, unless the disk returned an error at the very
-/// end. In that case, the next attempt continues.
-pub fn import(
-    disk: &dyn Disk,
-    paths: &DataDirPaths,
-    log_options: WalOptions,
-    level: FormatLevel,
-    random: impl FnMut() -> u64,
-    crash_point: impl Fn(&'static str),
-    log: &dyn Fn(&str, &serde_json::Value),
-) -> Result<(), ImportError> {
-    let database = paths.member.join("snap").join("db");
-    let progress = takeover::progress(disk, paths)?;
-    if progress == Progress::Done {
-        takeover::clear(disk, paths)?;
-        return Ok(());
+/// The settings that an import has to satisfy.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The format level of the cluster.
+    pub level: FormatLevel,
+    /// The memory of the process.
+    pub memory: Memory,
+    /// The quota of the store, if there is one.
+    pub quota_bytes: Option<u64>,
+    /// Whether the operator gives up the keys of the v2 API.
+    pub drops_v2_keys: bool,
+    /// A setting that turns on a part of the v2 API. Only etcd 3.5 honours it.
+    pub v2_setting: Option<String>,
+}
+
+impl Options {
+    /// Returns the options for a server without a quota or any settings for the v2 API.
+    pub fn new(level: FormatLevel, memory: Memory) -> Self {
+        Self { level, memory, quota_bytes: None, drops_v2_keys: false, v2_setting: None }
     }
-    super::check_fresh(disk, paths)?;
-    // etcd holds this lock as long as it runs. If it starts during the import, it waits for the lock, and then finds
-    // the barrier.
-    let _etcd = if disk.exists(&database) { Some(lock(disk, &database)?) } else { None };
-    if progress == Progress::BarrierStands {
-        let _lock = super::take(disk, paths)?;
-        takeover::finish(disk, paths)?;
-        return Ok(());
+}
+
+/// An import in progress. The caller must hold the lock of the data directory.
+pub struct Import {
+    workspace: Workspace,
+    paths: DataDirPaths,
+    options: Options,
+    image: Image,
+    member: EtcdMember,
+    conversion: Conversion,
+    /// The member's log and etcd's lock. A rehearsal has neither.
+    stopped: Option<(EtcdState, Lock)>,
+}
+
+impl Import {
+    /// Begins or continues the import of a directory whose takeover is
+    /// [pending](takeover::Progress::Pending).
+    pub fn open(
+        disk: &dyn Disk,
+        paths: &DataDirPaths,
+        options: Options,
+    ) -> Result<Self, ImportError> {
+        let path = paths.member.join("snap/db");
+        let file = disk.open(&path, OpenMode::Read).map_err(io(&path))?;
+        // etcd takes this lock before it opens its log, and waits for it.
+        let lock = disk.lock(&path).map_err(|error| match error.kind() {
+            std::io::ErrorKind::WouldBlock => {
+                ImportError::Rejected(format!("{} is in use: stop etcd first", path.display()))
+            }
+            _ => io(&path)(error).into(),
+        })?;
+        let image = Image::open(file, path.display().to_string())?;
+        let (member, wal) = read(disk, &image, &takeover::etcd_log(paths), false)?;
+        check_v2(disk, paths, &member, &wal, &options)?;
+        let source = format!("{:?} {} {}", image.commit(), member.applied, wal.checksum);
+        let stopped = Some((state(&wal, member.applied)?, lock));
+        Ok(Self { stopped, ..Self::new(disk, paths, options, image, member, &source)? })
     }
-    if !disk.exists(&database) {
-        let text = format!("there is no etcd member here: {} does not exist", database.display());
-        return Err(ImportError::Rejected(text));
+
+    /// Begins a rehearsal with a backup of the running member. `nonce` is a random number.
+    pub fn rehearse(
+        disk: &dyn Disk,
+        paths: &DataDirPaths,
+        options: Options,
+        backup: Image,
+        nonce: u64,
+    ) -> Result<Self, ImportError> {
+        let (member, wal) = read(disk, &backup, &takeover::etcd_log(paths), true)?;
+        check_v2(disk, paths, &member, &wal, &options)?;
+        Self::new(disk, paths, options, backup, member, &nonce.to_string())
     }
-    let shown = database.display().to_string();
-    let file = disk.open(&database, OpenMode::Read);
-    let file = file.map_err(|error| FileError::Io { path: shown.clone(), error })?;
-    let image = Image::open(file, shown)?;
-    let (member, state) = read(disk, &image, &takeover::etcd_log(paths))?;
-    let details = json!({
-        "local-member-id": format!("{:x}", state.id.0),
-        "cluster-id": format!("{:x}", state.cluster_id.0),
-        "name": member.name, "members": member.members,
-        "term": state.hard_state.term.0, "applied-index": state.applied.index.0,
-        "last-index": state.entries.last().map_or(state.applied.index.0, |entry| entry.index.0),
-    });
-    log("importing an etcd member", &details);
-    let _lock = super::take(disk, paths)?;
-    let mut revision = 0;
-    let mut report = |rows: u64| log("importing", &json!({ "rows": rows }));
-    let fill = |dir: &Path| -> Result<_, ImportError> {
-        super::repair::forget(disk, paths)?;
-        super::set_first_level(disk, paths, level)?;
-        let restored = backup::take_over(&image, dir, &member, level, &mut report)?;
-        revision = restored.revision.0;
-        Ok(restored.storage)
-    };
-    takeover::take_over(disk, paths, &state, log_options, random, crash_point, fill)?;
-    log("imported an etcd member", &json!({ "revision": revision }));
+
+    fn new(
+        disk: &dyn Disk,
+        paths: &DataDirPaths,
+        options: Options,
+        image: Image,
+        member: EtcdMember,
+        source: &str,
+    ) -> Result<Self, ImportError> {
+        let (dir, memory_bytes) = (paths.member.join("import"), options.memory.usable());
+        let workspace = Workspace { disk: disk.share(), dir, level: options.level, memory_bytes };
+        let opened = check_space(disk, paths, 0).and_then(|()| {
+            Ok(Conversion::open(workspace.clone(), source).map_err(BootError::from)?)
+        });
+        let conversion = opened.inspect_err(|_| drop(workspace.clear()))?;
+        Ok(Self {
+            workspace,
+            paths: paths.clone(),
+            options,
+            image,
+            member,
+            conversion,
+            stopped: None,
+        })
+    }
+
+    /// Returns the member that is imported.
+    pub fn member(&self) -> &EtcdMember {
+        &self.member
+    }
+
+    /// Returns the progress.
+    pub fn pass(&self) -> &Pass {
+        self.conversion.pass()
+    }
+
+    /// Returns the size of etcd's database in bytes.
+    pub fn source_bytes(&self) -> u64 {
+        self.image.used_bytes()
+    }
+
+    /// Returns the store once it is converted and has passed all checks.
+    pub fn result(&self) -> Option<&Storage> {
+        self.conversion.result()
+    }
+
+    /// Does a fraction of a second of work. Call it until there is a [`Import::result`].
+    ///
+    /// # Errors
+    /// If Mainstay could not serve this member. The conversion is deleted then, because etcd may
+    /// need its space.
+    pub fn step(self) -> Result<Self, ImportError> {
+        let workspace = self.workspace.clone();
+        self.try_step().inspect_err(|_| drop(workspace.clear()))
+    }
+
+    fn try_step(mut self) -> Result<Self, ImportError> {
+        self.conversion = self.conversion.step(&self.image, &self.member)?;
+        // A member of a larger cluster may have to receive the store of another one.
+        let copy = self.result().filter(|_| self.member.membership.members().count() > 1);
+        check_space(&*self.workspace.disk, &self.paths, copy.map_or(0, Storage::used_bytes))?;
+        self.result().map_or(Ok(()), |storage| self.check_limits(storage))?;
+        Ok(self)
+    }
+
+    /// Checks that the member fits into its quota and its memory.
+    fn check_limits(&self, storage: &Storage) -> Result<(), ImportError> {
+        let machine = Machine::open(storage.clone(), MachineOptions::default());
+        let reader = machine.map_err(BootError::from)?.reader();
+        let (quota, used) = (self.options.quota_bytes.unwrap_or(u64::MAX), storage.quota_bytes());
+        // A store that was full in etcd too must start, so that the operator can delete keys.
+        if used >= quota && self.source_bytes() < quota {
+            return Err(ImportError::Rejected(format!(
+                "the converted store counts as {used} bytes, and the quota is {quota}. Raise \
+                 --quota-backend-bytes"
+            )));
+        }
+        let entries = self.stopped.iter().flat_map(|(state, _)| &state.entries);
+        let needed = entries.map(|it| it.data.len()).sum::<usize>()
+            + reader.lease_bytes()
+            + reader.auth_bytes();
+        if needed > Budget::default_bytes(self.options.memory) {
+            return Err(ImportError::Rejected(format!(
+                "the leases, users and unapplied entries need {needed} bytes of memory. Raise the \
+                 memory limit"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Writes all that is still possible without locking etcd out. The first result of `random`
+    /// becomes the store id.
+    pub fn prepare(&self, log: WalOptions, random: impl FnMut() -> u64) -> Result<(), BootError> {
+        let (state, _) = self.stopped.as_ref().expect("a rehearsal takes nothing over");
+        super::repair::forget(&*self.workspace.disk, &self.paths)?;
+        takeover::prepare(&*self.workspace.disk, &self.paths, state, log, random)
+    }
+
+    /// Locks etcd out for ever, after [`Import::prepare`]. The directory then has a member of
+    /// Mainstay. After an error, [`takeover::progress`] tells who can use it.
+    pub fn lock_out(self, crash_point: impl Fn(&'static str)) -> Result<(), BootError> {
+        let (state, _lock) = self.stopped.expect("a rehearsal takes nothing over");
+        let fill = |dir: &Path| Ok(self.conversion.finish(state.applied, dir)?);
+        takeover::lock_out(&*self.workspace.disk, &self.paths, &state.barrier, crash_point, fill)
+    }
+}
+
+/// Checks that the store's disk has room for `bytes`, and that either server keeps its reserve.
+pub fn check_space(disk: &dyn Disk, paths: &DataDirPaths, bytes: u64) -> Result<(), ImportError> {
+    for (dir, bytes) in [(&paths.member, bytes), (&paths.log, 0)] {
+        // This is enough for two segments of a log and some batches of a store.
+        let reserve = (disk.size_bytes(dir).map_err(io(dir))? / 8 + (24 << 20)).min(192 << 20);
+        let (free, needed) = (disk.free_bytes(dir).map_err(io(dir))?, bytes + reserve);
+        if free < needed {
+            return Err(ImportError::Rejected(format!(
+                "the disk of {} has no space for the conversion: {free} bytes are left, and \
+                 {needed} are needed to go on. Free some space",
+                dir.display()
+            )));
+        }
+    }
     Ok(())
 }
 
-fn lock(disk: &dyn Disk, database: &Path) -> Result<Lock, ImportError> {
-    disk.lock(database).map_err(|error| match error.kind() {
-        std::io::ErrorKind::WouldBlock => {
-            let text = format!("{} is in use: stop etcd first", database.display());
-            ImportError::Rejected(text)
+/// Rejects a member whose clients may use the v2 API.
+fn check_v2(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    member: &EtcdMember,
+    wal: &EtcdWal,
+    options: &Options,
+) -> Result<(), ImportError> {
+    if !member.has_v2() {
+        return Ok(());
+    }
+    let snap = paths.member.join("snap");
+    let names = disk.list(&snap).map_err(io(&snap))?;
+    let newest = names.iter().rfind(|name| name.ends_with(".snap")).map(|name| snap.join(name));
+    let has_keys = wal.last_v2_write > wal.snapshot
+        || newest.map_or(Ok(false), |path| has_v2_keys(disk, path))?;
+    let advice = match &options.v2_setting {
+        _ if has_keys && !options.drops_v2_keys => {
+            "this member has v2 keys. Copy them to the v3 API, and then give them up with \
+             --v2-deprecation=write-only-drop-data"
+                .to_owned()
         }
-        _ => ImportError::Rejected(format!("{}: {error}", database.display())),
-    })
+        Some(name) => format!("{name} is set. Remove that setting if no client needs it"),
+        None => return Ok(()),
+    };
+    Err(ImportError::Rejected(format!("Mainstay has no v2 API, and {advice}")))
 }
 
-/// Reads the state of the member, and checks that Mainstay can continue from it.
+/// Tells whether a snapshot of the v2 store has a key of a client. The store is a tree in JSON, and
+/// such keys are below `/1`. Only the members can come before them.
+fn has_v2_keys(disk: &dyn Disk, path: PathBuf) -> Result<bool, BootError> {
+    const NODE: &[u8] = br#""Path":"/1/"#;
+    let mut start = vec![0; 1 << 20];
+    let len = disk.open(&path, OpenMode::Read).and_then(|file| file.read_at(&mut start, 0));
+    Ok(start[..len.map_err(io(&path))?].windows(NODE.len()).any(|part| part == NODE))
+}
+
+/// Reads the member and its log, and checks that both know the same members.
 fn read(
     disk: &dyn Disk,
     image: &Image,
     log: &Path,
-) -> Result<(EtcdMember, EtcdState), ImportError> {
+    is_live: bool,
+) -> Result<(EtcdMember, EtcdWal), ImportError> {
+    if takeover::segments(disk, log)?.is_empty() {
+        return Err(ImportError::Rejected(format!(
+            "{} has no log of etcd. Check --wal-dir",
+            log.display()
+        )));
+    }
     let index = Facts::read(image)?.index;
-    let early = EtcdWal::early_index(disk, log, index)?;
-    let wal = EtcdWal::read(disk, log, early)?;
-    let member = EtcdMember::read(image, wal.member, wal.cluster)?;
-    member.check_members(&wal.members)?;
-    let applied = member.applied;
-    if wal.snapshot > index {
-        let text = format!(
-            "the database ends at entry {index}, and the log has a snapshot at {}",
-            wal.snapshot
-        );
+    if index == Index(0) {
+        return Err(TakeoverError::NoPosition.into());
+    }
+    let read = |since_snapshot| {
+        let read = EtcdWal::read_with(disk, log, index, ReadOptions { since_snapshot, is_live });
+        read.map_err(|error| match error {
+            FileError::Damaged { .. } => ImportError::Unclean(error.to_string()),
+            _ => error.into(),
+        })
+    };
+    let mut wal = read(false)?;
+    let mut member = EtcdMember::read(image, wal.member, wal.cluster)?;
+    if !member.has_reliable_members() {
+        wal = read(true)?;
+        member.reconcile_members(&wal.members)?;
+    }
+    Ok((member, wal))
+}
+
+/// Returns the promises and the unapplied entries of a member whose database ends at `applied`.
+fn state(wal: &EtcdWal, applied: LogPosition) -> Result<EtcdState, ImportError> {
+    if wal.snapshot > applied.index {
+        let text = format!("the database ends at {applied}, before the snapshot {}", wal.snapshot);
         return Err(ImportError::Unclean(text));
     }
-    // etcd applies entries while it still writes them. After a crash, the database can be ahead of the log. The log then
-    // begins anew after the database, because everything before is committed.
-    let (begin, entries) = match wal.position_at(index) {
-        Some(position) if position == applied => tail(&wal, applied)?,
-        Some(position) => {
-            let text = format!("the log has entry {position} where the database has {applied}");
-            return Err(ImportError::Unclean(text));
-        }
-        None => (applied, Vec::new()),
-    };
+    // etcd applies entries while it still writes them. After a crash, the database can be ahead of
+    // the log, which then has no further entries.
+    if let Some(position) = wal.begin.filter(|position| *position != applied) {
+        let text = format!("the log has entry {position} where the database has {applied}");
+        return Err(ImportError::Unclean(text));
+    }
+    let entries: Vec<_> = wal.entries.iter().map(record).collect::<Result<_, _>>()?;
     let last = entries.last().map_or(applied, |entry| LogPosition::new(entry.index, entry.term));
-    let last = last.max(applied);
     if wal.commit > last.index {
         let text = format!("the log ends at {last}, but {} is committed", wal.commit);
         return Err(ImportError::Unclean(text));
     }
-    let (name, bytes) = wal.barrier(early);
+    let (name, bytes) = wal.barrier(applied.index);
     let stored = HardState { term: wal.term, vote: wal.vote, commit: wal.commit };
-    let state = EtcdState {
+    Ok(EtcdState {
         id: wal.member,
         cluster_id: wal.cluster,
         applied,
-        begin,
         hard_state: takeover::hard_state(stored, applied, last),
         entries,
         barrier: Barrier { name, bytes },
-    };
-    Ok((member, state))
-}
-
-/// Returns the entries for Mainstay's log, and the position before them.
-///
-/// It must be possible to apply all entries after `applied`. The earlier ones are only for members that were taken over
-/// before. So the log begins after the last one of them that Mainstay does not know.
-fn tail(wal: &EtcdWal, applied: LogPosition) -> Result<(LogPosition, Vec<WalRecord>), ImportError> {
-    let mut records = Vec::new();
-    let mut begin = wal.begin.unwrap_or(applied);
-    for entry in &wal.entries {
-        match record(entry, applied) {
-            Ok(record) => records.push(record),
-            Err(_) if entry.position.index <= applied.index => {
-                records.clear();
-                begin = entry.position;
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    Ok((begin, records))
+    })
 }
 
 /// Converts an entry.
-fn record(entry: &WalEntry, applied: LogPosition) -> Result<WalRecord, ImportError> {
+fn record(entry: &WalEntry) -> Result<WalRecord, ImportError> {
     let position = entry.position;
     let reject = |why: String| ImportError::Unclean(format!("log entry {position} {why}"));
-    if entry.is_conf_change && position > applied {
+    if entry.is_conf_change {
         return Err(reject("changes the members, and etcd has not applied it".to_owned()));
     }
-    let data = if entry.data.is_empty() || entry.is_conf_change {
+    let data = if entry.data.is_empty() {
         entry.data.clone()
     } else {
         command::from_etcd(&entry.data)
             .map_err(|error| reject(format!("cannot be applied by Mainstay ({error})")))?
     };
-    let kind = if entry.is_conf_change { CONF_CHANGE } else { NORMAL };
-    Ok(WalRecord { index: position.index, term: position.term, kind, data })
+    Ok(WalRecord { index: position.index, term: position.term, kind: NORMAL, data })
 }
 
 /// The kind of an entry with a command or without content.
 const NORMAL: u8 = 0;
-/// The kind of an entry that changes the members.
-const CONF_CHANGE: u8 = 1;
 
 #[cfg(test)]
 mod tests {
-    use mainstay_types::{Index, Term};
+    use mainstay_types::Term;
 
     use super::*;
     use crate::storage::tests::disk::MemDisk;
@@ -232,7 +385,8 @@ mod tests {
             file.write_at(bytes, 0).expect("written");
         }
         let file = disk.open(Path::new("/wal/db"), OpenMode::Read).expect("it is there");
-        read(&disk, &Image::open(file, "db")?, Path::new("/wal"))
+        let (member, wal) = read(&disk, &Image::open(file, "db")?, Path::new("/wal"), false)?;
+        state(&wal, member.applied).map(|state| (member, state))
     }
 
     const DATABASE_35: &[u8] = include_bytes!("../etcdfile/fixtures/etcd-3.5.db");
@@ -246,11 +400,10 @@ mod tests {
     fn members_of_etcd_3_5_and_3_6_are_read() {
         for (database, log) in [(DATABASE_35, LOG_35), (DATABASE_36, LOG_36)] {
             let (member, state) = member(database, log).expect("it can be taken over");
-            assert_eq!((member.name.as_str(), member.members), ("m1", 1));
+            assert!(member.membership.members().map(|it| &it.name).eq(["m1"]));
             assert_eq!(state.applied, LogPosition::new(Index(18), Term(2)));
             assert_eq!((state.id.0, state.hard_state.commit), (0x2e12_59d4_15f2_a040, Index(18)));
-            let changes = state.entries.iter().filter(|entry| entry.kind == CONF_CHANGE);
-            assert_eq!(changes.count(), 2);
+            assert!(state.entries.is_empty(), "applied entries take no memory");
         }
     }
 
@@ -265,7 +418,7 @@ mod tests {
             Image::open(Box::new(crate::etcdfile::tests::Memory(DATABASE_35.to_vec())), "db");
         let image = image.expect("sound");
         let member = EtcdMember::read(&image, state.id, state.cluster_id).expect("sound");
-        let said = |log: &crate::etcdfile::MemberLog| match member.check_members(log) {
+        let said = |log: &crate::etcdfile::MemberLog| match member.clone().reconcile_members(log) {
             Ok(()) => String::new(),
             Err(error) => error.to_string(),
         };

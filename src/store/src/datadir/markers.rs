@@ -80,7 +80,8 @@ mod tests {
             place(&Files, &paths).expect("placed");
             assert!(database(&paths).is_dir() && paths.member.join("wal").is_dir());
             assert_eq!(snap.join("db.before-import").exists(), is_imported);
-            super::super::reject_foreign(&Files, &paths).expect("markers are not etcd's data");
+            let _ = std::fs::remove_file(paths.member.join(takeover::DESCRIPTION));
+            assert_eq!(takeover::progress(&Files, &paths).ok(), Some(takeover::Progress::Done));
         }
     }
 }

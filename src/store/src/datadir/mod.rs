@@ -171,12 +171,12 @@ pub enum BootError {
          `mainstayutl snapshot restore` again", .0.display()
     )]
     Unrestored(PathBuf),
-    /// The directory holds etcd's data.
+    /// The member has no keys to start a cluster with.
     #[error(
-        "{} holds the data of an etcd member; nothing was changed there. To continue as this member, stop etcd and \
-         run `mainstayutl import` with the same --data-dir and --wal-dir", .0.display()
+        "this member has not received the keys since its import from etcd. Use a member that \
+         left etcd later"
     )]
-    Foreign(PathBuf),
+    Placeholder,
     /// etcd may have run on the directory after its data was taken over.
     #[error(
         "{}: the files of etcd have changed since this member was taken over from it. If etcd has run here \
@@ -262,31 +262,6 @@ pub struct Booted {
 
 pub(super) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> BootError + '_ {
     move |error| BootError::Io { path: path.to_path_buf(), error }
-}
-
-/// Rejects a directory with the data of an etcd member, before anything is written there.
-///
-/// Without this check, the directory would count as fresh, and the member would serve an empty store under the
-/// cluster id that the clients know. The remains of a Mainstay member are rejected too, because an import would replace them.
-pub fn reject_foreign(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
-    if exists(disk, paths) {
-        return Ok(());
-    }
-    check_fresh(disk, paths)?;
-    let holds = |dir: &Path, end: &str| {
-        let names = disk.list(dir).unwrap_or_default();
-        names.iter().any(|name| name.ends_with(end))
-    };
-    let (wal, snap) = (paths.member.join("wal"), paths.member.join("snap"));
-    let found = [
-        (&wal, holds(&wal, ".wal")),
-        (&snap, markers::has_etcd_database(disk, paths) || holds(&snap, ".snap")),
-        (&paths.log, holds(&paths.log, ".wal")),
-    ];
-    match found.into_iter().find(|(_, there)| *there) {
-        Some((path, _)) => Err(BootError::Foreign(path.clone())),
-        None => Ok(()),
-    }
 }
 
 /// Locks the data directory for this process. Creates the directory if it does not exist.
@@ -801,20 +776,15 @@ mod tests {
     }
 
     #[test]
-    fn etcds_data_is_rejected_and_left_alone() {
+    fn etcds_data_does_not_count_as_a_blank_directory() {
         for path in ["member/wal/0000000000000000-0000000000000000.wal", "member/snap/db"] {
             let disk = MemDisk::default();
             let paths = DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None);
             let path = Path::new("/d").join(path);
             disk.create_dir_all(path.parent().expect("a directory")).expect("made");
             disk.open(&path, OpenMode::CreateNew).expect("made");
-            let error = reject_foreign(&disk, &paths).expect_err("it is etcd's").to_string();
-            assert!(error.contains("holds the data of an etcd member"), "{error}");
-            assert!(!disk.exists(&paths.log), "nothing was made");
+            assert_eq!(takeover::progress(&disk, &paths).ok(), Some(takeover::Progress::Pending));
         }
-        let disk = MemDisk::default();
-        reject_foreign(&disk, &DataDirPaths::new(&MemDisk::default(), Path::new("/d"), None))
-            .expect("an empty disk is fresh");
     }
 
     /// Restores an empty backup into a volume with its own directories.
@@ -903,13 +873,10 @@ mod tests {
             disk.put(&paths.stores.join("0000000000000001/data.mdb"), vec![1]);
             disk.put(&paths.member.join("snap/db"), vec![1]);
             id.inspect(|id| disk.put(&store_id_path(&paths), id.to_vec()));
-            let error = reject_foreign(&disk, &paths).expect_err("it has a store");
+            let error = check_fresh(&disk, &paths).expect_err("it has a store");
             assert_eq!(error.loss(), Some(salvage::Loss::Promises));
             assert!(!is_restorable(&disk, &paths).expect("read"));
-            let log = WalOptions { segment_bytes: 64 << 10, unsynced: false };
-            let imported =
-                import::import(&disk, &paths, log, FormatLevel::NEWEST, || 9, |_| (), &|_, _| ());
-            assert!(matches!(imported, Err(import::ImportError::Boot(BootError::LogGone { .. }))));
+            assert_eq!(takeover::progress(&disk, &paths).ok(), Some(takeover::Progress::Done));
         }
     }
 }

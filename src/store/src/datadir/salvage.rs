@@ -165,7 +165,7 @@ impl Source {
         let mut machine =
             Machine::open(storage, MachineOptions::default()).map_err(BootError::from)?;
         let store = machine.applied();
-        if store.index == Index(0) {
+        if store.index == Index(0) || machine.is_placeholder() {
             return Err(SalvageError::Empty);
         }
         if let Some(dir) = self.log.as_ref().filter(|dir| disk.exists(dir)) {

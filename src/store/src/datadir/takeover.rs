@@ -5,8 +5,8 @@
 //! Mainstay's log exists. The barrier is a segment that etcd reads and rejects, even with `--force-new-cluster`.
 //!
 //! ```text
-//!   store, log beside it, description of the barrier │ barrier in etcd's log │ log in its place
-//!   ── after a crash: begin again, or use etcd ──────┴── go on ──────────────┴── Mainstay ──▶
+//!   conversion, log │ wait for a majority │ store, description │ barrier │ log in its place
+//!   ── after a crash: go on, or use etcd ──────────────────────┴─ go on ─┴── Mainstay ──▶
 //! ```
 //!
 //! Invariants:
@@ -23,8 +23,8 @@ use std::path::{Path, PathBuf};
 use mainstay_runtime::{Disk, OpenMode};
 use mainstay_types::{ClusterId, LogPosition, NodeId};
 
-use super::{BootError, DataDirPaths, io, log_folder};
-use crate::storage::{Storage, generations};
+use super::{BootError, DataDirPaths, io, log_folder, markers};
+use crate::storage::generations;
 use crate::wal::{HardState, Wal, WalBatch, WalOptions, WalRecord, is_segment};
 
 /// The segment that keeps etcd from starting.
@@ -45,12 +45,10 @@ pub struct EtcdState {
     pub cluster_id: ClusterId,
     /// The last entry that is applied in the store.
     pub applied: LogPosition,
-    /// The position before the first entry of the log. The log also has entries that are applied, because members that
-    /// were taken over earlier need them. Otherwise, they would need a snapshot before they could acknowledge anything.
-    pub begin: LogPosition,
+
     /// The term, the vote and the commit index.
     pub hard_state: HardState,
-    /// The entries after `begin`.
+    /// The entries after `applied`.
     pub entries: Vec<WalRecord>,
     /// The segment that keeps etcd from starting.
     pub barrier: Barrier,
@@ -59,11 +57,11 @@ pub struct EtcdState {
 /// How far a takeover got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// etcd can still start, so a takeover begins anew.
-    Nothing,
+    /// The directory has etcd's data, and etcd can still start.
+    Pending,
     /// The barrier stands, and the log is ready. [`finish`] completes the takeover.
     BarrierStands,
-    /// The directory belongs to a member of Mainstay.
+    /// There is nothing to take over. The directory is blank, or has had a member of Mainstay.
     Done,
 }
 
@@ -77,31 +75,45 @@ pub fn etcd_log(paths: &DataDirPaths) -> PathBuf {
 /// Returns how far a takeover of this directory got.
 ///
 /// # Errors
-/// If the description of the barrier cannot be read.
+/// If the directory cannot be read, or has a part of a backup.
 pub fn progress(disk: &dyn Disk, paths: &DataDirPaths) -> Result<Progress, BootError> {
     if super::exists(disk, paths) {
         return Ok(Progress::Done);
     }
-    let Some(barrier) = described(disk, paths)? else { return Ok(Progress::Nothing) };
-    let stands = stands(disk, &etcd_log(paths), &barrier)?;
-    Ok(if stands { Progress::BarrierStands } else { Progress::Nothing })
+    match super::check_fresh(disk, paths) {
+        // An import would replace the remains of this member with older data.
+        Err(error) if error.loss().is_some() => return Ok(Progress::Done),
+        checked => checked?,
+    }
+    let holds = |dir: &Path, end: &str| {
+        disk.list(dir).unwrap_or_default().iter().any(|name| name.ends_with(end))
+    };
+    if let Some(barrier) = described(disk, paths)?
+        && stands(disk, &etcd_log(paths), &barrier)?
+    {
+        return Ok(if disk.exists(&aside(paths)) {
+            Progress::BarrierStands
+        } else {
+            Progress::Done
+        });
+    }
+    let has_etcd_data = markers::has_etcd_database(disk, paths)
+        || holds(&paths.member.join("snap"), ".snap")
+        || holds(&paths.member.join("wal"), ".wal")
+        || holds(&paths.log, ".wal");
+    Ok(if has_etcd_data { Progress::Pending } else { Progress::Done })
 }
 
-/// Takes over the directory. `fill` builds the store in a directory. The caller must hold the lock of etcd and that of the
-/// directory. `random` and `crash_point` come from the runtime. The log has one segment, which may be larger than the
-/// options say.
-///
-/// # Errors
-/// If the disk returns an error. Unless the barrier stands already, etcd can still start.
-pub fn take_over<E: From<BootError>>(
+/// Writes the member's identity and its log, and checks that the barrier can be placed. The caller
+/// must hold the lock of etcd and that of the directory. The first result of `random` becomes the
+/// store id.
+pub(super) fn prepare(
     disk: &dyn Disk,
     paths: &DataDirPaths,
     state: &EtcdState,
     log_options: WalOptions,
     mut random: impl FnMut() -> u64,
-    crash_point: impl Fn(&'static str),
-    fill: impl FnOnce(&Path) -> Result<Storage, E>,
-) -> Result<(), E> {
+) -> Result<(), BootError> {
     // An interrupted takeover may have left these.
     for dir in [&paths.stores, &aside(paths)] {
         if disk.exists(dir) {
@@ -111,18 +123,28 @@ pub fn take_over<E: From<BootError>>(
     }
     super::write_store_id(disk, paths, random(), super::NO_MARK)?;
     super::sync_above(disk, paths)?;
+    write_log(disk, paths, state, log_options, random())?;
+    let probe = etcd_log(paths).join(format!("{}.tmp", state.barrier.name));
+    disk.open(&probe, OpenMode::Create).and_then(|_| disk.remove_file(&probe)).map_err(io(&probe))
+}
+
+/// Passes the point of no return, after [`prepare`]. `fill` puts the store into a directory.
+pub(super) fn lock_out(
+    disk: &dyn Disk,
+    paths: &DataDirPaths,
+    barrier: &Barrier,
+    crash_point: impl Fn(&'static str),
+    fill: impl FnOnce(&Path) -> Result<(), BootError>,
+) -> Result<(), BootError> {
     let dir = generations::fresh(disk, &paths.stores).map_err(io(&paths.stores))?;
-    fill(&dir)?.close().wait();
+    fill(&dir)?;
     generations::switch(disk, &paths.stores, &dir).map_err(io(&paths.stores))?;
     crash_point("takeover_store_created");
-    write_log(disk, paths, state, log_options, random())?;
-    crash_point("takeover_log_written");
-    describe(disk, paths, &state.barrier)?;
+    describe(disk, paths, barrier)?;
     crash_point("takeover_barrier_described");
-    place(disk, &etcd_log(paths), &state.barrier)?;
+    place(disk, &etcd_log(paths), barrier)?;
     crash_point("takeover_barrier_placed");
-    finish(disk, paths)?;
-    Ok(())
+    finish(disk, paths)
 }
 
 /// Puts the log in its place. From then on, the directory belongs to a member of Mainstay.
@@ -137,16 +159,16 @@ pub fn finish(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
         let text = format!("it should hold one segment of the log, and holds {}", segments.len());
         return Err(io(&aside)(std::io::Error::new(std::io::ErrorKind::InvalidData, text)));
     };
+    // After a kill, the barrier may only be in the page cache.
+    disk.sync_dir(&etcd_log(paths)).map_err(io(&etcd_log(paths)))?;
     disk.rename(&aside.join(name), &paths.log.join(name)).map_err(io(&paths.log))?;
     disk.sync_dir(&paths.log).map_err(io(&paths.log))?;
+    super::mark_log(disk, paths)?;
     clear(disk, paths)
 }
 
 /// Removes the directory in which the log was prepared. A crash can leave it behind.
-///
-/// # Errors
-/// If the disk returns an error.
-pub fn clear(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
+fn clear(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootError> {
     let aside = aside(paths);
     if disk.exists(&aside) {
         disk.remove_dir_all(&aside).map_err(io(&aside))?;
@@ -160,7 +182,7 @@ pub fn keep_etcd_out(disk: &dyn Disk, paths: &DataDirPaths) -> Result<(), BootEr
     let Some(barrier) = described(disk, paths)? else { return Ok(()) };
     let dir = etcd_log(paths);
     if stands(disk, &dir, &barrier)? {
-        return Ok(());
+        return clear(disk, paths);
     }
     if segments(disk, &dir)?.is_empty() {
         place(disk, &dir, &barrier)
@@ -185,10 +207,10 @@ fn write_log(
     let bytes: u64 = state.entries.iter().map(|entry| entry.data.len() as u64 + 64).sum();
     let segment_bytes = options.segment_bytes.max(bytes + (1 << 20));
     let options = WalOptions { segment_bytes, ..options };
-    let begin = HardState { commit: state.begin.index, ..state.hard_state };
+    let begin = HardState { commit: state.applied.index, ..state.hard_state };
     let owner = (state.cluster_id.0, state.id.0);
     let dir = aside(paths);
-    let begin = Some((state.begin, begin));
+    let begin = Some((state.applied, begin));
     let mut log = Wal::create(disk, &dir, options, owner, salt, begin)?;
     log.append(WalBatch {
         hard_state: Some(state.hard_state),
@@ -199,7 +221,7 @@ fn write_log(
     disk.sync_dir(&paths.log).map_err(io(&paths.log))
 }
 
-fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, BootError> {
+pub(super) fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, BootError> {
     if !disk.exists(dir) {
         return Ok(Vec::new());
     }
@@ -294,7 +316,6 @@ mod tests {
     use mainstay_types::{Index, Term};
 
     use super::*;
-    use crate::storage::StorageOptions;
     use crate::storage::tests::disk::{MemDisk, Survives};
 
     const SEGMENT: &str = "/d/member/wal/0000000000000000-0000000000000000.wal";
@@ -315,7 +336,7 @@ mod tests {
             id: NodeId(5),
             cluster_id: ClusterId(6),
             applied,
-            begin: applied,
+
             hard_state: hard_state(stored, applied, LogPosition::new(last.index, last.term)),
             entries: vec![entry(11), last],
             barrier: Barrier {
@@ -342,17 +363,8 @@ mod tests {
     }
 
     fn run(disk: &MemDisk, paths: &DataDirPaths) -> Result<(), BootError> {
-        // LMDB needs real files.
-        let real = tempfile::tempdir().expect("a directory");
-        take_over(
-            disk,
-            paths,
-            &state(),
-            LOG,
-            || 9,
-            |_| (),
-            |_| Ok(Storage::create(&real.path().join("1"), StorageOptions::default())?),
-        )
+        prepare(disk, paths, &state(), LOG, || 9)?;
+        lock_out(disk, paths, &state().barrier, |_| (), |_| Ok(()))
     }
 
     /// Checks a disk after a power loss, and completes the takeover there.
@@ -361,7 +373,7 @@ mod tests {
         let wal = segments(disk, &etcd_log(paths)).expect("listed");
         assert_eq!(disk.read(Path::new(SEGMENT)), b"etcd");
         match found {
-            Progress::Nothing => {
+            Progress::Pending => {
                 assert_eq!(wal.len(), 1, "etcd can start");
                 run(disk, paths).expect("it begins again");
             }
@@ -395,7 +407,7 @@ mod tests {
                 break;
             }
         }
-        for kind in [Progress::Nothing, Progress::BarrierStands, Progress::Done] {
+        for kind in [Progress::Pending, Progress::BarrierStands, Progress::Done] {
             assert!(found.contains(&kind), "no crash led to {kind:?}");
         }
     }

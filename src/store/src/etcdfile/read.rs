@@ -102,6 +102,11 @@ impl Image {
         self.meta.pages * u64::from(self.meta.page_bytes)
     }
 
+    /// Returns numbers that change with each commit of the database.
+    pub fn commit(&self) -> [u64; 3] {
+        [self.meta.transaction, self.meta.root, self.meta.pages]
+    }
+
     /// Returns the file's name, for error messages.
     pub fn path(&self) -> &str {
         &self.path
@@ -256,7 +261,10 @@ impl<'i> Walk<'i> {
         let root = found.map(|(_, root)| root.clone());
         match root {
             Some(root) => Rows::new(self, root, false),
-            None => Ok(Rows { walk: self, path: Vec::new(), last: Bytes::new(), buckets: false }),
+            None => {
+                let (path, last, after) = Default::default();
+                Ok(Rows { walk: self, path, last, after, buckets: false })
+            }
         }
     }
 
@@ -399,6 +407,8 @@ pub struct Rows<'w, 'i> {
     path: Vec<(Node, Option<Bytes>)>,
     /// The last key, or the lower bound of the next one.
     last: Bytes,
+    /// The rows up to this key are skipped.
+    after: Vec<u8>,
     /// Whether the values are buckets.
     buckets: bool,
 }
@@ -427,7 +437,12 @@ impl<'w, 'i> Rows<'w, 'i> {
                 Node::new(image, header, offset, head.len() as u64, head)?
             }
         };
-        Ok(Self { walk, path: vec![(node, None)], last: Bytes::new(), buckets })
+        Ok(Self { walk, path: vec![(node, None)], last: Bytes::new(), after: Vec::new(), buckets })
+    }
+
+    /// Skips the rows up to a key, without reading most of their pages.
+    pub fn after(self, key: &[u8]) -> Self {
+        Self { after: key.to_vec(), ..self }
     }
 
     /// Returns the next key and value, and the offset of the value.
@@ -452,12 +467,18 @@ impl<'w, 'i> Rows<'w, 'i> {
                     );
                 }
                 self.last = key.clone();
+                if key <= self.after {
+                    continue;
+                }
                 let value_at = content + key.len() as u64;
                 return Ok(Some((key, value, value_at)));
             }
             // The keys of this child must be smaller than the first key of the next child.
             let end = if node.next == node.count { end.clone() } else { Some(node.peek(image)?) };
             self.last = key;
+            if end.as_ref().is_some_and(|end| *end <= self.after) {
+                continue;
+            }
             if self.path.len() == DEPTH_MAX {
                 return Err(image.damaged(offset, "a tree that is too deep"));
             }

@@ -159,6 +159,17 @@ impl Leases {
         Ok(lease)
     }
 
+    /// Grants all leases again in the entry at `at`, so that each one has its whole TTL.
+    pub fn grant_again(&mut self, at: Index, writes: &mut Vec<Write>) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for (id, lease) in &mut self.by_id {
+            (lease.until, lease.mark) = (None, at);
+            writes.push(stored(*id, Some(lease)));
+            changes.extend([Change::Revoked(*id), Change::Granted(*id, *lease)]);
+        }
+        changes
+    }
+
     /// Ends a lease. Returns `false` if it did not exist. The caller has to delete its keys, and to write its
     /// [`removal`](Self::removal).
     pub fn revoke(&mut self, id: LeaseId) -> bool {

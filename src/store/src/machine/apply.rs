@@ -11,7 +11,7 @@ use super::{Applied, ApplyError, Changes, Machine, UnknownEntry, conf, tables, t
 use crate::auth::{self, Auth, Identity};
 use crate::cluster::{self, Alarm, ChangeError, MembershipError, Version, alarms, level};
 use crate::command::{
-    AlarmAction, AuthOp, Command, DeleteRange, Event, KeyRange, KeyValue, LeaseMark,
+    AlarmAction, AuthOp, Command, DeleteRange, Event, FenceChange, KeyRange, KeyValue, LeaseMark,
     LeaseRemaining, Op, Outcome, Rejection, RequestId, Sender, Txn, TxnOp,
 };
 use crate::lease::{self, Change, GrantError};
@@ -178,6 +178,7 @@ struct Rules {
     auth: Arc<Auth>,
     corrupt: bool,
     full: bool,
+    is_fenced: bool,
 }
 
 impl Rules {
@@ -185,7 +186,12 @@ impl Rules {
         let state = machine.shared.read();
         let (corrupt, full) =
             (state.alarms.any(alarms::CORRUPT), state.alarms.any(alarms::NOSPACE));
-        Self { auth: state.auth.clone(), corrupt, full }
+        Self {
+            auth: state.auth.clone(),
+            corrupt,
+            full,
+            is_fenced: state.membership.fence().is_some(),
+        }
     }
 
     /// Checks that the user may do that at this point of the log.
@@ -293,6 +299,7 @@ impl Step<'_> {
             Op::Auth(AuthOp::Authenticate { .. }) => 0,
             // It copies all users, and may compute the permissions of all of them.
             Op::Auth(_) => u64::MAX,
+            Op::FenceChange(_) => self.machine.shared.read().leases.len() as u64,
             _ => 0,
         };
         keys > SHORT_KEYS || self.needs_deferred(op) || buggify!("entry_is_offloaded")
@@ -347,6 +354,7 @@ impl Step<'_> {
             Op::ClusterVersionSet { version } => self.set_version(version),
             Op::DowngradeSet { target } => self.set_downgrade(target.as_deref()),
             Op::FormatLevelSet { level } => self.raise_level(*level),
+            Op::FenceChange(change) => self.change_fence(change),
             Op::MemberAttributes { member, name, client_urls } => {
                 let mut writes = Vec::new();
                 let mut state = self.machine.shared.write();
@@ -372,6 +380,7 @@ impl Step<'_> {
                 }
             }
             Op::StateOffer { .. } => {
+                assert!(!self.machine.is_placeholder(), "a state without keys is chosen");
                 let imported = self.machine.shared.write().imported.take();
                 self.commit_tables(imported.map(|_| tables::not_imported()).into_iter().collect());
                 self.done()
@@ -385,9 +394,9 @@ impl Step<'_> {
         }
     }
 
-    /// Returns a rejection if an alarm prevents this operation.
+    /// Returns a rejection if an alarm or the fence prevents this operation.
     fn gate(&self, op: &Op) -> Option<Rejection> {
-        let Rules { corrupt, full, .. } = self.rules;
+        let Rules { corrupt, full, is_fenced, .. } = self.rules;
         match op {
             Op::Put(_)
             | Op::DeleteRange(_)
@@ -396,10 +405,13 @@ impl Step<'_> {
             | Op::LeaseGrant { .. }
             | Op::LeaseRevoke { .. }
             | Op::LeaseExpire { .. }
-                if corrupt =>
+                if corrupt || is_fenced =>
             {
-                Some(Rejection::Corrupt)
+                Some(if is_fenced { Rejection::Fenced } else { Rejection::Corrupt })
             }
+            // An administrator must still be able to log in.
+            Op::Auth(AuthOp::Authenticate { .. }) => None,
+            Op::Auth(_) if is_fenced => Some(Rejection::Fenced),
             Op::Put(_) | Op::LeaseGrant { .. } if full => Some(Rejection::NoSpace),
             Op::Txn(txn) if full && has_put(txn) => Some(Rejection::NoSpace),
             _ => None,
@@ -639,6 +651,21 @@ impl Step<'_> {
         Arc::make_mut(&mut self.machine.shared.write().membership).raise_level(to, &mut writes);
         self.out.membership_changed |= !writes.is_empty();
         level::raise_store(self.store.storage(), to);
+        self.commit_tables(writes);
+        self.done()
+    }
+
+    fn change_fence(&mut self, change: &FenceChange) -> Outcome {
+        let (mut writes, mut state) = (Vec::new(), self.machine.shared.write());
+        if state.membership.fence() == change.expected && change.new != change.expected {
+            Arc::make_mut(&mut state.membership).set_fence(change.new, &mut writes);
+            self.out.membership_changed = true;
+            if change.new.is_none() {
+                // Nobody could renew meanwhile. The new marks also void the expiries under way.
+                self.out.leases.extend(state.leases.grant_again(self.position.index, &mut writes));
+            }
+        }
+        drop(state);
         self.commit_tables(writes);
         self.done()
     }

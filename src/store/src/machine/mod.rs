@@ -275,6 +275,12 @@ impl Machine {
         self.shared.read().imported
     }
 
+    /// Tells whether the state comes from [`snapshot::Sender::placeholder`]. No entry may be applied
+    /// to it.
+    pub fn is_placeholder(&self) -> bool {
+        self.shared.read().is_placeholder
+    }
+
     /// Returns a reader for other threads. It always shows the current state, even after a snapshot was
     /// installed.
     pub fn reader(&self) -> Reader {

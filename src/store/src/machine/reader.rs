@@ -112,6 +112,11 @@ impl Reader {
         self.shared.read().alarms.has(Alarm { kind: CORRUPT, member: member.0 })
     }
 
+    /// Tells whether the cluster is fenced for its return to etcd.
+    pub fn is_fenced(&self) -> bool {
+        self.shared.read().membership.fence().is_some()
+    }
+
     /// Returns a lease.
     pub fn lease(&self, id: LeaseId) -> Option<LeaseInfo> {
         self.shared.read().leases.get(id).map(|lease| info(id, lease))

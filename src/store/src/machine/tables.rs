@@ -23,6 +23,9 @@ pub(super) const ROW_CONF_STATE: &[u8] = b"confState";
 /// In table `Cluster`: the member of etcd that the state comes from, until the cluster has chosen a state.
 const ROW_IMPORTED: &[u8] = b"imported";
 
+/// In table `Cluster`: marks an imported state that has only the members.
+pub(super) const ROW_PLACEHOLDER: &[u8] = b"placeholder";
+
 /// The state that readers see.
 pub(super) struct State {
     pub store: Store,
@@ -35,6 +38,7 @@ pub(super) struct State {
     pub conf_state: ConfState,
     /// See [`Machine::imported_from`](super::Machine::imported_from).
     pub imported: Option<NodeId>,
+    pub is_placeholder: bool,
 }
 
 /// The state under its lock.
@@ -90,6 +94,7 @@ impl State {
                 Some(NodeId(u64::from_be_bytes(id)))
             }
         };
+        let is_placeholder = view.try_get(Table::Cluster, ROW_PLACEHOLDER)?.is_some();
         drop(view);
         level::check("cluster", membership.level(), FormatLevel::NEWEST)?;
         // The store may come from a snapshot, or a crash may have come between the entry and the store's first commit at this level.
@@ -104,6 +109,7 @@ impl State {
             auth,
             conf_state,
             imported,
+            is_placeholder,
         })
     }
 

@@ -156,7 +156,8 @@ impl RowImporter {
     }
 }
 
-fn row_key(id: RowId) -> Bytes {
+/// Returns the key of a row in table `Rows`.
+pub(crate) fn row_key(id: RowId) -> Bytes {
     Bytes::copy_from_slice(&codec::row_key(id))
 }
 

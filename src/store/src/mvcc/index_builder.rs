@@ -82,6 +82,17 @@ impl ImportedRow {
         &self.key
     }
 
+    /// Returns the row of the same key before this one.
+    pub(crate) fn prev(&self) -> Option<RowId> {
+        self.prev
+    }
+
+    /// Returns the key's lease if `entry` names this row as the newest one, and otherwise `None`.
+    pub(crate) fn lease_if_newest(&self, entry: &[u8]) -> Result<Option<LeaseId>, Corruption> {
+        let state = KeyState::decode(&self.key, entry).ok_or(Corruption::Row(self.id))?;
+        Ok((state.id == self.id).then_some(state.lease))
+    }
+
     /// Makes the new index entry of the key. `before` is the entry after the previous rows.
     ///
     /// # Errors

@@ -83,6 +83,7 @@ mod tests;
 pub use codec::{last_row_key, user_key};
 pub use compaction::{CompactionGuard, CompactionProgress, HistoryGuard};
 pub use cost::{Cost, CostWalk};
+pub(crate) use etcd_compat::row_key;
 pub use etcd_compat::{EtcdRow, EtcdRowError, RowImporter, facts as etcd_facts};
 pub use hash::{HashJob, HashKv};
 pub use history::Budget;

@@ -198,6 +198,20 @@ impl BulkLoader {
         }
     }
 
+    /// Returns the unfinished store, without the data that is only collected.
+    pub fn storage(&self) -> &Storage {
+        &self.storage
+    }
+
+    /// Tells whether a row exists. Unlike [`BulkLoader::get`], it never finds a deleted one.
+    pub fn has_row(&self, key: &[u8]) -> Result<bool, StorageError> {
+        if let Some(row) = self.batch.get(Table::Rows, key) {
+            return Ok(row.is_some());
+        }
+        let (view, only) = (self.storage.view(), std::ops::Bound::Included(key));
+        Ok(view.try_scan(Table::Rows, only, only).next().transpose()?.is_some())
+    }
+
     /// Writes the collected data. Returns the unfinished store, so that the caller can read the data that it
     /// has added.
     pub fn written(&mut self) -> Result<&Storage, StorageError> {

@@ -66,13 +66,15 @@ impl Hub {
     /// Handles the installation of a snapshot at `revision`. This member has not published the revisions up to
     /// there. So every watcher is unsynced, beginning with the first revision that it has not got.
     pub fn restore(&mut self, revision: Revision) {
+        // Only an imported member can go back, and it serves nobody yet.
         assert!(
-            revision >= self.revision,
+            revision >= self.revision || self.streams.is_empty(),
             "a snapshot goes back from {} to {revision}",
             self.revision
         );
         let first = self.sweep.as_ref().map_or(self.revision.next(), |unfinished| unfinished.first);
         self.revision = revision;
+        self.stored = self.stored.min(revision);
         // The guards belong to the old store.
         self.guards.clear();
         self.sweep = Some(Sweep { first, range: KeyRange::all(), guards: false, at: 0 });

@@ -13,8 +13,10 @@ mod history;
 mod kv;
 mod lease;
 mod mirror;
+mod rehearse;
 mod replace;
 mod replace_etcd;
+mod return_to_etcd;
 mod snapshot;
 mod top;
 mod txn;
@@ -61,7 +63,9 @@ pub(crate) fn all() -> Vec<Command> {
         cluster::move_leader(),
         basic::options(),
         kv::put(),
+        rehearse::definition(),
         replace_etcd::definition(),
+        return_to_etcd::definition(),
         auth::role(),
         snapshot::group(),
         top::definition(),
@@ -136,7 +140,9 @@ pub(crate) async fn dispatch(
         ("undelete", _) => history::run_undelete(&shell, sub_matches).await?,
         ("top", _) => top::run(&shell, sub_matches).await?,
         ("doctor", _) => return doctor::run(&shell, sub_matches, environment).await,
-        ("replace-etcd", _) => replace_etcd::run(&shell, sub_matches).await?,
+        ("replace-etcd", _) => replace_etcd::run(&shell, sub_matches, environment).await?,
+        ("rehearse", _) => rehearse::run(&shell, sub_matches).await?,
+        ("return-to-etcd", _) => return_to_etcd::run(&shell, sub_matches).await?,
         ("make-mirror", _) => mirror::run(&shell, sub_matches).await?,
         ("move-leader", _) => cluster::run_move_leader(&shell, sub_matches).await?,
         ("downgrade", action) => cluster::run_downgrade(&shell, sub_matches, action).await?,

@@ -1,6 +1,6 @@
 //! `replace-etcd`: guides through the replacement of a running etcd cluster by Mainstay, one member after the other.
 //!
-//! The command changes nothing. It looks at the cluster each time, checks it, and prints the commands of the next step:
+//! The command changes nothing. It looks at the cluster each time, checks it, and names the next step:
 //!
 //! | the cluster | the step |
 //! |---|---|
@@ -16,26 +16,24 @@
 //! When Mainstay has the majority, it stops the remaining members of etcd. So from then on, a member that does not respond is
 //! the next one.
 //!
-//! A replaced member does not serve clients before a majority is replaced. The command then asks it at its peer URL. If the
-//! certificate is not accepted there, the operator has to name the member with `--replaced`.
+//! A replaced member does not serve clients before a majority is replaced. It counts only if its
+//! metrics say that it has converted its data and waits.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
-use mainstay_client as client;
 use mainstay_config::PROGRAM;
-use mainstay_proto::etcdserverpb::{
-    HashKvRequest, Member, MemberListRequest, RangeRequest, StatusRequest, StatusResponse,
-};
+use mainstay_proto::etcdserverpb::{HashKvRequest, Member, RangeRequest, StatusResponse};
 use mainstay_proto::health::HealthCheckRequest;
-use mainstay_proto::internal::DescribeRequest;
 use tonic::Code;
 
+use super::doctor::CommandLine;
 use super::{hex_id, lossy};
-use crate::ctl::cli::{Args, arguments, command, list, text};
-use crate::ctl::failure::{Failure, Outcome, exit};
-use crate::ctl::supervisor::{PARKED, Supervisor, start_pod, stop_pod};
-use crate::ctl::{NAME, Shell, print};
+use crate::ctl::cli::{Args, arguments, command, list};
+use crate::ctl::failure::{Failure, Outcome, exit, failed};
+use crate::ctl::probe::{self, Prober, metrics_flag};
+use crate::ctl::{Shell, print};
 
 /// How long to wait for a member that may be down.
 const PROBE: Duration = Duration::from_secs(2);
@@ -55,13 +53,9 @@ pub(super) fn definition() -> Command {
         "Guides through the replacement of a running etcd cluster by Mainstay; run it before each step",
     )
     .arg(arguments("name or ID of the next member"))
-    .arg(
-        text("data-dir", "the data directory of etcd, for the printed commands")
-            .default_value("/var/lib/etcd"),
-    )
-    .arg(text("wal-dir", "the --wal-dir of etcd, for the printed commands"))
-    .arg(list("replaced", "members that run Mainstay and wait, if this command cannot see it"))
-.arg(Supervisor::flag())
+    .arg(metrics_flag())
+    // Scripts for release 0.2.0 may still pass it.
+    .arg(list("replaced", "has no effect").hide(true))
 }
 
 /// The program of a member.
@@ -76,6 +70,8 @@ enum Program {
 /// What is known about a member.
 struct Seen {
     member: Member,
+    /// The URL at which it responds.
+    endpoint: String,
     program: Program,
     /// Its status, if it responds to clients.
     status: Option<StatusResponse>,
@@ -145,8 +141,8 @@ fn next_step(seen: &[Seen], wanted: &str) -> Result<Step, String> {
         etcds.extend(of(Program::Unknown));
     } else if let Some(lost) = of(Program::Unknown).first().map(|place| seen[*place].name()) {
         return Err(format!(
-            "{lost} does not respond. If it runs Mainstay and waits for the others, use --replaced={lost}. Otherwise, start it \
-             again first: without it, the next step could cost the majority"
+            "{lost} does not respond, so the next step could cost the majority. Read its log, and \
+             start Mainstay or etcd there"
         ));
     }
     if has_moved {
@@ -231,82 +227,50 @@ fn check_versions(seen: &[Seen], etcds: &[usize]) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let args = matches.arguments();
-    let wanted = match args.as_slice() {
+pub(super) async fn run(
+    shell: &Shell,
+    matches: &ArgMatches,
+    environment: &BTreeMap<String, String>,
+) -> Outcome {
+    let wanted = match matches.arguments().as_slice() {
         [] => String::new(),
         [wanted] => lossy(wanted),
         _ => return Err(Failure::bad_args("replace-etcd takes at most one member")),
     };
-    let confirmed: Vec<&String> =
-        matches.get_many::<String>("replaced").unwrap_or_default().collect();
-    let rejected = |why: String| Failure::new(exit::ERROR, why);
-    let mut seen = Vec::new();
-    for member in members(shell).await? {
-        let mut one = look_at(shell, member).await?;
-        if one.program == Program::Unknown && confirmed.contains(&&one.member.name) {
-            one.program = Program::Mainstay;
-        }
-        seen.push(one);
+    let probe = Prober::new(shell, matches, PROBE)?.probe().await;
+    if !probe.is_listed {
+        let silent = probe.members.iter().filter_map(|it| {
+            Some(format!("{}: {}", it.endpoint, it.status.as_ref().err()?.reason))
+        });
+        return Err(failed(format!(
+            "no endpoint lists the members. {}",
+            Vec::from_iter(silent).join(". ")
+        )));
     }
-    let step = next_step(&seen, &wanted).map_err(rejected)?;
-    let is_first = seen.iter().all(|one| one.program == Program::Etcd);
-    if is_first || step == Step::Done {
+    let mut seen = Vec::new();
+    for member in probe.members {
+        seen.push(look_at(shell, member).await?);
+    }
+    let step = next_step(&seen, &wanted).map_err(failed)?;
+    if step == Step::Done || seen.iter().all(|one| one.program == Program::Etcd) {
         compare_data(shell, &seen).await?;
     }
-    let names: Vec<String> = seen.iter().map(|one| one.name().to_owned()).collect();
-    let readable = seen.iter().find(|one| one.status.is_some());
-    let client = readable.map(|one| shell.client_of(one.member.client_urls.clone())).transpose()?;
-    let plan = Plan {
-        supervisor: Supervisor::find(matches, client.as_ref(), &names).await,
-        again: again(shell),
-        data_dir: matches.string("data-dir").to_owned(),
-        wal_dir: matches.string("wal-dir").to_owned(),
-    };
-    print(plan.text(&seen, &step).as_bytes())
+    print(advice(&CommandLine::new(matches, environment), &seen, &step).as_bytes())
 }
 
-/// Returns the members according to the endpoint that knows most. After the majority has moved, the remaining members of
-/// etcd respond with old lists.
-async fn members(shell: &Shell) -> Outcome<Vec<Member>> {
-    let (mut best, mut last) = (None, None);
-    for endpoint in &shell.globals.endpoints {
-        let client = shell.client_of(vec![endpoint.clone()])?;
-        let listed = async {
-            let status = client.status(StatusRequest {}, Some(PROBE)).await?;
-            let request = MemberListRequest { linearizable: false };
-            Ok::<_, client::Error>((status, client.member_list(request, Some(PROBE)).await?))
-        };
-        match listed.await {
-            Ok((status, response)) => {
-                let rank = (status.leader != 0, status.raft_term, status.raft_applied_index);
-                if best.as_ref().is_none_or(|(other, _)| rank > *other) {
-                    best = Some((rank, response.members));
-                }
-            }
-            Err(error) => last = Some(Failure::from(error)),
+/// Finds out which program a member runs, and whether it serves.
+async fn look_at(shell: &Shell, probed: probe::Seen) -> Outcome<Seen> {
+    let program = match probed.import_stage() {
+        Some("converting") => {
+            return Err(failed(format!("{} is still converting its data: wait", probed.name())));
         }
-    }
-    match (best, last) {
-        (Some((_, members)), _) => Ok(members),
-        (None, Some(failure)) => Err(failure.with_context("no endpoint lists the members: ", "")),
-        (None, None) => Err(Failure::bad_args("there are no endpoints")),
-    }
-}
-
-/// Asks a member for its program and its status.
-async fn look_at(shell: &Shell, member: Member) -> Outcome<Seen> {
-    let mut seen = Seen { member, program: Program::Unknown, status: None, error: None };
-    if seen.member.client_urls.is_empty() {
-        return Ok(seen);
-    }
-    let client = shell.client_of(seen.member.client_urls.clone())?;
-    let status = client.status(StatusRequest {}, Some(PROBE)).await;
-    // A member that advertises a local address can lead to another member.
-    let is_it = |status: &StatusResponse| {
-        status.header.as_ref().is_some_and(|header| header.member_id == seen.member.id)
+        Some(_) => Program::Mainstay,
+        None => Program::Unknown,
     };
-    if let Some(status) = status.ok().filter(is_it) {
+    let probe::Seen { member, endpoint, status, .. } = probed;
+    let mut seen = Seen { member, endpoint, program, status: status.ok(), error: None };
+    if seen.status.is_some() {
+        let client = shell.client_of(vec![seen.endpoint.clone()])?;
         let request = HealthCheckRequest { service: PROGRAM.to_owned() };
         seen.program = match client.check(request, Some(PROBE)).await {
             Ok(_) => Program::Mainstay,
@@ -315,18 +279,10 @@ async fn look_at(shell: &Shell, member: Member) -> Outcome<Seen> {
             }
             Err(_) => Program::Unknown,
         };
-        seen.status = Some(status);
         let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
-        if let Err(error) = client.range(request, shell.limit()).await
-            && error.code() != Code::PermissionDenied
-        {
-            seen.error = Some(error.to_string());
-        }
-        return Ok(seen);
-    }
-    let client = shell.peer_client(seen.member.peer_urls.clone())?;
-    if client.describe(DescribeRequest::default(), Some(PROBE)).await.is_ok() {
-        seen.program = Program::Mainstay;
+        let error = client.range(request, shell.limit()).await.err();
+        seen.error =
+            error.filter(|it| it.code() != Code::PermissionDenied).map(|it| it.to_string());
     }
     Ok(seen)
 }
@@ -338,7 +294,7 @@ async fn compare_data(shell: &Shell, seen: &[Seen]) -> Outcome {
     let limit = Some(shell.globals.command_timeout.max(HASH_LIMIT));
     let mut hashes: Vec<(i64, u32, &str)> = Vec::new();
     for one in seen {
-        let client = shell.client_of(one.member.client_urls.clone())?;
+        let client = shell.client_of(vec![one.endpoint.clone()])?;
         let response =
             client.hash_kv(HashKvRequest { revision }, limit).await.map_err(|error| {
                 let before = format!("{} does not hash its keys: ", one.name());
@@ -360,132 +316,39 @@ async fn compare_data(shell: &Shell, seen: &[Seen]) -> Outcome {
     Ok(())
 }
 
-/// Returns this program's command line with the global flags that reach the cluster. Passwords are left out.
-fn again(shell: &Shell) -> String {
-    let it = &shell.globals;
-    let mut line = format!("{NAME} --endpoints={}", it.endpoints.join(","));
-    for (flag, file) in [("cacert", &it.cacert), ("cert", &it.cert), ("key", &it.key)] {
-        if let Some(file) = file {
-            line.push_str(&format!(" --{flag}={}", file.display()));
+/// Describes a step.
+fn advice(command: &CommandLine, seen: &[Seen], step: &Step) -> String {
+    let names = |places: &[usize]| {
+        Vec::from_iter(places.iter().map(|place| seen[*place].name())).join(" and ")
+    };
+    let (done, all) =
+        (seen.iter().filter(|it| it.program == Program::Mainstay).count(), seen.len());
+    let mut text = format!("{done} of {all} members run Mainstay. ");
+    match step {
+        Step::Done => return text + "They have equal data. The replacement is complete.\n",
+        Step::Wait { members } => {
+            text += &format!("{} gets the state of the cluster. Wait for it.\n", names(members));
+        }
+        Step::Replace { members, pauses } => {
+            text += &format!("Replace {} next.{}", names(members), outlook(seen, members, *pauses));
+            // After SIGTERM, etcd refuses connections for 7 s if clients watch.
+            text += if *pauses { "Kill (-KILL)" } else { "Stop" };
+            text += " etcd there, and start Mainstay with the same settings and directory.\n";
         }
     }
-    if let Some(user) = it.user.split(':').next().filter(|user| !user.is_empty()) {
-        line.push_str(&format!(" --user={user}"));
+    if done == 0 {
+        let backup = command.at(&seen[0].endpoint, "snapshot save before-mainstay.db");
+        text += &format!("Unless a rehearsal has saved a backup, do that first:\n    {backup}\n");
     }
-    line
-}
-
-/// The values that the printed commands contain.
-struct Plan {
-    supervisor: Option<Supervisor>,
-    again: String,
-    data_dir: String,
-    wal_dir: String,
-}
-
-impl Plan {
-    fn text(&self, seen: &[Seen], step: &Step) -> String {
-        let names = |places: &[usize]| {
-            places.iter().map(|place| seen[*place].name()).collect::<Vec<_>>().join(" and ")
-        };
-        let done = seen.iter().filter(|one| one.program == Program::Mainstay).count();
-        let all = seen.len();
-        match step {
-            Step::Done => format!(
-                "All {all} members run Mainstay, serve, and have equal data. The replacement is complete.\n{}\n\
-                 When you do not need etcd's old files any more, free their space on each machine:\n    rm {}/member/snap/db.before-import\n",
-                self.for_pods(|label| back_into_pods(label, all)),
-                self.data_dir
-            ),
-            Step::Wait { members } => format!(
-                "{} of {all} members run Mainstay. {} gets the state of the cluster and does not serve yet. Wait, and run \
-                 this command again:\n    {} replace-etcd\n\n\
-                 If this takes longer than a copy of the data, look at the log of that member.\n",
-                done,
-                names(members),
-                self.again
-            ),
-            Step::Replace { members, pauses } => {
-                let mut text = format!("{done} of {all} members run Mainstay. ");
-                text.push_str(&format!("Replace {} next.", names(members)));
-                text.push_str(&outlook(seen, members, *pauses));
-                if done == 0 {
-                    text.push_str(&format!(
-                        "\nSave a backup first, and do not change the members until the end:\n    {} snapshot save \
-                         before-mainstay.db\n",
-                        self.again
-                    ));
-                    if all > 1 {
-                        text.push_str(&self.for_pods(|label| gateway(label, seen, members)));
-                    }
-                }
-                for place in members {
-                    text.push_str(&self.swap(&seen[*place].member, all, *pauses));
-                }
-                text.push_str(&format!(
-                    "\nThen run this command again:\n    {} replace-etcd\n",
-                    self.again
-                ));
-                text
-            }
-        }
-    }
-
-    /// Returns the advice that only static pods need.
-    fn for_pods(&self, advice: impl Fn(&str) -> String) -> String {
-        let candidates = Supervisor::candidates(self.supervisor).into_iter();
-        candidates
-            .filter(|(it, _)| *it == Supervisor::StaticPod)
-            .map(|(_, label)| advice(label))
-            .collect()
-    }
-
-    /// Returns the commands that replace one of `all` members. They form one command, so that nobody waits for the operator.
-    fn swap(&self, member: &Member, all: usize, pauses: bool) -> String {
-        let wal_dir = match self.wal_dir.as_str() {
-            "" => String::new(),
-            dir => format!(" --wal-dir={dir}"),
-        };
-        let import = format!("mainstayutl import --data-dir={}{wal_dir}", self.data_dir);
-        // NB: After SIGTERM, etcd refuses connections for 7 seconds while clients watch. Their pauses between two attempts
-        // grow meanwhile, so they would find Mainstay many seconds late. With static pods, the gateway hides this.
-        let kill = pauses.then(|| "systemctl kill --signal=KILL etcd".to_owned());
-        let mut text = String::new();
-        for (supervisor, label) in Supervisor::candidates(self.supervisor) {
-            let (stop, start, note) = match supervisor {
-                Supervisor::Systemd => (
-                    [kill.as_slice(), &["systemctl stop etcd".to_owned()]].concat(),
-                    vec!["systemctl start --no-block mainstay || systemctl start etcd".to_owned()],
-                    "`mainstay` needs the flags and variables that etcd had. With the Debian package, the data also needs \
-                     another place and owner: see /usr/share/doc/mainstay/install.md.",
-                ),
-                Supervisor::StaticPod if all == 1 => {
-                    (stop_pod().to_vec(), start_image().to_vec(), IMAGE)
-                }
-                Supervisor::StaticPod => (
-                    stop_pod().to_vec(),
-                    vec![format!(
-                        "systemd-run --collect --unit=mainstay-interim mainstay $(sed -n 's/^ *- --/--/p' {PARKED})"
-                    )],
-                    "The member runs outside its pod for now. The kubelet would start it too late, and kill it while it waits.",
-                ),
-            };
-            text.push_str(&format!(
-                "\nOn the machine of {} ({}){label}:\n{}{note}\n",
-                member.name,
-                member.client_urls.join(","),
-                chain(&[stop, vec![import.clone()], start].concat())
-            ));
-        }
-        text + "If the import fails, start etcd again: nothing has changed.\n"
-    }
+    let endpoints = Vec::from_iter(seen.iter().map(|one| one.endpoint.as_str())).join(",");
+    text + &format!("Then ask again:\n    {}\n", command.at(&endpoints, "replace-etcd"))
 }
 
 /// Says what clients get while these members are replaced.
 fn outlook(seen: &[Seen], members: &[usize], pauses: bool) -> String {
     if pauses {
         return match members.len() {
-            1 => " Reads and writes wait from the end of its etcd until it runs Mainstay, so run its commands as one.\n",
+            1 => " Reads and writes wait from the end of its etcd until it runs Mainstay. A rehearsal keeps that short.\n",
             _ => " Do this without a break, because reads and writes wait until all of them run Mainstay.\n",
         }
         .to_owned();
@@ -508,65 +371,6 @@ fn outlook(seen: &[Seen], members: &[usize], pauses: bool) -> String {
         });
     }
     text
-}
-
-/// Explains the variable in [`start_image`].
-const IMAGE: &str = "IMAGE is the name of Mainstay's image, which the node must have.";
-
-/// The arguments of iptables for the rule that leads an API server to the gateway.
-const RULE: &str = "OUTPUT -d 127.0.0.1 -p tcp --syn --dport 2379 -j REDIRECT --to-ports 23790";
-
-/// Returns the commands that let each API server use the members that serve until the majority moves.
-fn gateway(label: &str, seen: &[Seen], first: &[usize]) -> String {
-    let mut order: Vec<usize> = (0..seen.len()).collect();
-    order.sort_by_key(|place| (!first.contains(place), seen[*place].leads()));
-    let last = order[(seen.len() - 1) / 2..].iter().map(|place| &seen[*place].member);
-    let last: Vec<&Member> = last.collect();
-    let urls: Vec<&str> =
-        last.iter().filter_map(|it| it.client_urls.first()).map(String::as_str).collect();
-    let names: Vec<&str> = last.iter().map(|it| it.name.as_str()).collect();
-    format!(
-        "\nEach API server knows only the member on its node. So first run this on every control plane node{label}:\n{}\
-         The gateway uses {}. Replace these members last.\n",
-        chain(&[
-            format!(
-                "systemd-run --collect --unit=mainstay-gateway mainstay gateway start --retry-delay=100ms --endpoints={}",
-                urls.join(",")
-            ),
-            format!("iptables -t nat -I {RULE}"),
-        ]),
-        names.join(" and "),
-    )
-}
-
-/// Returns the commands that end the replacement of `all` static pods.
-fn back_into_pods(label: &str, all: usize) -> String {
-    let mut text = String::new();
-    if all > 1 {
-        text = format!(
-            "\nIf members still run outside their pods{label}, move one at a time, and run this command in between:\n{}{IMAGE}\n\
-             \nThen remove the gateway on every control plane node:\n{}",
-            chain(&[&["systemctl stop mainstay-interim".to_owned()][..], &start_image()].concat()),
-            chain(&[
-                format!("iptables -t nat -D {RULE}"),
-                "systemctl stop mainstay-gateway".to_owned()
-            ]),
-        );
-    }
-    text + &format!(
-        "\nSet imageRepository and imageTag under etcd.local{label}, or `kubeadm upgrade` and `kubeadm join` bring etcd back:\n    \
-         kubectl -n kube-system edit configmap kubeadm-config\n"
-    )
-}
-
-/// Returns the commands that start the parked pod with Mainstay's image.
-fn start_image() -> [String; 2] {
-    [format!("sed -i \"s|image: .*|image: ${{IMAGE:?}}|\" {PARKED}"), start_pod()]
-}
-
-/// Returns one indented command that ends at the first failure.
-fn chain(commands: &[String]) -> String {
-    format!("    {}\n", commands.join(" &&\n    "))
 }
 
 #[cfg(test)]
@@ -597,7 +401,7 @@ mod tests {
                 ..StatusResponse::default()
             };
             let status = Some(status).filter(|_| !matches!(letter, 'w' | '?'));
-            Seen { member, program, status, error: None }
+            Seen { member, endpoint: String::new(), program, status, error: None }
         };
         (1..).zip(letters.chars()).map(one).collect()
     }
@@ -673,81 +477,19 @@ mod tests {
         assert_eq!(chosen("lwe", "m9"), Err("there is no member m9".to_owned()));
     }
 
-    fn advice(supervisor: Option<Supervisor>, letters: &str) -> String {
-        let (again, data_dir) = ("mainstayctl".to_owned(), "/var/lib/etcd".to_owned());
-        let plan = Plan { supervisor, again, data_dir, wal_dir: String::new() };
-        plan.text(&cluster(letters), &step(letters).expect("a step"))
-    }
-
     #[test]
     fn only_members_that_serve_are_said_to_serve() {
         let says = |letters, part: &str| {
-            let text = advice(Some(Supervisor::Systemd), letters);
+            let text =
+                advice(&CommandLine::default(), &cluster(letters), &step(letters).expect("a step"));
             assert!(text.contains(part), "{text}");
         };
         says("lee", "use m1 or m3.\n");
         says("lweee", "use m1 or m4 or m5.\nm2 waits");
         says("lwe", "Reads and writes wait");
-        says("lwe", "systemctl kill");
+        says("lwee", "Replace m3 and m4 next. Do this without a break");
+        says("xwm", "m2 gets the state");
         says("xmm", "use m2 or m3.\nm1 has no quorum but accepts connections");
         says("?mm", "use m2 or m3.\nm1 does not respond");
-    }
-
-    /// `scripts/kubeadm-check` runs the commands of that page.
-    #[test]
-    fn the_commands_for_static_pods_are_those_of_the_guide() {
-        // The copy of the source for mutants has no documentation, and must still compile.
-        let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/migrate-kubeadm.md");
-        let guide = std::fs::read_to_string(guide).expect("the guide exists");
-        let text = ["lee", "lwe", "?mm", "mmm", "l"]
-            .map(|it| advice(Some(Supervisor::StaticPod), it))
-            .concat();
-        let text = text.replace("http://m3:2379,http://m1:2379", "$LAST");
-        let commands = text.lines().filter_map(|line| line.strip_prefix("    "));
-        let commands: Vec<&str> = commands
-            .filter(|it| {
-                !["mainstayctl", "kubectl", "rm "].iter().any(|other| it.starts_with(other))
-            })
-            .collect();
-        let five = advice(Some(Supervisor::StaticPod), "leeee");
-        assert!(
-            five.contains("The gateway uses m4 and m5 and m1."),
-            "the leader comes last: {five}"
-        );
-        assert!(commands.len() > 20, "{text}");
-        for command in commands {
-            assert!(guide.contains(command), "the guide lacks {command}");
-        }
-    }
-
-    #[test]
-    fn an_unknown_supervisor_gets_both_kinds_of_commands() {
-        let has = |supervisor| {
-            let text = advice(supervisor, "lee");
-            ["systemctl stop etcd", "/etc/kubernetes/manifests"].map(|part| text.contains(part))
-        };
-        assert_eq!(has(Some(Supervisor::Systemd)), [true, false]);
-        assert_eq!(has(Some(Supervisor::StaticPod)), [false, true]);
-        assert_eq!(has(None), [true, true]);
-    }
-
-    #[test]
-    fn the_instructions_have_the_commands_of_the_step() {
-        let plan = Plan {
-            supervisor: Some(Supervisor::Systemd),
-            again: "mainstayctl --endpoints=a".to_owned(),
-            data_dir: "/d".to_owned(),
-            wal_dir: "/w".to_owned(),
-        };
-        let text = |letters| plan.text(&cluster(letters), &step(letters).expect("a step"));
-        let first = text("lee");
-        assert!(
-            first.contains("\n    mainstayutl import --data-dir=/d --wal-dir=/w &&\n"),
-            "{first}"
-        );
-        assert!(first.contains("\n    mainstayctl --endpoints=a snapshot save "), "{first}");
-        assert!(text("lwee").contains("Replace m3 and m4 next. Do this without a break"));
-        assert!(text("xwm").contains("m2 gets the state"));
-        assert!(text("mmm").contains("The replacement is complete"));
     }
 }

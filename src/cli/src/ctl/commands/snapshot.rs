@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
+use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::SnapshotResponse;
-use mainstay_runtime::{Disk, DiskFile, Instant, OpenMode, timeout};
+use mainstay_runtime::{DiskFile, Instant, OpenMode, timeout};
 use sha2::{Digest, Sha256};
 
 use crate::ctl::cli::{Args, arguments, command};
-use crate::ctl::failure::{Failure, Outcome, exit};
+use crate::ctl::failure::{Failure, Outcome, exit, failed};
 use crate::ctl::text::size;
 use crate::ctl::unfinished::Unfinished;
 use crate::ctl::{Shell, print};
@@ -19,6 +20,9 @@ const HASH_BYTES: usize = 32;
 
 /// A backup is a multiple of this size, followed by the hash.
 const SECTOR_BYTES: u64 = 512;
+
+/// The free space that a server on the same disk needs.
+const SPARE_BYTES: u64 = 128 << 20;
 
 /// The pause between two lines about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,28 +56,16 @@ pub(super) async fn run_save(
             "snapshot must be requested to one selected node, not multiple [{endpoints}]"
         )));
     };
-    let disk = shell.runtime.disk();
-    let mut part = path.clone().into_os_string();
-    part.push(".part");
-    let part = PathBuf::from(part);
     let unfinished = Unfinished::new(&shell.runtime)?;
-    let saving = save(shell, &*disk, &part, &unfinished);
+    let saving = fetch(shell, &shell.globals.endpoints[0], &path, &unfinished);
     let saved = match limit {
         None => saving.await,
         Some(limit) => timeout(&shell.runtime, limit, saving)
             .await
             .unwrap_or_else(|_| Err(interrupted("context deadline exceeded"))),
     };
-    let version = saved.and_then(|version| {
-        let placed = disk.rename(&part, &path).and_then(|()| disk.sync_dir(directory(&path)));
-        placed.map(|()| version).map_err(|error| {
-            interrupted(format!(
-                "could not rename {} to {} ({error})",
-                part.display(),
-                path.display()
-            ))
-        })
-    })?;
+    let version = saved?;
+    publish(shell, &path)?;
     unfinished.keep();
     log("saved", serde_json::json!({ "path": path.display().to_string() }));
     let mut text = format!("Snapshot saved at {}\n", path.display());
@@ -81,6 +73,38 @@ pub(super) async fn run_save(
         text.push_str(&format!("Server version {version}\n"));
     }
     print(text.as_bytes())
+}
+
+/// Returns the name of a backup while it is being fetched.
+pub(super) fn part_of(path: &Path) -> PathBuf {
+    let mut part = path.as_os_str().to_owned();
+    part.push(".part");
+    part.into()
+}
+
+/// Gives a fetched backup its name.
+pub(super) fn publish(shell: &Shell, path: &Path) -> Outcome {
+    let (disk, part) = (shell.runtime.disk(), part_of(path));
+    disk.rename(&part, path).and_then(|()| disk.sync_dir(directory(path))).map_err(|error| {
+        interrupted(format!("could not rename {} to {} ({error})", part.display(), path.display()))
+    })
+}
+
+/// Returns the size of a member's backup in bytes. It checks that the backup can be saved at `path`
+/// without filling the disk, which may be the member's own.
+pub(super) async fn measure(shell: &Shell, client: &Client, path: &Path) -> Outcome<u64> {
+    let first = client.snapshot(shell.globals.command_timeout).await?.next().await?;
+    let bytes = first.map_or(0, |piece| piece.blob.len() as u64 + piece.remaining_bytes);
+    let (disk, dir) = (shell.runtime.disk(), directory(path));
+    let cannot = |why: String| failed(format!("the backup cannot go to {}: {why}", path.display()));
+    let free = tempfile::tempfile_in(dir).and_then(|_| disk.free_bytes(dir));
+    match free.map_err(|error| cannot(error.to_string()))? {
+        _ if path.is_dir() => Err(cannot("it is a directory".to_owned())),
+        free if free < bytes + SPARE_BYTES => {
+            Err(cannot(format!("it has {}, and the disk has {} free", size(bytes), size(free))))
+        }
+        _ => Ok(bytes),
+    }
 }
 
 /// The directory that a name is in.
@@ -100,16 +124,17 @@ fn log(message: &str, facts: serde_json::Value) {
     eprintln!("{line}");
 }
 
-/// Fetches a backup into a file, and makes it durable there; returns the server's version.
-async fn save(
+/// Fetches a backup into [`part_of`] a path, and makes it durable. Returns the server's version.
+pub(super) async fn fetch(
     shell: &Shell,
-    disk: &dyn Disk,
-    part: &Path,
+    endpoint: &str,
+    path: &Path,
     unfinished: &Unfinished,
 ) -> Outcome<String> {
-    let endpoint = &shell.globals.endpoints[0];
-    let client =
-        shell.client().map_err(|failure| Failure { code: exit::INTERRUPTED, ..failure })?;
+    let (disk, part) = (shell.runtime.disk(), &part_of(path));
+    let client = shell
+        .client_of(vec![endpoint.to_owned()])
+        .map_err(|failure| Failure { code: exit::INTERRUPTED, ..failure })?;
     let opened = {
         let (mut removals, name) = (unfinished.hold(), part.to_owned());
         removals.add(move || std::fs::remove_file(&name));

@@ -35,6 +35,7 @@ table! { rejections, Rejection:
     NoSpace => ResourceExhausted, "etcdserver: mvcc: database space exceeded";
     Corrupt => DataLoss, "etcdserver: corrupt cluster";
     Damaged => DataLoss, "etcdserver: corrupt cluster";
+    Fenced => Unavailable, "mainstay: the cluster is fenced; see mainstayctl return-to-etcd";
     PermissionDenied => PermissionDenied, "etcdserver: permission denied";
     UserEmpty => InvalidArgument, "etcdserver: user name is empty";
     AuthOldRevision => InvalidArgument, "etcdserver: revision of auth store is old";
@@ -124,6 +125,7 @@ serve_errors! {
     NoSpaceForCopy(9, 8) => ResourceExhausted, "mainstay: a defragmentation needs 9 bytes of free disk space for a copy of the store and for the reserve, and 8 are free";
     NotUpgraded(mainstay_types::FormatLevel::new(2), "why".to_owned()) => FailedPrecondition, "mainstay: the cluster cannot be raised to format level 2: why. Upgrade, start or remove such members, and try again";
     NotDefragmented("why".to_owned()) => Unknown, "mainstay: why";
+    NotFinalized => FailedPrecondition, "mainstay: the cluster has an older format level; run `mainstayctl upgrade finalize` first";
     DowngradeError(DowngradeError::Target) => InvalidArgument, "etcdserver: invalid downgrade target version";
 }
 

@@ -3,7 +3,7 @@
 use mainstay_store::datadir::repair::Repair;
 
 use super::page::Page;
-use crate::common::Repairs;
+use crate::common::{ImportStage, Repairs};
 
 pub(super) fn repairs(page: &mut Page, repairs: &Repairs) {
     let (record, progress) = (repairs.record(), repairs.progress());
@@ -31,5 +31,14 @@ pub(super) fn repairs(page: &mut Page, repairs: &Repairs) {
 pub(in crate::http) fn text(state: &Repairs) -> String {
     let mut page = Page::default();
     repairs(&mut page, state);
+    if let Some(stage) = state.import() {
+        let stage = match stage {
+            ImportStage::Converting => "converting",
+            ImportStage::Waiting(_) => "waiting",
+            ImportStage::Joining => "joining",
+        };
+        let help = "How far the import from etcd has come.";
+        page.family(("mainstay_import_info", "gauge", help), [([("stage", stage)], 1)]);
+    }
     page.into_text()
 }

@@ -15,8 +15,8 @@
 //!
 //! # What the reader guarantees
 //! - It accepts any bytes. It never panics, and it always ends.
-//! - If a record is damaged, the error names the file and the offset. This also applies to an incomplete record at
-//!   the end. etcd cuts such a record off at its next start, so the caller should advise to start etcd once.
+//! - If a record is damaged, the error names the file and the offset. A *torn* record is no damage.
+//!   It is the last one, and a kill or a power loss has cut it off at the end of a sector.
 //! - The checksum does not cover the type of a record. So the reader accepts only the forms that etcd writes, and a
 //!   record with a changed type does not have the form of the other type.
 //! - It keeps only the entries after the given index in memory.
@@ -26,7 +26,7 @@ mod members;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bytes::Bytes;
 use mainstay_runtime::{Disk, DiskFile, OpenMode};
@@ -47,6 +47,9 @@ const UNKNOWN_TO_ETCD: u64 = 0x4d53;
 
 /// The number of bytes that the reader reads at a time.
 const BUFFER_BYTES: usize = 1 << 20;
+
+/// An interrupted write ends at a multiple of this size.
+const SECTOR_BYTES: u64 = 512;
 
 /// An entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,10 +84,22 @@ pub struct EtcdWal {
     pub snapshot: Index,
     /// The members according to the log.
     pub members: MemberLog,
+    /// The last entry that writes a key of the v2 API, or 0.
+    pub last_v2_write: Index,
     /// The number of the last segment.
     pub last_segment: u64,
     /// The checksum over everything.
     pub checksum: u32,
+}
+
+/// How a log is read.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadOptions {
+    /// Whether to go back to the last snapshot record. Only then are [`EtcdWal::members`] and
+    /// [`EtcdWal::last_v2_write`] complete.
+    pub since_snapshot: bool,
+    /// Whether etcd is still writing. Any bad record of the last segment then ends the log.
+    pub is_live: bool,
 }
 
 /// The name of a segment.
@@ -113,6 +128,16 @@ impl EtcdWal {
     /// # Errors
     /// If the log is damaged, or if it does not reach down to `after`.
     pub fn read(disk: &dyn Disk, dir: &Path, after: Index) -> Result<Self, FileError> {
+        Self::read_with(disk, dir, after, ReadOptions { since_snapshot: true, is_live: false })
+    }
+
+    /// Like [`EtcdWal::read`], with options.
+    pub fn read_with(
+        disk: &dyn Disk,
+        dir: &Path,
+        after: Index,
+        options: ReadOptions,
+    ) -> Result<Self, FileError> {
         let shown = || dir.display().to_string();
         let names = segments(disk, dir)?;
         // A segment may contain older entries again, because a new leader overwrites the end of the log. So the
@@ -122,10 +147,10 @@ impl EtcdWal {
             return Err(FileError::Damaged { path: shown(), offset: 0, why });
         };
         loop {
-            let wal = Self::read_segments(disk, dir, &names[first..], after)?;
+            let wal = Self::read_segments(disk, dir, &names[first..], after, options.is_live)?;
             // The last snapshot record and the entries after it tell the members. They can be in an earlier segment.
             let needed = wal.members.needed_from();
-            if first == 0 || names[first].index <= needed {
+            if !options.since_snapshot || first == 0 || names[first].index <= needed {
                 return Ok(wal);
             }
             first = names.iter().rposition(|name| name.index <= needed).unwrap_or(0);
@@ -137,6 +162,7 @@ impl EtcdWal {
         dir: &Path,
         names: &[SegmentName],
         after: Index,
+        is_live: bool,
     ) -> Result<Self, FileError> {
         let mut reading = Reading { wal: Self::default(), after, owner: None, began: false };
         if after.0 == 0 {
@@ -153,23 +179,17 @@ impl EtcdWal {
                     why,
                 });
             }
-            reading.segment(disk, path)?;
+            match reading.segment(disk, &path) {
+                Err(FileError::Damaged { offset, .. })
+                    if names.last() == Some(name)
+                        && (is_live || is_torn(disk, &path, offset) == Some(true)) => {}
+                read => read?,
+            }
             reading.wal.last_segment = number;
             number = number.saturating_add(1);
         }
         reading.wal.vote = reading.wal.vote.filter(|vote| vote.0 != 0);
         Ok(reading.wal)
-    }
-
-    /// Returns the index of an entry before `applied`. The part of the log after it is long, but at most a few segments.
-    ///
-    /// # Errors
-    /// If the directory cannot be read.
-    pub fn early_index(disk: &dyn Disk, dir: &Path, applied: Index) -> Result<Index, FileError> {
-        let names = segments(disk, dir)?;
-        let first = names.iter().rposition(|name| name.index <= applied.0).unwrap_or(0);
-        let begin = names.get(first.saturating_sub(1)).map_or(0, |name| name.index);
-        Ok(Index(begin.max(1).min(applied.0)))
     }
 
     /// Returns the index of the last entry, or `after` if there is none.
@@ -211,6 +231,32 @@ fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, FileError> 
     Ok(names)
 }
 
+/// Tells whether only zeros follow the end of a sector within the record at `offset`.
+fn is_torn(disk: &dyn Disk, path: &Path, offset: u64) -> Option<bool> {
+    /// The length of a record, and its fields before the data.
+    const HEAD_BYTES: usize = 24;
+    let file = disk.open(path, OpenMode::Read).ok()?;
+    let (len, mut head) = (file.len().ok()?, [0; HEAD_BYTES]);
+    file.read_at(&mut head, offset).ok()?;
+    let (size, mut rest) = head.split_first_chunk()?;
+    let size = u64::from_le_bytes(*size) & ((1 << 56) - 1);
+    // A damaged length must not hide later records, so the length of the data has to confirm it.
+    let data_bytes = (0..6).try_fold(0, |_, _| prost::encoding::decode_varint(&mut rest)).ok();
+    let is_confirmed = data_bytes == (size + 8).checked_sub((HEAD_BYTES - rest.len()) as u64);
+    let end = offset + if is_confirmed { 8 + size } else { HEAD_BYTES as u64 };
+    let cut = (end - 1).min(len) / SECTOR_BYTES * SECTOR_BYTES;
+    let mut window = Window { file, len, start: 0, bytes: Vec::new() };
+    Some(cut > offset && window.is_zero_from(cut).ok()?)
+}
+
+/// Tells whether an entry is a request of the v2 API that writes a key of a client.
+fn writes_v2_key(request: &[u8]) -> Option<bool> {
+    let mut fields = Fields::new(request);
+    fields.number(1)?;
+    let (method, path) = (fields.bytes(2)??, fields.bytes(3)??);
+    Some(matches!(method, b"PUT" | b"POST") && path.starts_with(b"/1"))
+}
+
 /// Encodes a record with its length.
 fn frame(kind: u64, checksum: u32, data: Option<&[u8]>) -> Vec<u8> {
     let mut record = Vec::new();
@@ -243,10 +289,10 @@ type Why = &'static str;
 const FORM: Why = "a record that etcd does not write";
 
 impl Reading {
-    fn segment(&mut self, disk: &dyn Disk, path: PathBuf) -> Result<(), FileError> {
+    fn segment(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), FileError> {
         let shown = path.display().to_string();
         let io = |error| FileError::Io { path: shown.clone(), error };
-        let file = disk.open(&path, OpenMode::Read).map_err(io)?;
+        let file = disk.open(path, OpenMode::Read).map_err(io)?;
         let len = file.len().map_err(io)?;
         let mut window = Window { file, len, start: 0, bytes: Vec::new() };
         let (mut offset, mut place) = (0, 0);
@@ -359,6 +405,9 @@ impl Reading {
         let position = LogPosition::new(Index(index), Term(term));
         let wal = &mut self.wal;
         wal.members.entry(position.index, (kind == 1).then_some(data));
+        if writes_v2_key(data) == Some(true) {
+            wal.last_v2_write = position.index;
+        }
         if index <= self.after.0 {
             // A new leader has overwritten everything from here on.
             wal.entries.clear();

@@ -1,5 +1,7 @@
 //! Tests with logs that are built here in etcd's form, intact and damaged.
 
+use std::path::PathBuf;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -274,4 +276,24 @@ fn a_log_of_etcd_is_read() {
     let rest = read(&disk, 11).expect("it is sound");
     assert_eq!(rest.begin, Some(LogPosition::new(Index(11), Term(2))));
     assert_eq!(rest.entries, wal.entries[11..]);
+}
+
+#[test]
+fn a_torn_last_record_is_left_out_and_a_damaged_length_is_not() {
+    let disk = MemDisk::default();
+    let mut log = Writer::new(&disk, DIR);
+    let first = log.bytes.len();
+    (1..=70).for_each(|index| log.entry(1, index, &[7; 490]));
+    let whole = log.bytes.clone();
+    let record_bytes = (whole.len() - first) / 70;
+    for cut in (1024..whole.len()).step_by(512) {
+        log.bytes = whole[..cut].to_vec();
+        for padding in [0, 1 << 17] {
+            log.save(padding);
+            let entries = read(&disk, 0).expect("it is only torn").entries.len();
+            assert_eq!(entries, (cut - first) / record_bytes, "cut at {cut}");
+        }
+        disk.flip(&Path::new(DIR).join(log.name.text()), first + 2, 0);
+        read(&disk, 0).expect_err("the first entry seems to reach into the zeros");
+    }
 }

@@ -16,7 +16,7 @@
 //! | `members`, `members_removed`, `cluster` | as stored | left out, because the new cluster has its own members |
 //! | `meta` | position, compact revision | compact revision |
 //!
-//! **Taking over** ([`take_over`]). The store of an etcd member becomes the store of the same member. So it keeps
+//! **Importing** ([`Conversion`]). The store of an etcd member becomes the store of the same member. So it keeps
 //! everything in the table, and stands at the last entry that etcd had applied.
 //!
 //! # Invariants
@@ -25,15 +25,17 @@
 //!
 //! Left out: the hashes of earlier compactions, which etcd's files do not contain either.
 
+mod conversion;
 mod hash;
 mod receive;
 mod send;
 mod take_over;
 
+pub use conversion::{Conversion, Pass, Workspace};
 pub use hash::FullHash;
 pub use receive::{RestoreError, RestoreOptions, Restored, restore};
 pub use send::{Backup, BackupError, Piece};
-pub use take_over::{EtcdMember, TakeoverError, take_over};
+pub use take_over::{EtcdMember, TakeoverError};
 
 /// The storage version in the files. etcd 3.6 and later versions accept it. Earlier versions ignore it.
 const STORAGE_VERSION: &str = "3.6.0";

@@ -1,6 +1,7 @@
 //! Builds a store from a database of etcd.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -80,7 +81,7 @@ pub fn restore(
     let alarms = take_alarms(image, &mut loader)?;
     take_users(image, &mut loader)?;
     let (newest, keyless) =
-        take_rows(image, &mut loader, &facts, &leases, options.bump_revision > 0, &mut |_| ())?;
+        take_rows(image, &mut loader, &facts, &leases, options.bump_revision > 0)?;
     let (revision, compact, keyless) = match options.bump_revision {
         0 => (newest, facts.compact(), keyless),
         bump => {
@@ -97,55 +98,105 @@ pub fn restore(
     Ok(Restored { storage, revision, alarms })
 }
 
-/// The number of rows between two reports about the progress.
-const ROWS_PER_REPORT: u64 = 100_000;
-
-/// Adds the rows of all keys. Returns the newest revision, and the revision of the row without a key if there is one. From
-/// time to time, it calls `report` with the number of rows.
-pub(super) fn take_rows(
+/// Adds the rows of all keys. Returns the newest revision, and the revision of the row without a
+/// key if there is one.
+fn take_rows(
     image: &Image,
     loader: &mut BulkLoader,
     facts: &Facts,
     leases: &BTreeSet<LeaseId>,
     compacts_all: bool,
-    report: &mut dyn FnMut(u64),
 ) -> Result<(Revision, Option<Revision>), RestoreError> {
     let compact = facts.compact();
     let mut newest = compact.unwrap_or_default().max(Revision(1));
     let mut gap_check = GapCheck::above(compact.unwrap_or_default());
     let mut importer =
         RowImporter::new(if compacts_all { Some(Revision(i64::MAX)) } else { compact });
-    // If a lease does not exist, etcd keeps the key without it.
-    let known = |lease: LeaseId| if leases.contains(&lease) { lease } else { LeaseId(0) };
     loader.compress_by(crate::mvcc::user_key);
     let mut keyless = None;
-    let mut walk = image.walk()?;
-    for (count, found) in (1..).zip(walk.bucket(rows::KEY)?) {
-        if count % ROWS_PER_REPORT == 0 {
-            report(count);
-        }
-        let (key, value, offset) = found?;
-        let damaged = |error| RestoreError::Row { path: image.path().to_owned(), offset, error };
-        let row = RowKey::decode(&key).ok_or_else(|| damaged(EtcdRowError::Form))?;
-        let RowKey { main, sub, tombstone } = row;
-        // `--bump-revision` of etcd's tool adds an empty row, which has no key. A later one replaces it.
-        if value.is_empty() && !tombstone && Some(main) <= compact {
-            keyless = Some(main);
+    for found in image.walk()?.bucket(rows::KEY)? {
+        let row = SourceRow::new(image, found?)?;
+        if row.is_keyless(compact) {
+            keyless = Some(row.id.main);
             continue;
         }
-        let id = RowId::new(main, sub);
-        gap_check.see(id)?;
-        let key = RowImporter::key_of(&value).map_err(damaged)?;
-        let before = loader.get(Table::Keys, key)?;
-        let imported =
-            importer.import(id, tombstone, &value, before.as_deref()).map_err(damaged)?;
-        let (was, is) = (known(imported.lease_before), known(imported.lease));
-        for write in lease::keys::moved(&imported.key, was, is).chain(imported.writes) {
-            loader.add(write)?;
-        }
-        newest = newest.max(main);
+        gap_check.see(row.id)?;
+        row.add(&mut importer, loader)?;
+        newest = newest.max(row.id.main);
     }
+    detach_orphans(loader, leases)?;
     Ok((newest, keyless))
+}
+
+/// A row of etcd's bucket `key`.
+pub(super) struct SourceRow<'i> {
+    image: &'i Image,
+    offset: u64,
+    pub id: RowId,
+    pub is_tombstone: bool,
+    pub key: Bytes,
+    pub value: Bytes,
+}
+
+impl<'i> SourceRow<'i> {
+    pub fn new(image: &'i Image, found: (Bytes, Bytes, u64)) -> Result<Self, RestoreError> {
+        let (key, value, offset) = found;
+        let unreadable = || image.damaged(offset, "an unreadable revision of a key");
+        let RowKey { main, sub, tombstone } = RowKey::decode(&key).ok_or_else(unreadable)?;
+        Ok(Self { image, offset, id: RowId::new(main, sub), is_tombstone: tombstone, key, value })
+    }
+
+    /// Tells whether this is the empty row that `--bump-revision` of etcd's tool adds. A later one
+    /// replaces it.
+    pub fn is_keyless(&self, compact: Option<Revision>) -> bool {
+        self.value.is_empty() && !self.is_tombstone && Some(self.id.main) <= compact
+    }
+
+    /// Adds the row to the history, the index, and the keys of its lease.
+    pub fn add(
+        &self,
+        importer: &mut RowImporter,
+        loader: &mut BulkLoader,
+    ) -> Result<(), RestoreError> {
+        let &Self { image, offset, id, is_tombstone, ref value, .. } = self;
+        let damaged = |error| RestoreError::Row { path: image.path().to_owned(), offset, error };
+        let before = loader.get(Table::Keys, RowImporter::key_of(value).map_err(damaged)?)?;
+        let new = importer.import(id, is_tombstone, value, before.as_deref()).map_err(damaged)?;
+        Ok(add(
+            loader,
+            lease::keys::moved(&new.key, new.lease_before, new.lease).chain(new.writes),
+        )?)
+    }
+}
+
+/// Detaches keys from leases that do not exist, as etcd does at its start.
+pub(super) fn detach_orphans(
+    loader: &mut BulkLoader,
+    leases: &BTreeSet<LeaseId>,
+) -> Result<(), StorageError> {
+    let is_orphan = |row: &[u8]| lease::keys::parse(row).is_some_and(|it| !leases.contains(&it.0));
+    loader.written()?;
+    delete_rows(loader, Table::LeaseKeys, is_orphan)
+}
+
+/// Deletes the chosen rows of a table, as far as they are written.
+pub(super) fn delete_rows(
+    loader: &mut BulkLoader,
+    table: Table,
+    is_chosen: impl Fn(&[u8]) -> bool,
+) -> Result<(), StorageError> {
+    let mut after = Bound::<Bytes>::Unbounded;
+    loop {
+        let view = loader.storage().view();
+        let rows = view.try_scan(table, after.as_ref().map(|key| &key[..]), Bound::Unbounded);
+        let keys = rows.take(1000).map(|row| row.map(|(key, _)| key.to_bytes()));
+        let mut keys: Vec<Bytes> = keys.collect::<Result<_, _>>()?;
+        drop(view);
+        let Some(last) = keys.last() else { return Ok(()) };
+        after = Bound::Excluded(last.clone());
+        keys.retain(|key| is_chosen(key));
+        add(loader, keys.into_iter().map(|key| Write::delete(table, key)))?;
+    }
 }
 
 /// Grants all leases again, in the entry at `mark`, and returns their ids.
@@ -201,7 +252,10 @@ pub(super) fn take_users(image: &Image, loader: &mut BulkLoader) -> Result<(), R
     Ok(())
 }
 
-fn add(loader: &mut BulkLoader, writes: Vec<Write>) -> Result<(), StorageError> {
+pub(super) fn add(
+    loader: &mut BulkLoader,
+    writes: impl IntoIterator<Item = Write>,
+) -> Result<(), StorageError> {
     writes.into_iter().try_for_each(|write| loader.add(write))
 }
 

@@ -11,7 +11,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::{NAME_BYTES_MAX, STORAGE_VERSION};
-use crate::cluster::Alarms;
+use crate::cluster::{Alarms, Membership};
 use crate::etcdfile::{Changed, HASH_BYTES, Layout, Writer, rows};
 use crate::lease::Leases;
 use crate::machine::Reader;
@@ -270,8 +270,10 @@ fn small_buckets(
         let stored = etcdserverpb::AlarmMember { member_id: alarm.member, alarm: alarm.kind };
         (Bytes::from(stored.encode_to_vec()), Bytes::new())
     });
-    let version = view.try_get(Table::Cluster, ROW_VERSION).map_err(Corruption::from)?;
-    let cluster = version.map(|version| (Bytes::from_static(ROW_VERSION), version.to_bytes()));
+    let cluster = scan(view, Table::Cluster)?.map(|(key, value)| (Table::Cluster, key, value));
+    let cluster = Membership::load(cluster).map_err(|_| BackupError::Table(Table::Cluster))?;
+    let version = cluster.backup_version().map(|version| Bytes::from(version.to_string()));
+    let cluster = version.map(|version| (Bytes::from_static(ROW_VERSION), version));
     Ok(vec![
         (rows::ALARM, alarms.collect()),
         (rows::AUTH, scan(view, Table::Auth)?.collect()),

@@ -1,23 +1,18 @@
-//! Builds the store of a member from the database of the same member of etcd.
+//! Reads the state of an etcd member from its database, apart from the keys.
 
-use std::path::Path;
+use std::collections::BTreeSet;
 
 use mainstay_proto::etcdserverpb;
 use mainstay_raft::ConfState;
-use mainstay_types::{ClusterId, FormatLevel, LogPosition, NodeId};
+use mainstay_types::{ClusterId, FormatLevel, LeaseId, LogPosition, NodeId};
 use prost::Message;
 use serde_json::Value;
 
-use super::receive::{
-    RestoreError, Restored, copy, take_alarms, take_leases, take_rows, take_users,
-};
-use crate::cluster::level;
-use crate::cluster::{Membership, Version, alarms};
+use super::receive::{RestoreError, add, copy, take_alarms, take_leases, take_users};
+use crate::cluster::{Change, Membership, Version, alarms};
 use crate::etcdfile::rows::{self, Facts};
 use crate::etcdfile::{FileError, Image, MemberLog};
-use crate::machine::snapshot::count_keys;
 use crate::machine::tables;
-use crate::mvcc::etcd_facts;
 use crate::storage::{BulkLoader, Table, Write};
 
 /// The versions of a cluster whose data was tried. Data of other versions may contain something that this program
@@ -39,21 +34,20 @@ pub enum TakeoverError {
         "the cluster has version {0}, and this release takes over clusters of version 3.5, 3.6 and 3.7. Upgrade etcd \
          first, or save a snapshot and use `snapshot restore`"
     )]
-    Version(String),
+    Version(Version),
     /// A downgrade of the cluster is under way.
     #[error("a downgrade of the cluster is on: cancel it with `etcdctl downgrade cancel`")]
     Downgrade,
     /// The file does not contain the position of the last entry.
-    #[error("the database does not tell its last log entry: start etcd once, and stop it again")]
+    #[error("the database does not tell its last log entry. Run etcd 3.5 or later on it once")]
     NoPosition,
     /// The member is not in the cluster.
     #[error("member {0:x} is not a member of its cluster: it was removed")]
     NotMember(u64),
     /// The database and the log disagree about the members.
     #[error(
-        "the database lists other members than the log: {0}. Early releases of etcd 3.5 left such lists behind. Start the \
-         newest release of this etcd on this directory, which repairs the list. With etcd 3.6, remove a member that does not \
-         exist with `etcdctl member remove`. Then import again"
+        "the database lists other members than the log: {0}. Remove such a member with `etcdctl \
+         member remove`, or migrate with a backup and `snapshot restore`"
     )]
     OtherMembers(String),
     /// The alarm CORRUPT is on.
@@ -70,11 +64,10 @@ pub struct EtcdMember {
     pub id: NodeId,
     /// The last entry that it has applied.
     pub applied: LogPosition,
-    /// The name of the member.
-    pub name: String,
-    /// The number of members of its cluster.
-    pub members: usize,
-    membership: Membership,
+    /// The members of its cluster.
+    pub membership: Membership,
+    /// The rows in which those members differ from the database.
+    pub(crate) corrections: Vec<Write>,
 }
 
 impl EtcdMember {
@@ -113,35 +106,51 @@ impl EtcdMember {
         let mut membership = Membership::load(found.into_iter())
             .map_err(|_| image.damaged(0, "an unreadable member or cluster version"))?;
         membership.set_cluster_id(cluster_id);
-        let version = membership.version();
-        if !version.is_some_and(|version| VERSIONS.contains(&version)) {
-            let version = version.map_or_else(|| "3.4 or older".to_owned(), |v| v.to_string());
+        // A cluster that etcd's tools have just restored may have no version yet.
+        if let Some(version) = membership.version().filter(|it| !VERSIONS.contains(it)) {
             return Err(TakeoverError::Version(version));
         }
-        let member = membership.member(own).ok_or(TakeoverError::NotMember(own.0))?;
+        membership.member(own).ok_or(TakeoverError::NotMember(own.0))?;
         Ok(Self {
             id: own,
             applied: LogPosition::new(facts.index, term),
-            name: member.name.clone(),
-            members: membership.members().count(),
             membership,
+            corrections: Vec::new(),
         })
     }
 
-    /// Checks that the log knows the same voters and learners as the database.
+    /// Tells whether the cluster's version has the v2 API and the v2 proxy.
+    pub fn has_v2(&self) -> bool {
+        self.membership.version() == Some(VERSIONS[0])
+    }
+
+    /// Tells whether the members in the database are sure to be those that Raft knows.
+    pub fn has_reliable_members(&self) -> bool {
+        self.membership.version() >= Some(MEMBERS_IN_DATABASE)
+    }
+
+    /// Checks that the log knows the same voters and learners as the database. etcd 3.5 does not
+    /// use that list, and can miss a removal or a promotion there. Such a list is corrected.
     ///
     /// # Errors
-    /// If a member differs. It would then count for the wrong majority.
-    pub fn check_members(&self, log: &MemberLog) -> Result<(), TakeoverError> {
-        if self.membership.version().is_some_and(|version| version >= MEMBERS_IN_DATABASE) {
-            return Ok(());
-        }
+    /// If a member still differs. It would then count for the wrong majority.
+    pub fn reconcile_members(&mut self, log: &MemberLog) -> Result<(), TakeoverError> {
         let is_listed = |id| self.membership.member(id).is_some();
         let Some(known) = log.at(self.applied.index, is_listed) else {
             return Err(TakeoverError::OtherMembers(
                 "the log does not tell the members".to_owned(),
             ));
         };
+        if self.has_v2() {
+            let others = self.membership.members().map(|it| it.id).filter(|id| *id != self.id);
+            let gone =
+                others.filter(|id| !known.voters.contains(id) && !known.learners.contains(id));
+            let promotions = known.voters.iter().copied().map(Change::Promote);
+            for change in Vec::from_iter(promotions.chain(gone.map(Change::Remove))) {
+                // The check below reports a change that was needed and has failed.
+                let _ = self.membership.apply(&change, &mut self.corrections);
+            }
+        }
         let role = |votes: bool, learns: bool| match (votes, learns) {
             (true, _) => "a voter",
             (_, true) => "a learner",
@@ -161,6 +170,37 @@ impl EtcdMember {
         Ok(())
     }
 
+    /// Adds the small tables to a store, and marks it as imported. Returns the ids of the leases.
+    ///
+    /// The cluster begins at `level`, because it has no earlier release of Mainstay to go back to.
+    pub(super) fn add_tables(
+        &self,
+        image: &Image,
+        loader: &mut BulkLoader,
+        level: FormatLevel,
+    ) -> Result<BTreeSet<LeaseId>, RestoreError> {
+        take_alarms(image, loader)?;
+        take_users(image, loader)?;
+        let mut writes = vec![
+            tables::conf_state_row(&self.conf_state()),
+            tables::imported(self.id),
+            self.membership.cluster_row(),
+        ];
+        self.membership.clone().raise_level(level, &mut writes);
+        let mut walk = image.walk()?;
+        for (bucket, table) in TABLES {
+            for row in walk.bucket(bucket)? {
+                let (key, value, _) = row?;
+                // No downgrade is on, so this row says nothing.
+                if table != Table::Cluster || &key[..] != b"downgrade" {
+                    writes.push(Write::put(table, copy(&key), copy(&value)));
+                }
+            }
+        }
+        add(loader, writes.into_iter().chain(self.corrections.clone()))?;
+        take_leases(image, loader, self.applied.index)
+    }
+
     /// Returns Raft's configuration.
     ///
     /// NB: The row `confState` of etcd can be older than the members, for example after `snapshot restore`. So etcd
@@ -178,42 +218,3 @@ const TABLES: [(&[u8], Table); 3] = [
     (rows::MEMBERS_REMOVED, Table::MembersRemoved),
     (rows::CLUSTER, Table::Cluster),
 ];
-
-/// Builds a store in an empty directory. It stands at the last entry that etcd had applied, and it is marked as
-/// imported. From time to time, the function calls `report` with the number of rows.
-///
-/// # Errors
-/// If the file is damaged, or if the store cannot be written.
-pub fn take_over(
-    image: &Image,
-    dir: &Path,
-    member: &EtcdMember,
-    level: FormatLevel,
-    report: &mut dyn FnMut(u64),
-) -> Result<Restored, RestoreError> {
-    let facts = Facts::read(image)?;
-    let mut loader = BulkLoader::create(dir, level::store_options(level))?;
-    let leases = take_leases(image, &mut loader, member.applied.index)?;
-    let alarms = take_alarms(image, &mut loader)?;
-    take_users(image, &mut loader)?;
-    let mut walk = image.walk()?;
-    for (bucket, table) in TABLES {
-        for row in walk.bucket(bucket)? {
-            let (key, value, _) = row?;
-            // No downgrade is on, so this row says nothing.
-            if table != Table::Cluster || &key[..] != b"downgrade" {
-                loader.add(Write::put(table, copy(&key), copy(&value)))?;
-            }
-        }
-    }
-    loader.add(tables::conf_state_row(&member.conf_state()))?;
-    loader.add(tables::imported(member.id))?;
-    loader.add(member.membership.cluster_row())?;
-    let (revision, keyless) = take_rows(image, &mut loader, &facts, &leases, false, report)?;
-    for write in etcd_facts(revision, facts.compact(), keyless) {
-        loader.add(write)?;
-    }
-    count_keys::<RestoreError>(&mut loader)?;
-    let storage = loader.finish(member.applied)?;
-    Ok(Restored { storage, revision, alarms })
-}

@@ -130,7 +130,7 @@ impl Tally {
 }
 
 /// The small tables that are sent, in this order. `Keys`, `Counts` and `LeaseKeys` are computed from the rows.
-const SMALL_TABLES: [Table; 9] = [
+pub(super) const SMALL_TABLES: [Table; 9] = [
     Table::Leases,
     Table::Members,
     Table::MembersRemoved,
@@ -143,6 +143,6 @@ const SMALL_TABLES: [Table; 9] = [
 ];
 
 /// Tells whether a row of table `Meta` belongs to the storage itself, so that it is not sent.
-fn stays(table: Table, key: &[u8]) -> bool {
+pub(super) fn stays(table: Table, key: &[u8]) -> bool {
     table == Table::Meta && key.first() == Some(&crate::storage::schema::RESERVED)
 }

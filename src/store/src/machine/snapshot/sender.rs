@@ -5,10 +5,12 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use mainstay_runtime::buggify;
+use mainstay_types::Revision;
 
 use super::{Chunk, FORMAT, Header, SMALL_TABLES, TableRow, Tally, stays};
 use crate::cluster::level::PACKED;
 use crate::machine::Machine;
+use crate::machine::tables::ROW_PLACEHOLDER;
 use crate::mvcc::{self, CompactionGuard, Corruption, GapCheck, ImportedRow, Store};
 use crate::storage::{Damage, SentBlock, Table};
 
@@ -107,6 +109,22 @@ impl Sender {
         let gap_check = GapCheck::above(header.compact_revision.unwrap_or_default());
         let cursor = Cursor { chunks: 0, tally, stage, table_rows: 0, next, gap_check };
         Self { store, hold, header, tables, last, cursor, earlier: VecDeque::new() }
+    }
+
+    /// Starts a snapshot with only the position and the members of an imported state. Its receiver
+    /// can acknowledge entries at once, and gets the keys later.
+    pub fn placeholder(machine: &Machine) -> Self {
+        assert!(machine.imported_from().is_some(), "a receiver would serve the placeholder");
+        let mut sender = Self::new(machine);
+        let Self { header, tables, cursor, .. } = &mut sender;
+        (header.revision, header.compact_revision, header.store_bytes) = (Revision(1), None, 0);
+        tables.retain(|it| {
+            matches!(it.table, Table::Members | Table::MembersRemoved | Table::Cluster)
+        });
+        let (key, value) = (Bytes::from_static(ROW_PLACEHOLDER), Bytes::new());
+        tables.push(TableRow { table: Table::Cluster, key, value });
+        cursor.tally = Tally::begin(header);
+        Self { last: mvcc::last_row_key(Revision(1)), ..sender }
     }
 
     /// Returns the first part. It is also used to offer the snapshot to the receiver.

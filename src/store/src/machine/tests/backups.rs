@@ -8,7 +8,8 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::super::backup::{
-    Backup, EtcdMember, Piece, RestoreError, RestoreOptions, TakeoverError, restore, take_over,
+    Backup, Conversion, EtcdMember, Pass, Piece, RestoreError, RestoreOptions, TakeoverError,
+    Workspace, restore,
 };
 use super::super::{Machine, MachineOptions};
 use super::properties::{any_log, physical_compaction};
@@ -254,11 +255,7 @@ fn a_member_of_etcd_goes_on_where_it_stood_after_the_cluster_has_chosen_its_stat
     assert!(!matches!(version, TakeoverError::File(_)), "{version}");
 
     let dir = TempDir::new().unwrap();
-    let taken = take_over(&image, &dir.path().join("1"), &member, FormatLevel::NEWEST, &mut |_| ())
-        .unwrap();
-    let options = MachineOptions { cluster_id: CLUSTER };
-    let mut machine = Machine::open(taken.storage, options).unwrap();
-    machine.check();
+    let mut machine = finish(convert(&dir, &image, &member, "1"), &dir, &member);
     assert_eq!((machine.applied(), machine.imported_from()), (member.applied, Some(id)));
     assert!(machine.conf_state().voters.iter().eq([&id]));
     let (plain, _other) = made_of(ETCD_3_7, 0);
@@ -377,5 +374,111 @@ fn full_hash(reader: &crate::machine::Reader) -> u32 {
         if let Some(hash) = hash.step().unwrap() {
             return hash;
         }
+    }
+}
+
+/// Converts a database in tiny steps, and opens the conversion anew after each one.
+fn convert(dir: &TempDir, image: &Image, member: &EtcdMember, source: &str) -> Conversion {
+    let workspace = Workspace {
+        disk: Arc::new(mainstay_runtime::files::Files),
+        dir: dir.path().join("import"),
+        level: FormatLevel::NEWEST,
+        memory_bytes: 20_000,
+    };
+    loop {
+        let conversion = Conversion::open(workspace.clone(), source).unwrap();
+        let conversion = conversion.step(image, member).unwrap();
+        if let Some(storage) = conversion.result() {
+            storage.set_block_bytes(64);
+            storage.maintenance(|_| ()).unwrap();
+            return conversion;
+        }
+    }
+}
+
+fn finish(conversion: Conversion, dir: &TempDir, member: &EtcdMember) -> Machine {
+    conversion.finish(member.applied, dir.path()).unwrap();
+    let storage = crate::storage::Storage::open(dir.path(), Default::default()).unwrap();
+    let machine = Machine::open(storage, MachineOptions { cluster_id: CLUSTER }).unwrap();
+    machine.check();
+    let mut verification = super::super::verify::Verification::new(&machine.reader());
+    while !verification.step().unwrap() {}
+    machine
+}
+
+/// Converts one backup after the other in the same directory. The result must be that of a restore.
+fn convert_in_turn(files: &[Vec<u8>]) -> Pass {
+    let (dir, membership) = (TempDir::new().unwrap(), crate::cluster::Membership::new(CLUSTER));
+    let member = EtcdMember {
+        id: NodeId(1),
+        applied: Default::default(),
+        membership,
+        corrections: Vec::new(),
+    };
+    let (last, earlier) = files.split_last().unwrap();
+    for (source, file) in earlier.iter().enumerate() {
+        convert(&dir, &image(file), &member, &source.to_string());
+    }
+    let conversion = convert(&dir, &image(last), &member, "last");
+    let pass = conversion.pass().clone();
+    assert_eq!(told(&finish(conversion, &dir, &member)), told(&made_of(last, 0).0));
+    pass
+}
+
+/// Plays steps on eight keys: a put, one with a lease, a deletion, a new lease, or a compaction.
+fn play(world: &mut World, steps: &[(u8, u8)]) -> Vec<u8> {
+    for &(kind, number) in steps {
+        let (key, id) = (number.to_string(), LeaseId(1));
+        let revision = world.machine().reader().revision().0 - i64::from(number % 3);
+        match kind {
+            0..=4 => drop(world.apply_op(put(&key, (kind / 3).into()))),
+            5..=6 => {
+                let range = KeyRange::One(bytes(&key));
+                world.apply_op(Op::DeleteRange(DeleteRange { range, prev_kv: false }));
+            }
+            7 => {
+                world.apply_op(Op::LeaseRevoke { id });
+                world.apply_op(Op::LeaseGrant { id, ttl: 9 });
+            }
+            _ => {
+                world.apply_op(Op::Compact { revision, physical: false });
+                world.flush();
+                // Some compactions stay unfinished.
+                (0..number * number).for_each(|_| physical_compaction(world, 2));
+            }
+        }
+    }
+    save(world, |_| ())
+}
+
+#[test]
+fn a_conversion_is_reused_only_for_the_same_history() {
+    let mut world = World::new();
+    let early = play(&mut world, &[(0, 1), (0, 2), (0, 2), (0, 3)]);
+    let late = play(&mut world, &[(5, 1), (0, 4), (8, 6)]);
+    let pass = convert_in_turn(&[early.clone(), late.clone()]);
+    assert_eq!(pass.reused_bytes, 2 * pass.converted_bytes, "keys 2 and 3 stay, and 4 is new");
+    assert_eq!(convert_in_turn(&[late, early.clone()]).reused_bytes, 0);
+    // All rows that this history has kept are equal, but key 2 has never had a second one.
+    let other = play(&mut World::new(), &[(0, 1), (0, 2), (0, 5), (5, 5), (0, 4), (8, 6)]);
+    assert_eq!(convert_in_turn(&[early, other]).reused_bytes, 0);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 4))]
+
+    #[test]
+    fn an_earlier_conversion_never_changes_the_result(
+        parts in prop::collection::vec(prop::collection::vec((0..9_u8, 0..8_u8), 0..25), 3),
+        forks: bool,
+    ) {
+        let mut world = World::new();
+        let mut files = vec![play(&mut world, &parts[0]), play(&mut world, &parts[1])];
+        if forks {
+            world = World::new();
+            play(&mut world, &parts[0]);
+        }
+        files.push(play(&mut world, &parts[2]));
+        convert_in_turn(&files);
     }
 }

@@ -58,10 +58,7 @@ pub(super) struct Facts {
     pub backup_age_max: Duration,
     /// The election timeout of members that do not report theirs.
     pub election_timeout: Duration,
-    /// The flags that a suggested command needs for TLS and authentication, each with a space before it.
-    pub access_flags: String,
-    /// Whether the endpoints come from the environment. Then the flag would be an error.
-    pub endpoints_in_environment: bool,
+    pub command_line: CommandLine,
     /// What runs the members, if that is known.
     pub supervisor: Option<Supervisor>,
 }
@@ -124,10 +121,7 @@ impl Facts {
             backups: None,
             backup_age_max: duration("max-backup-age"),
             election_timeout: duration("election-timeout"),
-            access_flags: access_flags(matches),
-            endpoints_in_environment: environment
-                .get("ETCDCTL_ENDPOINTS")
-                .is_some_and(|it| !it.is_empty()),
+            command_line: CommandLine::new(matches, environment),
         };
         if let Some(place) =
             matches.get_one::<String>("backups").filter(|_| !skipped.contains(&"backup"))
@@ -220,11 +214,7 @@ impl Facts {
 
     /// Returns a command line for one endpoint that works in the user's shell.
     pub fn command_at(&self, endpoint: &str, command: &str) -> String {
-        let (endpoint, flags) = (quoted(endpoint), &self.access_flags);
-        match self.endpoints_in_environment {
-            true => format!("ETCDCTL_ENDPOINTS={endpoint} {NAME}{flags} {command}"),
-            false => format!("{NAME} --endpoints={endpoint}{flags} {command}"),
-        }
+        self.command_line.at(endpoint, command)
     }
 
     /// Returns a command line for any member that works.
@@ -237,6 +227,31 @@ impl Facts {
     pub fn service(&self) -> &'static str {
         let mut scrapes = self.now.members.iter().filter_map(Seen::scrape);
         if scrapes.any(|scrape| !scrape.is_mainstay()) { "etcd" } else { "mainstay" }
+    }
+}
+
+/// Writes commands that reach the cluster from the user's shell.
+#[derive(Default)]
+pub(crate) struct CommandLine {
+    /// The flags for TLS and authentication, each with a space before it.
+    pub access_flags: String,
+    /// Whether the endpoints come from the environment. Then the flag would be an error.
+    pub endpoints_in_environment: bool,
+}
+
+impl CommandLine {
+    pub fn new(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Self {
+        let endpoints = environment.get("ETCDCTL_ENDPOINTS").filter(|it| !it.is_empty());
+        Self { access_flags: access_flags(matches), endpoints_in_environment: endpoints.is_some() }
+    }
+
+    /// Returns a command for these endpoints.
+    pub fn at(&self, endpoints: &str, command: &str) -> String {
+        let (endpoints, flags) = (quoted(endpoints), &self.access_flags);
+        match self.endpoints_in_environment {
+            true => format!("ETCDCTL_ENDPOINTS={endpoints} {NAME}{flags} {command}"),
+            false => format!("{NAME} --endpoints={endpoints}{flags} {command}"),
+        }
     }
 }
 

@@ -18,6 +18,13 @@ const ELECTION_MILLIS_MAX: f64 = 50_000.0;
 pub(super) fn health(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
     repairs(facts, check);
     let probe = &facts.now;
+    if probe.members.iter().any(|seen| seen.metric("mainstay_fenced") == Some(1.0)) {
+        check
+            .add(Error, runbook::FENCED, "The cluster is fenced for its return to etcd.".to_owned())
+            .why("It serves no keys and no leases until etcd takes its place.")
+            .step("If you want to stay, lift the fence", facts.command("return-to-etcd --abort"));
+        return Ok(());
+    }
     let denied =
         |what, it: &Silence| Gap::unknown(format!("This user may not {what}: {}.", it.reason));
     if probe.newest().is_some() && !probe.has_leader() {
@@ -103,6 +110,12 @@ fn repairs(facts: &Facts, check: &mut Check) {
     }
     for seen in members {
         let name = seen.name();
+        if let Some(stage) = seen.import_stage() {
+            check
+                .add(Warning, runbook::IMPORT, format!("{name} replaces etcd, and is {stage}."))
+                .why("It serves when a majority runs Mainstay. Until then, no other may fail.")
+                .step("Go on. This names the next step", facts.command("replace-etcd"));
+        }
         let notice = seen.repair().map(|it| it.notice(&name));
         let finding = match (notice, facts.stats(seen).repaired(&name)) {
             (Some(notice), _) if notice.is_error => check
@@ -176,8 +189,11 @@ fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
         return;
     }
     if silence.is_denied {
-        let again =
-            if facts.access_flags.contains("--user=") { "doctor" } else { "doctor --user=root" };
+        let again = if facts.command_line.access_flags.contains("--user=") {
+            "doctor"
+        } else {
+            "doctor --user=root"
+        };
         check
             .add(Error, runbook::ACCESS, format!("{name} does not accept this user: {reason}."))
             .why("The member runs, but it was not examined.")

@@ -28,6 +28,7 @@ use std::io::IsTerminal;
 
 use clap::{ArgMatches, Command};
 
+pub(super) use self::facts::CommandLine;
 use self::facts::Facts;
 use self::report::{Check, Finding, Gap, Report, Severity};
 use crate::ctl::cli::{Args, OPTIONS_HINT, command, duration, list, switch, text};
@@ -103,7 +104,7 @@ fn examine(facts: &Facts, skipped: &[&str]) -> Report {
 }
 
 /// Quotes a word for a shell if it needs that. Names and URLs come from the cluster, and people paste the commands.
-fn quoted(word: &str) -> String {
+pub(super) fn quoted(word: &str) -> String {
     if !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:,=@".contains(c))
     {
         return word.to_owned();

@@ -1,0 +1,404 @@
+//! Converts the database of an etcd member in steps, and reuses the rows of an earlier conversion.
+//!
+//! The earlier one may be a rehearsal, an interrupted start, or a start after which etcd ran again.
+//! Its directory has an unfinished store, and a file with the digest of each converted row. One
+//! pass over etcd's rows brings the store up to date:
+//!
+//! | the row is in | action |
+//! |---|---|
+//! | both, with the same digest | keep it |
+//! | the store only, and compacted | delete it |
+//! | etcd only, after all converted rows | convert it |
+//! | anything else | convert everything again |
+//!
+//! Invariants:
+//! - The result has the same content as a conversion into an empty directory.
+//! - Each step ends with a durable checkpoint, and the next pass over the same source begins there.
+//! - The file of digests exists only while the store has a checkpoint.
+
+use std::collections::VecDeque;
+use std::io;
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use mainstay_runtime::{Disk, DiskFile, OpenMode};
+use mainstay_types::{FormatLevel, LeaseId, LogPosition, Revision};
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
+
+use super::EtcdMember;
+use super::receive::{RestoreError, SourceRow, add, delete_rows, detach_orphans};
+use crate::cluster::level;
+use crate::command::RowId;
+use crate::etcdfile::Image;
+use crate::etcdfile::rows::{self, Facts, RowKey};
+use crate::lease;
+use crate::machine::snapshot::{SMALL_TABLES, count_keys, stays};
+use crate::mvcc::{self, Corruption, GapCheck, ImportedRow, RowImporter, etcd_facts, row_key};
+use crate::storage::{BulkLoader, Storage, StorageError, StorageOptions, Table, Write};
+
+const STORE: &str = "store";
+const DIGESTS: &str = "digests";
+
+/// A step reads at most about this many bytes of rows.
+const STEP_BYTES: usize = 128 << 20;
+
+/// The revision of a row, its place in that revision, and a hash of its content. All numbers are
+/// big-endian, so digests are ordered like their rows.
+type Digest = [u8; 20];
+
+/// How far the pass over one source has come.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Pass {
+    /// Identifies the content of the source.
+    source: String,
+    /// The bytes of the rows that were converted.
+    pub converted_bytes: u64,
+    /// The bytes of the rows that an earlier conversion had.
+    pub reused_bytes: u64,
+    /// etcd's key of the last finished row.
+    done: Vec<u8>,
+    /// The bytes of the file of digests that are compared.
+    compared_bytes: u64,
+    /// The revision of the row without a key.
+    keyless: Option<i64>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Checkpoint {
+    pass: Pass,
+    /// etcd's key of the last row that any pass has converted.
+    end: Vec<u8>,
+    /// The valid length of the file of digests.
+    digest_bytes: u64,
+}
+
+/// The place and the limits of a conversion.
+#[derive(Clone)]
+pub struct Workspace {
+    /// The disk.
+    pub disk: Arc<dyn Disk>,
+    /// A directory that nobody else uses. It need not exist.
+    pub dir: PathBuf,
+    /// The format level of the result.
+    pub level: FormatLevel,
+    /// The bytes of memory that the process may use.
+    pub memory_bytes: usize,
+}
+
+impl Workspace {
+    fn options(&self) -> StorageOptions {
+        let bytes = (self.memory_bytes / 16).min(128 << 20);
+        let options = level::store_options(self.level);
+        StorageOptions { dirty_bytes_max: bytes, cache_bytes: bytes, ..options }
+    }
+
+    /// Deletes the directory. No conversion may be open.
+    pub fn clear(&self) -> io::Result<()> {
+        let (disk, digests) = (&self.disk, self.dir.join(DIGESTS));
+        if disk.exists(&digests) {
+            disk.remove_file(&digests)?;
+            disk.sync_dir(&self.dir)?;
+        }
+        if disk.exists(&self.dir) { disk.remove_dir_all(&self.dir) } else { Ok(()) }
+    }
+}
+
+/// A conversion in progress. See the module docs.
+pub struct Conversion {
+    workspace: Workspace,
+    loader: BulkLoader,
+    digests: Box<dyn DiskFile>,
+    at: Checkpoint,
+    /// Whether the store comes from an earlier conversion.
+    is_resumed: bool,
+    is_complete: bool,
+}
+
+impl Conversion {
+    /// Continues the conversion in a workspace, or begins one. `source` must differ between any two
+    /// databases with different rows.
+    pub fn open(workspace: Workspace, source: &str) -> Result<Self, StorageError> {
+        let mut this = Self::resume(&workspace).map_or_else(|| Self::create(workspace), Ok)?;
+        this.loader.compress_by(mvcc::user_key);
+        if this.at.pass.source != source {
+            this.at.pass = Pass { source: source.to_owned(), ..Pass::default() };
+        }
+        Ok(this)
+    }
+
+    fn resume(workspace: &Workspace) -> Option<Self> {
+        let Workspace { disk, dir, level, .. } = workspace;
+        let digests = disk.open(&dir.join(DIGESTS), OpenMode::Write).ok()?;
+        let (loader, at) = BulkLoader::resume(&dir.join(STORE), workspace.options()).ok()?;
+        let (workspace, at) = (workspace.clone(), serde_json::from_slice(&at).ok()?);
+        let fits = loader.storage().is_packed() == (*level >= level::PACKED);
+        fits.then_some(Self {
+            workspace,
+            loader,
+            digests,
+            at,
+            is_resumed: true,
+            is_complete: false,
+        })
+    }
+
+    fn create(workspace: Workspace) -> Result<Self, StorageError> {
+        let (disk, store, at) = (&workspace.disk, workspace.dir.join(STORE), Checkpoint::default());
+        workspace.clear()?;
+        disk.create_dir_all(&store)?;
+        let mut loader = BulkLoader::create(&store, workspace.options())?;
+        loader.checkpoint(&at.encode())?;
+        store.ancestors().take(3).try_for_each(|dir| disk.sync_dir(dir))?;
+        let digests = disk.open(&workspace.dir.join(DIGESTS), OpenMode::CreateNew)?;
+        disk.sync_dir(&workspace.dir)?;
+        Ok(Self { workspace, loader, digests, at, is_resumed: false, is_complete: false })
+    }
+
+    /// Returns the progress.
+    pub fn pass(&self) -> &Pass {
+        &self.at.pass
+    }
+
+    /// Returns the store once it has the whole state of the member.
+    pub fn result(&self) -> Option<&Storage> {
+        self.is_complete.then(|| self.loader.storage())
+    }
+
+    /// Does a fraction of a second of work. Call it until there is a [`Conversion::result`].
+    ///
+    /// # Errors
+    /// If the database is damaged, or if the store cannot be written.
+    pub fn step(mut self, image: &Image, member: &EtcdMember) -> Result<Self, RestoreError> {
+        match self.try_step(image, member) {
+            Ok(()) => Ok(self),
+            Err(error) if self.is_resumed && !matches!(error, RestoreError::File(_)) => {
+                tracing::info!(%error, "an earlier conversion does not fit; converting everything");
+                let (workspace, source) = (self.workspace.clone(), self.at.pass.source.clone());
+                drop(self);
+                workspace.clear().map_err(StorageError::from)?;
+                Ok(Self::open(workspace, &source)?)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn try_step(&mut self, image: &Image, member: &EtcdMember) -> Result<(), RestoreError> {
+        let (facts, mut digests) = (Facts::read(image)?, Vec::new());
+        let has_all_rows = self.take_rows(image, &facts, &mut digests)?;
+        if !digests.is_empty() {
+            let written = self.digests.write_at(digests.as_flattened(), self.at.digest_bytes);
+            written.and_then(|()| self.digests.sync_data()).map_err(StorageError::from)?;
+            self.at.digest_bytes += digests.as_flattened().len() as u64;
+        }
+        if !has_all_rows {
+            return Ok(self.loader.checkpoint(&self.at.encode())?);
+        }
+        // The other tables are made anew each time, so it does no harm to repeat this.
+        let (loader, pass) = (&mut self.loader, &self.at.pass);
+        loader.end_checkpoints(&self.at.encode())?;
+        for table in SMALL_TABLES.into_iter().chain([Table::Counts]) {
+            delete_rows(loader, table, |key| !stays(table, key))?;
+        }
+        let leases = member.add_tables(image, loader, self.workspace.level)?;
+        let newest = id_of(&pass.done).map(|id| id.main).max(facts.compact());
+        let revision = newest.unwrap_or_default().max(Revision(1));
+        add(loader, etcd_facts(revision, facts.compact(), pass.keyless.map(Revision)))?;
+        detach_orphans(loader, &leases)?;
+        count_keys::<RestoreError>(loader)?;
+        loader.written()?;
+        self.is_complete = true;
+        Ok(())
+    }
+
+    /// Handles the next rows of etcd, and collects their new digests. Returns whether none is left.
+    fn take_rows(
+        &mut self,
+        image: &Image,
+        facts: &Facts,
+        digests: &mut Vec<Digest>,
+    ) -> Result<bool, RestoreError> {
+        let (compact, end) = (facts.compact(), id_of(&self.at.end));
+        let mut stored = StoredRows::after(id_of(&self.at.pass.done));
+        let (mut importer, mut unread) = (RowImporter::new(compact), VecDeque::new());
+        let mut gap_check = GapCheck::above(compact.unwrap_or_default());
+        gap_check.skip_to(id_of(&self.at.pass.done));
+        let mut bytes_left = self.workspace.memory_bytes.min(STEP_BYTES) as u64;
+        for found in image.walk()?.bucket(rows::KEY)?.after(&self.at.pass.done) {
+            let row = SourceRow::new(image, found?)?;
+            let (id, bytes) = (row.id, (row.key.len() + row.value.len()) as u64);
+            if row.is_keyless(compact) {
+                self.at.pass.keyless = Some(id.main.0);
+                continue;
+            } else if !self.delete_compacted(&mut stored, Some(id), compact)? {
+                return Ok(false);
+            }
+            gap_check.see(id)?;
+            if Some(id) > end {
+                row.add(&mut importer, &mut self.loader)?;
+                digests.push(digest(&row));
+                row.key[..].clone_into(&mut self.at.end);
+                self.at.pass.converted_bytes += bytes;
+            } else if stored.ids.pop_front() == Some(id)
+                && self.has_digest(digest(&row), &mut unread)?
+            {
+                self.finish_compaction(&row, facts)?;
+                self.at.pass.reused_bytes += bytes;
+            } else {
+                return Err(Corruption::MissingRow(id).into());
+            }
+            row.key[..].clone_into(&mut self.at.pass.done);
+            bytes_left = bytes_left.saturating_sub(bytes);
+            if bytes_left == 0 || self.loader.needs_checkpoint(true) {
+                return Ok(false);
+            }
+        }
+        self.delete_compacted(&mut stored, None, compact)
+    }
+
+    /// Searches the file of digests from the last match on. `unread` buffers the next part of it.
+    fn has_digest(
+        &mut self,
+        wanted: Digest,
+        unread: &mut VecDeque<Digest>,
+    ) -> Result<bool, StorageError> {
+        let offset = &mut self.at.pass.compared_bytes;
+        while *offset < self.at.digest_bytes {
+            if unread.is_empty() {
+                let mut part = vec![Digest::default(); 4096];
+                self.digests.read_at(part.as_flattened_mut(), *offset)?;
+                *unread = part.into();
+            }
+            *offset += size_of::<Digest>() as u64;
+            if let Some(found) = unread.pop_front().filter(|found| *found >= wanted) {
+                return Ok(found == wanted);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Deletes the stored rows before etcd's `next` one. Returns `false` if the step must end first.
+    fn delete_compacted(
+        &mut self,
+        stored: &mut StoredRows,
+        next: Option<RowId>,
+        compact: Option<Revision>,
+    ) -> Result<bool, RestoreError> {
+        while let Some(id) = stored.peek(self.loader.storage())?
+            && next.is_none_or(|next| id < next)
+        {
+            // A compaction deletes the older rows of a key first. Anything else is another history.
+            let row = self.read(id)?;
+            let has_older = row.prev().map_or(Ok(false), |it| self.loader.has_row(&row_key(it)))?;
+            if has_older || Some(id.main) > compact {
+                return Err(Corruption::MissingRow(id).into());
+            }
+            self.delete(&row)?;
+            stored.ids.pop_front();
+            if self.loader.needs_checkpoint(true) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Does for a reused row what [`RowImporter`] does for a new one if etcd was still compacting.
+    fn finish_compaction(
+        &mut self,
+        row: &SourceRow<'_>,
+        facts: &Facts,
+    ) -> Result<(), RestoreError> {
+        let (main, compact) = (Some(row.id.main), facts.compact());
+        let is_dead = row.is_tombstone && main < compact;
+        if is_dead || (facts.finished < compact && (facts.finished..=compact).contains(&main)) {
+            let row = self.read(row.id)?;
+            let replaced = row.prev().filter(|prev| Some(prev.main) < compact);
+            add(&mut self.loader, replaced.map(|id| Write::delete(Table::Rows, row_key(id))))?;
+            if is_dead {
+                self.delete(&row)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn read(&self, id: RowId) -> Result<ImportedRow, RestoreError> {
+        let stored = self.loader.get(Table::Rows, &row_key(id))?;
+        Ok(ImportedRow::read(&row_key(id), &stored.ok_or(Corruption::MissingRow(id))?)?)
+    }
+
+    /// Deletes a row, and its key if it has no later row.
+    fn delete(&mut self, row: &ImportedRow) -> Result<(), RestoreError> {
+        let (loader, key) = (&mut self.loader, row.key());
+        let entry = loader.get(Table::Keys, key)?.ok_or_else(|| Corruption::Key(key.clone()))?;
+        if let Some(lease) = row.lease_if_newest(&entry)? {
+            loader.add(Write::delete(Table::Keys, key.clone()))?;
+            add(loader, lease::keys::moved(key, lease, LeaseId(0)))?;
+        }
+        Ok(loader.add(Write::delete(Table::Rows, row_key(row.id())))?)
+    }
+
+    /// Makes the result an ordinary store at `position`, and moves it into an empty directory.
+    pub fn finish(self, position: LogPosition, dir: &Path) -> Result<(), StorageError> {
+        assert!(self.is_complete, "an incomplete conversion is put to use");
+        self.loader.finish(position)?.close().wait();
+        let (disk, store) = (&self.workspace.disk, self.workspace.dir.join(STORE));
+        for name in disk.list(&store)? {
+            disk.rename(&store.join(&name), &dir.join(&name))?;
+        }
+        disk.sync_dir(dir)?;
+        disk.sync_dir(&store)?;
+        drop(self.digests);
+        Ok(self.workspace.clear()?)
+    }
+}
+
+impl Checkpoint {
+    fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("plain records always serialise")
+    }
+}
+
+fn id_of(etcd_key: &[u8]) -> Option<RowId> {
+    RowKey::decode(etcd_key).map(|key| RowId::new(key.main, key.sub))
+}
+
+fn digest(row: &SourceRow<'_>) -> Digest {
+    let hash = XxHash3_64::oneshot(&row.value) ^ u64::from(row.is_tombstone);
+    let mut digest = Digest::default();
+    digest[..8].copy_from_slice(&row.id.main.0.to_be_bytes());
+    digest[8..12].copy_from_slice(&row.id.sub.to_be_bytes());
+    digest[12..].copy_from_slice(&hash.to_be_bytes());
+    digest
+}
+
+/// The ids of the rows in a store. Reading them verifies the blocks, and decompresses nothing.
+struct StoredRows {
+    ids: VecDeque<RowId>,
+    /// The last id that was read, or `None` at the end.
+    after: Option<RowId>,
+}
+
+impl StoredRows {
+    fn after(id: Option<RowId>) -> Self {
+        Self { ids: VecDeque::new(), after: id.or(Some(RowId::new(Revision(0), 0))) }
+    }
+
+    fn peek(&mut self, storage: &Storage) -> Result<Option<RowId>, Corruption> {
+        if let Some(after) = self.after.filter(|_| self.ids.is_empty()).map(row_key) {
+            let view = storage.view();
+            for (key, _) in view.packed_rows_after(&after)? {
+                self.ids.push_back(mvcc::row_id(&key)?);
+            }
+            if self.ids.is_empty() {
+                let plain = view.try_scan(Table::Rows, Bound::Excluded(&after), Bound::Unbounded);
+                for row in plain.take(1000) {
+                    let (key, stored) = row?;
+                    self.ids.push_back(ImportedRow::read(&key, &stored)?.id());
+                }
+            }
+            self.after = self.ids.back().copied();
+        }
+        Ok(self.ids.front().copied())
+    }
+}
