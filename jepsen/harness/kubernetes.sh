@@ -57,12 +57,14 @@ advertised=192.0.2.1
 
 # start_store SIZE: starts the members as kubeadm's static pods do.
 start_store() {
-    local id
+    local id by_release=(--feature-gates=InitialCorruptCheck=true --watch-progress-notify-interval=5s)
+    [[ $("$server" --version) != "etcd Version: 3.5."* ]] ||
+        by_release=(--experimental-{initial-corrupt-check=true,watch-progress-notify-interval=5s})
     scheme=https
     cluster "$1" --cert-file "$pki/etcd/server.crt" --key-file "$pki/etcd/server.key" \
         --peer-cert-file "$pki/etcd/peer.crt" --peer-key-file "$pki/etcd/peer.key" \
         --{,peer-}client-cert-auth=true --{,peer-}trusted-ca-file="$pki/etcd/ca.crt" \
-        --feature-gates=InitialCorruptCheck=true --snapshot-count=10000 --watch-progress-notify-interval=5s "${member_flags[@]}"
+        --snapshot-count=10000 "${by_release[@]}" "${member_flags[@]}"
     export ETCDCTL_ENDPOINTS= ETCDCTL_CACERT=$pki/etcd/ca.crt
     export ETCDCTL_CERT=$pki/etcd/healthcheck-client.crt ETCDCTL_KEY=$pki/etcd/healthcheck-client.key
     for id in $(seq "$1"); do ETCDCTL_ENDPOINTS+=${ETCDCTL_ENDPOINTS:+,}${clients[$id]}; done

@@ -1,39 +1,82 @@
 #!/usr/bin/env bash
-# Replaces three members of etcd under a control plane whose apiserver knows all of them, as `replace-etcd` advises.
-# The operator leaves the last etcd alone for longer than the controllers can wait. No request may stall meanwhile.
-# scripts/kubeadm-check tests the same with static pods.
+# Moves a control plane from etcd to Mainstay, back, and to Mainstay again. Only the program
+# changes, and a witness writes and watches all the time. $FROM lists the releases of etcd, and
+# $SIZES the numbers of members. scripts/kubeadm-check tests the same with static pods.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
 needs_kubernetes
-server=$etcd control_plane 3
 
 advice() { c replace-etcd "$@" 2>&1; }
-# replace N PAUSE: replaces a member, and then does nothing for this many seconds.
-replace() {
-    soon "the advice for m$1" "Replace m$1 next.*systemctl stop etcd" advice "m$1"
-    if [[ $got == *--signal=KILL* ]]; then crash "$1"; else stop "$1"; fi
-    "$mainstayutl" import --data-dir "$dir/m$1.etcd" >>import.log 2>&1 || die "the import of m$1"
-    launch "$1"
-    sleep "$2"
+acknowledged() { grep -c '^ack' witness.log; }
+writes_go_on() {
+    local before
+    before=$(acknowledged)
+    until_true 90 eval '[ "$(acknowledged)" -gt $((before + 8)) ]' || die "the witness writes $1"
+}
+hashes() { e endpoint hashkv --rev "$revision" | cut -d, -f2 | sort -u; }
+note_hash() {
+    revision=$(e get x -w json | jq .header.revision)
+    soon "the members have one hash" '^ *[0-9]+$' hashes
+    hash=$got
 }
 
-spawn witness python3 "$here/witness.py" replacement 0.2
-until_true 60 grep -q '^ack' witness.log || die "the witness writes"
-replace 1 2
-replace 2 15
-same "the last etcd has exited, and nothing else" 3 "$(dead_parts)"
-same "no imported member compares hashes before it serves" "" "$(grep -l 'initial corruption check' m1.log m2.log)"
-replace 3 0
-soon "the end" "The replacement is complete" advice
-stop witness
-grep -v '^ack' witness.log | cut -c1-200
-same "nothing is lost" 0 "$code"
-same "no request takes more than 5 s" true "$(jq -n "$(grep -oP 'slowest took \K[0-9.]+' witness.log) <= 5")"
-same "parts that have ended" "" "$(dead_parts)"
+to_mainstay() {
+    local n
+    note_hash
+    for n in $ids; do like "the rehearsal" 'is ready' "$(c rehearse --pid "${pids[$n]}" 2>&1)"; done
+    for n in $ids; do
+        soon "the advice for m$n" "Replace m$n next" advice "m$n"
+        [ "$n" != 3 ] || soon "the last etcd has exited, and nothing else" '^3$' dead_parts
+        crash "$n"; launch "$n"
+        writes_go_on "after m$n is replaced"
+    done
+    soon "the end" "The replacement is complete" advice
+    same "Mainstay has etcd's hash" "$hash" "$(hashes)"
+    same "no imported member compares hashes before it serves" "" \
+        "$(grep -l 'initial corruption check' m?.log)"
+}
+to_etcd() {
+    local n
+    note_hash
+    c return-to-etcd final.db --etcd-version "$release" >return.log 2>&1 || die "return-to-etcd"
+    for n in $ids; do
+        DIR=m$n.new PATH=$old:$PATH sh -c "$(grep -e "--name=m$n" return.log)" >restore.log 2>&1 ||
+            die "the printed command"
+    done
+    crash $ids
+    for n in $ids; do
+        rm -r "m$n.etcd"; mv "m$n.new" "m$n.etcd"
+        server=$old/etcd launch "$n"
+    done
+    await $ids
+    writes_go_on "after the return"
+    same "etcd has Mainstay's hash" "$hash" "$(hashes)"
+}
 
-kubectl -n kube-system create serviceaccount default >/dev/null 2>&1
-kubectl -n kube-system run etcd-m2 --image none >/dev/null
-like "a pod that is named after a member shows static pods" 'kubeadm-config' "$(advice)"
-same "the flag overrides that" 0 "$(advice --supervisor=systemd | grep -c kubeadm-config)"
+kubeadm_files
+for release in ${FROM:-3.5 3.7}; do
+    old=$("$repository/scripts/etcd" "$release") || exit 2
+    for size in ${SIZES:-1 3}; do
+        echo "== etcd $release, members: $size"
+        ids=$(seq "$size")
+        server=$old/etcd start_store "$size"
+        start_part apiserver
+        spawn witness python3 "$here/witness.py" replacement 0.2
+        spawn timer python3 "$here/witness.py" way-in 0.5
+        writes_go_on "at first"
+        to_mainstay
+        stop timer
+        slowest=$(grep -oP 'slowest took \K[0-9.]+' timer.log)
+        echo "the slowest request on the way in took $slowest s"
+        same "controllers would keep their leases" true "$(jq -n "$slowest < 10")"
+        to_etcd; to_mainstay
+        stop witness
+        grep -v '^ack' witness.log | tail -n 4 | cut -c1-200
+        same "nothing is lost" 0 "$code"
+        same "parts that have ended" "" "$(dead_parts)"
+        crash apiserver $ids
+        rm -r m?.* final.db
+    done
+done
 verdict "replacing etcd under Kubernetes"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Takes over the data directory of a real etcd member with `mainstayutl import`, and continues with the same flags. All keys,
+# Takes over the data directory of a real etcd member, and continues with the same flags. All keys,
 # revisions, leases, users and alarms must be there, and etcd must not start on the old files any more.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
@@ -35,11 +35,12 @@ root=(--user root:secret)
 before=$(facts "${root[@]}")
 like "a running etcd is rejected" 'stop etcd first' "$(import)"
 stop
-(cd "$dir/data" && find . -type f -exec sha256sum {} + | sort) >"$dir/sums"
-like "Mainstay rejects the directory, and names the import" 'mainstayutl import' "$(timeout 10 "$server" --data-dir "$dir/data" 2>&1)"
-same "and changes nothing" "$(cat "$dir/sums")" "$(cd "$dir/data" && find . -type f -exec sha256sum {} + | sort)"
-like "the import" 'belongs to Mainstay now' "$(import)"
-like "a second import has nothing to do" 'belongs to Mainstay now' "$(import)"
+(cd "$dir/data" && find . -type f -exec sha256sum {} +) >"$dir/sums"
+like "the import" 'the data is converted' "$(import)"
+same "it changes no file of etcd" "" "$(env -C "$dir/data" sha256sum --quiet -c "$dir/sums" 2>&1)"
+start 1; stop
+like "the log names the way back" 'return-to-etcd' "$(cat "$dir/m1.log")"
+like "a second import has nothing to do" 'belongs to Mainstay already' "$(import)"
 for flag in --force-new-cluster=false --force-new-cluster; do
     server=$etcd launch 1 "$flag"; ended
     like "etcd $flag does not start" '^(1|2)$' "$code"
@@ -74,8 +75,28 @@ rm -rf "$dir/data"
 server=$etcd start 1 --wal-dir "$dir/wal"
 for i in {1..30}; do e put "k$i" "$i"; done >/dev/null
 crash
-like "the import" 'belongs to Mainstay now' "$(import --wal-dir "$dir/wal")"
+like "the import" 'the data is converted' "$(import --wal-dir "$dir/wal")"
 start 1 --wal-dir "$dir/wal"
 same "every acknowledged write is there" 30 "$(e get k --prefix --keys-only | grep -c k)"
+identity() { e get k -w json | jq .header.cluster_id; }
+before=$(identity)
+restore=$(c return-to-etcd final.db --etcd-version=3.7 2>&1 | grep etcdutl)
+crash; rm -r "$dir"/{data,wal}
+DIR=$dir/data WAL_DIR=$dir/wal PATH=$reference:$PATH sh -c "$restore" >restore.log 2>&1
+server=$etcd start 1 --wal-dir "$dir/wal"
+same "etcd has them after the return" 30 "$(e get k --prefix --keys-only | grep -c k)"
+[ "$(identity)" != "$before" ]; same "no old member could join that cluster" 0 $?
 stop
+
+echo "== an etcd 3.5 whose database lists removed members"
+old=$("$repository/scripts/etcd" 3.5)/etcd
+server=$old cluster 3
+e put k v >/dev/null
+sleep 0.5; crash 1 2 3
+server=$old start 1 --force-new-cluster; stop
+start 1
+same "it serves alone" "v 1" "$(e get k --print-value-only) $(e member list | wc -l)"
+stop
+like "a new member does not ignore the v2 discovery" 'no v2 discovery' "$(timeout 20 "$server" \
+    --discovery http://x --{listen,advertise}-client-urls="$client" --listen-peer-urls "$peer" 2>&1)"
 verdict "$("$etcd" --version | head -1)"
