@@ -61,6 +61,8 @@ for release in ${FROM:-3.5 3.7}; do
         echo "== etcd $release, members: $size"
         ids=$(seq "$size")
         server=$old/etcd start_store "$size"
+        # The leader comes last, as the guide advises. etcd drops writes when its leader stops.
+        e move-leader "$(e member list | grep ", m$size," | cut -d, -f1)" >/dev/null
         start_part apiserver
         spawn witness python3 "$here/witness.py" replacement 0.2
         spawn timer python3 "$here/witness.py" way-in 0.5
