@@ -166,6 +166,14 @@ impl DiskFile for std::fs::File {
         Ok(self.metadata()?.len())
     }
 
+    #[cfg(target_os = "linux")]
+    fn evict(&self, range: std::ops::Range<u64>) {
+        use rustix::fs::{Advice, fadvise};
+        if let Some(len) = std::num::NonZero::new(range.end - range.start) {
+            let _ = fadvise(self, range.start, Some(len), Advice::DontNeed);
+        }
+    }
+
     fn id(&self) -> io::Result<FileId> {
         self.metadata().map(|stat| FileId { device: stat.dev(), inode: stat.ino() })
     }

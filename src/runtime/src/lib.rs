@@ -168,8 +168,14 @@ pub trait System: Resolver + 'static {
         task: BoxFuture<'static, ()>,
     ) -> TaskHandle;
 
-    /// Returns the runtime for connections between members. Its [`Executor::Serve`] is a different thread than the
-    /// ones for clients, so that clients cannot delay a heartbeat.
+    /// Lets the other tasks of this thread run, including those whose sockets have become ready.
+    fn yield_to_io(&self) -> BoxFuture<'static, ()> {
+        Box::pin(yield_now())
+    }
+
+    /// Returns the runtime for connections between members. Its [`Executor::Serve`] is the thread
+    /// of [`Executor::Engine`]. So clients cannot delay a heartbeat, and a message needs no
+    /// hand-off between threads.
     fn for_peers(&self) -> Runtime;
 
     /// Returns a runtime for each thread that serves clients. The [`Executor::Serve`] of each one is that thread. The first
@@ -281,7 +287,7 @@ pub struct Program {
 }
 
 /// The thread of a task. Client I/O runs on [`Executor::Serve`], and Raft and the machine run on [`Executor::Engine`]. I/O with
-/// other members has a thread of its own, see [`System::for_peers`]. Further threads can serve clients, see
+/// other members runs there too, see [`System::for_peers`]. Further threads can serve clients, see
 /// [`System::for_clients`]. So many requests on one executor do not delay another one, except by the kernel's scheduling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Executor {
@@ -554,6 +560,9 @@ pub trait DiskFile: Send + 'static {
 
     /// Returns the length.
     fn len(&self) -> io::Result<u64>;
+
+    /// Drops a range of bytes from the page cache. This is a hint, and it never changes the content.
+    fn evict(&self, _range: std::ops::Range<u64>) {}
 
     /// Returns the identity that the file has now. See [`Disk::file_id`].
     fn id(&self) -> io::Result<FileId> {

@@ -189,7 +189,37 @@ struct Current {
     tail: u64,
     /// The offset at which the segment is full.
     end: u64,
+    /// The offset up to which old pages have left the page cache.
+    evicted: u64,
 }
+
+impl Current {
+    /// Writes bytes that nothing valid follows.
+    ///
+    /// Linux caches a file in folios of up to 2 MB, and a small write dirties a whole one. So the
+    /// old content leaves the cache first, and each write gets folios of its own size. It fills its
+    /// last page with zeros, because the kernel would otherwise read that page from the disk.
+    fn write(&mut self, bytes: &mut Vec<u8>, offset: u64) -> Result<(), WalError> {
+        let end = (offset + bytes.len() as u64).next_multiple_of(PAGE_BYTES).min(self.end);
+        if end > offset.next_multiple_of(PAGE_BYTES) {
+            bytes.resize(usize::try_from(end - offset).expect("it is in memory"), 0);
+        }
+        if end > self.evicted {
+            let from = std::mem::replace(&mut self.evicted, end.next_multiple_of(FOLIO_BYTES_MAX));
+            self.file.evict(from..self.evicted);
+        }
+        let cut = buggify!("wal_writes_in_two", bytes.len() / 2, 0);
+        let (first, rest) = bytes.split_at(cut);
+        if !first.is_empty() {
+            self.file.write_at(first, offset).at(&self.path)?;
+        }
+        self.file.write_at(rest, offset + cut as u64).at(&self.path)
+    }
+}
+
+/// The usual block of a file system, and the largest folio. Other sizes only cost speed.
+const PAGE_BYTES: u64 = 4096;
+const FOLIO_BYTES_MAX: u64 = 2 << 20;
 
 /// If the pending buffer is larger than this, its memory is released after the sync.
 const PENDING_KEEP: usize = 4 << 20;
@@ -435,10 +465,10 @@ impl Wal {
     }
 
     fn seal_at(&mut self, offset: u64) -> Result<(), WalError> {
-        let mut seal = [0; BATCH_HEADER + TERMINATOR.len()];
+        let mut seal = vec![0; BATCH_HEADER + TERMINATOR.len()];
         let header = &mut seal[..BATCH_HEADER];
         BatchHeader::fill(header, self.current.seed, self.seq + 1, offset, self.chain, 0);
-        let written = self.current.file.write_at(&seal, offset).at(&self.current.path);
+        let written = self.current.write(&mut seal, offset);
         self.keep(written)
     }
 
@@ -584,12 +614,7 @@ impl Wal {
             if end + TERMINATOR.len() as u64 <= self.current.end {
                 self.pending.extend_from_slice(&TERMINATOR);
             }
-            let cut = buggify!("wal_writes_in_two", self.pending.len() / 2, 0);
-            let (first, rest) = self.pending.split_at(cut);
-            if !first.is_empty() {
-                self.current.file.write_at(first, tail).at(&self.current.path)?;
-            }
-            self.current.file.write_at(rest, tail + cut as u64).at(&self.current.path)?;
+            self.current.write(&mut self.pending, tail)?;
             if !self.options.unsynced {
                 self.current.file.sync_data().at(&self.current.path)?;
             }
@@ -726,7 +751,7 @@ fn begin_segment(
         disk.sync_dir(dir).at(dir)?;
     }
     let id = disk.file_id(&path).at(&path)?;
-    Ok(Begun { current: Current { file, path, id, seed, tail, end }, chain })
+    Ok(Begun { current: Current { file, path, id, seed, tail, end, evicted: 0 }, chain })
 }
 
 /// Opens the last segment for writing at its end, and makes the data durable that was read.
@@ -747,7 +772,7 @@ fn reopen(
     disk.sync_dir(dir).at(dir)?;
     let end = options.segment_bytes.max(tail.offset);
     let id = disk.file_id(&path).at(&path)?;
-    Ok(Current { file, path, id, seed: tail.seed, tail: tail.offset, end })
+    Ok(Current { file, path, id, seed: tail.seed, tail: tail.offset, end, evicted: 0 })
 }
 
 /// Adds an entry to the list of the first positions of each term.
