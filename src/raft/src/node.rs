@@ -66,6 +66,8 @@ pub struct Node {
     log: Log,
     persist: Persist,
     commit: Index,
+    /// The term and the index of the last acceptance that this node has promised to a leader.
+    accepted: (Term, Index),
     /// The last committed entry given to the driver.
     delivered: Index,
     applied: Index,
@@ -122,6 +124,7 @@ impl Node {
             leader: None,
             log,
             commit,
+            accepted: (Term(0), Index(0)),
             delivered: applied,
             applied,
             conf: conf_state,

@@ -1,12 +1,12 @@
 //! Read rounds, and questions to the leader. `reads.rs` stores them. This file decides when a round begins and
 //! which responses confirm it.
 
-use mainstay_types::{Index, NodeId};
+use mainstay_types::{Index, NodeId, Term};
 
 use super::Node;
 use crate::input::ReadId;
 use crate::message::Message;
-use crate::quorum;
+use crate::quorum::{self, Tally};
 use crate::reads::Asker;
 use crate::ready::{FailedRead, ReadFailure, ReadState, Role};
 
@@ -19,8 +19,24 @@ impl Node {
         }
     }
 
+    /// Tells whether a request that `peer` has sent in `term` needs no read round.
+    ///
+    /// The request shows that the peer was in that term after the read had begun, as the response
+    /// to a heartbeat would. If both nodes are a quorum, no later leader had been elected by then.
+    pub fn is_confirmed_by(&self, peer: NodeId, term: Term) -> bool {
+        let is_one_of_both = |id| Some(id == self.config.id || id == peer);
+        self.role == Role::Leader
+            && term == self.term
+            && self.has_committed_in_term()
+            && self.conf_pending <= self.applied
+            && quorum::tally(&self.conf, is_one_of_both) == Tally::Won
+    }
+
     pub(super) fn on_forwarded_read(&mut self, from: NodeId, forward: u64) {
-        if self.role == Role::Leader {
+        // Messages of other terms do not come this far.
+        if self.is_confirmed_by(from, self.term) {
+            self.say(from, Message::ReadIndexResponse { forward, index: Some(self.commit) });
+        } else if self.role == Role::Leader {
             self.reads.wait(Asker::Peer { from, forward });
         } else {
             self.say(from, Message::ReadIndexResponse { forward, index: None });

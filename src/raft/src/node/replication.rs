@@ -177,8 +177,15 @@ impl Node {
         if !self.take_entries(from, entries) {
             return;
         }
-        self.commit_to(commit.min(last_new.index));
-        self.accept(from, last_new.index);
+        // An append that only brings the commit index needs no response: this node has already
+        // accepted the leader's entry at `prev`. If that response was lost, the leader asks again.
+        let commit = commit.min(last_new.index);
+        let is_only_commit =
+            last_new == prev && self.accepted == (self.term, prev.index) && commit > self.commit;
+        self.commit_to(commit);
+        if !is_only_commit {
+            self.accept(from, last_new.index);
+        }
     }
 
     /// Appends the new entries. It truncates the log only if an entry contradicts it, because a late append
@@ -200,6 +207,7 @@ impl Node {
     }
 
     pub(super) fn accept(&mut self, to: NodeId, matched: Index) {
+        self.accepted = (self.term, matched);
         let message = Message::AppendResponse(AppendResponse::Accept { matched });
         self.promise(to, message);
     }
