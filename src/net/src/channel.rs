@@ -388,6 +388,7 @@ impl Connector {
             tasks: Arc::new(Tasks(self.runtime.clone())),
             cork: cork.clone(),
             begun: Arc::new(AtomicBool::new(false)),
+            has_new_request: Arc::default(),
         };
         let (sender, connection) =
             self.http2_builder(tasks).handshake(corked).await.map_err(io::Error::other)?;
@@ -617,11 +618,18 @@ struct TurnTasks<S> {
     tasks: Arc<Tasks>,
     cork: Arc<Cork<S>>,
     begun: Arc<AtomicBool>,
+    /// Whether a request has got a task since the last turn.
+    has_new_request: Arc<AtomicBool>,
 }
 
 impl<S> Clone for TurnTasks<S> {
     fn clone(&self) -> Self {
-        Self { tasks: self.tasks.clone(), cork: self.cork.clone(), begun: self.begun.clone() }
+        Self {
+            tasks: self.tasks.clone(),
+            cork: self.cork.clone(),
+            begun: self.begun.clone(),
+            has_new_request: self.has_new_request.clone(),
+        }
     }
 }
 
@@ -633,13 +641,21 @@ where
 {
     fn execute(&self, future: F) {
         if self.begun.swap(true, Ordering::Relaxed) {
+            self.has_new_request.store(true, Ordering::Relaxed);
             return self.tasks.execute(future);
         }
-        let cork = self.cork.clone();
+        let (cork, has_new_request) = (self.cork.clone(), self.has_new_request.clone());
         self.tasks.execute(async move {
             let mut future = std::pin::pin!(future);
+            let mut waits = false;
             let turns = std::future::poll_fn(|cx| {
                 let done = future.as_mut().poll(cx).map(drop);
+                // The task of a request adds the body next, which can share the headers' packet.
+                waits = has_new_request.swap(false, Ordering::Relaxed) && !waits;
+                if waits && done.is_pending() {
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
                 match cork.end_turn(cx) {
                     // Dropping the task closes the connection, and hyper notifies the waiting requests.
                     Err(_) => Poll::Ready(()),

@@ -3,12 +3,13 @@
 //! Each stream may always have one request in progress. Further ones need a permit from their connection, and no stream waits for
 //! one. So thousands of streams cause little more work at a time than without pipelining, and a stalled stream stops no other one.
 
+use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
 use std::task::Poll;
 
-use futures_util::FutureExt as _;
-use futures_util::stream::{self, FuturesOrdered, Stream, StreamExt as _};
+use futures_util::future::maybe_done;
+use futures_util::stream::{self, Stream, StreamExt as _};
 use tokio::sync::Semaphore;
 
 /// The number of permits of a connection.
@@ -30,22 +31,32 @@ impl Pipeline {
         self,
         mut requests: impl Stream<Item = F> + Unpin,
     ) -> impl Stream<Item = F::Output> + Unpin {
-        let (mut running, mut has_ended) = (FuturesOrdered::new(), false);
+        // NB: `FuturesOrdered` wakes its own task whenever it has polled all its futures. Two
+        // streams that do so end the turn of their connection, which then writes tiny packets.
+        let (mut running, mut has_ended) = (VecDeque::new(), false);
         stream::poll_fn(move |cx| {
             while !has_ended {
                 let place = (!running.is_empty()).then(|| self.0.clone().try_acquire_owned());
                 let Ok(place) = place.transpose() else { break };
                 match requests.poll_next_unpin(cx) {
                     // A result keeps its permit while it waits for earlier ones.
-                    Poll::Ready(Some(request)) => running.push_back(request.map(|it| (it, place))),
+                    Poll::Ready(Some(request)) => {
+                        running.push_back((Box::pin(maybe_done(request)), place))
+                    }
                     Poll::Ready(None) => has_ended = true,
                     Poll::Pending => break,
                 }
             }
-            if running.is_empty() && !has_ended {
-                return Poll::Pending;
+            let Some((first, _)) = running.front_mut() else {
+                return if has_ended { Poll::Ready(None) } else { Poll::Pending };
+            };
+            if first.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(
+                    running.pop_front().and_then(|(mut it, _)| it.as_mut().take_output()),
+                );
             }
-            running.poll_next_unpin(cx).map(|next| next.map(|(result, _permit)| result))
+            running.iter_mut().skip(1).for_each(|(later, _)| _ = later.as_mut().poll(cx));
+            Poll::Pending
         })
     }
 }
@@ -54,6 +65,7 @@ impl Pipeline {
 mod tests {
     use std::cell::RefCell;
 
+    use futures_util::FutureExt as _;
     use tokio::sync::oneshot;
 
     use super::*;
