@@ -42,6 +42,11 @@ tests:
       - {series: 'up{job="mainstay-damaged"}', values: 1+0x900}
       - {series: 'mainstay_scrub_findings_total{job="mainstay-good"}', values: 0+0x900}
       - {series: 'mainstay_scrub_findings_total{job="mainstay-bad"}', values: 0+0x820 1+0x80}
+      # A read replica does not make up for a voter.
+      - {series: 'up{job="mainstay-bad", instance="replica"}', values: 1+0x900}
+      - {series: 'etcd_server_is_learner{job="mainstay-bad", instance="replica"}', values: 1+0x900}
+      - {series: 'up{job="mainstay-bad", instance="replica2"}', values: 1+0x900}
+      - {series: 'etcd_server_is_learner{job="mainstay-bad", instance="replica2"}', values: 1+0x900}
       - {series: 'up{job="mainstay-gone"}', values: 1+0x60 stale}
     promql_expr_test:
       # One missed scrape and one election alert nobody.

@@ -11,11 +11,12 @@ groups:
       - alert: MainstayNoQuorum
         expr: |
           sum by (job) (
-            0 * (mainstay_repair_in_progress unless etcd_server_has_leader) or up{job=~"mainstay.*"}
-          ) <= count by (job) (up) / 2
+            (0 * (mainstay_repair_in_progress unless etcd_server_has_leader) or up{job=~"mainstay.*"})
+            unless last_over_time(etcd_server_is_learner[7d]) == 1
+          ) <= count by (job) (up unless last_over_time(etcd_server_is_learner[7d]) == 1) / 2
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "Half of the members of {{ $labels.job }} or more are down.", runbook: "runbooks/lost-quorum.md"}
+        annotations: {summary: "Half of the voters of {{ $labels.job }} or more are down.", runbook: "runbooks/lost-quorum.md"}
       # Service discovery removes the targets of deleted pods, and then no other rule has a series to look at.
       - alert: MainstayClusterGone
         expr: group by (job) (last_over_time(up{job=~"mainstay.*"}[7d])) unless on (job) up

@@ -49,6 +49,8 @@ pub enum Fault {
     MemberMove,
     /// A member dies and is removed, and a new voter takes its address.
     MemberReplace,
+    /// A read replica joins, is cut off together with a minority, is killed, and leaves.
+    ReadReplica,
     /// The history is compacted up to the newest revision.
     Compact,
     /// Each member is defragmented.
@@ -67,6 +69,7 @@ pub struct Abilities {
     pub size: usize,
     pub hosts: bool,
     pub clocks: bool,
+    pub read_replicas: bool,
     pub older_version: bool,
 }
 
@@ -89,6 +92,7 @@ impl Fault {
         match self {
             None | KillAll | Pause | Compact | Defragment | Certificates => true,
             Kill | MemberMove | MemberReplace => replicated,
+            ReadReplica => cluster.read_replicas && cluster.hosts && replicated,
             Ring => cluster.hosts && cluster.size >= 5,
             Halves | Bridge | OneWay | IsolateLeader | Flapping | Delay | Loss | Together => {
                 cluster.hosts && replicated

@@ -27,10 +27,11 @@ use super::workload::Workload;
 
 /// A member that was away for a few seconds needs a snapshot, and passwords are cheap. These are variables instead of flags,
 /// because a server ignores the variables that it does not know.
-const SETTINGS: [&str; 4] = [
+const SETTINGS: [&str; 5] = [
     "ETCD_SNAPSHOT_COUNT=100",
     "ETCD_SNAPSHOT_CATCHUP_ENTRIES=50",
     "ETCD_BCRYPT_COST=4",
+    "ETCD_READ_REPLICA=true",
     "ETCD_SERVING_THREADS=8",
 ];
 
@@ -193,6 +194,7 @@ impl<'a> Job<'a> {
             size: self.options.members[self.cluster].into(),
             hosts,
             clocks: hosts && ours && Clock::library().is_some(),
+            read_replicas: ours,
             older_version: ours && self.options.upgrade_from.is_some(),
         }
     }

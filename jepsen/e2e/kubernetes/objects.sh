@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # mainstayctl on the objects of a real control plane: `--decode`, `du` and `undelete`. Custom resources are stored as CBOR, and
-# ConfigMaps are encrypted. STAY=SECONDS is the time after the last `undelete` for which objects must stay (default: 0; it waits 10 s itself).
+# ConfigMaps are encrypted. Leases are in a second cluster.
+# STAY=SECONDS is the time after the last `undelete` for which objects must stay (default: 0; it waits 10 s itself).
 set -uo pipefail
 . "$(dirname "$0")/../../harness/kubernetes.sh"
 setup "$@"
@@ -12,7 +13,13 @@ resources: [{resources: [configmaps], providers: [{aescbc: {keys: [{name: first,
 END
 apiserver_flags=(--encryption-provider-config=encryption.yaml --feature-gates=CBORServingAndStorage=true)
 controllers_flags=(--leader-elect=false --kube-api-qps=200 --kube-api-burst=200)
-control_plane 1 apiserver controllers
+kubeadm_files
+start_store 1
+start leases "${cluster_flags[@]}"
+use 1
+apiserver_flags+=("--etcd-servers-overrides=coordination.k8s.io/leases#${clients[leases]}")
+start_part apiserver
+start_part controllers
 k() { kubectl -n shop "$@"; }
 revision() { c get a -w json | jq .header.revision; }
 # uids ARGUMENT…: lists the objects that `kubectl get` finds, each with its UID and the time of its deletion.
@@ -29,6 +36,10 @@ soon "the controllers make pods" '^4$' eval 'k get pods -o name | wc -l'
 soon "the claims are bound" '^Bound Bound$' k get pvc -o 'jsonpath={.items[*].status.phase}'
 
 # -- Reading
+
+soon "the API server returns its lease" apiserver- kubectl -n kube-system get leases
+like "the second cluster has it" apiserver- "$(at=leases c get --prefix --keys-only /registry/leases/)"
+same "the first cluster has none" "" "$(c get --prefix --keys-only /registry/leases/)"
 
 same "all objects decode to what the API server returns" "CBOR JSON encrypted (aescbc, key first) protobuf" \
     "$(c get --prefix /registry/ --decode --show-secrets -w json | python3 "$here/objects/compare.py")"

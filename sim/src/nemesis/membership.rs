@@ -132,7 +132,8 @@ impl Injection {
         lock(&self.nemesis.removed).insert(i);
         // A single member that adds a voter needs that voter for a quorum. Until the voter runs, it cannot even
         // confirm the change.
-        let learner = self.rng.below(2) == 0 || others.len() == 1;
+        let learner =
+            self.rng.below(2) == 0 || others.len() == 1 || self.world().has_read_replicas();
         let Some(listed) = self.add(&url, others, learner).await else { return };
         let id = listed.iter().find(|m| m.peer_urls.contains(&url)).map_or(0, |m| m.id);
         let late = lock(&self.nemesis.lagging).take();
@@ -157,6 +158,9 @@ impl Injection {
         self.world().prepare_to_join(i, cluster.join(","));
         self.world().start(i).await;
         if listed.iter().any(|m| m.id == id && m.is_learner) {
+            if self.world().has_read_replicas() {
+                self.serve_as_replica(i).await;
+            }
             let promoted = self.change(others, async |admin, member| {
                 let members = admin.member_list(member).await?;
                 if members.iter().any(|m| m.id == id && !m.is_learner) {
@@ -176,6 +180,20 @@ impl Injection {
         {
             sleep(Duration::from_millis(300)).await;
         }
+    }
+
+    /// Lets the clients and the other faults use a learner for a while.
+    async fn serve_as_replica(&mut self, i: usize) {
+        self.wait_until_it_serves(i).await;
+        let name = self.world().slots[i].name.clone();
+        lock(&self.nemesis.members).push(name.clone());
+        if self.world().time.elapsed() < self.nemesis.over() {
+            self.nemesis.happened("read-replica");
+        }
+        self.nemesis.hold(self.rng.duration(Duration::from_secs(3), Duration::from_secs(15))).await;
+        lock(&self.nemesis.members).retain(|other| *other != name);
+        // Other faults start only those processes again that are on the list.
+        self.world().start(i).await;
     }
 
     /// Waits until a process serves, at most as long as a membership change may take.

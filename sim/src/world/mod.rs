@@ -145,6 +145,9 @@ const COMPARING: u64 = 4;
 
 /// The remainder of the seeds of these runs. It is also such a seed itself.
 pub const COMPARING_SEED: u64 = 1;
+
+/// Learners are read replicas in the runs whose seed is a multiple of this one.
+pub const READ_REPLICA_SEED: u64 = 2;
 /// How many members of another cluster call a member of this one, in runs that have them. Together they are three.
 pub(crate) const FOREIGN_MEMBERS: usize = 2;
 
@@ -265,6 +268,11 @@ impl World {
     /// Returns the URL at which other members reach a member.
     pub fn peer_url(&self, name: &str) -> String {
         peer_url(&self.plan, name)
+    }
+
+    /// Tells whether the learners of this run serve clients.
+    pub fn has_read_replicas(&self) -> bool {
+        self.plan.seed % READ_REPLICA_SEED == 0
     }
 
     /// Returns the token from which the members derive the cluster's id.
@@ -610,6 +618,7 @@ impl World {
             ("watch-progress-notify-interval", format!("{}ms", tuning.progress_interval)),
             ("quota-backend-bytes", tuning.quota.to_string()),
             ("pre-vote", tuning.pre_vote.to_string()),
+            ("read-replica", self.has_read_replicas().to_string()),
             ("strict-reconfig-check", "true".to_owned()),
             ("format-level-max", lock(&slot.state).running.to_string()),
         ];

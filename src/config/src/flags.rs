@@ -272,6 +272,7 @@ pub(super) const FLAGS: &[Flag] = &[
     flag("from-archive", MEMBER, Text(|r| &mut r.from_archive), Fills("from_archive"), "Start a separate cluster of one member on a copy from the archive at this URL. Needs mainstayctl, and never writes to the archive."),
     flag("at", MEMBER, Text(|r| &mut r.at), Fills("at"), "The restore point for --from-archive: a revision, a time such as 2026-01-31T03:00:00Z, or '10m ago'. Empty means the latest one."),
     flag("auto-defrag", MEMBER, Bool(|r| &mut r.auto_defrag), Fills("auto_defrag"), "Defragment the store when more than half of its file has been free for half an hour. Requests do not wait for it."),
+    flag("read-replica", MEMBER, Bool(|r| &mut r.read_replica), Fills("read_replica"), "While this member is a learner, serve watches and linearizable reads, forward writes, and report ready."),
     flag("auto-repair", MEMBER, Bool(|r| &mut r.auto_repair), Fills("auto_repair"), "Repair a damaged, lost or diverged data directory without an operator, whenever that is safe."),
     flag("auto-disarm-nospace", MEMBER, Bool(|r| &mut r.auto_disarm_nospace), Fills("auto_disarm_nospace"), "Clear this member's NOSPACE alarm when space is free again. With false, an operator clears it with 'alarm disarm', as in etcd."),
     flag("backend-bbolt-freelist-type", MEMBER, Text(|r| &mut r.backend_bbolt_freelist_type), NoEffect("the store is not a bbolt file"), "How etcd's database records its free pages."),

@@ -89,6 +89,7 @@ raw! {
     at: String = "",
     auto_defrag: bool = true,
     auto_repair: bool = true,
+    read_replica: bool = false,
     auto_disarm_nospace: bool = true,
     backend_bbolt_freelist_type: String = "",
     backend_batch_interval: Nanoseconds = 0,

@@ -290,6 +290,7 @@ fn assemble(
         at: raw.at.clone(),
         auto_defrag: raw.auto_defrag,
         auto_repair: raw.auto_repair,
+        read_replica: raw.read_replica,
         drops_v2_keys: raw.v2_deprecation.iter().any(|it| it == DROP_V2_KEYS),
         v2_setting: legacy::v2_setting(raw).map(str::to_owned),
         auto_disarm_nospace: raw.auto_disarm_nospace,

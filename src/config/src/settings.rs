@@ -118,6 +118,8 @@ pub struct Config {
     pub auto_defrag: bool,
     /// Whether the member repairs damaged or lost data without an operator.
     pub auto_repair: bool,
+    /// Whether this member serves all requests while it is a learner.
+    pub read_replica: bool,
     /// Whether an import from etcd gives up the keys of the v2 API.
     pub drops_v2_keys: bool,
     /// A variable or a key of the file that turns on a part of the v2 API in etcd 3.5.

@@ -34,7 +34,7 @@ const FLAGS: &str = "name data-dir wal-dir snapshot-count heartbeat-interval ele
     downgrade-check-time bootstrap-defrag-threshold-megabytes max-learners \
     snapshot-catchup-entries unsafe-no-fsync force-new-cluster config-file version";
 /// Our own flags, for choices that etcd does not offer.
-const OURS: &str = "at auto-defrag auto-disarm-nospace auto-repair enable-status-page format-level-max from-archive memory-budget-bytes scrub-interval serving-threads";
+const OURS: &str = "at auto-defrag auto-disarm-nospace auto-repair enable-status-page format-level-max from-archive memory-budget-bytes read-replica scrub-interval serving-threads";
 /// Flags of older releases. etcd accepts and ignores them.
 const OLD: &str = "cluster-active-size cluster-remove-delay cluster-sync-interval config \
     force max-result-buffer max-retry-attempts peer-heartbeat-interval peer-election-timeout \

@@ -135,6 +135,7 @@ impl<'a> Nemesis<'a> {
             }
             MemberMove => self.move_member(victim).await?,
             MemberReplace => self.replace_member(victim).await?,
+            ReadReplica => self.use_read_replica(places).await?,
             Compact => self.compact().await,
             Defragment => self.defragment(places).await?,
             Certificates => self.rotate_certificates(places).await?,

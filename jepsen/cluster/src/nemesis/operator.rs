@@ -11,6 +11,7 @@ use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::Nemesis;
 use crate::client::DEADLINE;
+use crate::fault::Fault;
 use crate::load::eventually;
 use crate::members::{Members, name};
 use crate::outcome::Broken;
@@ -28,7 +29,7 @@ impl Nemesis<'_> {
     pub(super) async fn move_member(&mut self, victim: usize) -> Result<()> {
         let new = self.members.vacant.take().expect("there is a spare place between episodes");
         change(self.members, new, Goal::Learner).await?;
-        join(self.members, new).await?;
+        join(self.members, new, Goal::Voter).await?;
         change(self.members, victim, Goal::Removed).await?;
         // Clients can still reach the removed member, unless it ends by itself.
         self.sleep(500..1_500).await;
@@ -41,7 +42,26 @@ impl Nemesis<'_> {
         self.kill(&[victim])?;
         change(self.members, victim, Goal::Removed).await?;
         change(self.members, victim, Goal::Voter).await?;
-        join(self.members, victim).await
+        join(self.members, victim, Goal::Voter).await
+    }
+
+    pub(super) async fn use_read_replica(&mut self, voters: &[usize]) -> Result<()> {
+        let replica = self.members.vacant.take().expect("there is a spare place between episodes");
+        change(self.members, replica, Goal::Learner).await?;
+        join(self.members, replica, Goal::Learner).await?;
+        self.sleep(1_500..3_000).await;
+        self.set_links(Fault::Halves, &[&[replica], voters].concat());
+        self.sleep(2_500..5_000).await;
+        self.heal().await?;
+        self.recover().await?;
+        self.kill(&[replica])?;
+        self.sleep(500..1_500).await;
+        self.recover().await?;
+        self.sleep(500..1_500).await;
+        change(self.members, replica, Goal::Removed).await?;
+        self.members.kill(replica);
+        self.members.vacant = Some(replica);
+        Ok(())
     }
 
     /// Tries a few times. The compaction may fail, because it can overlap with a partition.
@@ -89,8 +109,8 @@ enum Goal {
     Removed,
 }
 
-/// Starts an added member, and waits until it serves as a voter.
-async fn join(members: &mut Members, place: usize) -> Result<()> {
+/// Starts an added member, and waits until it serves in this role.
+async fn join(members: &mut Members, place: usize, goal: Goal) -> Result<()> {
     members.join(place)?;
     let joined = eventually(async || {
         // A new member of etcd ends if it asks a peer that has not applied its addition yet.
@@ -98,7 +118,7 @@ async fn join(members: &mut Members, place: usize) -> Result<()> {
             println!("while joining, {} has ended:\n{}", name(place), ended.log_tail());
             members.restart(place)?;
         }
-        try_change(members, place, Goal::Voter).await?;
+        try_change(members, place, goal).await?;
         ensure!(members.plans[place].is_ready().await, "{} does not serve", name(place));
         Ok(())
     });

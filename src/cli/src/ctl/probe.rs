@@ -91,6 +91,11 @@ impl Seen {
         self.scrape()?.label("mainstay_flag_info", Some(("flag", &[name])), "value")
     }
 
+    /// Tells whether the member is a learner that is meant to stay one.
+    pub fn is_read_replica(&self) -> bool {
+        self.member.is_learner && self.flag("read-replica").is_some()
+    }
+
     /// Tells whether the metrics show a member without a leader. Nobody can authenticate there, so it may not report its status.
     pub fn runs_without_leader(&self) -> bool {
         self.metric("etcd_server_has_leader") == Some(0.0)

@@ -119,7 +119,7 @@ pub struct Api {
 /// The members that may serve a method. This is checked before everything else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ServedBy {
-    /// Only voters serve the method.
+    /// Only voters and read replicas serve the method.
     Voter,
     /// Learners serve the method, too.
     Anyone,

@@ -26,6 +26,8 @@ pub struct Limits {
     pub token_hash: u64,
     /// The maximum number of learners.
     pub learners_max: u32,
+    /// Whether this member serves all requests while it is a learner.
+    pub read_replica: bool,
     /// True if membership changes that endanger the quorum are rejected.
     pub strict_reconfig: bool,
     /// The store's quota in bytes; `None` for no limit.

@@ -70,7 +70,7 @@ pub struct Caller {
 /// The properties of a request that are checked before its content.
 #[derive(Clone, Debug)]
 pub struct Admission {
-    /// Learners reject the method.
+    /// Learners reject the method, unless they are read replicas.
     pub voters_only: bool,
     /// The client version in the request's header is not readable text.
     pub garbled_version: bool,
@@ -105,7 +105,7 @@ impl Handle {
         if stopped {
             return Err(ServeError::Stopped);
         }
-        if request.voters_only && is_learner {
+        if request.voters_only && is_learner && !self.limits().read_replica {
             return Err(ServeError::NotForLearner);
         }
         if request.garbled_version {

@@ -138,7 +138,8 @@ async fn run(local: &LocalMember, check: Check) -> Result<(), String> {
         Check::LinearizableRead => read_one_key(local, false).await,
         // NB: The status may lag behind the entries that the linearizable read has waited for.
         Check::NonLearner
-            if local.reader().members().member(local.id()).is_some_and(|it| it.learner) =>
+            if !local.limits().read_replica
+                && local.reader().members().member(local.id()).is_some_and(|it| it.learner) =>
         {
             Err("not supported for learner".to_owned())
         }

@@ -117,6 +117,7 @@ pub(super) fn assemble(
         token_hash: token_hash(&config.initial_cluster_token),
         first_level: datadir::first_level(&*runtime.disk(), paths).min(config.supported_level()),
         learners_max: u32::try_from(config.max_learners).unwrap_or(u32::MAX),
+        read_replica: config.read_replica,
         strict_reconfig: config.strict_reconfig_check,
         quota_bytes: config.quota_backend_bytes,
         quota_configured: config
@@ -297,5 +298,6 @@ fn reported_flags(config: &Config) -> Vec<(&'static str, String)> {
         ))
     });
     let urls = mainstay_config::texts(&config.initial_advertise_peer_urls).join(",");
-    paths.chain([("initial-advertise-peer-urls", urls)]).collect()
+    let replica = config.read_replica.then(|| ("read-replica", "true".to_owned()));
+    paths.chain([("initial-advertise-peer-urls", urls)]).chain(replica).collect()
 }

@@ -11,7 +11,7 @@
 //!
 //! The successor joins as a learner, because a voter that never starts would count against the quorum. Before the
 //! command removes anything, it checks that the remaining voters respond and are a quorum without the old member, and
-//! that nothing prevents the successor from being added.
+//! that the successor's URLs are free.
 //!
 //! The successor may have the name of the old member. So a learner that does not respond is replaced only by its id. By
 //! its name, it could be a successor that starts at this moment.
@@ -84,7 +84,8 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
     let successor = members.iter().find(|member| {
         !wanted.urls.is_empty() && member.peer_urls == wanted.urls && Some(member.id) != id
     });
-    let learner = members.iter().find(|member| member.is_learner);
+    // A learner that has started may be a read replica, so it is no sign of an unfinished change.
+    let learner = members.iter().find(|member| member.is_learner && member.name.is_empty());
     let old = match (members.iter().find(is_old), successor) {
         // The successor may have the name of the old member.
         (Some(old), _) if old.is_learner && alive.contains(&old.id) => {
@@ -103,7 +104,7 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
         (None, Some(it)) => return Ok(Step::Promote { id: it.id }),
         (None, None) => {
             return match (learner, wanted.name_alone()) {
-                (Some(learner), _) if learner.name.is_empty() => Ok(Step::Start { id: learner.id }),
+                (Some(learner), _) => Ok(Step::Start { id: learner.id }),
                 (None, Some(name)) if !wanted.urls.is_empty() => {
                     let (name, urls) = (name.to_owned(), wanted.urls.clone());
                     Ok(Step::Replace { id: None, name, urls })
@@ -134,9 +135,9 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
             all / 2 + 1
         ));
     }
-    if let Some(learner) = others.iter().find(|member| member.is_learner) {
+    if let Some(learner) = learner.filter(|learner| learner.id != old.id) {
         return Err(format!(
-            "member {:x} is a learner, and there can be only one: promote or remove it first",
+            "member {:x} is a learner that was never started: start or remove it first",
             learner.id
         ));
     }
@@ -172,9 +173,19 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
                      /usr/share/doc/mainstay/runbooks/lost-quorum.md";
         Failure::from(error).with_context("the cluster does not list its members: ", after)
     })?;
-    let alive = alive(shell, &listed.members).await?;
+    let (alive, replicas) = alive(shell, &listed.members).await?;
+
     let rejected = |why| Failure::new(exit::ERROR, why);
     let step = next_step(&listed.members, &alive, &wanted).map_err(rejected)?;
+    if let Step::Promote { id } = step
+        && replicas.contains(&id)
+    {
+        let text = format!(
+            "Member {id:x} serves as a read replica, so there is no further step. If it should \
+             vote, run: mainstayctl member promote {id:x}\n"
+        );
+        return print(text.as_bytes());
+    }
     if let Step::Replace { name, urls, .. } = &step {
         (wanted.name, wanted.urls) = (name.clone(), urls.clone());
     }
@@ -182,7 +193,15 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         return print(format!("{}\n", planned(&step)).as_bytes());
     }
     let text = match step {
-        Step::Replace { id, .. } => replace(shell, id, &wanted).await?,
+        Step::Replace { id, .. } => {
+            let old = listed.members.iter().find(|old| Some(old.id) == id);
+            let mut text = replace(shell, old, &wanted).await?;
+            if old.is_some_and(|old| old.is_learner) {
+                text += "\nThe old member had no vote. For a read replica, add --read-replica in \
+                         step 1, and skip step 2.\n";
+            }
+            text
+        }
         Step::Start { id } => {
             let successor = listed.members.iter().find(|member| member.id == id);
             let urls = successor.map(|member| member.peer_urls.join(",")).unwrap_or_default();
@@ -225,8 +244,9 @@ fn planned(step: &Step) -> String {
 }
 
 /// Returns the members that respond at one of their client URLs and know a leader.
-async fn alive(shell: &Shell, members: &[Member]) -> Outcome<BTreeSet<u64>> {
-    let mut alive = BTreeSet::new();
+/// The second set has the read replicas among them.
+async fn alive(shell: &Shell, members: &[Member]) -> Outcome<(BTreeSet<u64>, BTreeSet<u64>)> {
+    let (mut alive, mut replicas) = (BTreeSet::new(), BTreeSet::new());
     for member in members.iter().filter(|member| !member.client_urls.is_empty()) {
         let client = shell.client_of(member.client_urls.clone())?;
         if let Ok(status) = client.status(StatusRequest {}, shell.limit()).await
@@ -234,13 +254,19 @@ async fn alive(shell: &Shell, members: &[Member]) -> Outcome<BTreeSet<u64>> {
             && status.leader != 0
         {
             alive.insert(member.id);
+            // Other learners reject this request.
+            let request = MemberListRequest { linearizable: false };
+            if status.is_learner && client.member_list(request, shell.limit()).await.is_ok() {
+                replicas.insert(member.id);
+            }
         }
     }
-    Ok(alive)
+    Ok((alive, replicas))
 }
 
 /// Removes the old member, if it is still there, and adds the new one. Returns the instructions for the operator.
-async fn replace(shell: &Shell, id: Option<u64>, wanted: &Wanted) -> Outcome<String> {
+async fn replace(shell: &Shell, old: Option<&Member>, wanted: &Wanted) -> Outcome<String> {
+    let (id, was_voter) = (old.map(|old| old.id), old.is_some_and(|old| !old.is_learner));
     let (client, urls) = (shell.client()?, wanted.urls.join(","));
     let old = id.map_or_else(|| wanted.old.clone(), |id| format!("{id:x}"));
     let again =
@@ -255,7 +281,7 @@ async fn replace(shell: &Shell, id: Option<u64>, wanted: &Wanted) -> Outcome<Str
         print(format!("If this command is interrupted, continue with: {again}\n").as_bytes())?;
         client.member_remove(MemberRemoveRequest { id }, shell.limit()).await.map_err(failed)?;
     }
-    let request = MemberAddRequest { peer_urls: wanted.urls.clone(), is_learner: true };
+    let mut request = MemberAddRequest { peer_urls: wanted.urls.clone(), is_learner: true };
     let deadline = shell.runtime.now() + SETTLE_TIME;
     let added = loop {
         match client.member_add(request.clone(), shell.limit()).await {
@@ -265,10 +291,27 @@ async fn replace(shell: &Shell, id: Option<u64>, wanted: &Wanted) -> Outcome<Str
             {
                 shell.runtime.sleep(SETTLE_TIME / 10).await
             }
+            // Read replicas have all places for learners. A voter that has not started counts like
+            // the dead one, so the quorum is no weaker than before.
+            Err(error)
+                if was_voter
+                    && request.is_learner
+                    && error.detail().contains("too many learner") =>
+            {
+                request.is_learner = false;
+            }
             added => break added.map_err(failed)?,
         }
     };
     let new = added.member.as_ref().map_or(0, |member| member.id);
+    if !request.is_learner {
+        return Ok(format!(
+            "Member {old} is removed. Its replacement {new:x} was added as a voter, because \
+             --max-learners\nallows no further learner. Start it with an empty data directory and \
+             these settings:\n{}",
+            settings(&wanted.name, new, &added.members, &urls)
+        ));
+    }
     Ok(format!(
         "Member {old} is removed. Its replacement {new:x} is a learner, which does not vote yet.\n\n\
          Next steps:\n\
@@ -350,8 +393,10 @@ mod tests {
         assert!(step(&members, &[1, 2, 3], "5", &[]).is_ok());
         rejected(&members, &[1, 2, 3, 4], "5", &["http://m1:2380"], "has one of these peer URLs");
         rejected(&members, &[1, 2, 3, 4], "77", &[], "there is no member 77");
-        let with_learner = [&members[..], &[member(6, true)]].concat();
-        rejected(&with_learner, &[1, 2, 3, 4], "5", &[], "promote or remove it first");
+        let mut with_learner = [&members[..], &[member(6, true)]].concat();
+        assert!(step(&with_learner, &[1, 2, 3, 4], "5", &[]).is_ok(), "a read replica is down");
+        with_learner[5].name.clear();
+        rejected(&with_learner, &[1, 2, 3, 4], "5", &[], "start or remove it first");
         rejected(&members[..1], &[], "1", &[], "1 of 0 voters");
     }
 }

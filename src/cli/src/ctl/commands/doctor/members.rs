@@ -223,6 +223,11 @@ fn silent(facts: &Facts, check: &mut Check, seen: &Seen, silence: &Silence) {
             .why("Other members may still be connected to it. It hangs, or only clients cannot reach it.")
             .act(facts, seen, "Check its firewall, certificate and --advertise-client-urls, and read its log", Action::ReadLog)
             .act(facts, seen, "If it hangs, restart it", Action::Restart);
+    } else if seen.member.is_learner {
+        check
+            .add(Warning, runbook::LOST_MEMBER, problem)
+            .why("It has no vote, so only its own clients are affected.")
+            .act(facts, seen, "Find out why, and start it", Action::Revive);
     } else {
         let finding = check
             .add(Error, runbook::LOST_MEMBER, problem)
@@ -386,15 +391,31 @@ pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
                 .add(Warning, runbook::MEMBERSHIP, format!("Member {id} at {} was added and has never started.", seen.member.peer_urls.join(",")))
                 .why("It takes the place of a member. If it is a voter, it counts like one that has failed.")
                 .step("If nobody is going to start it, remove it", facts.command(&format!("member remove {id}")));
-        } else if seen.member.is_learner && seen.status.is_ok() {
+        } else if seen.member.is_learner && seen.status.is_ok() && !seen.is_read_replica() {
             check
                 .add(Warning, runbook::MEMBERSHIP, format!("{name} is still a learner."))
-                .why("A learner does not vote, so it does not help the cluster to survive a failure.")
+                .why(
+                    "A learner does not vote, so it does not help the cluster to survive a \
+                      failure. With --read-replica, a learner of Mainstay serves clients.",
+                )
                 .step("Promote it", facts.command(&format!("member promote {id}")));
+        } else if !seen.member.is_learner && seen.flag("read-replica").is_some() {
+            check
+                .add(
+                    Warning,
+                    runbook::MEMBERSHIP,
+                    format!("{name} is a voter with --read-replica."),
+                )
+                .why("The flag affects only learners. If the member should vote, drop the flag.")
+                .step(
+                    "Otherwise, remove it, and add it with --learner",
+                    facts.command(&format!("member remove {id}")),
+                );
         }
     }
-    let is_settled = probe.members.iter().all(|it| !it.member.is_learner && it.status.is_ok());
-    if is_settled && probe.members.len() % 2 == 0 {
+    let others = || probe.members.iter().filter(|it| !it.is_read_replica());
+    let is_settled = others().all(|it| !it.member.is_learner && it.status.is_ok());
+    if is_settled && others().count() % 2 == 0 {
         let add = format!(
             "member add {} --learner --peer-urls={}",
             variable("NAME"),
@@ -404,7 +425,7 @@ pub(super) fn membership(facts: &Facts, check: &mut Check) -> Result<(), Gap> {
             .add(
                 Warning,
                 runbook::MEMBERSHIP,
-                format!("The cluster has {} voters, an even number.", probe.members.len()),
+                format!("The cluster has {} voters, an even number.", others().count()),
             )
             .why("It survives no more failures than a cluster with one voter less.")
             .step("Add a member. This prints how to start it", facts.command(&add));
