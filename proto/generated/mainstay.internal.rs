@@ -654,6 +654,27 @@ pub struct RejoinResponse {
     #[prost(uint64, tag = "1")]
     pub member_id: u64,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewLeasesRequest {
+    #[prost(uint64, tag = "1")]
+    pub cluster_id: u64,
+    /// The sender, and a term that it had after all renewals had arrived there.
+    #[prost(uint64, tag = "2")]
+    pub member_id: u64,
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+    #[prost(sfixed64, repeated, tag = "4")]
+    pub ids: ::prost::alloc::vec::Vec<i64>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewedLease {
+    /// The position of the lease in the request.
+    #[prost(uint32, tag = "1")]
+    pub position: u32,
+    /// The TTL in seconds, or 0 if the lease does not exist.
+    #[prost(int64, tag = "2")]
+    pub ttl: i64,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardLeaseKeepAliveRequest {
     #[prost(uint64, tag = "1")]
@@ -925,7 +946,32 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("mainstay.internal.Peer", "Rejoin"));
             self.inner.unary(req, path, codec).await
         }
-        /// Renews a lease on the leader. An error is the status that the client must get.
+        /// Renews leases on the leader. A renewal that waits for an entry does not delay the others.
+        pub async fn renew_leases(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenewLeasesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::RenewedLease>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::proto::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.internal.Peer/RenewLeases",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.internal.Peer", "RenewLeases"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// The same for one lease. Release 0.2.0 has only this call.
         pub async fn forward_lease_keep_alive(
             &mut self,
             request: impl tonic::IntoRequest<super::ForwardLeaseKeepAliveRequest>,
@@ -1109,7 +1155,21 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::RejoinRequest>,
         ) -> std::result::Result<tonic::Response<super::RejoinResponse>, tonic::Status>;
-        /// Renews a lease on the leader. An error is the status that the client must get.
+        /// Server streaming response type for the RenewLeases method.
+        type RenewLeasesStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::RenewedLease, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Renews leases on the leader. A renewal that waits for an entry does not delay the others.
+        async fn renew_leases(
+            &self,
+            request: tonic::Request<super::RenewLeasesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<Self::RenewLeasesStream>,
+            tonic::Status,
+        >;
+        /// The same for one lease. Release 0.2.0 has only this call.
         async fn forward_lease_keep_alive(
             &self,
             request: tonic::Request<super::ForwardLeaseKeepAliveRequest>,
@@ -1471,6 +1531,52 @@ pub mod peer_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.internal.Peer/RenewLeases" => {
+                    #[allow(non_camel_case_types)]
+                    struct RenewLeasesSvc<T: Peer>(pub Arc<T>);
+                    impl<
+                        T: Peer,
+                    > tonic::server::ServerStreamingService<super::RenewLeasesRequest>
+                    for RenewLeasesSvc<T> {
+                        type Response = super::RenewedLease;
+                        type ResponseStream = T::RenewLeasesStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RenewLeasesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::renew_leases(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RenewLeasesSvc(inner);
+                        let codec = crate::proto::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

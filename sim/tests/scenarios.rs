@@ -87,6 +87,8 @@ scenarios! {
     a_new_member_takes_no_identity_from_a_member_that_lags = "replaced-while-one-lags",
     the_members_of_an_etcd_cluster_are_replaced_one_by_one = "from-etcd",
     a_fenced_cluster_serves_nothing_and_keeps_its_leases = "fence",
+    a_follower_reads_and_renews_in_one_round_trip = "one-round-trip",
+    a_read_replica_serves_everything_but_nothing_stale = "read-replica",
     an_upgrade_can_be_rolled_back_until_it_is_finalized = "upgrade",
     a_write_outlives_the_leader_that_it_was_sent_to = "lost-writes",
     deleted_keys_end_the_alarm_of_a_full_disk = "disk-full-of-free-pages",

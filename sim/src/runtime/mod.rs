@@ -121,15 +121,14 @@ pub struct SimRuntime {
     rate: u64,
     /// Its tasks are also listed here, if no machine of their own ends them.
     tasks: Option<Tasks>,
-    /// The threads of the process, if its machine has limits: the engine, the one for peers, and those for clients.
+    /// The threads of the process, if its machine has limits: the engine, and those for clients.
     threads: Arc<[Arc<Thread>]>,
     /// The index of the thread of [`Executor::Serve`].
     serving: usize,
 }
 
 const ENGINE_THREAD: usize = 0;
-const PEERS_THREAD: usize = 1;
-const FIRST_SERVING_THREAD: usize = 2;
+const FIRST_SERVING_THREAD: usize = 1;
 
 /// Tasks that must end with the run. Tasks that wait for one another would otherwise keep each other alive.
 pub type Tasks = Arc<Mutex<Vec<AbortHandle>>>;
@@ -242,7 +241,7 @@ impl System for SimRuntime {
     }
 
     fn for_peers(&self) -> Runtime {
-        Runtime::new(Self { serving: PEERS_THREAD, ..self.clone() })
+        Runtime::new(Self { serving: ENGINE_THREAD, ..self.clone() })
     }
 
     fn for_clients(&self) -> Vec<Runtime> {

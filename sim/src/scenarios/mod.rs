@@ -9,6 +9,7 @@ mod changing_lease;
 mod consistent_list;
 mod disks;
 mod fence;
+mod forwarded_reads;
 pub mod from_etcd;
 mod hanging_log;
 mod lagging_authority;
@@ -109,6 +110,8 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("replaced-while-one-lags", membership::replaced::run),
     ("from-etcd", from_etcd::run),
     ("fence", fence::run),
+    ("one-round-trip", forwarded_reads::one_round_trip),
+    ("read-replica", forwarded_reads::read_replica),
     ("upgrade", upgrade::run),
     ("lost-writes", lost_writes::run),
     ("disk-full-of-free-pages", disks::full_disk::free_pages),

@@ -1,8 +1,8 @@
 //! The production runtime, based on tokio's clock, tasks and sockets.
 //!
 //! Each thread that runs tasks has a current-thread tokio runtime. [`Executor::Serve`] is the thread that called
-//! [`Tokio::start`]. [`Executor::Engine`] has its own thread. The serving executor of [`Tokio::for_peers`] has another one,
-//! so that no client delays Raft's messages. [`Settings::serving_threads`] adds further threads for clients.
+//! [`Tokio::start`]. [`Executor::Engine`] has its own thread. It is also the serving
+//! executor of [`Tokio::for_peers`]. [`Settings::serving_threads`] adds further threads for clients.
 //!
 //! A worker is an operating system thread that reads a queue. There is no work-stealing thread pool. So data
 //! moves to another thread only where the code says so.
@@ -134,7 +134,7 @@ struct Shared {
     origin: std::time::Instant,
     /// The threads that serve clients. The first one called [`Tokio::start`].
     clients: Vec<Handle>,
-    peers: Handle,
+
     engine: Handle,
     random: Mutex<StdRng>,
     addresses: Mutex<Lookups<SocketAddr>>,
@@ -176,9 +176,9 @@ impl Tokio {
         let descriptors_max = Limits::raised().descriptors_left(settings.serving_threads)?;
         let serve = serving()?;
         let (worker_alive, workers_gone) = mpsc::channel();
-        let any = || Builder::new_current_thread().enable_all().build();
-        let engine = ExecutorThread::start("engine", any()?)?;
-        let peers = ExecutorThread::start("peers", any()?)?;
+        // The driver goes first when another thread wakes it, even during a snapshot's transfer.
+        let engine = Builder::new_current_thread().enable_all().global_queue_interval(1).build()?;
+        let engine = ExecutorThread::start("engine", engine)?;
         let others = (1..settings.serving_threads)
             .map(|number| ExecutorThread::start(&format!("serve-{number}"), serving()?))
             .collect::<io::Result<Vec<ExecutorThread>>>()?;
@@ -191,7 +191,7 @@ impl Tokio {
                 settings,
                 origin: now(),
                 clients,
-                peers: peers.handle.clone(),
+
                 engine: engine.handle.clone(),
                 random: Mutex::new(seeded_by_the_kernel()?),
                 addresses: Mutex::default(),
@@ -206,7 +206,7 @@ impl Tokio {
         // gone.
         drop(others);
         drop(engine);
-        drop(peers);
+
         drop(serve);
         drop(lock(&runtime.shared.worker_alive).take());
         drop(runtime);
@@ -355,6 +355,10 @@ impl System for Tokio {
         Box::pin(::tokio::time::sleep(d))
     }
 
+    fn yield_to_io(&self) -> BoxFuture<'static, ()> {
+        Box::pin(::tokio::task::yield_now())
+    }
+
     fn random_u64(&self) -> u64 {
         lock(&self.shared.random).next_u64()
     }
@@ -387,7 +391,7 @@ impl System for Tokio {
 
     fn for_peers(&self) -> Runtime {
         let shared = self.shared.clone();
-        let (serve, source) = (shared.peers.clone(), shared.settings.peer_source);
+        let (serve, source) = (shared.engine.clone(), shared.settings.peer_source);
         Runtime::new(Self { serve, source, shared })
     }
 
@@ -480,7 +484,7 @@ impl Tokio {
         let (reply, answer) = oneshot::channel();
         if lock(kind(&self.shared)).join(&name, reply, self.now()) {
             let runtime = self.clone();
-            self.shared.peers.spawn(async move {
+            self.shared.engine.spawn(async move {
                 let result = lookup.await;
                 lock(kind(&runtime.shared)).finish(name, result, runtime.now());
             });

@@ -22,8 +22,7 @@
 //! | thread | does | hands over |
 //! |---|---|---|
 //! | serving, `serve-1`, … | client connections, short reads, responses | long reads and large responses to `background` |
-//! | `peers` | connections between members | messages to the driver |
-//! | `engine` | the `driver`: Raft, short entries, deadlines | long entries, with the machine, to `applying` |
+//! | `engine` | the `driver`: Raft, short entries, deadlines; connections between members | long entries, with the machine, to `applying` |
 //! | `apply` | one long entry at a time | the machine back to the driver |
 //! | `chunks`, `jobs` | chunks of long reads, round-robin; work that cannot be split | responses to the serving threads |
 //! | `history` | reads of old events for watchers | events to the watch hub |
@@ -55,7 +54,7 @@
 //! thousands of interleavings.
 //!
 //! The following rules ensure this:
-//! - The driver and the `peers` thread never wait for a client's work, so no client can delay a heartbeat.
+//! - The `engine` thread never waits for a client's work, so no client can delay a heartbeat.
 //! - Wherever requests of clients wait, their connections share a `fair_queue`. So a client with few requests does not wait
 //!   for all requests of another one. Renewals of leases and requests about alarms do not wait there at all.
 //! - A thread holds a view of the store for at most one batch of keys, because a view keeps old data. No change waits for a

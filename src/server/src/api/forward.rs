@@ -1,19 +1,21 @@
 //! The calls that a member makes to other members for its clients. Most of them go to the leader.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt, TryStreamExt};
 use mainstay_proto::internal as wire;
 use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime};
 use mainstay_store::auth::Principal;
-use mainstay_types::{ClusterId, FormatLevel, LeaseId, NodeId, Revision};
-use tokio::sync::Semaphore;
-use tonic::{Code, Status};
+use mainstay_types::{ClusterId, FormatLevel, LeaseId, NodeId, Revision, Term};
+use tokio::sync::{Semaphore, oneshot};
+use tonic::{Code, Response, Status};
 
 use super::status::read_back;
 use crate::common::ServeError;
-use crate::frontend::{HashOf, Levels, PeerCalls, PeerHash};
+use crate::frontend::{HashOf, Levels, PeerCalls, PeerHash, Renewal};
 use crate::transport::grpc::{Client, Transport};
 
 /// A peer gets no further `PushProgress` call while this many are open.
@@ -58,22 +60,67 @@ async fn keyspace_hash(
     Ok(PeerHash { hash: (!response.behind).then_some(hash), compact_revision, is_independent })
 }
 
+/// Returns the results of renewals, in the order in which the leader decides them.
+async fn renew_leases(
+    mut client: Client,
+    request: wire::RenewLeasesRequest,
+) -> Result<BoxStream<'static, Result<wire::RenewedLease, Status>>, Status> {
+    match client.renew_leases(request.clone()).await {
+        // A leader of release 0.2.0 needs a call for each lease.
+        Err(status) if status.code() == Code::Unimplemented => {}
+        results => return Ok(results?.into_inner().boxed()),
+    }
+    let calls = (0..).zip(request.ids).map(|(position, id)| {
+        let mut client = client.clone();
+        let request = wire::ForwardLeaseKeepAliveRequest { cluster_id: request.cluster_id, id };
+        async move {
+            let ttl = client.forward_lease_keep_alive(request).await?.into_inner().ttl;
+            Ok(wire::RenewedLease { position, ttl })
+        }
+    });
+    Ok(FuturesUnordered::from_iter(calls).boxed())
+}
+
+/// Completes when no caller waits any more.
+async fn abandoned<T>(callers: &mut [Option<oneshot::Sender<T>>]) {
+    for caller in callers.iter_mut().flatten() {
+        caller.closed().await;
+    }
+}
+
 impl PeerCalls for Forward {
-    fn lease_keep_alive(
-        &self,
-        leader: NodeId,
-        id: LeaseId,
-    ) -> BoxFuture<'static, Result<i64, ServeError>> {
+    fn renew_leases(&self, leader: NodeId, (member, term): (NodeId, Term), renewals: Vec<Renewal>) {
         let transport = self.transport.clone();
-        Box::pin(async move {
-            let mut client = transport.client(leader).ok_or(ServeError::NoLeader)?;
-            let request = wire::ForwardLeaseKeepAliveRequest {
+        drop(self.transport.runtime().spawn(Executor::Serve, "renew leases", async move {
+            let Some(client) = transport.client(leader) else { return };
+            let (ids, mut callers): (_, Vec<_>) =
+                renewals.into_iter().map(|(id, caller)| (id.0, Some(caller))).unzip();
+            let request = wire::RenewLeasesRequest {
                 cluster_id: transport.cluster_id().0,
-                id: id.0,
+                member_id: member.0,
+                term: term.0,
+                ids,
             };
-            let call = client.forward_lease_keep_alive(request);
-            transport.call(call).await.map(|response| response.ttl).map_err(|s| forwarded(&s))
-        })
+            let call = async {
+                let mut results = pin!(stream::once(renew_leases(client, request)).try_flatten());
+                while let Some(renewed) = tokio::select! {
+                    biased;
+                    next = results.try_next() => next?,
+                    () = abandoned(&mut callers) => None,
+                } {
+                    if let Some(caller) =
+                        callers.get_mut(renewed.position as usize).and_then(Option::take)
+                    {
+                        // An error means that the caller has given up.
+                        let _ = caller.send(Ok(renewed.ttl));
+                    }
+                }
+                Ok(Response::new(()))
+            };
+            if let Err(status) = transport.call(call).await {
+                callers.into_iter().flatten().for_each(|it| drop(it.send(Err(forwarded(&status)))));
+            }
+        }));
     }
 
     fn push_progress(&self, runtime: &Runtime, key: &Bytes, revision: Revision) {

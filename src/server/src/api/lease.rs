@@ -2,14 +2,14 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Poll, ready};
 
-use futures_util::StreamExt as _;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use mainstay_net::ConnectionInfo;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::lease_server::Lease;
 use mainstay_store::command::{KeyValue, Op, Outcome, Rejection};
 use mainstay_types::{LeaseId, Revision};
-use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -55,29 +55,35 @@ impl Lease for Api {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let caller = self.admit(&request, ServedBy::Voter).await?;
-        let connection = request.extensions().get::<Arc<ConnectionInfo>>().cloned();
-        let pipeline = connection.as_ref().map(|it| it.pipeline.clone()).unwrap_or_default();
-
+        let connection = request.extensions().get::<Arc<ConnectionInfo>>();
+        let pipeline = connection.map(|it| it.pipeline.clone()).unwrap_or_default();
         let mut member = self.handle.watch_status();
         let ending = Box::pin(async move { member.wait_for(NodeStatus::is_ending).await });
-        let requests = request.into_inner().take_until(ending);
-        let (responses, stream) = mpsc::channel(16);
-        let api = self.clone();
-        self.start_session(connection, "lease keep-alive", async move {
-            // Overlapping renewals share their read barriers. One at a time, each would take a round trip between the members,
-            // and a client could keep only some thousand leases alive.
-            let mut renewals = pipeline.run(requests.map(|request| api.renew(&caller, request)));
-            while let Some(Some(response)) = renewals.next().await {
-                let failed = response.is_err() || mainstay_runtime::buggify!("keep_alive_ends");
-                if responses.send(response).await.is_err() || failed {
-                    return;
-                }
+        let mut requests = request.into_inner().take_until(ending).peekable();
+        let has_request = Pin::new(&mut requests).peek().now_or_never().is_some();
+        let (shared, handle) = (Arc::new((self.clone(), caller)), self.handle.clone());
+        let renew = move |request| {
+            let shared = shared.clone();
+            async move { shared.0.renew(&shared.1, request).await }
+        };
+        // Overlapping renewals share their read rounds. One at a time, each would take a round trip
+        // between the members, and a client could keep only some thousand leases alive.
+        let mut renewals = pipeline.run(requests.map(renew));
+        let mut has_ended = false;
+        let mut responses = stream::poll_fn(move |cx| {
+            if has_ended {
+                return Poll::Ready(None);
             }
-            if api.handle.is_ending() {
-                let _ = responses.send(Err(fail(ServeError::Stopped))).await;
-            }
-        });
-        Ok(Response::new(Box::pin(super::watch::Receiver(stream))))
+            let stopped = || handle.is_ending().then(|| Err(fail(ServeError::Stopped)));
+            let next = ready!(renewals.poll_next_unpin(cx)).flatten().or_else(stopped);
+            has_ended =
+                !matches!(next, Some(Ok(_))) || mainstay_runtime::buggify!("keep_alive_ends");
+            Poll::Ready(next)
+        })
+        .boxed();
+        // Many streams have only one renewal, whose response can share a packet with the headers.
+        let first = if has_request { responses.next().await } else { None };
+        Ok(Response::new(stream::iter(first).chain(responses).boxed()))
     }
 
     async fn lease_time_to_live(

@@ -9,13 +9,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures_util::stream::{self, StreamExt};
 use mainstay_config::ETCD_VERSION;
 use mainstay_proto::internal as wire;
 use mainstay_proto::internal::peer_server::Peer;
 use mainstay_runtime::Executor;
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::UnsafeChange;
-use mainstay_types::{Index, LeaseId, NodeId, Revision};
+use mainstay_types::{Index, LeaseId, NodeId, Revision, Term};
 use tokio::sync::{mpsc, oneshot};
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
@@ -31,6 +32,9 @@ use crate::transport::grpc::{Back, Transport, serve_exchange};
 use crate::transport::{
     CHECKPOINTS_HEADER, Inbox, PARTS_HEADER, STORE_HEADER, TRANSFER_HEADER, number_in,
 };
+
+/// The most renewals of one call that are in progress at a time.
+const RENEWALS_MAX: usize = 1024;
 
 /// The service.
 pub struct PeerApi {
@@ -215,13 +219,34 @@ impl Peer for PeerApi {
         Ok(respond(self.copies.begin(&self.local, self.transport.clone(), copy, to)))
     }
 
+    type RenewLeasesStream = Pin<Box<dyn Stream<Item = Result<wire::RenewedLease, Status>> + Send>>;
+
+    async fn renew_leases(
+        &self,
+        request: Request<wire::RenewLeasesRequest>,
+    ) -> Result<Response<Self::RenewLeasesStream>, Status> {
+        let wire::RenewLeasesRequest { cluster_id, member_id, term, ids } = request.into_inner();
+        self.same_cluster(cluster_id)?;
+        let (local, via) = (self.local.clone(), Some((NodeId(member_id), Term(term))));
+        let renewals = stream::iter((0..).zip(ids)).map(move |(position, id)| {
+            let local = local.clone();
+            async move {
+                let ttl = local.cluster().lease_renew_here(LeaseId(id), via).await;
+                ttl.map(|ttl| wire::RenewedLease { position, ttl }).map_err(|error| fail(&error))
+            }
+        });
+        // The headers wait for the first result, so that usually one packet carries everything.
+        let (first, rest) = renewals.buffer_unordered(RENEWALS_MAX).into_future().await;
+        Ok(Response::new(Box::pin(stream::iter(first).chain(rest))))
+    }
+
     async fn forward_lease_keep_alive(
         &self,
         request: Request<wire::ForwardLeaseKeepAliveRequest>,
     ) -> Result<Response<wire::ForwardLeaseKeepAliveResponse>, Status> {
         let request = request.into_inner();
         self.same_cluster(request.cluster_id)?;
-        let ttl = self.local.cluster().lease_renew_here(LeaseId(request.id)).await;
+        let ttl = self.local.cluster().lease_renew_here(LeaseId(request.id), None).await;
         let ttl = ttl.map_err(|error| fail(&error))?;
         Ok(Response::new(wire::ForwardLeaseKeepAliveResponse { ttl }))
     }

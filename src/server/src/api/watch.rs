@@ -93,7 +93,7 @@ impl Watch for Api {
         let watchers = self.handle.open_watch(caller, due.clone());
         let session = Session { api: self.clone(), watchers, responses, due };
         let connection = request.extensions().get().cloned();
-        self.start_session(connection, "watch", session.run(request.into_inner(), wants_leader));
+        self.start_session(connection, session.run(request.into_inner(), wants_leader));
         let messages = Messages::new(stream);
         let zero_copy = messages.zero_copy(write_in_parts);
         let mut response = Response::new(Box::pin(messages) as Self::WatchStream);
@@ -118,15 +118,14 @@ fn write_in_parts(mut response: EncodedWatchResponse, parts: &mut Parts) {
 impl Api {
     /// Starts the session of a stream in the task of its connection, if that can run one. With a task of its own, each message would
     /// wait behind all other connections twice more.
-    pub(super) fn start_session(
+    fn start_session(
         &self,
         connection: Option<Arc<net::ConnectionInfo>>,
-        name: &'static str,
         session: impl Future<Output = ()> + Send + 'static,
     ) {
         match connection.and_then(|it| it.starter.clone()) {
             Some(starter) => starter.start(Box::pin(session)),
-            None => drop(self.handle.runtime().spawn(Executor::Serve, name, Box::pin(session))),
+            None => drop(self.handle.runtime().spawn(Executor::Serve, "watch", Box::pin(session))),
         }
     }
 

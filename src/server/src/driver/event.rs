@@ -9,7 +9,7 @@ use mainstay_store::cluster::{Change, Member};
 use mainstay_store::datadir::repair::Finding;
 use mainstay_store::machine::snapshot::Sender;
 use mainstay_store::storage::{FlushJob, StorageError};
-use mainstay_types::{Index, LeaseId, LogPosition, NodeId, Origin};
+use mainstay_types::{Index, LeaseId, LogPosition, NodeId, Origin, Term};
 use tokio::sync::oneshot;
 
 use super::reads;
@@ -35,12 +35,20 @@ pub(crate) type CopyReply = oneshot::Sender<Result<StateCopy, ServeError>>;
 
 /// One event.
 pub(crate) enum Event {
+    /// Events that a serving thread hands over together, so that they wake the driver only once.
+    Batch(Vec<Event>),
     /// A client or the member itself proposes a command.
     Propose { of: Origin, proposed: Proposed },
     /// A linearizable read waits until this member has applied everything that is committed now.
     Read { reply: reads::Reply },
     /// A client renews a lease. Only the leader's clock can respond.
-    Renew { id: LeaseId, arrived: Instant, reply: super::leases::RenewReply },
+    /// `via` is the peer that has forwarded the renewal, with its term at that moment.
+    Renew {
+        id: LeaseId,
+        arrived: Instant,
+        via: Option<(NodeId, Term)>,
+        reply: super::leases::RenewReply,
+    },
     /// A client asks for the remaining milliseconds of a lease. The response is `None` if the lease does not exist.
     Remaining { id: LeaseId, reply: oneshot::Sender<Result<Option<u64>, ServeError>> },
     /// A client asks for all leases. The leader's clock knows when each one ends. The response contains only the first
@@ -103,4 +111,11 @@ pub(crate) enum Event {
     Drain,
     /// This member has to stop. If it leads, it transfers leadership first.
     Stop { done: oneshot::Sender<()> },
+}
+
+impl Event {
+    /// Returns the number of events that this one stands for.
+    pub(super) fn count(&self) -> usize {
+        if let Self::Batch(events) = self { events.len() } else { 1 }
+    }
 }

@@ -218,12 +218,20 @@ impl LeaderLeases {
     /// Tries the waiting renewals of a lease again. The clock remembers whether they arrived in time.
     fn ask_again(&mut self, id: LeaseId, now: Instant) {
         for reply in self.waiting.remove(&id).unwrap_or_default() {
-            self.renew(id, now, now, reply);
+            self.renew(id, now, now, false, reply);
         }
     }
 
     /// Renews a lease for a request that has `arrived` at this member, or lets the caller wait.
-    pub(crate) fn renew(&mut self, id: LeaseId, arrived: Instant, now: Instant, reply: RenewReply) {
+    /// If the request itself has confirmed this leader, its response needs no read round.
+    pub(crate) fn renew(
+        &mut self,
+        id: LeaseId,
+        arrived: Instant,
+        now: Instant,
+        is_confirmed: bool,
+        reply: RenewReply,
+    ) {
         let renewal = match self.ahead.leases.get(&id) {
             // Another member may already be sending the final backup. The caller asks again.
             _ if self.ahead.fence.is_some() => Renewal::NotLeader,
@@ -234,12 +242,13 @@ impl LeaderLeases {
                 Renewal::Wait
             }
         };
-        match renewal {
-            Renewal::Renewed { ttl } => self.decided.push((reply, ttl)),
-            Renewal::Gone => self.decided.push((reply, 0)),
-            Renewal::Wait => self.waiting.entry(id).or_default().push(reply),
-            Renewal::NotLeader => reply.send(Err(ServeError::NotPrimaryLessor)),
-        }
+        let ttl = match renewal {
+            Renewal::Renewed { ttl } => ttl,
+            Renewal::Gone => 0,
+            Renewal::Wait => return self.waiting.entry(id).or_default().push(reply),
+            Renewal::NotLeader => return reply.send(Err(ServeError::NotPrimaryLessor)),
+        };
+        if is_confirmed { reply.send(Ok(ttl)) } else { self.decided.push((reply, ttl)) }
     }
 
     /// Tells whether responses need a request for a read index.

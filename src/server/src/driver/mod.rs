@@ -14,6 +14,7 @@
 //! - [`PendingRequests`] are those who wait for a response.
 //!
 //! The loop never waits for a disk, a peer or a long computation. Their results arrive as events.
+//! It shares its thread with the connections to the peers, and lets them run between two turns.
 //!
 //! Invariants:
 //! - The driver processes the fields of a [`raft::Ready`] in their order.
@@ -121,6 +122,10 @@ const REQUESTS_PER_TURN: usize = 4096;
 /// The maximum number of entries that are applied before the driver checks the time. They take a few milliseconds.
 pub(super) const ENTRIES_PER_PAGE_MAX: usize = 512;
 
+/// Queued messages wait while the driver applies entries. If there are more entries than this, the
+/// messages leave first, so that the peers can work meanwhile.
+const ENTRIES_BEFORE_SEND_MAX: usize = 16;
+
 /// How long the driver carries out the node's requests before it handles events and ticks again.
 const PUMP_TIME: Duration = Duration::from_millis(5);
 
@@ -146,6 +151,8 @@ pub(crate) struct Driver {
     handover: Handover,
     member: MemberState,
     next_tick: Instant,
+    /// Whether the machine's tasks wait for the next turn, so that queued messages leave first.
+    sends_first: bool,
 }
 
 impl Driver {
@@ -216,6 +223,8 @@ impl Driver {
             handover: Handover::new(settings.election_ticks, events.clone()),
             member: MemberState::new(settings.id, &machine.reader(), status),
             next_tick: runtime.now(),
+
+            sends_first: false,
             applier: Applier::new(runtime, machine, hub, store_writer, events, &settings),
             settings,
         })
@@ -231,15 +240,19 @@ impl Driver {
         self.alarms_changed();
         self.end_if_removed();
         let mut is_done = self.turn();
+        // Each new timer may cost a system call, so this one stays until its time changes.
+        let mut timer = (Instant::default(), self.runtime.sleep(Duration::ZERO));
         let reason = loop {
             if let Some(reason) = self.finished() {
                 break reason;
             }
             let now = self.runtime.now();
-            let wake = self.wake_at();
-            let load = self.load();
-            if wake > now && is_done && !self.pending_requests.requests().has_next(load) {
-                let sleep = self.runtime.sleep(wake - now);
+            let (wake, load) = (self.wake_at(), self.load());
+            let is_idle = is_done && self.inbox.is_empty() && self.requests.is_empty();
+            if wake > now && is_idle && !self.pending_requests.requests().has_next(load) {
+                if timer.0 != wake {
+                    timer = (wake, self.runtime.sleep(wake - now));
+                }
                 tokio::select! {
                     biased;
                     event = self.inbox.recv() => match event {
@@ -247,9 +260,12 @@ impl Driver {
                         None => break StopReason::Stopped,
                     },
                     Some(request) = self.requests.recv() => self.on(request),
-                    () = sleep => {}
+                    () = &mut timer.1 => timer.0 = Instant::default(),
                 }
+            } else {
+                self.runtime.yield_to_io().await;
             }
+            self.sends_first = false;
             // The clock must see all renewals that have arrived before it ends leases.
             let leases_due = self.pending_requests.leases().wake_at().is_some_and(|at| at <= now);
             let queued = if leases_due { self.inbox.len() } else { 0 };
@@ -412,6 +428,7 @@ impl Driver {
         }
         self.pending_requests.count();
         is_done &= !self.pending_requests.leases().needs_quorum();
+
         if cfg!(debug_assertions) && is_done && self.member.failure().is_none() {
             self.check();
         }
@@ -505,10 +522,14 @@ impl Driver {
 
     /// Handles the requests of clients that have arrived, and passes some of the waiting proposals on.
     fn serve_clients(&mut self) {
-        for _ in 0..buggify!("driver_one_request_a_turn", 1, REQUESTS_PER_TURN) {
-            let Ok(request) = self.requests.try_recv() else { break };
+        let mut left = buggify!("driver_one_request_a_turn", 1, REQUESTS_PER_TURN);
+        while left > 0
+            && let Ok(request) = self.requests.try_recv()
+        {
+            left = left.saturating_sub(request.count());
             self.on(request);
         }
+
         loop {
             let load = self.load();
             match self.pending_requests.requests().next(load) {
@@ -594,22 +615,36 @@ impl Driver {
         let now = self.runtime.now();
         match event {
             Event::Propose { of, proposed } => {
-let load = self.load();
-if let Some(proposed) = self.pending_requests.requests().enqueue(of, proposed, load) { self.propose_for(proposed, now); }
-}
-Event::Read { reply } => {
+                let load = self.load();
+                if let Some(proposed) = self.pending_requests.requests().enqueue(of, proposed, load)
+                {
+                    self.propose_for(proposed, now);
+                }
+            }
+            Event::Batch(events) => events.into_iter().for_each(|event| self.on(event)),
+            Event::Read { reply } => {
                 self.pending_requests.reads().add(reply, now + self.settings.request_timeout);
             }
-            Event::Renew { id, arrived, reply } => {
-                self.pending_requests.leases().renew(id, arrived, now, reply)
+            Event::Renew { id, arrived, via, reply } => {
+                let node = self.consensus.node();
+                let is_confirmed = via.is_some_and(|(peer, term)| node.is_confirmed_by(peer, term));
+                self.pending_requests.leases().renew(id, arrived, now, is_confirmed, reply);
             }
-            Event::Remaining { id, reply } => self.pending_requests.leases().remaining(id, now, reply),
+            Event::Remaining { id, reply } => {
+                self.pending_requests.leases().remaining(id, now, reply)
+            }
             Event::Deadlines { after, reply } => {
                 let _ = reply.send(Ok(self.pending_requests.leases().deadlines(after)));
             }
             Event::Member { change, by, reply } => {
                 let term = self.consensus.node().term();
-                self.consensus.propose(self.pending_requests.propose_change(&change, by.as_ref(), reply, now, term));
+                self.consensus.propose(self.pending_requests.propose_change(
+                    &change,
+                    by.as_ref(),
+                    reply,
+                    now,
+                    term,
+                ));
             }
             Event::Defragment { reply } => {
                 self.defragmentation.request(reply, self.applier.reader());
@@ -628,20 +663,27 @@ Event::Read { reply } => {
             }
             Event::CopyState { to, reply } => self.with_machine(Task::Copy(to, reply)),
             Event::Messages(messages) => self.receive(messages),
-            Event::Unreachable(peer) => { self.messages_lost(peer); self.consensus.peer_unreachable(peer); }
+            Event::Unreachable(peer) => {
+                self.messages_lost(peer);
+                self.consensus.peer_unreachable(peer);
+            }
             Event::ToldRemoved => {
                 self.member.removed(now);
                 self.pending_requests.told_removed(self.applier.reader());
             }
             Event::Unreadable(what) => self.fail(&format!(
-                "{what}. Another member probably runs a newer release. Upgrade this member to that release"
+                "{what}. Another member probably runs a newer release. Upgrade this member to \
+                 that release"
             )),
-            Event::ConnectionLost(peer) => { self.messages_lost(peer); self.consensus.connection_lost(peer); }
+            Event::ConnectionLost(peer) => {
+                self.messages_lost(peer);
+                self.consensus.connection_lost(peer);
+            }
             Event::Wal(WalReport::Durable(tickets, marked)) => {
                 self.consensus.written(tickets, marked);
             }
             Event::Wal(WalReport::Read(read, entries)) => self.consensus.log_read(read, entries),
-Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
+            Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
             Event::WalJob(job) => self.consensus.wal().run(job),
             Event::FilesGone(reason) => self.fail(&reason),
             Event::Found(finding, reason) => self.member.found(finding, reason),
@@ -739,6 +781,9 @@ Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
         }
         let (reader, applied) = (self.applier.reader(), self.applier.applied().index);
         self.pending_requests.leases().look_ahead(reader, self.consensus.node(), applied, now);
+        self.sends_first |= ready.committed.len()
+            > buggify!("driver_sends_first", 0, ENTRIES_BEFORE_SEND_MAX)
+            && !ready.messages_now.is_empty();
         self.consensus.send_and_write(&mut ready);
         if let Some(meta) = ready.install.take() {
             match self.snapshots.take_staged(&meta) {
@@ -803,7 +848,7 @@ Event::Wal(WalReport::Failed(error)) => self.fail(&error.to_string()),
     /// Runs the tasks that can run now. If there are many, the rest waits for the next call.
     fn work(&mut self) {
         let mut until = None;
-        while self.member.failure().is_none() && self.applier.has_work() {
+        while self.member.failure().is_none() && self.applier.has_work() && !self.sends_first {
             let now = self.runtime.now();
             if now >= *until.get_or_insert(now + PUMP_TIME) {
                 break;

@@ -5,15 +5,16 @@
 //! applied.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_runtime::{BoxFuture, Instant, Runtime};
+use mainstay_runtime::{BoxFuture, Executor, Instant, Runtime};
 use mainstay_store::auth::Principal;
 use mainstay_store::cluster::{self, Change, Member, Membership, Reachable, UnsafeChange};
 use mainstay_store::command::Rejection;
-use mainstay_types::{FormatLevel, Index, LeaseId, NodeId, Revision};
+use mainstay_types::{FormatLevel, Index, LeaseId, NodeId, Revision, Term};
+use tokio::sync::oneshot;
 
 use super::driver_link::DriverLink;
 use super::facts::Facts;
@@ -55,14 +56,14 @@ pub struct Levels {
     pub is_converting: bool,
 }
 
+/// A lease, and the channel for its new TTL in seconds, which is 0 if there is no such lease.
+pub type Renewal = (LeaseId, oneshot::Sender<Result<i64, ServeError>>);
+
 /// The calls that a member makes to other members.
 pub trait PeerCalls: Send + Sync {
-    /// Renews a lease at the leader. Returns its TTL in seconds, or 0 if there is no such lease.
-    fn lease_keep_alive(
-        &self,
-        leader: NodeId,
-        id: LeaseId,
-    ) -> BoxFuture<'static, Result<i64, ServeError>>;
+    /// Renews leases at the leader, with one call in a task. `via` is this member, and a term that it had
+    /// after all renewals had arrived.
+    fn renew_leases(&self, leader: NodeId, via: (NodeId, Term), renewals: Vec<Renewal>);
     /// Passes [`Hub::push_progress`](mainstay_store::watch::Hub::push_progress) on to all peers, in tasks on `runtime`. It may get lost.
     fn push_progress(&self, runtime: &Runtime, key: &Bytes, revision: Revision);
 
@@ -97,6 +98,8 @@ pub(crate) struct ClusterLink {
     facts: Arc<Facts>,
     peers: Arc<dyn PeerCalls>,
     runtime: Runtime,
+    /// The renewals for the next call to each leader.
+    renewals: Arc<Mutex<BTreeMap<NodeId, Vec<Renewal>>>>,
 }
 
 impl ClusterLink {
@@ -106,7 +109,7 @@ impl ClusterLink {
         driver: DriverLink,
         peers: Arc<dyn PeerCalls>,
     ) -> Self {
-        Self { driver, facts, peers, runtime }
+        Self { driver, facts, peers, runtime, renewals: Arc::default() }
     }
 
     /// Returns the peers that this member is connected to, and the start of each connection.
@@ -122,18 +125,45 @@ impl ClusterLink {
     /// Renews a lease through the leader. Returns its TTL in seconds, or 0 if there is no such lease.
     pub(crate) async fn lease_renew(&self, id: LeaseId) -> Result<i64, ServeError> {
         self.on_leader(
-            |leader| self.peers.lease_keep_alive(leader, id),
-            || self.lease_renew_here(id),
+            |leader| self.forward_renewal(leader, id),
+            || self.lease_renew_here(id, None),
         )
         .await
     }
 
+    /// Sends a renewal to the leader, together with all others that this thread has ready.
+    fn forward_renewal(
+        &self,
+        leader: NodeId,
+        id: LeaseId,
+    ) -> BoxFuture<'static, Result<i64, ServeError>> {
+        let (reply, ttl) = oneshot::channel();
+        let mut waiting = self.renewals.lock().expect("nobody panics with this lock held");
+        let batch = waiting.entry(leader).or_default();
+        batch.push((id, reply));
+        if batch.len() == 1 {
+            let (waiting, facts, peers) =
+                (self.renewals.clone(), self.facts.clone(), self.peers.clone());
+            drop(self.runtime.spawn(Executor::Serve, "forward renewals", async move {
+                let batch =
+                    waiting.lock().expect("nobody panics with this lock held").remove(&leader);
+                // The driver publishes a term before its vote or acknowledgement in it can leave.
+                let via = (facts.id, facts.status.borrow().term);
+                peers.renew_leases(leader, via, batch.unwrap_or_default());
+            }));
+        }
+        Box::pin(async { ttl.await.unwrap_or(Err(ServeError::NoLeader)) })
+    }
+
     /// Renews a lease at this member, which must lead.
-    pub(crate) async fn lease_renew_here(&self, id: LeaseId) -> Result<i64, ServeError> {
+    /// See [`Event::Renew`] for `via`.
+    pub(crate) async fn lease_renew_here(
+        &self,
+        id: LeaseId,
+        via: Option<(NodeId, Term)>,
+    ) -> Result<i64, ServeError> {
         let arrived = self.runtime.now();
-        let renew = || {
-            self.driver.ask(|reply| Event::Renew { id, arrived, reply: self.driver.reply(reply) })
-        };
+        let renew = || self.driver.renew(id, arrived, via);
         let mut renewed = renew().await;
         if renewed == Err(ServeError::NotPrimaryLessor)
             && self.facts.status.borrow().leader == Some(self.facts.id)

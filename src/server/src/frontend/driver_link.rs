@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_budget::Charge;
-use mainstay_runtime::Runtime;
+use mainstay_runtime::{Executor, Instant, Runtime};
 use mainstay_store::auth::Identity;
 use mainstay_store::command::{Command, Op, Outcome, Sender};
 use mainstay_store::datadir::repair::Finding;
 use mainstay_store::wal::Wal;
-use mainstay_types::{Index, NodeId, Origin};
+use mainstay_types::{Index, LeaseId, NodeId, Origin, Term};
 use tokio::sync::{mpsc, oneshot};
 
 use super::facts::Facts;
@@ -20,6 +20,9 @@ use crate::driver::event::StateCopy;
 use crate::driver::replies::Reply;
 use crate::driver::{Event, Proposed};
 
+/// The most events in one [`Event::Batch`].
+const BATCH_EVENTS_MAX: usize = 256;
+
 /// The driver's queues, as one serving thread uses them.
 #[derive(Clone)]
 pub(crate) struct DriverLink {
@@ -27,6 +30,8 @@ pub(crate) struct DriverLink {
     events: mpsc::UnboundedSender<Event>,
     /// The requests of clients.
     requests: mpsc::UnboundedSender<Event>,
+    /// The renewals of this thread's clients, on their way to `events`.
+    renewals: mpsc::UnboundedSender<Event>,
     ids: Arc<RequestIds>,
     facts: Arc<Facts>,
     runtime: Runtime,
@@ -42,12 +47,34 @@ impl DriverLink {
         requests: mpsc::UnboundedSender<Event>,
         ids: Arc<RequestIds>,
     ) -> Self {
-        Self { events, requests, ids, facts, runtime: runtime.clone(), thread: 0 }
+        Self {
+            renewals: events.clone(),
+            events,
+            requests,
+            ids,
+            facts,
+            runtime: runtime.clone(),
+            thread: 0,
+        }
     }
 
     /// Returns the link for a serving thread.
     pub(super) fn for_thread(&self, thread: usize, runtime: Runtime) -> Self {
-        Self { runtime, thread, ..self.clone() }
+        let [requests, renewals] =
+            [&self.requests, &self.events].map(|to| batched(&runtime, to.clone()));
+        Self { requests, renewals, runtime, thread, ..self.clone() }
+    }
+
+    /// Renews a lease at this member's clock. See [`Event::Renew`].
+    pub(super) async fn renew(
+        &self,
+        id: LeaseId,
+        arrived: Instant,
+        via: Option<(NodeId, Term)>,
+    ) -> Result<i64, ServeError> {
+        // The renewals of peers arrive on the driver's own thread.
+        let queue = if via.is_some() { &self.events } else { &self.renewals };
+        call(queue, |reply| Event::Renew { id, arrived, via, reply: self.reply(reply) }).await
     }
 
     /// Sends an event of the member itself and waits for the reply.
@@ -59,7 +86,7 @@ impl DriverLink {
     }
 
     /// Makes the channel for a frequent response to a caller on this thread.
-    pub(super) fn reply<T>(&self, to: oneshot::Sender<Result<T, ServeError>>) -> Reply<T> {
+    fn reply<T>(&self, to: oneshot::Sender<Result<T, ServeError>>) -> Reply<T> {
         Reply::new(self.thread, to)
     }
 
@@ -170,6 +197,23 @@ impl DriverLink {
     pub(crate) async fn transfer_leader(&self, to: NodeId) -> Result<(), ServeError> {
         self.ask(|reply| Event::Transfer { to, reply }).await
     }
+}
+
+/// Returns a queue whose events go on to the driver together, after the tasks that are ready now.
+/// Otherwise, the first request of each packet would wake the driver and get a round to itself.
+fn batched(
+    runtime: &Runtime,
+    driver: mpsc::UnboundedSender<Event>,
+) -> mpsc::UnboundedSender<Event> {
+    let (queue, mut queued) = mpsc::unbounded_channel();
+    drop(runtime.spawn(Executor::Serve, "batch requests", async move {
+        let mut batch = Vec::new();
+        while queued.recv_many(&mut batch, BATCH_EVENTS_MAX).await > 0 {
+            // If the driver has ended, the callers learn it from their closed channels.
+            let _ = driver.send(Event::Batch(std::mem::take(&mut batch)));
+        }
+    }));
+    queue
 }
 
 /// Sends an event with a channel for the reply, and waits for the reply.

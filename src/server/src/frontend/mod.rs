@@ -24,7 +24,7 @@ pub use admin::Admin;
 pub use backup_stream::{BackupStream, StallCheck};
 pub use chunked::Chunked;
 pub(crate) use client_resources::ClientResources;
-pub use cluster_link::{HashOf, Levels, PeerCalls, PeerHash};
+pub use cluster_link::{HashOf, Levels, PeerCalls, PeerHash, Renewal};
 pub(crate) use driver_link::DriverLink;
 pub(crate) use facts::{Facts, Limits};
 pub(crate) use handle::CHUNK_BYTES;
