@@ -2,47 +2,23 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 
 use super::Bench;
-use super::load::{closed_loop, light};
+use super::load::closed_loop;
 use super::subject::{Subject, get, list_key, put};
 
 /// The size of an apiserver's pages.
 const PAGE_OBJECTS: usize = 500;
 
 impl Bench {
-    /// Puts, at several numbers in flight and by both clients.
-    pub(super) async fn puts(&mut self, both: &[Subject; 2], members: &str) -> Result<()> {
+    /// Puts, at several numbers in flight.
+    pub(super) async fn puts(&mut self, both: &[Subject; 2]) -> Result<()> {
         let time = Duration::from_secs(self.options.seconds);
-        let counts: &[usize] = if members == "1 member" { &[1, 100, 1000] } else { &[100, 1000] };
-        for &in_flight in counts {
-            if self.light {
-                let case = format!("puts, {members}, light client, {in_flight} in flight");
-                self.measure(case, both, |who| async move {
-                    let subject = &both[who];
-                    let before = subject.revision().await?;
-                    let request = put(list_key("light", 1));
-                    let done = light(
-                        subject.address(),
-                        "etcdserverpb.KV/Put",
-                        &request,
-                        in_flight,
-                        time,
-                        &subject.directory,
-                    )
-                    .await?;
-                    let written = subject.revision().await? - before;
-                    let told = i64::try_from(done.count)?;
-                    // Puts in flight at the end were written, but their responses do not count.
-                    ensure!(written >= told, "{told} puts were acknowledged and {written} written");
-                    Ok(done)
-                })
-                .await?;
-            }
-            let case = format!("puts, {members}, gRPC client, {in_flight} in flight");
+        for in_flight in [1, 100, 1000] {
+            let case = format!("puts, 1 member, {in_flight} in flight");
             self.measure(case, both, |who| {
                 let kv = both[who].kv();
                 closed_loop(in_flight, time, move |number| {
@@ -51,9 +27,6 @@ impl Bench {
                 })
             })
             .await?;
-        }
-        if !self.light && members == "1 member" {
-            self.notes.push("h2load is not installed: no light client".into());
         }
         Ok(())
     }
@@ -69,27 +42,7 @@ impl Bench {
         }
         for serializable in [true, false] {
             let kind = if serializable { "serializable" } else { "linearizable" };
-            if self.light {
-                self.measure(
-                    format!("gets, {kind}, light client, 100 in flight"),
-                    both,
-                    |who| async move {
-                        let (subject, request) =
-                            (&both[who], get(list_key("gets", 77), serializable));
-                        light(
-                            subject.address(),
-                            "etcdserverpb.KV/Range",
-                            &request,
-                            100,
-                            time,
-                            &subject.directory,
-                        )
-                        .await
-                    },
-                )
-                .await?;
-            }
-            self.measure(format!("gets, {kind}, gRPC client, 100 in flight"), both, |who| {
+            self.measure(format!("gets, {kind}, 1 member, 100 in flight"), both, |who| {
                 let kv = both[who].kv();
                 closed_loop(100, time, move |number| {
                     let mut kv = kv.clone();

@@ -148,6 +148,7 @@ impl Bench {
                         }
                     }
                     let subject = Subject::cluster(binary, &own).await?;
+                    subject.warm_up().await?;
                     let log = &subject.plans[place].log;
                     let disk = disks.iter().find(|disk| disk.at.parent() == log.parent());
                     let disk = disk.context("a member has no disk of its own")?;

@@ -1,4 +1,4 @@
-//! Puts, a snapshot and a backup over a slow link and over a long one.
+//! Puts, reads, a snapshot and a backup over a slow link and over long ones.
 //!
 //! A [`Relay`] is in front of each member's peer port. The puts go directly to the leader. For the snapshot, a learner joins
 //! a single member, and the time runs until the learner has all keys. The backup goes through a relay too, with the
@@ -17,15 +17,16 @@ use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use super::corpus::random_bytes;
 use super::load::closed_loop;
 use super::relay::{Link, Relay};
-use super::subject::put;
+use super::subject::{get, put};
 use super::{Bench, Fact, NAMES};
 
 pub(super) const LINK_CASE: &str = "links";
 
 /// Returns the links, each with its name and the megabytes in the store.
-fn links() -> [(&'static str, Link, usize); 2] {
+fn links() -> [(&'static str, Link, usize); 3] {
     [
         ("10 Mbit/s", Link::new(Some(1.25e6), Duration::ZERO), 10),
+        ("10 ms round trip", Link::new(None, Duration::from_millis(10)), 200),
         ("100 ms round trip", Link::new(None, Duration::from_millis(100)), 200),
     ]
 }
@@ -95,7 +96,7 @@ fn large_put(key: String, bytes: usize) -> pb::PutRequest {
     pb::PutRequest { value: random_bytes(bytes), ..put(key) }
 }
 
-/// Measures puts in a cluster of three. Also returns the number of elections.
+/// Measures puts and reads in a cluster of three. Also returns the number of elections.
 async fn puts(server: &Path, directory: &Path, link: &Link) -> Result<(Results, u64)> {
     let mut plans = Plan::cluster(server, directory, &[])?;
     let _relays =
@@ -113,6 +114,17 @@ async fn puts(server: &Path, directory: &Path, link: &Link) -> Result<(Results, 
     }
     let (leader, term) = leader.context("no member leads")?;
     let (kv, mut results) = (KvClient::new(leader.endpoint.connect(LIMIT).await?), Results::new());
+    let follower = plans.iter().find(|plan| plan.name != leader.name).context("no follower")?;
+    let follower = KvClient::new(follower.endpoint.connect(LIMIT).await?);
+    for in_flight in [1, 100] {
+        let kv = follower.clone();
+        let done = closed_loop(in_flight, LOAD_TIME / 2, move |_| {
+            let mut kv = kv.clone();
+            async move { kv.range(get("small", false)).await.map(drop) }
+        });
+        let name = format!("p50 of a follower's read, {in_flight} at a time, ms");
+        results.push((name, f64::from(done.await?.percentile(0.5)) / 1e3));
+    }
     let small = put("small".to_owned());
     let large = large_put("large".to_owned(), 1_400_000);
     for (size, request, many) in [("small", small, 100), ("1.4 MB", large, 2)] {

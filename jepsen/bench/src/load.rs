@@ -1,20 +1,11 @@
-//! Load: a fixed number of requests is always in flight. There are two clients.
-//!
-//! The *gRPC client* is tonic's generated code over one HTTP/2 connection of ours, and it uses different keys. The
-//! *light client* is h2load, which sends one prepared body again and again. It takes a fraction of the gRPC
-//! client's CPU time, so the server reaches its limit earlier. It sees only HTTP statuses and not those of
-//! gRPC. So the benchmark counts revisions to know that the puts succeeded.
+//! Load: a fixed number of requests is always in flight.
 
-use std::fs;
 use std::future::Future;
-use std::path::Path;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
-use prost::Message;
+use anyhow::Result;
 
 /// The result of a load.
 #[derive(Clone, Debug, Default)]
@@ -93,72 +84,4 @@ where
         slot.await??;
     }
     Ok(())
-}
-
-/// Returns whether h2load is installed.
-pub fn has_light_client() -> bool {
-    std::process::Command::new("h2load")
-        .arg("--version")
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status()
-        .is_ok_and(|status| status.success())
-}
-
-/// Sends one request again and again with h2load. `path` is `package.Service/Method`.
-pub async fn light<M: Message>(
-    address: &str,
-    path: &str,
-    request: &M,
-    in_flight: usize,
-    time: Duration,
-    directory: &Path,
-) -> Result<Done> {
-    let (body, log) = (directory.join("body"), directory.join("latencies"));
-    let mut frame = vec![0];
-    let length = u32::try_from(request.encoded_len()).expect("requests are small");
-    frame.extend_from_slice(&length.to_be_bytes());
-    request.encode(&mut frame)?;
-    fs::write(&body, frame)?;
-    let _ = fs::remove_file(&log);
-    // Up to ten connections, as with real clients. Some servers handle one connection in one thread.
-    let connections = in_flight.div_ceil(100).clamp(1, 10);
-    let output = tokio::process::Command::new("h2load")
-        .args([
-            "-t",
-            "1",
-            "-c",
-            &connections.to_string(),
-            "-m",
-            &(in_flight / connections).to_string(),
-        ])
-        .args(["-D", &time.as_secs().max(1).to_string(), "-d"])
-        .arg(&body)
-        .arg(format!("--log-file={}", log.display()))
-        .args(["-H", "content-type: application/grpc", "-H", "te: trailers"])
-        .arg(format!("http://{address}/{path}"))
-        .output()
-        .await
-        .context("h2load")?;
-    if !output.status.success() {
-        bail!("h2load: {}", String::from_utf8_lossy(&output.stderr));
-    }
-    let text = fs::read_to_string(&log).context("h2load's log")?;
-    let (mut latencies, mut first, mut last) = (Vec::new(), u64::MAX, 0);
-    for line in text.lines() {
-        let mut columns = line.split('\t').map(|column| column.parse::<u64>().unwrap_or(0));
-        let mut next = || columns.next().unwrap_or(0);
-        let (start, status, micros) = (next(), next(), next());
-        ensure!(status == 200, "a response with HTTP status {status}");
-        (first, last) = (first.min(start), last.max(start + micros));
-        latencies.push(u32::try_from(micros).unwrap_or(u32::MAX));
-    }
-    ensure!(
-        !latencies.is_empty(),
-        "h2load had no response:\n{}",
-        String::from_utf8_lossy(&output.stdout)
-    );
-    latencies.sort_unstable();
-    let took = Duration::from_micros(last - first);
-    Ok(Done { count: latencies.len() as u64, took, latencies })
 }

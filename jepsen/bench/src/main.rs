@@ -19,6 +19,7 @@ mod load;
 mod neighbours;
 mod nodes;
 mod pauses;
+mod production;
 mod relay;
 mod repairs;
 mod space;
@@ -39,14 +40,16 @@ use corpus::Corpus;
 use disks::DISK_CASE;
 use large::LARGE_CASE;
 use links::LINK_CASE;
-use load::{Done, has_light_client};
+use load::Done;
 use neighbours::NEIGHBOUR_CASE;
 use nodes::NODE_CASE;
 use pauses::PAUSE_CASE;
+use production::PRODUCTION_CASE;
 use repairs::{REPAIR_CASE, SCRUB_CASE};
 use space::SPACE_CASE;
 use subject::Subject;
 use volumes::{Profile, VOLUME_CASE, Values};
+use watchers::REPLICA_CASE;
 
 /// Measures Mainstay and etcd on one machine, alternately.
 #[derive(Parser)]
@@ -62,8 +65,8 @@ struct Options {
     /// Seconds for each measurement of a case.
     #[arg(long, default_value_t = 3)]
     seconds: u64,
-    /// How often each case is measured on each server.
-    #[arg(long, default_value_t = 2)]
+    /// How often each case is measured on each server. An even number is fair.
+    #[arg(long, default_value_t = 4)]
     rounds: usize,
     /// Keys for the lists.
     #[arg(long, default_value_t = 200_000)]
@@ -86,6 +89,9 @@ struct Options {
     /// The most megabytes of objects for the Kubernetes nodes.
     #[arg(long, default_value_t = 1_000)]
     node_megabytes: u64,
+    /// Give both servers this number of Kubernetes nodes, instead of searching their limits.
+    #[arg(long)]
+    nodes: Option<u64>,
     /// The kinds of disks for the volume cases. The Kubernetes nodes use the first.
     #[arg(long, value_delimiter = ',', default_value = "3000,500,slow-syncs")]
     profiles: Vec<Profile>,
@@ -154,6 +160,14 @@ struct Cell {
 }
 
 impl Cell {
+    fn add(&mut self, round: Self) {
+        self.cpu += round.cpu;
+        self.done.count += round.done.count;
+        self.done.took += round.done.took;
+        self.done.latencies.extend(round.done.latencies);
+        self.done.latencies.sort_unstable();
+    }
+
     fn cpu_each(&self) -> f64 {
         self.cpu.as_secs_f64() * 1e6 / self.done.count.max(1) as f64
     }
@@ -183,13 +197,7 @@ async fn run(mut options: Options) -> Result<bool> {
     subject::set_value_bytes(options.value_bytes);
     std::fs::create_dir_all(&options.directory)?;
     let directory = tempfile::tempdir_in(&options.directory)?;
-    let mut bench = Bench {
-        light: has_light_client(),
-        corpus: None,
-        rows: Vec::new(),
-        notes: Vec::new(),
-        options,
-    };
+    let mut bench = Bench { corpus: None, rows: Vec::new(), notes: Vec::new(), options };
     bench.heading();
     // The end of the cases also ends their servers.
     let outcome = tokio::select! {
@@ -207,7 +215,7 @@ const STORE_CASE: &str = "memory and cold start";
 
 struct Bench {
     options: Options,
-    light: bool,
+
     corpus: Option<Arc<Corpus>>,
     /// The results, each with the heading of its table.
     rows: Vec<(&'static str, String)>,
@@ -221,9 +229,13 @@ impl Bench {
     }
 
     async fn all(&mut self, directory: &Path) -> Result<()> {
+        self.production(directory).await?;
+        self.replicas(directory).await?;
         self.neighbours(directory).await?;
         self.disks(directory).await?;
         let others = [
+            PRODUCTION_CASE,
+            REPLICA_CASE,
             STORE_CASE,
             NEIGHBOUR_CASE,
             DISK_CASE,
@@ -236,26 +248,18 @@ impl Bench {
             REPAIR_CASE,
             SCRUB_CASE,
         ];
-        if !self.is_only_of(&["3 members"]) && !self.is_only_of(&others) {
+        if !self.is_only_of(&others) {
             let ours =
                 Subject::single(&self.options.server, &directory.join("single-server")).await?;
             let theirs =
                 Subject::single(&self.options.reference, &directory.join("single-reference"))
                     .await?;
             let both = [ours, theirs];
-            self.puts(&both, "1 member").await?;
+            self.puts(&both).await?;
             self.gets(&both).await?;
             self.lists(&both).await?;
             self.watchers(&both).await?;
             self.object_lists(&both).await?;
-        }
-        if !self.is_only_of(&["1 member", "gets", "list", "watch"]) && !self.is_only_of(&others) {
-            let ours =
-                Subject::cluster(&self.options.server, &directory.join("cluster-server")).await?;
-            let theirs =
-                Subject::cluster(&self.options.reference, &directory.join("cluster-reference"))
-                    .await?;
-            self.puts(&[ours, theirs], "3 members").await?;
         }
         self.volumes(directory).await?;
         self.space(directory).await?;
@@ -295,21 +299,22 @@ impl Bench {
             return Ok(());
         }
         let mut cells = [Cell::default(), Cell::default()];
-        for round in 0..self.options.rounds {
+        // The first round is a warm-up. Without it, the server that goes first would pay for
+        // the start-up work of both, and for that of the client.
+        for round in 0..=self.options.rounds {
             for turn in 0..2 {
                 let who = (round + turn) % 2;
                 let before = both[who].cpu();
                 let done = load(who).await.with_context(|| format!("{case}, {}", NAMES[who]))?;
-                cells[who].cpu += both[who].cpu() - before;
-                cells[who].done.count += done.count;
-                cells[who].done.took += done.took;
-                cells[who].done.latencies.extend(done.latencies);
+                if round > 0 {
+                    cells[who].add(Cell { done, cpu: both[who].cpu() - before });
+                }
                 // Waits, because the first server may still have data to write. That must not slow down the second
                 // one.
                 tokio::time::sleep(Duration::from_millis(300)).await;
             }
         }
-        cells.iter_mut().for_each(|cell| cell.done.latencies.sort_unstable());
+
         self.report(Line::HEADING, Line { case, cells }.row());
         Ok(())
     }

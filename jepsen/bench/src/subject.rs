@@ -9,12 +9,13 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use harness::{Channel, Plan, Process, flags};
 use mainstay_proto::etcdserverpb as pb;
+use mainstay_proto::etcdserverpb::cluster_client::ClusterClient;
 use mainstay_proto::etcdserverpb::kv_client::KvClient;
 use mainstay_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::task::JoinSet;
 
 use super::cas_txn::write_op;
-use super::corpus::Write;
+use super::corpus::{Write, random_bytes};
 
 /// One server, or a cluster of them, that is being measured.
 pub struct Subject {
@@ -50,11 +51,18 @@ impl Subject {
             _ => Plan::cluster(binary, directory, &quota())?,
         };
         plans.iter_mut().for_each(|plan| plan.launcher = launcher.to_vec());
+        Self::launch(plans, directory).await
+    }
+
+    /// Starts the members of a new cluster, and waits until they are ready.
+    pub async fn launch(mut plans: Vec<Plan>, directory: &Path) -> Result<Self> {
         let mut processes = plans.iter().map(Plan::start).collect::<Result<Vec<_>>>()?;
         let deadline = Instant::now() + Duration::from_secs(30);
-        plans[0].wait_until_ready(&mut processes[0], deadline, Duration::from_millis(50)).await?;
+
         let mut leader = 0;
         for (place, plan) in plans.iter().enumerate() {
+            plan.wait_until_ready(&mut processes[place], deadline, Duration::from_millis(50))
+                .await?;
             let channel = plan.endpoint.connect(Duration::from_secs(5)).await?;
             let mut client = MaintenanceClient::new(channel);
             let status = client.status(pb::StatusRequest {}).await?.into_inner();
@@ -69,6 +77,15 @@ impl Subject {
         Ok(Self { processes, plans, channel, directory: directory.to_owned() })
     }
 
+    /// Fills the first segment of the WAL, which has 64 MB in both servers. Its syncs allocate
+    /// blocks, so they are not typical. Then lets the servers finish their background work.
+    pub async fn warm_up(&self) -> Result<()> {
+        let large = |key| pb::PutRequest { value: random_bytes(10_000), ..put(key) };
+        self.fill("warm-up", 7_000, large).await?;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        Ok(())
+    }
+
     /// Starts the first member again, after it has ended or was told to. Returns the time until it is ready.
     pub async fn restart(&mut self, limit: Duration) -> Result<Duration> {
         self.processes[0].kill();
@@ -78,15 +95,20 @@ impl Subject {
         Ok(took)
     }
 
-    /// Adds a learner, and returns the time until it has the data. Then removes it again.
-    pub async fn add_learner(&self, directory: &Path, launcher: &[String]) -> Result<Duration> {
-        let mut plan = Plan::local("newcomer", &self.plans[0].binary, directory, &quota())?;
+    /// Adds a learner without starting it. Returns its id and its plan.
+    pub async fn plan_learner(&self, name: &str, directory: &Path) -> Result<(u64, Plan)> {
+        let mut plan = Plan::local(name, &self.plans[0].binary, directory, &quota())?;
         let entries: Vec<_> = self.plans.iter().chain([&plan]).map(Plan::cluster_entry).collect();
         plan.set_initial_cluster(&entries, "existing");
-        plan.launcher = launcher.to_vec();
-        let mut cluster = pb::cluster_client::ClusterClient::new(self.channel.clone());
         let add = pb::MemberAddRequest { peer_urls: vec![plan.peer_url.clone()], is_learner: true };
-        let added = cluster.member_add(add).await?.into_inner().member.context("no member")?;
+        let added = ClusterClient::new(self.channel.clone()).member_add(add).await?;
+        Ok((added.into_inner().member.context("no member")?.id, plan))
+    }
+
+    /// Adds a learner, and returns the time until it has the data. Then removes it again.
+    pub async fn add_learner(&self, directory: &Path, launcher: &[String]) -> Result<Duration> {
+        let (id, mut plan) = self.plan_learner("newcomer", directory).await?;
+        plan.launcher = launcher.to_vec();
         let (revision, begun) = (self.revision().await?, Instant::now());
         let mut process = plan.start()?;
         loop {
@@ -107,7 +129,9 @@ impl Subject {
             }
         }
         let took = begun.elapsed();
-        cluster.member_remove(pb::MemberRemoveRequest { id: added.id }).await?;
+        ClusterClient::new(self.channel.clone())
+            .member_remove(pb::MemberRemoveRequest { id })
+            .await?;
         Ok(took)
     }
 
@@ -119,11 +143,6 @@ impl Subject {
     /// Returns a client on the one connection.
     pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
-    }
-
-    /// Returns `host:port` of the member that gets the load.
-    pub fn address(&self) -> &str {
-        &self.plans[0].endpoint.address
     }
 
     /// The store's revision.
@@ -215,7 +234,7 @@ pub async fn until_steady<T: PartialEq>(read: impl AsyncFn() -> Result<T>) -> Re
 }
 
 /// Both servers get enough space for everything that is written here.
-fn quota() -> Vec<String> {
+pub fn quota() -> Vec<String> {
     flags(&[("quota-backend-bytes", &(32_u64 << 30).to_string())])
 }
 
@@ -224,19 +243,17 @@ pub fn get(key: impl Into<Bytes>, serializable: bool) -> pb::RangeRequest {
     pb::RangeRequest { key: key.into(), serializable, ..Default::default() }
 }
 
-/// The value of all puts.
-static VALUE: OnceLock<Bytes> = OnceLock::new();
+/// The size of each value.
+static VALUE_BYTES: OnceLock<usize> = OnceLock::new();
 
-/// Sets the size of the value that all later puts have. Call it before the first put.
+/// Sets the size of all values. Call it before the first put.
 pub fn set_value_bytes(bytes: usize) {
-    let text = b"twenty-four bytes long..";
-    let value: Vec<u8> = text.iter().copied().cycle().take(bytes).collect();
-    VALUE.set(value.into()).expect("nobody has used a value yet");
+    VALUE_BYTES.set(bytes).expect("nobody has used a value yet");
 }
 
-/// A put of the value.
+/// A put of a new random value.
 pub fn put(key: String) -> pb::PutRequest {
-    let value = VALUE.get().expect("the size of values is known").clone();
+    let value = random_bytes(*VALUE_BYTES.get().expect("the size of values is known"));
     pb::PutRequest { key: key.into(), value, ..Default::default() }
 }
 

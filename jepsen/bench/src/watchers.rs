@@ -1,11 +1,12 @@
 //! Many watchers of one key.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use harness::Channel;
+use harness::{Channel, Plan, flags};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::watch_client::WatchClient;
 use mainstay_proto::etcdserverpb::watch_request::RequestUnion;
@@ -15,6 +16,8 @@ use super::Bench;
 use super::load::{Done, closed_loop};
 use super::subject::Subject;
 
+pub(super) const REPLICA_CASE: &str = "replicas";
+
 impl Bench {
     /// Every watcher sees every put. This counts received events. The latency is the time from the start of the
     /// put until the event arrives.
@@ -22,22 +25,69 @@ impl Bench {
         let time = Duration::from_secs(self.options.seconds);
         for watchers in [100, 1000] {
             let case = format!("watch, {watchers} watchers of one key, 10 puts in flight");
-            self.measure(case, both, |who| fan_out(&both[who], watchers, time)).await?;
+            self.measure(case, both, |who| {
+                fan_out(&both[who], &both[who].plans, watchers, time, None)
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Measures the leader while it serves many watchers itself, and while two read replicas do.
+    pub(super) async fn replicas(&mut self, directory: &Path) -> Result<()> {
+        const WATCHERS: usize = 10_000;
+        if !self.wants(REPLICA_CASE) {
+            return Ok(());
+        }
+        let own = tempfile::tempdir_in(directory)?;
+        let plans = Plan::cluster(
+            &self.options.server,
+            own.path(),
+            &flags(&[("max-learners", "2"), ("strict-reconfig-check", "false")]),
+        )?;
+        let mut cluster = Subject::launch(plans, own.path()).await?;
+        for name in ["r0", "r1"] {
+            let (_, mut plan) = cluster.plan_learner(name, &own.path().join(name)).await?;
+            plan.arguments.push("--read-replica".to_owned());
+            cluster.processes.push(plan.start_and_wait(Duration::from_secs(30)).await?.0);
+            cluster.plans.push(plan);
+        }
+        let (time, pause) =
+            (Duration::from_secs(3 * self.options.seconds), Duration::from_millis(25));
+        for (name, servers) in
+            [("the leader", &cluster.plans[..1]), ("two read replicas", &cluster.plans[3..])]
+        {
+            let before = cluster.processes[0].cpu();
+            let mut done = fan_out(&cluster, servers, WATCHERS, time, Some(pause)).await?;
+            let share = (cluster.processes[0].cpu() - before).div_duration_f64(done.took);
+            done.latencies.sort_unstable();
+            let (rate, p99) = (done.rate(), f64::from(done.percentile(0.99)) / 1e3);
+            self.report(
+                "| watchers | events/s | p99, ms | leader's CPU, % of a core |\n|---|--:|--:|--:|",
+                format!("| {WATCHERS} on {name} | {rate:.0} | {p99:.1} | {:.1} |", 100.0 * share),
+            );
         }
         Ok(())
     }
 }
 
 /// Registers watchers of one key, ten on a stream, and puts to it for `time`.
-async fn fan_out(subject: &Subject, watchers: usize, time: Duration) -> Result<Done> {
+/// With a `pause` before each put, there is one writer. Otherwise, there are ten.
+async fn fan_out(
+    subject: &Subject,
+    servers: &[Plan],
+    watchers: usize,
+    time: Duration,
+    pause: Option<Duration>,
+) -> Result<Done> {
     let started = Instant::now();
     let received = Arc::new(AtomicU64::new(0));
     let (mut streams, mut tasks) = (Vec::new(), Vec::new());
     let latencies = Arc::new(Mutex::new(Vec::<u32>::new()));
     // Uses a few connections, because one connection alone could be the limit.
     let mut channels: Vec<Channel> = Vec::new();
-    for _ in 0..4 {
-        channels.push(subject.plans[0].endpoint.connect(Duration::from_secs(5)).await?);
+    for server in servers.iter().cycle().take(4) {
+        channels.push(server.endpoint.connect(Duration::from_secs(5)).await?);
     }
     for stream in 0..watchers / 10 {
         let (requests, receiver) = tokio::sync::mpsc::unbounded_channel();
@@ -75,11 +125,16 @@ async fn fan_out(subject: &Subject, watchers: usize, time: Duration) -> Result<D
     }
     let kv = subject.kv();
     let begun = Instant::now();
-    let puts = closed_loop(10, time, move |_| {
+    let puts = closed_loop(if pause.is_some() { 1 } else { 10 }, time, move |_| {
         let mut kv = kv.clone();
-        let value = started.elapsed().as_micros().to_string().into();
-        let put = pb::PutRequest { key: "fan-out".into(), value, ..Default::default() };
-        async move { kv.put(put).await.map(drop) }
+        async move {
+            if let Some(pause) = pause {
+                tokio::time::sleep(pause).await;
+            }
+            let value = started.elapsed().as_micros().to_string().into();
+            let put = pb::PutRequest { key: "fan-out".into(), value, ..Default::default() };
+            kv.put(put).await.map(drop)
+        }
     })
     .await?;
     // Every watcher must see all events in the end.

@@ -198,7 +198,7 @@ impl Bench {
                     self.options.node_megabytes * 1_000_000,
                 )
                 .await?;
-                match cluster.search(case.clone(), server).await {
+                match cluster.search(case.clone(), server, self.options.nodes).await {
                     Ok(capacity) => self.report(Capacity::HEADING, capacity.row()),
                     // The other servers can still be measured.
                     Err(error) => self.notes.push(format!("{case}, {server}: {error:#}")),
@@ -238,10 +238,15 @@ impl Cluster {
         Ok(Self { subject, volumes, writers, time, object_bytes_max, complete_nodes: 0 })
     }
 
-    /// Searches the largest number of nodes.
-    async fn search(&mut self, case: String, server: &'static str) -> Result<Capacity> {
+    /// Searches the largest number of nodes, or tries only a `fixed` one.
+    async fn search(
+        &mut self,
+        case: String,
+        server: &'static str,
+        fixed: Option<u64>,
+    ) -> Result<Capacity> {
         let mut result = Capacity { case, server, best: None, beyond: None, start: None };
-        let (mut low, mut nodes) = (0, FIRST);
+        let (mut low, mut nodes) = (0, fixed.unwrap_or(FIRST));
         while nodes - low >= nodes / PRECISION && nodes >= 100 {
             let mut step = self.step(nodes, false).await?;
             report(&result, &step);
@@ -254,6 +259,9 @@ impl Cluster {
                 (low, result.best) = (nodes, Some(step));
             } else {
                 result.beyond = Some(step);
+            }
+            if fixed.is_some() {
+                break;
             }
             nodes = result.beyond.as_ref().map_or(low * 2, |step| (low + step.nodes) / 2);
         }

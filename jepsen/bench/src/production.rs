@@ -1,0 +1,171 @@
+//! The cluster that people run: three members, and etcd's Go client on all of them.
+//!
+//! Each round starts new clusters, and each load has a warm-up. The server that starts first and is
+//! measured first alternates. So neither one always meets the start-up work of the other.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use harness::{Authority, Plan, flags, free_ports};
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+use super::subject::{Subject, quota};
+use super::{Bench, Cell, Line, NAMES};
+
+/// The common part of these cases' names, for `--only`.
+pub(super) const PRODUCTION_CASE: &str = "Go client";
+
+/// The workloads of `jepsen/e2e/load`, each with its number of requests in flight.
+const LOADS: [(&str, usize); 9] = [
+    ("put", 1),
+    ("linearizable get", 1),
+    ("serializable get", 1),
+    ("lease renewal", 1),
+    ("put", 100),
+    ("transaction", 100),
+    ("linearizable get", 100),
+    ("lease renewal", 100),
+    ("put", 1000),
+];
+
+impl Bench {
+    pub(super) async fn production(&mut self, directory: &Path) -> Result<()> {
+        let (authority, reported) = (Authority::create(&directory.join("certs"))?, self.rows.len());
+        authority.issue("member", Some("member"), &["127.0.0.1"])?;
+        for (security, tls) in [("mTLS", Some(&authority)), ("plain", None)] {
+            let mut lines = Vec::from(LOADS.map(|load @ (workload, in_flight)| {
+                let case =
+                    format!("{workload}, {in_flight} in flight, {PRODUCTION_CASE}, {security}");
+                (load, Line { case, cells: Default::default() })
+            }));
+            lines.retain(|(_, line)| self.wants(&line.case));
+            if lines.is_empty() {
+                continue;
+            }
+            for round in 0..self.options.rounds {
+                let (own, mut clusters) = (tempfile::tempdir_in(directory)?, Vec::new());
+                for who in [round % 2, 1 - round % 2] {
+                    let server = [&self.options.server, &self.options.reference][who];
+                    clusters.push((who, start(server, &own.path().join(NAMES[who]), tls).await?));
+                }
+
+                for (load, line) in &mut lines {
+                    for (who, cluster) in &clusters {
+                        let cell = self.go_load(cluster, tls, *load).await;
+                        let cell =
+                            cell.with_context(|| format!("{}, {}", line.case, NAMES[*who]))?;
+                        line.cells[*who].add(cell);
+                    }
+                }
+            }
+            lines.iter().for_each(|(_, line)| self.report(Line::HEADING, line.row()));
+        }
+        if self.rows.len() > reported {
+            self.floors(directory)?;
+        }
+        Ok(())
+    }
+
+    /// Runs the program `jepsen-load`, which is beside this one.
+    async fn go_load(
+        &self,
+        cluster: &Subject,
+        tls: Option<&Authority>,
+        (workload, in_flight): (&str, usize),
+    ) -> Result<Cell> {
+        let program = std::env::current_exe()?.with_file_name("jepsen-load");
+        let mut command = tokio::process::Command::new(program);
+        command.args(flags(&[
+            ("workload", workload),
+            ("in-flight", &in_flight.to_string()),
+            ("warm-up", "500ms"),
+            ("duration", &format!("{}s", self.options.seconds)),
+        ]));
+        if let Some(authority) = tls {
+            command.arg("--ca").arg(authority.file("ca"));
+            command.arg("--identity").arg(authority.file("client"));
+        }
+        command.args(cluster.plans.iter().map(|plan| &plan.endpoint.address));
+        let client = command.stdout(Stdio::piped()).kill_on_drop(true).spawn();
+        let mut client = client.context("jepsen-load does not start; scripts/bench builds it")?;
+        let mut output = BufReader::new(client.stdout.take().expect("it is piped")).lines();
+        let (mut cell, mut began) = (Cell::default(), (Instant::now(), Duration::ZERO));
+        while let Some(line) = output.next_line().await? {
+            match line.as_str() {
+                "begin" => began = (Instant::now(), cluster.cpu()),
+                "end" => (cell.done.took, cell.cpu) = (began.0.elapsed(), cluster.cpu() - began.1),
+                latency => cell.done.latencies.push(latency.parse()?),
+            }
+        }
+        ensure!(client.wait().await?.success(), "jepsen-load has failed");
+        cell.done.count = cell.done.latencies.len() as u64;
+        Ok(cell)
+    }
+
+    /// Reports the time of the syncs and round trips that a lone request cannot avoid.
+    fn floors(&mut self, directory: &Path) -> Result<()> {
+        let (sync, round_trip) = (sync_micros(directory)?, round_trip_micros()?);
+        // Two thirds of the puts arrive at a follower, which forwards them.
+        for (request, syncs, round_trips) in [
+            ("put", 1.0, 2.0 + 2.0 / 3.0),
+            ("linearizable get, lease renewal", 0.0, 2.0),
+            ("serializable get", 0.0, 1.0),
+        ] {
+            let floor = syncs * sync + round_trips * round_trip;
+            self.report(
+                "| lone request | syncs | round trips | floor, µs |\n|---|--:|--:|--:|",
+                format!("| {request} | {syncs} | {round_trips:.1} | {floor:.0} |"),
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Starts three members, whose client ports serve only gRPC. With TLS, that makes etcd faster.
+async fn start(server: &Path, directory: &Path, tls: Option<&Authority>) -> Result<Subject> {
+    let mut plans = Plan::cluster(server, directory, &quota())?;
+    for plan in &mut plans {
+        let url = format!("http://127.0.0.1:{}", free_ports(1)?[0]);
+        plan.arguments.extend(flags(&[("listen-client-http-urls", &url)]));
+        if let Some(authority) = tls {
+            for text in plan.arguments.iter_mut().chain([&mut plan.peer_url]) {
+                *text = text.replace("http://", "https://");
+            }
+            plan.arguments.extend(authority.server_flags("", "member"));
+            plan.arguments.extend(authority.server_flags("peer-", "member"));
+            plan.endpoint.tls = Some(authority.client("client", Some("client"))?);
+        }
+    }
+    let cluster = Subject::launch(plans, directory).await?;
+    cluster.warm_up().await?;
+    Ok(cluster)
+}
+
+/// Returns the median time of some work.
+fn median_micros(mut work: impl FnMut() -> std::io::Result<()>) -> Result<f64> {
+    let mut times = Vec::new();
+    for _ in 0..2_000 {
+        let began = Instant::now();
+        work()?;
+        times.push(began.elapsed());
+    }
+    times.sort_unstable();
+    Ok(times[times.len() / 2].as_secs_f64() * 1e6)
+}
+
+fn sync_micros(directory: &Path) -> Result<f64> {
+    let file = tempfile::tempfile_in(directory)?;
+    median_micros(|| file.write_all_at(&[1; 512], 0).and_then(|()| file.sync_data()))
+}
+
+fn round_trip_micros() -> Result<f64> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let (mut near, (far, _)) = (TcpStream::connect(listener.local_addr()?)?, listener.accept()?);
+    std::thread::spawn(move || std::io::copy(&mut &far, &mut &far));
+    median_micros(|| near.write_all(&[1]).and_then(|()| near.read_exact(&mut [0])))
+}
