@@ -200,7 +200,9 @@ impl Current {
     /// old content leaves the cache first, and each write gets folios of its own size. It fills its
     /// last page with zeros, because the kernel would otherwise read that page from the disk.
     fn write(&mut self, bytes: &mut Vec<u8>, offset: u64) -> Result<(), WalError> {
-        let end = (offset + bytes.len() as u64).next_multiple_of(PAGE_BYTES).min(self.end);
+        let end = offset + bytes.len() as u64;
+        assert!(end <= self.end, "a write ends at {end}, beyond its segment");
+        let end = end.next_multiple_of(PAGE_BYTES).min(self.end);
         if end > offset.next_multiple_of(PAGE_BYTES) {
             bytes.resize(usize::try_from(end - offset).expect("it is in memory"), 0);
         }
