@@ -50,6 +50,7 @@ scenarios! {
     each_member_of_a_grown_cluster_rejoins_with_its_stale_flags = "repair-grown-cluster",
     a_first_member_that_heard_nobody_stops_at_the_first_contact = "repair-unheard-first-member",
     a_wiped_member_waits_for_a_quorum_of_the_others = "repair-no-quorum",
+    a_blank_member_does_not_rejoin_a_cluster_that_lists_it_by_mistake = "repair-foreign-caller",
     a_wiped_member_never_votes_under_its_old_id = "repair-forgotten-vote",
     an_entry_from_before_a_wipe_answers_no_new_client = "repair-old-request",
     a_rolled_back_leader_elects_no_lagging_follower = "repair-rolled-back-leader",

@@ -73,6 +73,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("repair-grown-cluster", repair::grown_cluster),
     ("repair-unheard-first-member", repair::unheard_first_member),
     ("repair-no-quorum", repair::no_quorum),
+    ("repair-foreign-caller", repair::foreign_caller),
     ("repair-forgotten-vote", repair::forgotten_vote),
     ("repair-old-request", repair::old_request),
     ("repair-rolled-back-leader", repair::rolled_back_leader),

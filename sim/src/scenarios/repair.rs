@@ -462,3 +462,30 @@ impl Scene {
         Ok(())
     }
 }
+
+/// Another cluster lists a member's URL by mistake, and calls it while its own has no leader.
+pub(super) fn foreign_caller(options: &Options) -> Held {
+    let mut plan = calm(3, 43);
+    plan.rare.foreign_cluster = true;
+    play(plan, options, async |scene| {
+        scene.raise().await?;
+        scene.settle().await;
+        for _ in 0..30 {
+            must(scene.put("m3", "k").await, "a healthy cluster takes puts")?;
+        }
+        let world = scene.world.clone();
+        for i in world.foreign_members() {
+            world.prepare_bootstrap(i, world.cluster_flag(&["m1", "m5", "m6"].map(String::from)));
+        }
+        world.wipe(scene.at("m1")).await;
+        world.kill(scene.at("m2")).await;
+        for name in ["m5", "m6", "m1", "m2"] {
+            world.start(scene.at(name)).await;
+            sleep(Duration::from_secs(15)).await;
+        }
+        for i in world.foreign_members() {
+            world.wipe(i).await;
+        }
+        scene.all_serve(Duration::from_secs(60)).await
+    })
+}

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use mainstay_config::texts;
-use mainstay_proto::internal::RejoinRequest;
+use mainstay_proto::internal::{DescribeResponse, RejoinRequest};
 use mainstay_runtime::timeout;
 use mainstay_store::cluster::level;
 use mainstay_store::datadir::repair::{self, Finding, Record, Repair};
@@ -35,7 +35,8 @@ impl Recovery<'_> {
             old_store_id.is_none() && self.repairs.finding() != Some(Finding::Superseded);
         let owner = if is_unnamed { self.identity().ok() } else { None };
         let wal_lock = disk.lock(&paths.log.join("lock"))?;
-        let peers = self.survey(None).await?;
+        let mut peers = self.survey(None).await?;
+        peers.retain(|(_, peer)| !self.is_foreign(peer));
         let Some((url, leader)) = peers.first().filter(|(_, it)| it.leader_id == it.member_id)
         else {
             let why = "the other members have no quorum, so they may lack acknowledged writes";
@@ -95,6 +96,21 @@ impl Recovery<'_> {
         self.create(&NewMember { id, cluster_id, entries: Vec::new(), level })
             .map_err(|error| Obstacle::Permanent(error.to_string()))?;
         Ok(self.repaired(Repair::Rejoin, reason).await?)
+    }
+
+    /// Tells whether a peer's cluster lists this member's URL by mistake: the member has never run
+    /// there, and its flags name no other member of that cluster.
+    fn is_foreign(&self, peer: &DescribeResponse) -> bool {
+        let own_urls = self.own_urls();
+        let (own, others): (Vec<_>, Vec<_>) = peer
+            .members
+            .iter()
+            .partition(|member| member.peer_urls.iter().any(|url| own_urls.contains(url)));
+        own.iter().any(|member| member.store_id == 0 && member.client_urls.is_empty())
+            && !others
+                .iter()
+                .flat_map(|member| &member.peer_urls)
+                .any(|url| self.named.contains(url))
     }
 
     async fn ask_leader(&self, url: &str, request: RejoinRequest) -> Result<NodeId, Status> {
