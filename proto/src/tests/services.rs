@@ -75,7 +75,7 @@ const EXPECTED: [(&str, &[&str], &[&str], &[&str]); 10] = [
             "PushProgress",
             "Rejoin",
         ],
-        &["CopyState"],
+        &["CopyState", "RenewLeases"],
         &["Exchange", "TransferSnapshot"],
     ),
 ];
