@@ -211,6 +211,7 @@ pub const SITES: &[&str] = &[
     "driver_pumps_once",
     "driver_responds_early",
     "driver_retains_nothing",
+    "driver_sends_first",
     "driver_stops_without_handing_over",
     "driver_ticks_late",
     "driver_trims_all",
