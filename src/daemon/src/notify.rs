@@ -9,6 +9,7 @@
 //! could inherit it.
 
 use std::io;
+#[cfg(target_os = "linux")]
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
@@ -37,6 +38,7 @@ fn tell(state: &str) -> io::Result<()> {
 
 fn send(name: &[u8], state: &str) -> io::Result<()> {
     let address = match name {
+        #[cfg(target_os = "linux")]
         [b'@', rest @ ..] => SocketAddr::from_abstract_name(rest)?,
         [b'/', ..] => {
             let path: &std::ffi::OsStr = std::os::unix::ffi::OsStrExt::from_bytes(name);
@@ -54,6 +56,7 @@ fn send(name: &[u8], state: &str) -> io::Result<()> {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
 

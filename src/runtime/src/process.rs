@@ -100,6 +100,7 @@ fn octets(text: &str) -> Option<(u64, u64)> {
 }
 
 /// The number of the capability CAP_IPC_LOCK.
+#[cfg(target_os = "linux")]
 const CAP_IPC_LOCK: u32 = 14;
 
 /// Asks the kernel not to use huge pages for this process. The kernel has to clear a page before its first use. For a huge
@@ -114,6 +115,7 @@ pub(super) fn avoid_huge_pages() {
 ///
 /// NB: The kernel counts the whole address space against the limit on locked memory, also the parts that are never used,
 /// and the store reserves a large part. With a limit, the store could not be opened later. So a limit is an error here.
+#[cfg(target_os = "linux")]
 pub(super) fn lock_memory() {
     use rustix::mm::{MlockAllFlags, mlockall};
     use rustix::process::{Resource, getrlimit};
@@ -129,7 +131,13 @@ pub(super) fn lock_memory() {
     }
 }
 
+#[cfg(not(target_os = "linux"))]
+pub(super) fn lock_memory() {
+    tracing::warn!("--memory-mlock has an effect only on Linux");
+}
+
 /// Tells whether a process has a capability, by its `/proc/PID/status`.
+#[cfg(target_os = "linux")]
 fn has(status: &str, capability: u32) -> bool {
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let set = line.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
@@ -137,6 +145,7 @@ fn has(status: &str, capability: u32) -> bool {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
 

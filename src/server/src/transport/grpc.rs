@@ -548,7 +548,7 @@ impl Transport {
 
     /// Sets all allowed peers. Connections to others are closed.
     pub(crate) fn set_peers(&self, mut addresses: BTreeMap<NodeId, PeerAddress>) {
-        self.inner.changes.fetch_add(1, Ordering::Relaxed);
+        self.inner.changes.fetch_add(1, Ordering::Release);
         let mut introduced = lock(&self.inner.introduced);
         // A member whose URL now belongs to another one was removed or replaced.
         introduced.retain(|id, known| {
@@ -844,7 +844,7 @@ pub(crate) async fn serve_exchange(
     let link = BackLink { since: inner.runtime.now(), batches: alive.clone() };
     lock(&inner.backs).insert((from, lane), link);
     let reader: BoxFuture<'static, ()> = Box::pin(async move {
-        let mut changes = inner.changes.load(Ordering::Relaxed);
+        let mut changes = inner.changes.load(Ordering::Acquire);
         let mut sign_of_life = inner.runtime.sleep(SIGN_OF_LIFE_INTERVAL);
         loop {
             let batch = tokio::select! {
@@ -872,7 +872,7 @@ pub(crate) async fn serve_exchange(
             // NB: A removed member that does not know of its removal continues to send on its existing stream.
             // End this stream, because the member is only told about its removal when it dials again (scenario
             // removed-while-away).
-            let now = inner.changes.load(Ordering::Relaxed);
+            let now = inner.changes.load(Ordering::Acquire);
             if std::mem::replace(&mut changes, now) != now && inner.admit(&hello).is_err() {
                 break;
             }

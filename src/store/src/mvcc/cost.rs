@@ -17,7 +17,6 @@ const DELETED_KEY_BYTES: usize = 416;
 const COPIES: usize = 3;
 /// A longer key has a row of its own in the index, which can leave most of a dirty page empty.
 const PACKED_KEY_BYTES_MAX: usize = 480;
-const PAGE_BYTES: usize = 4096;
 /// Passing a key takes about as long as reading this many bytes.
 const PASSED_KEY_BYTES: usize = 256;
 /// A command may read this many bytes, or the whole store twice if that is more.
@@ -39,7 +38,11 @@ impl Cost {
     /// Returns the memory for deleting a key whose name has this length. A key with a lease also
     /// has a row in the table of that lease's keys.
     pub fn deleted_key_bytes(len: usize, has_lease: bool) -> usize {
-        let pages = if len > PACKED_KEY_BYTES_MAX { (COPIES * len).min(PAGE_BYTES) } else { 0 };
+        let pages = if len > PACKED_KEY_BYTES_MAX {
+            (COPIES * len).min(crate::storage::map_size::machine_page_bytes())
+        } else {
+            0
+        };
         let bytes = DELETED_KEY_BYTES + COPIES * len + pages;
         if has_lease { bytes + bytes / 2 } else { bytes }
     }

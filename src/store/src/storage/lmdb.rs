@@ -63,7 +63,7 @@ use super::StorageOptions;
 use super::checksum::{add_checksum, strip_checksum};
 use super::error::StorageError;
 use super::long_keys::{self, Place, ROW_KEY_MAX};
-use super::map_size::map_bytes;
+use super::map_size::{machine_page_bytes, map_bytes};
 use super::neighbours::Tree;
 use super::overlay::{INDEXES, outlive_views};
 use super::pages::Trees;
@@ -120,10 +120,8 @@ impl Map {
     fn find(env: &Env<WithoutTls>, meta: Db, opaque_rows: bool) -> Result<Self, StorageError> {
         let page_bytes = env.unnamed_database_stat().page_size as usize;
         let mut map = Self { start: 0, len: 0, page_shift: page_bytes.ilog2(), opaque_rows };
-        // SAFETY: the call has no preconditions. (The function of rustix for this crashes under Valgrind.)
-        let machine_page_bytes = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) });
         // A file from a machine with larger pages may not be aligned to them.
-        if usize::BITS != 64 || page_bytes > machine_page_bytes.unwrap_or(0) {
+        if usize::BITS != 64 || page_bytes > machine_page_bytes() {
             return Ok(map);
         }
         let txn = env.read_txn()?;
@@ -139,7 +137,7 @@ impl Map {
     /// Starts to read the pages of a value, and at least `bytes_min` from its beginning. Returns their addresses.
     fn read_ahead(self, value: &[u8], bytes_min: usize) -> Range<usize> {
         let start = value.as_ptr().addr();
-        let ahead = start >> self.page_shift << self.page_shift..start + value.len().max(bytes_min);
+        let ahead = start - start % machine_page_bytes()..start + value.len().max(bytes_min);
         // The kernel reads only a limited number of pages for each call.
         for at in ahead.clone().step_by(READ_AHEAD_BYTES) {
             self.advise(at, READ_AHEAD_BYTES.min(ahead.end - at), libc::MADV_WILLNEED);

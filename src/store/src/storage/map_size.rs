@@ -44,6 +44,14 @@ fn choose(most: usize, addresses: usize, data_bytes: usize) -> Result<usize, Sto
     Ok(most.min(part.max(grown)) / UNIT * UNIT)
 }
 
+/// Returns the size of this machine's memory pages. On ARM64, it may be 4, 16 or 64 KiB. LMDB gives
+/// a new store pages of this size, up to 32 KiB, and an existing store keeps its own.
+#[allow(unsafe_code)]
+pub(crate) fn machine_page_bytes() -> usize {
+    // SAFETY: The call has no preconditions. The function of rustix crashes under Valgrind.
+    usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("POSIX defines the size")
+}
+
 /// Returns the size of the address space that the kernel gives to a process. It is a power of two.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]

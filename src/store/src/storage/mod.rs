@@ -64,7 +64,7 @@ pub mod generations;
 mod lmdb;
 mod long_key_list;
 mod long_keys;
-mod map_size;
+pub(crate) mod map_size;
 mod neighbours;
 mod outcome;
 mod overlay;

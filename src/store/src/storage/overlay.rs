@@ -220,7 +220,10 @@ impl Memtable {
 
     /// Returns the size of the pages that the entries would change in very large [`INDEXES`].
     pub(super) fn index_page_bytes(&self) -> usize {
-        INDEXES.iter().map(|table| self.tables[table.slot()].len() * PAGE_BYTES).sum()
+        INDEXES
+            .iter()
+            .map(|table| self.tables[table.slot()].len() * super::map_size::machine_page_bytes())
+            .sum()
     }
 
     /// Returns the position of the newest change set, or `None` if there is none.
@@ -246,9 +249,6 @@ const SHORT_VIEW_SPINS: u32 = 256;
 
 /// The large tables whose keys clients choose, so that each write may change another page.
 pub(super) const INDEXES: [Table; 3] = [Table::Keys, Table::LeaseKeys, Table::Leases];
-
-/// The usual size of LMDB's pages.
-pub(super) const PAGE_BYTES: usize = 4096;
 
 /// The memory of the changes that are not durable yet, in bytes.
 #[derive(Clone, Copy, Debug, Default)]

@@ -202,8 +202,9 @@ impl Current {
     fn write(&mut self, bytes: &mut Vec<u8>, offset: u64) -> Result<(), WalError> {
         let end = offset + bytes.len() as u64;
         assert!(end <= self.end, "a write ends at {end}, beyond its segment");
-        let end = end.next_multiple_of(PAGE_BYTES).min(self.end);
-        if end > offset.next_multiple_of(PAGE_BYTES) {
+        let page_bytes = crate::storage::map_size::machine_page_bytes() as u64;
+        let end = end.next_multiple_of(page_bytes).min(self.end);
+        if end > offset.next_multiple_of(page_bytes) {
             bytes.resize(usize::try_from(end - offset).expect("it is in memory"), 0);
         }
         if end > self.evicted {
@@ -219,8 +220,7 @@ impl Current {
     }
 }
 
-/// The usual block of a file system, and the largest folio. Other sizes only cost speed.
-const PAGE_BYTES: u64 = 4096;
+/// The largest folio on most machines. Other sizes only cost speed.
 const FOLIO_BYTES_MAX: u64 = 2 << 20;
 
 /// If the pending buffer is larger than this, its memory is released after the sync.

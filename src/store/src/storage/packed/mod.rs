@@ -52,8 +52,9 @@ use super::checksum::has_own_checksum;
 use super::data::Data;
 use super::error::StorageError;
 use super::lmdb::{Order, RawTxn};
+use super::map_size::machine_page_bytes;
 use super::outcome::TxnOutcome;
-use super::overlay::{Memtable, PAGE_BYTES};
+use super::overlay::Memtable;
 use super::schema::{META_FORMAT, PACKED_VERSION, RowKey, SUMMARY, Table, format_row};
 
 const BLOCKS: u8 = 0x80;
@@ -160,8 +161,11 @@ impl Packed {
             true => (index_bytes / 2).min(memory).clamp(16 << 10, ROUND_BYTES_MAX),
             false => 0,
         };
-        let swept_max =
-            if index_bytes > memory { SWEPT_MIN.max(memory / PAGE_BYTES) } else { usize::MAX };
+        let swept_max = if index_bytes > memory {
+            SWEPT_MIN.max(memory / machine_page_bytes())
+        } else {
+            usize::MAX
+        };
         Pace { round_bytes, swept_max }
     }
 
