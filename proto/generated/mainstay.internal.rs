@@ -647,6 +647,8 @@ pub struct RejoinRequest {
     /// The data directory that the sender gives up, or 0. The cluster must know it.
     #[prost(uint64, tag = "5")]
     pub old_store_id: u64,
+    #[prost(bool, tag = "6")]
+    pub wants_vote: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RejoinResponse {

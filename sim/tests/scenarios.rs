@@ -49,6 +49,7 @@ scenarios! {
     damage_in_every_store_stops_no_member = "damaged-stores",
     each_member_of_a_grown_cluster_rejoins_with_its_stale_flags = "repair-grown-cluster",
     a_first_member_that_heard_nobody_stops_at_the_first_contact = "repair-unheard-first-member",
+    members_with_join_take_only_the_places_that_an_operator_has_added = "repair-join",
     a_wiped_member_waits_for_a_quorum_of_the_others = "repair-no-quorum",
     a_blank_member_does_not_rejoin_a_cluster_that_lists_it_by_mistake = "repair-foreign-caller",
     a_wiped_member_never_votes_under_its_old_id = "repair-forgotten-vote",

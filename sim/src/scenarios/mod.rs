@@ -72,6 +72,7 @@ pub const ALL: &[(&str, fn(&Options) -> Held)] = &[
     ("damaged-stores", disks::damaged_store::everywhere),
     ("repair-grown-cluster", repair::grown_cluster),
     ("repair-unheard-first-member", repair::unheard_first_member),
+    ("repair-join", repair::join),
     ("repair-no-quorum", repair::no_quorum),
     ("repair-foreign-caller", repair::foreign_caller),
     ("repair-forgotten-vote", repair::forgotten_vote),

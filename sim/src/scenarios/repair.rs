@@ -489,3 +489,52 @@ pub(super) fn foreign_caller(options: &Options) -> Held {
         scene.all_serve(Duration::from_secs(60)).await
     })
 }
+
+/// Two blank members with `--join` are a majority of their flags, and must wait for the third. They
+/// join when they are added, also with the directory of a removed member and in spite of kills.
+pub(super) fn join(options: &Options) -> Held {
+    play(calm(3, 44), options, async |scene| {
+        let later = scene.names.split_off(1);
+        scene.world.prepare_bootstrap(0, scene.world.cluster_flag(&scene.names));
+        scene.raise().await?;
+        scene.write(0).await?;
+        scene.names.extend(later);
+        scene.world.kill(0).await;
+        for i in [1, 2] {
+            scene.world.set_join(i);
+            scene.world.start(i).await;
+        }
+        scene.waits(1).await?;
+        scene.world.start(0).await;
+        sleep(LIMIT).await;
+        must(scene.world.phase(1) != Phase::Serving, "a member has joined without being added")?;
+        let add = async |scene: &mut Scene, name| {
+            scene.write(0).await?;
+            scene.settle().await;
+            let added = scene.admin.member_add("m1", &scene.world.peer_url(name), true).await;
+            must(added.is_ok(), format!("{name} was not added: {added:?}"))
+        };
+        add(scene, "m2").await?;
+        add(scene, "m3").await?;
+        scene.returns(2).await?;
+        must(scene.record(2).counts == [0; 4], "a join counts as a repair")?;
+
+        for round in 0..12 {
+            let old = scene.id("m3").await;
+            if round % 2 == 0 {
+                // The directory does not learn of its removal.
+                scene.world.kill(2).await;
+            }
+            scene.settle().await;
+            must(scene.admin.member_remove("m1", old).await.is_ok(), "m3 was not removed")?;
+            scene.settle().await;
+            scene.world.kill(2).await;
+            add(scene, "m3").await?;
+            scene.world.start(2).await;
+            sleep(Duration::from_millis(4 * round)).await;
+            scene.world.kill(2).await;
+            scene.returns(2).await?;
+        }
+        Ok(())
+    })
+}

@@ -100,6 +100,8 @@ struct State {
     initial_cluster: String,
     initial_state: &'static str,
     auto_repair: bool,
+    /// Whether the next process has `--join`.
+    join: bool,
     /// The highest format level of the release that the next process runs.
     installed: FormatLevel,
     /// The same for the last process that was started.
@@ -199,6 +201,7 @@ impl World {
                 initial_cluster: urls.join(","),
                 initial_state: "new",
                 auto_repair: true,
+                join: false,
                 stop: None,
                 installed: release,
                 running: release,
@@ -360,14 +363,19 @@ impl World {
     pub fn prepare_bootstrap(&self, i: usize, initial_cluster: String) {
         let mut state = lock(&self.slots[i].state);
         state.initial_cluster = initial_cluster;
-        state.initial_state = "new";
+        (state.initial_state, state.join) = ("new", false);
     }
 
     /// Sets the cluster that the next process in a slot joins.
     pub fn prepare_to_join(&self, i: usize, initial_cluster: String) {
         let mut state = lock(&self.slots[i].state);
         state.initial_cluster = initial_cluster;
-        state.initial_state = "existing";
+        (state.initial_state, state.join) = ("existing", false);
+    }
+
+    /// Gives `--join` to the next processes in a slot, until it is prepared again.
+    pub fn set_join(&self, i: usize) {
+        lock(&self.slots[i].state).join = true;
     }
 
     /// Sets whether the next process in a slot repairs its data by itself.
@@ -597,7 +605,9 @@ impl World {
         let client = format!("{}://{name}:{CLIENT_PORT}", scheme(&self.plan));
         let peer = self.peer_url(name);
         let data_dir = slot.disk.root().join("data").display().to_string();
+        let join = lock(&slot.state).join;
         let flags = [
+            ("join", join.to_string()),
             ("name", name.clone()),
             ("data-dir", data_dir),
             ("listen-client-urls", client.replace(name, "0.0.0.0")),

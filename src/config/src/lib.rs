@@ -113,6 +113,17 @@ impl Exit {
 
 /// Parses a command line and an environment. `args[0]` is the name of the program.
 pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, Exit> {
+    parse_for(args, env, false)
+}
+
+/// Like [`parse`]. If standard error `is_terminal`, the log is text unless a setting concerns it.
+pub fn parse_for(
+    args: &[String],
+    env: &BTreeMap<String, String>,
+    is_terminal: bool,
+) -> Result<Parsed, Exit> {
+    let format = if is_terminal { LogFormat::Text } else { LogFormat::Json };
+    let early = Logging { format, ..Logging::default() };
     let mut raw = Raw::default();
     let rest = match goflag::cut(args.get(1..).unwrap_or_default(), &mut raw) {
         Ok(rest) => rest,
@@ -128,12 +139,12 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
     let mut log = Vec::new();
     if let Some(word) = rest.first() {
         let error = ValidationError::Verify(format!("{} is not a valid flag", quote(word)));
-        return Err(reject(args, log, &Logging::default(), error));
+        return Err(reject(args, log, &early, error));
     }
     // etcd 3.7 ignores such a variable or key. So those only prevent an import from etcd 3.5.
     if let Some(name) = legacy::v2_setting(&raw) {
         let text = format!("Mainstay has no v2 API. Remove --{name} if no client needs it");
-        return Err(reject(args, log, &Logging::default(), text.into()));
+        return Err(reject(args, log, &early, text.into()));
     }
     if raw.version {
         return Err(Exit { version: true, ..Exit::default() });
@@ -147,10 +158,10 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
         match environment::apply(&mut raw, env, &mut log) {
             Ok(()) => {}
             Err(environment::Rejection::Conflict) => {
-                return Err(Exit { code: 1, log, ..Exit::default() });
+                return Err(Exit { code: 1, log, log_format: format, ..Exit::default() });
             }
             Err(environment::Rejection::BadValue(text)) => {
-                return Err(reject(args, log, &Logging::default(), text.into()));
+                return Err(reject(args, log, &early, text.into()));
             }
         }
     } else {
@@ -158,7 +169,7 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
         raw = match file::load(&path) {
             Ok(raw) => raw,
             Err(file::Rejection::Verify(text)) => {
-                return Err(reject(args, log, &Logging::default(), text.into()));
+                return Err(reject(args, log, &early, text.into()));
             }
             Err(file::Rejection::Print(stderr)) => {
                 return Err(Exit { code: 1, stderr, ..Exit::default() });
@@ -170,9 +181,12 @@ pub fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, 
     }
     environment::apply_default_retention(&mut raw, env);
     resolve::raise_peer_timeouts(&mut raw, &mut log);
+    if is_terminal && !raw.given.contains("log-format") && !raw.given.contains("log-outputs") {
+        raw.log_format = "text".to_owned();
+    }
     let logging = match validate::logging(&raw) {
         Ok(logging) => logging,
-        Err(error) => return Err(reject(args, log, &Logging::default(), error)),
+        Err(error) => return Err(reject(args, log, &early, error)),
     };
     let checked = validate::check(&raw, &mut log);
     resolve::warn_of_deprecated(&raw, &mut log);
@@ -212,7 +226,7 @@ fn reject(args: &[String], mut log: Vec<LogLine>, logging: &Logging, why: Valida
     let error = |text: &str| vec![("error", text.into())];
     match why {
         ValidationError::Start(text) => {
-            log.push(LogLine::new(LogLevel::Error, "discovery failed", error(&text)).early());
+            log.push(LogLine::new(LogLevel::Error, "failed to start", error(&text)).early());
         }
         ValidationError::NoAdvertisedClientUrls => {
             let text =

@@ -2,7 +2,7 @@
 //! the certificate, and the server logs a warning.
 //!
 //! etcd makes these checks when it opens the listeners, first for peers and then for clients. So their errors come after all
-//! others, under the message `discovery failed`.
+//! others, under the message `failed to start`.
 
 use std::path::PathBuf;
 

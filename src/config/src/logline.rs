@@ -65,6 +65,8 @@ pub enum LogFormat {
     Json,
     /// Each line has columns, separated by tabs.
     Console,
+    /// Each line has the time of day, the level, the message, and fields as `name=value`.
+    Text,
 }
 
 /// A place where log lines go.
@@ -162,6 +164,17 @@ impl LogLine {
         let object = Value::Object(object);
         match format {
             LogFormat::Json => object.to_string(),
+            LogFormat::Text => {
+                let (time, level) =
+                    (timestamp.get(11..19).unwrap_or(timestamp), self.level.as_str());
+                let mut line = format!("{time} {:5} {}", level.to_uppercase(), self.message);
+                for (name, value) in object.as_object().into_iter().flatten() {
+                    // JSON escapes the control characters that a client may have sent.
+                    let word = value.as_str().filter(|it| it.chars().all(|c| c.is_ascii_graphic()));
+                    line += &format!("  {name}={}", word.map_or(value.to_string(), str::to_owned));
+                }
+                line
+            }
             LogFormat::Console => {
                 let level = self.level.as_str();
                 let head = format!("{timestamp}\t{level}\t{}\t{}", self.caller, self.message);
@@ -220,6 +233,10 @@ mod tests {
             "T\twarn\ta/b.rs:1\tcareful\t{\"name\": \"default\"}"
         );
         assert_eq!(spaced(&serde_json::json!({"a": [1, 2], "b": {}})), r#"{"a": [1, 2], "b": {}}"#);
+        assert_eq!(
+            line.render(LogFormat::Text, "2026-01-31T03:04:05.000000Z"),
+            "03:04:05 WARN  careful  name=default"
+        );
         line.fields.clear();
         assert_eq!(line.render(LogFormat::Console, "T"), "T\twarn\ta/b.rs:1\tcareful");
     }

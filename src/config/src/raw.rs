@@ -90,6 +90,8 @@ raw! {
     auto_defrag: bool = true,
     auto_repair: bool = true,
     read_replica: bool = false,
+    join: bool = false,
+    founder: String = "",
     auto_disarm_nospace: bool = true,
     backend_bbolt_freelist_type: String = "",
     backend_batch_interval: Nanoseconds = 0,

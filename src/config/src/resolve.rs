@@ -198,7 +198,9 @@ fn assemble(
     }
     let peer_urls = raw.initial_advertise_peer_urls.urls.clone();
     let discovery = discovery(raw);
-    let follows = discovery.is_some()
+    let is_founder = !raw.founder.is_empty() && raw.founder == raw.name;
+    let follows = is_founder
+        || discovery.is_some()
         || raw.name != "default" && raw.initial_cluster == DEFAULT_INITIAL_CLUSTER;
     let (initial_cluster, initial_cluster_error) = if raw.given.contains("discovery")
         && raw.initial_cluster == DEFAULT_INITIAL_CLUSTER
@@ -291,6 +293,8 @@ fn assemble(
         auto_defrag: raw.auto_defrag,
         auto_repair: raw.auto_repair,
         read_replica: raw.read_replica,
+        join: raw.join && !is_founder,
+        is_founder,
         drops_v2_keys: raw.v2_deprecation.iter().any(|it| it == DROP_V2_KEYS),
         v2_setting: legacy::v2_setting(raw).map(str::to_owned),
         auto_disarm_nospace: raw.auto_disarm_nospace,

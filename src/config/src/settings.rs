@@ -120,6 +120,10 @@ pub struct Config {
     pub auto_repair: bool,
     /// Whether this member serves all requests while it is a learner.
     pub read_replica: bool,
+    /// Whether a member without data waits for a running cluster, whatever the other settings say.
+    pub join: bool,
+    /// Whether `--founder` names this member. It is then the only initial member.
+    pub is_founder: bool,
     /// Whether an import from etcd gives up the keys of the v2 API.
     pub drops_v2_keys: bool,
     /// A variable or a key of the file that turns on a part of the v2 API in etcd 3.5.

@@ -34,7 +34,7 @@ const FLAGS: &str = "name data-dir wal-dir snapshot-count heartbeat-interval ele
     downgrade-check-time bootstrap-defrag-threshold-megabytes max-learners \
     snapshot-catchup-entries unsafe-no-fsync force-new-cluster config-file version";
 /// Our own flags, for choices that etcd does not offer.
-const OURS: &str = "at auto-defrag auto-disarm-nospace auto-repair enable-status-page format-level-max from-archive memory-budget-bytes read-replica scrub-interval serving-threads";
+const OURS: &str = "at auto-defrag auto-disarm-nospace auto-repair enable-status-page format-level-max founder from-archive join memory-budget-bytes read-replica scrub-interval serving-threads";
 /// Flags of older releases. etcd accepts and ignores them.
 const OLD: &str = "cluster-active-size cluster-remove-delay cluster-sync-interval config \
     force max-result-buffer max-retry-attempts peer-heartbeat-interval peer-election-timeout \
@@ -450,7 +450,7 @@ fn validation_errors_of_the_listeners_are_fatal() {
     ] {
         let exit = rejection(line);
         assert_eq!(exit.code, 1, "{line}");
-        assert_eq!(reason(&exit), format!("error discovery failed: {message}"), "{line}");
+        assert_eq!(reason(&exit), format!("error failed to start: {message}"), "{line}");
     }
 }
 
@@ -495,6 +495,7 @@ const DISCOVERY: &str = "--discovery-token=t --discovery-endpoints=e";
 const VALUES: &[(&str, &str, &str)] = &[
     ("listen-client-urls", "http://127.0.0.1:1", "--advertise-client-urls=http://h:1"),
     ("listen-client-http-urls", "http://127.0.0.1:1", ""),
+    ("founder", "default", "--join"),
     ("at", "7", "--from-archive=file:///a"),
     ("memory-budget-bytes", "33554432", ""),
     ("enable-status-page", "true", "--listen-metrics-urls=http://127.0.0.1:1"),

@@ -21,8 +21,7 @@ pub(super) enum ValidationError {
     Verify(String),
     /// The same, with a second warning `advertise client URLs are not set`.
     NoAdvertisedClientUrls,
-    /// A fatal line `discovery failed`, then exit code 1. etcd uses this message for all errors that it finds while it opens
-    /// the listeners.
+    /// An error `failed to start`, then exit code 1.
     Start(String),
     /// A panic message of Go on standard error, then exit code 2.
     Panic(String),
@@ -78,6 +77,7 @@ pub(super) fn logging(raw: &Raw) -> Result<Logging, ValidationError> {
     let format = match raw.log_format.as_str() {
         "json" | "" => LogFormat::Json,
         "console" => LogFormat::Console,
+        "text" => LogFormat::Text,
         other => {
             let supported = "supported values json, console";
             return Err(format!("unknown log format: {other}, {supported}").into());
@@ -176,6 +176,9 @@ pub(super) fn check(raw: &Raw, log: &mut Vec<LogLine>) -> Result<(), ValidationE
         let text =
             "--enable-status-page needs --listen-metrics-urls, because the page is served there";
         return Err(text.to_owned().into());
+    }
+    if !raw.founder.is_empty() && !raw.join {
+        return Err("--founder needs --join".to_owned().into());
     }
     if !raw.at.is_empty() && raw.from_archive.is_empty() {
         return Err("--at needs --from-archive".to_owned().into());

@@ -23,7 +23,7 @@ pub(crate) async fn prepare(
     signal: impl Future<Output = &'static str>,
 ) -> Result<Option<&'static str>, String> {
     let (url, at, data_dir) = (&config.from_archive, &config.at, &config.data_dir);
-    if url.is_empty() {
+    if url.is_empty() || config.join {
         return Ok(None);
     }
     let (note, source) = (data_dir.join("forked-from"), format!("{url}\n{at}\n"));
@@ -65,6 +65,10 @@ pub(crate) async fn prepare(
         .arg(config.wal_dir.clone().unwrap_or_default());
     restore.arg(format!("--format-level-max={}", config.format_level_max));
     restore.args((!at.is_empty()).then(|| format!("--at={at}")));
+    if config.is_founder {
+        // This cluster replaces the archived one, so clients must drop their caches.
+        restore.args(["--bump-revision=1000000000", "--mark-compacted"]);
+    }
     let mut child = spawn(restore).map_err(|error| {
         format!("mainstayctl must be beside the server or on the PATH: {error}")
     })?;

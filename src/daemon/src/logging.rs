@@ -118,6 +118,14 @@ impl Sink {
 /// Returns a line as the outputs write it.
 fn line(line: &LogLine, format: LogFormat) -> Line {
     let mut text = line.render(format, &timestamp());
+    // Routine lines have many fields, and would bury a warning if they wrapped.
+    if (format, line.level) == (LogFormat::Text, LogLevel::Info)
+        && let Ok(size) = rustix::termios::tcgetwinsize(io::stderr())
+        && let Some(columns) = usize::from(size.ws_col).checked_sub(1)
+        && let Some((end, _)) = text.char_indices().nth(columns)
+    {
+        text.replace_range(end.., "…");
+    }
     text.push('\n');
     Line { level: line.level, caller: line.caller.clone(), text }
 }
@@ -164,6 +172,13 @@ pub fn install(sink: Arc<Sink>) -> Installed {
 pub fn fatal(message: &str, error: &str) {
     if let Some(sink) = INSTALLED.get() {
         sink.print(&LogLine::new(LogLevel::Error, message, vec![("error", error.into())]));
+    }
+}
+
+/// Prints a text for the person who has started the server, if the log is for a person.
+pub fn announce(text: String) {
+    if let Some(sink) = INSTALLED.get().filter(|sink| sink.format == LogFormat::Text) {
+        sink.stderr.push(Arc::new(Line { level: LogLevel::Info, caller: String::new(), text }));
     }
 }
 

@@ -17,6 +17,7 @@ mod repair;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -100,7 +101,7 @@ fn main() -> ExitCode {
     if only_checks {
         args.remove(1);
     }
-    let parsed = match config::parse(&args, &env) {
+    let parsed = match config::parse_for(&args, &env, std::io::stderr().is_terminal()) {
         Ok(parsed) => parsed,
         Err(exit) if exit.version => {
             print!("{}", version());
@@ -224,6 +225,13 @@ async fn run(runtime: Runtime, config: config::Config) -> End {
         }
     }
     repair::mark_crashes(&DataDirPaths::new(&Files, &config.data_dir, config.wal_dir.as_deref()));
+    let banner = format!(
+        "\nMainstay {} is ready.\n  member   {}\n  clients  {}\n  data     {}\n\n",
+        env!("CARGO_PKG_VERSION"),
+        config.name,
+        config::texts(&config.advertise_client_urls).join(", "),
+        std::path::absolute(&config.data_dir).unwrap_or_default().display()
+    );
     let starting = start(config, runtime);
     let mut server = tokio::select! {
         biased;
@@ -240,6 +248,7 @@ async fn run(runtime: Runtime, config: config::Config) -> End {
         },
     };
     notify::ready();
+    logging::announce(banner);
     tokio::select! {
         biased;
         name = &mut signal => {

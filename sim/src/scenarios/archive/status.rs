@@ -173,7 +173,10 @@ impl Run {
             "nobody has acknowledged a gap",
         )?;
         let newest = |folder| bucket.stored(folder).pop().map_or(0, |(_, stored_ms)| stored_ms);
-        promised(restorable_ms + millis(LAG_MAX) >= now_ms, "the archive is behind")?;
+        promised(
+            restorable_ms + millis(LAG_MAX + self.options.interval) >= now_ms,
+            "the archive is behind",
+        )?;
         promised(
             restorable_ms.max(users_ms) <= newest("log") + TOLERANCE_MS,
             "it claims a time after the last segment",

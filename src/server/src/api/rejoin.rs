@@ -51,10 +51,16 @@ pub(super) async fn replace(
         return never("the format level of the cluster is too low");
     }
     let new = NodeId(local.runtime().random_u64().max(1));
-    let change = Change::Replace { old: old.id, new, store_id: request.store_id };
+    let promote = request.wants_vote && !old.is_started();
+    let change = Change::Replace { old: old.id, new, store_id: request.store_id, promote };
     local.cluster().change_members(&change, None, |_| Ok(())).await.map_err(later)?;
     let (old_member_id, new_member_id) = (hex(old.id), hex(new));
-    warn!(name = old.name, old_member_id, new_member_id, "a member has lost its data and rejoins");
+    if old.is_started() {
+        warn!(
+            name = old.name,
+            old_member_id, new_member_id, "a member has lost its data and rejoins"
+        );
+    }
     Ok(new)
 }
 

@@ -187,13 +187,15 @@ impl StartError {
         Self::Recorded(Loss::Promises, text.to_owned())
     }
 
-    /// Returns the message of the log line with which etcd reports such a fatal error. `None` means that the log already
+    /// Returns the message of the log line that reports this error. `None` means that the log already
     /// contains the error.
     pub fn log_message(&self) -> Option<&'static str> {
         match self {
             Self::Discovery(_) => None,
             Self::Stopped(_) | Self::Removed(_) => Some("listener failed"),
-            _ => Some("discovery failed"),
+            Self::Bootstrap(_) | Self::Known(_) => Some("discovery failed"),
+            Self::Listen { .. } => Some("failed to listen on a port"),
+            _ => Some("failed to start"),
         }
     }
 }
@@ -475,7 +477,7 @@ async fn assemble_server(mut config: Config, runtime: Runtime) -> Result<Server,
         } => checked?,
     }
     drop(runtime.spawn(Executor::Serve, "first-level", first_level::run(Periodic::new(&local))));
-    if repairs.record().times[0] != 0 {
+    if repairs.record().times[0] != 0 || config.join {
         let task = repair::release_quarantine(Periodic::new(&local));
         drop(runtime.spawn(Executor::Serve, "quarantine", task));
     }
@@ -622,7 +624,11 @@ async fn listen(runtime: &Runtime, urls: &[Url]) -> Result<Vec<Box<dyn Listener>
         let listener = runtime.listen(&at).await.map_err(|error| StartError::Listen {
             address: at.to_string(),
             error: match error.kind() {
-                std::io::ErrorKind::AddrInUse => "address already in use".to_owned(),
+                std::io::ErrorKind::AddrInUse => {
+                    "address already in use. Stop the process that has this port, or change the \
+                     --listen flags"
+                        .to_owned()
+                }
                 std::io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
                 std::io::ErrorKind::AddrNotAvailable => {
                     "cannot assign requested address".to_owned()

@@ -218,6 +218,10 @@ impl<'a> Recovery<'a> {
             Some(Finding::Disowned | Finding::Forked) => return Err(StartError::Forked(reason)),
             _ if !datadir::exists(disk, paths) => {
                 datadir::check_fresh(disk, paths)?;
+                if self.config.join {
+                    let reason = "the member has no data, and with --join it creates no cluster";
+                    return Err(StartError::Recorded(Loss::Promises, reason.to_owned()));
+                }
                 let member = new_member(self).await?;
                 self.repairs
                     .update(|record| record.finding = None)
@@ -247,6 +251,9 @@ impl<'a> Recovery<'a> {
         booted.machine.support_only(self.config.supported_level()).map_err(BootError::from)?;
         if booted.machine.reader().members().is_replaced(booted.id) {
             return Err(StartError::replaced());
+        }
+        if self.config.join && self.origin != Origin::New && !self.config.force_new_cluster {
+            self.check_not_added_again(booted.id).await?;
         }
         if self.repairs.finding().is_some() {
             self.verify(booted.machine.reader()).await?;

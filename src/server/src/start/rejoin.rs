@@ -1,23 +1,27 @@
 //! Lets a member whose WAL is lost, damaged or outdated start from nothing, under a new id.
 //! `api/rejoin.rs` is the leader's side.
 //!
+//! A new member with `--join` starts in the same way, in the place of the learner that an operator
+//! has added for it. So it cannot form a cluster, however many such members run.
+//!
 //! A start that is killed does not continue its rejoin. The next one rejoins again, with yet
 //! another id. So no id is ever used with two directories.
 
 use std::time::Duration;
 
 use mainstay_config::texts;
-use mainstay_proto::internal::{DescribeResponse, RejoinRequest};
+use mainstay_proto::internal::{DescribeResponse, PeerMember, RejoinRequest};
 use mainstay_runtime::timeout;
 use mainstay_store::cluster::level;
 use mainstay_store::datadir::repair::{self, Finding, Record, Repair};
+use mainstay_store::datadir::salvage::Loss;
 use mainstay_store::datadir::{self, NewMember};
 use mainstay_types::{ClusterId, FormatLevel, NodeId};
 use tonic::{Code, Status};
 use tracing::warn;
 
-use super::hex;
 use super::recovery::{Obstacle, Recovery};
+use super::{StartError, hex};
 use crate::transport::grpc::client_at;
 
 /// How long the leader may take to call back and to commit the entry.
@@ -54,6 +58,14 @@ impl Recovery<'_> {
         };
         let own =
             find(self.own_urls()).or_else(|| find(texts(&self.config.initial_advertise_peer_urls)));
+        if self.config.join && own.is_none() {
+            let (name, urls) = (&self.config.name, self.own_urls().join(","));
+            return Err(Obstacle::Temporary(format!(
+                "the cluster does not list this member; to add it, run `mainstayctl member add \
+                 {name} --learner --peer-urls={urls}`"
+            )));
+        }
+        let is_new = self.config.join && own.is_some_and(|it| it.client_urls.is_empty());
         if let Some(owner) = owner
             && (owner.cluster_id.0 != leader.cluster_id
                 || leader
@@ -71,6 +83,7 @@ impl Recovery<'_> {
             peer_urls: own.map_or_else(|| self.own_urls(), |it| it.peer_urls.clone()),
             store_id: self.store_id,
             old_store_id: old_store_id.unwrap_or(0),
+            wants_vote: self.config.join && !self.config.read_replica,
         };
         let id = self.ask_leader(url, request).await.map_err(|status| match status.code() {
             Code::FailedPrecondition => Obstacle::Permanent(status.message().to_owned()),
@@ -78,12 +91,14 @@ impl Recovery<'_> {
         })?;
         self.runtime.crash_point("member_replaced");
         let data_dir = self.config.data_dir.display();
-        warn!(
-            local_member_id = hex(id.0),
-            %data_dir,
-            "rejoining under a new id; if no data should be missing, check that the volume is \
-             mounted"
-        );
+        if !is_new {
+            warn!(
+                local_member_id = hex(id.0),
+                %data_dir,
+                "rejoining under a new id; if no data should be missing, check that the volume is \
+                 mounted"
+            );
+        }
         self.make_room()?;
         let give_up = |record: &mut Record| {
             record.note(Finding::Superseded, reason);
@@ -95,7 +110,27 @@ impl Recovery<'_> {
         let cluster_id = ClusterId(leader.cluster_id);
         self.create(&NewMember { id, cluster_id, entries: Vec::new(), level })
             .map_err(|error| Obstacle::Permanent(error.to_string()))?;
+        if is_new {
+            // Nothing was lost, so no alert should report a repair.
+            return Ok(self.repairs.update(|record| record.finding = None).await?);
+        }
         Ok(self.repaired(Repair::Rejoin, reason).await?)
+    }
+
+    /// Gives up the directory of a removed member if an operator has added its URLs again.
+    ///
+    /// # Errors
+    /// The loss that makes the member rejoin.
+    pub(super) async fn check_not_added_again(&mut self, id: NodeId) -> Result<(), StartError> {
+        let (peers, urls) = (self.survey(Some(id)).await.unwrap_or_default(), self.own_urls());
+        let is_vacant = |it: &PeerMember| it.store_id == 0 && it.peer_urls == urls;
+        if !peers.iter().any(|(_, it)| it.is_subject_removed && it.members.iter().any(is_vacant)) {
+            return Ok(());
+        }
+        let reason = "this member was removed, and has been added again";
+        // After an error, the rejoin fails too.
+        let _ = self.repairs.update(|record| record.note(Finding::Superseded, reason)).await;
+        Err(StartError::Recorded(Loss::Promises, reason.to_owned()))
     }
 
     /// Tells whether a peer's cluster lists this member's URL by mistake: the member has never run

@@ -56,6 +56,8 @@ pub enum Change {
         new: NodeId,
         /// The data directory of the learner.
         store_id: u64,
+        /// Whether the leader promotes the learner even if the old member had no vote.
+        promote: bool,
     },
     /// Replaces the peer URLs of a member.
     Update {
@@ -130,7 +132,8 @@ impl Change {
                 promote: true,
                 ..Context::default()
             }),
-            Self::Replace { new, store_id, .. } => to_go_json(&Context {
+            Self::Replace { new, store_id, promote, .. } => to_go_json(&Context {
+                promote: *promote,
                 member: Member::new(*new, Vec::new()),
                 store_id: Some(*store_id),
                 ..Context::default()
@@ -168,7 +171,7 @@ impl Change {
             ChangeKind::Remove => Self::Remove(id),
             ChangeKind::Replace(old) => {
                 let store_id = store_id.ok_or(ChangeError::NotARecord(id))?;
-                Self::Replace { old, new: id, store_id }
+                Self::Replace { old, new: id, store_id, promote }
             }
         })
     }
@@ -190,7 +193,7 @@ mod tests {
             Change::Add { member: learner, learners_max: Some(2) },
             Change::Promote(NodeId(9)),
             Change::Remove(NodeId(9)),
-            Change::Replace { old: NodeId(8), new: NodeId(9), store_id: u64::MAX },
+            Change::Replace { old: NodeId(8), new: NodeId(9), store_id: u64::MAX, promote: true },
             Change::Update { id: NodeId(9), peer_urls: vec!["http://c:1?a&b".into()] },
         ] {
             let context = change.context();

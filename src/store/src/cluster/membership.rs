@@ -48,7 +48,7 @@ pub struct Membership {
     /// The id of the data directory of each member. The votes of the member are in this directory.
     /// A replaced member keeps its row, so that its directory is recognised if it comes back.
     stores: BTreeMap<NodeId, u64>,
-    /// The learners that have replaced voters. The leader promotes them without an operator.
+    /// The learners that have replaced voters or joined with `--join`. The leader promotes them.
     rejoining: BTreeSet<NodeId>,
 }
 
@@ -214,7 +214,7 @@ impl Membership {
         self.stores.iter().map(|(id, store)| (*id, *store)).filter(|(id, _)| self.is_removed(*id))
     }
 
-    /// Returns the learners that have replaced voters, and so are promoted without an operator.
+    /// Returns the learners that the leader promotes without an operator.
     pub fn rejoining(&self) -> &BTreeSet<NodeId> {
         &self.rejoining
     }
@@ -279,10 +279,10 @@ impl Membership {
                 self.known(id).learner = false;
                 self.end_rejoin(id, writes);
             }
-            Change::Replace { old, store_id, .. } => {
+            Change::Replace { old, store_id, promote, .. } => {
                 let was_rejoining = self.rejoining.contains(old);
                 let member = self.remove(*old, writes);
-                if was_rejoining || !member.learner {
+                if *promote || was_rejoining || !member.learner {
                     self.rejoining.insert(id);
                     writes.push(Write::put(Table::Cluster, rejoining_row(id), Bytes::new()));
                 }

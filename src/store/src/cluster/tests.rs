@@ -117,7 +117,10 @@ impl Interpreter for World {
             "remove" => self.change(&Change::Remove(id()), &mut out),
             "replace" => {
                 let (new, store_id) = (NodeId(line.number("by", 0)), line.number("store", 0));
-                self.change(&Change::Replace { old: id(), new, store_id }, &mut out);
+                self.change(
+                    &Change::Replace { old: id(), new, store_id, promote: false },
+                    &mut out,
+                );
             }
             "update" => self.change(&Change::Update { id: id(), peer_urls: urls(line) }, &mut out),
             "publish" => {

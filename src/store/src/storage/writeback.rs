@@ -18,6 +18,7 @@ use std::fs::File;
 use std::path::Path;
 
 /// The size of one step.
+#[cfg(target_os = "linux")]
 const STEP_BYTES: u32 = 1 << 20;
 
 thread_local! {
