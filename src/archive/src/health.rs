@@ -81,7 +81,8 @@ pub struct Report {
 }
 
 impl Archive {
-    /// Examines the archive. It is an error if its latest restore point is more than `lag_max` before `now`.
+    /// Examines the archive. It is an error if its latest restore point is more than `lag_max` late at
+    /// `now`. The archiver's interval comes on top of that.
     ///
     /// # Errors
     /// If the bucket fails.
@@ -116,7 +117,8 @@ impl Archive {
         let stored_ms = inventory.stored_ms.map_or(u64::MAX, |it| it + TOLERANCE_MS);
         let is_ahead = restorable_ms > stored_ms.saturating_add(millis(lag_max) / 2);
         restorable_ms = restorable_ms.min(stored_ms);
-        if inventory.has_latest && restorable_ms + millis(lag_max) < millis(now) {
+        let due_ms = restorable_ms + end.upkeep.as_ref().map_or(0, |upkeep| upkeep.interval_ms);
+        if inventory.has_latest && due_ms + millis(lag_max) < millis(now) {
             let clocks = if is_ahead { ", and the clocks of archiver and bucket" } else { "" };
             problems.push(Problem::error(format!(
                 "the archive has not grown for {}. Check `archive run` and its log{clocks}",

@@ -6,11 +6,11 @@ use clap::{ArgMatches, ColorChoice, Command};
 pub use mainstay_config::cli::*;
 use mainstay_config::goflag;
 
-use super::{NAME, commands, globals};
+use super::{NAME, commands, globals, help};
 
 /// The whole program.
 pub fn root() -> Command {
-    Command::new(NAME)
+    let root = Command::new(NAME)
         .about("A command line client for Mainstay and etcd 3.")
         .after_help(OPTIONS_HINT)
         .color(ColorChoice::Never)
@@ -20,7 +20,8 @@ pub fn root() -> Command {
         .args_override_self(true)
         .allow_external_subcommands(true)
         .args(globals::flags())
-        .subcommands(commands::all())
+        .subcommands(commands::all());
+    help::decorate(root)
 }
 
 /// The last line of every help text.
@@ -37,8 +38,9 @@ pub fn parse(args: &[OsString]) -> Result<ArgMatches, Stop> {
         Some((name, _)) if root.find_subcommand(name).is_none() => Err(Stop {
             code: 1,
             text: format!(
-                "Error: unknown command {} for \"{NAME}\"\nRun '{NAME} --help' for usage.\n",
-                goflag::quote(name)
+                "Error: unknown command {} for \"{NAME}\"\n{}Run '{NAME} --help' for usage.\n",
+                goflag::quote(name),
+                help::suggestion(&root, name)
             ),
         }),
         Some((name, below)) => {
@@ -49,7 +51,12 @@ pub fn parse(args: &[OsString]) -> Result<ArgMatches, Stop> {
             // A group without a command or with an unknown one prints its help text. This is not an error.
             match below.subcommand() {
                 Some((child, _)) if parent.find_subcommand(child).is_some() => Ok(matches),
-                _ => Err(Stop { code: 0, text: parent.render_help().to_string() }),
+                unknown => {
+                    let hint = unknown
+                        .map(|(child, _)| help::suggestion(parent, child))
+                        .unwrap_or_default();
+                    Err(Stop { code: 0, text: format!("{}{hint}", parent.render_help()) })
+                }
             }
         }
     }

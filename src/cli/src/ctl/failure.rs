@@ -1,5 +1,7 @@
 //! The error of a command. Its message and its exit code are the same as in etcdctl.
 
+use std::io::IsTerminal;
+
 use mainstay_client::{self as client, ConnectError};
 
 /// An error that ends a command.
@@ -9,7 +11,7 @@ pub(crate) struct Failure {
     pub code: u8,
     /// The message after `Error: `. Empty if everything was already printed.
     pub text: String,
-    /// More information for a separate line before the message. It is a log line in JSON.
+    /// The lines before the message, such as etcdctl's log line in JSON.
     pub detail: Option<String>,
 }
 
@@ -60,8 +62,23 @@ impl From<client::Error> for Failure {
             client::Error::Authenticate(_) => exit::BAD_CONNECTION,
             _ => exit::ERROR,
         };
-        Self { code, text: error.to_string(), detail: Some(line.to_string()) }
+        let line = (!std::io::stderr().is_terminal()).then(|| line.to_string());
+        let lines = Vec::from_iter(line.into_iter().chain(connection_problem(&error)));
+        Self {
+            code,
+            text: error.to_string(),
+            detail: (!lines.is_empty()).then(|| lines.join("\n")),
+        }
     }
+}
+
+/// Says why a call found no connection. etcdctl's message, which scripts match, hides that.
+pub(crate) fn connection_problem(error: &client::Error) -> Option<String> {
+    let client::Error::Deadline(Some(reason)) = error else { return None };
+    Some(format!(
+        "Cannot connect: {reason}\nCheck --endpoints. TLS needs --cacert, and mutual TLS also \
+         --cert and --key."
+    ))
 }
 
 impl From<ConnectError> for Failure {

@@ -17,6 +17,7 @@ pub(crate) mod completion;
 mod consistency;
 pub(crate) mod failure;
 pub(crate) mod globals;
+mod help;
 mod kubernetes;
 mod lines;
 pub(crate) mod owner;

@@ -14,13 +14,21 @@ pub(crate) struct KeepOwner(Option<([PathBuf; 2], Uid, Gid)>);
 impl KeepOwner {
     /// Notes the owner. Call it before anything is written.
     pub fn of(paths: &DataDirPaths) -> Self {
-        let owner = paths.member.ancestors().take(2).find_map(|dir| dir.metadata().ok());
+        Self::nearest(paths, &paths.member)
+    }
+
+    /// Like [`KeepOwner::of`], but a missing data directory gets the owner of its parent.
+    pub fn or_parent(paths: &DataDirPaths) -> Self {
+        Self::nearest(
+            paths,
+            paths.member.parent().filter(|dir| !dir.exists()).unwrap_or(&paths.member),
+        )
+    }
+
+    fn nearest(paths: &DataDirPaths, top: &Path) -> Self {
+        let owner = top.ancestors().take(2).find_map(|dir| dir.metadata().ok());
         Self(owner.filter(|it| it.uid() != 0 && rustix::process::geteuid().is_root()).map(|it| {
-            (
-                [paths.member.clone(), paths.log.clone()],
-                Uid::from_raw(it.uid()),
-                Gid::from_raw(it.gid()),
-            )
+            ([top.to_owned(), paths.log.clone()], Uid::from_raw(it.uid()), Gid::from_raw(it.gid()))
         }))
     }
 }

@@ -1,14 +1,15 @@
 //! Makes the data directory of a new cluster's member from a backup, for `snapshot restore` and `archive restore`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
 use mainstay_config::{self as config, Config, LogFormat, LogLevel, LogLine, Url, spaced, texts};
 use mainstay_runtime::{Disk, Runtime, timestamp};
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::import::Import;
-use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember};
+use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember, takeover};
 use mainstay_store::etcdfile::Image;
 use mainstay_store::machine::backup::{RestoreError, RestoreOptions, Restored, restore};
 use mainstay_store::machine::bootstrap_entries;
@@ -25,6 +26,14 @@ use super::unfinished::{Removals, Unfinished};
 /// Adds the flags that describe the new member.
 pub(crate) fn with_flags(command: Command) -> Command {
     command
+        .arg(text(
+            "config-file",
+            "the member's configuration; implies a new token and a bumped revision",
+        ))
+        .arg(switch(
+            "replace",
+            "move the data of a stopped member aside, to DATA_DIR/member.old.TIME",
+        ))
         .arg(text("data-dir", "where to make it (default: the name and `.etcd`)"))
         .arg(text("wal-dir", "where the member's log is to be, if elsewhere"))
         .arg(text("name", "the member's name").default_value("default"))
@@ -70,28 +79,56 @@ enum MakeError {
 /// Values that take the place of those on the command line, by the names of their flags.
 pub(crate) type Overrides = BTreeMap<&'static str, String>;
 
+/// How far the revision moves with `--config-file`. That is more than a week of 1,500 writes a
+/// second, so no client has seen the new revision.
+const DEFAULT_BUMP: i64 = 1_000_000_000;
+
+/// The beginning of the name that `--replace` gives to the folder `member`.
+const OLD_MEMBER: &str = "member.old.";
+
 /// A restore whose flags are valid and whose directories are free.
 pub(crate) struct Restore {
     config: Config,
     member: NewMember,
-    wal_dir: Option<PathBuf>,
     bump_revision: u64,
+    replaces: bool,
+    /// Whether the settings come from the configuration file of a server.
+    is_configured: bool,
 }
 
 impl Restore {
     /// Checks the flags of [`with_flags`]. It changes nothing.
     pub fn plan(runtime: &Runtime, matches: &ArgMatches, overrides: &Overrides) -> Outcome<Self> {
-        let bump_revision = u64::try_from(matches.number("bump-revision"))
+        let is_configured = matches.contains_id("config-file");
+        let is_default = is_configured && !is_given(matches, "bump-revision");
+        let bump = if is_default { DEFAULT_BUMP } else { matches.number("bump-revision") };
+        let bump_revision = u64::try_from(bump)
             .map_err(|_| Failure::bad_args("--bump-revision must not be negative"))?;
-        if (bump_revision > 0) != matches.flag("mark-compacted") {
+        if (bump_revision > 0) != matches.flag("mark-compacted")
+            && (!is_configured || is_given(matches, "mark-compacted"))
+        {
             return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
         }
-        let (config, member) = new_member(matches, overrides)?;
-        let wal_dir =
-            Some(matches.string("wal-dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-        let paths = DataDirPaths::new(&*runtime.disk(), &config.data_dir, wal_dir.as_deref());
-        check_room(&*runtime.disk(), &paths, &config.data_dir, wal_dir.as_deref())?;
-        Ok(Self { config, member, wal_dir, bump_revision })
+        let config = member_config(matches, overrides)?;
+        let member = new_member(&config, level(matches)?.min(config.supported_level()))?;
+        let (disk, wal_dir, replaces) =
+            (&*runtime.disk(), config.wal_dir.as_deref(), matches.flag("replace"));
+        let paths = DataDirPaths::new(disk, &config.data_dir, wal_dir);
+        check_room(disk, &paths, &config.data_dir, wal_dir, replaces).map_err(|failure| {
+            match is_configured && !replaces {
+                true => failure.with_context("", ". With --replace, the old data is moved aside"),
+                false => failure,
+            }
+        })?;
+        Ok(Self { config, member, bump_revision, replaces, is_configured })
+    }
+
+    /// Derives the cluster's token from a digest of the data. Then neither an old member nor one
+    /// with other data can join the new cluster.
+    pub fn tied_to(mut self, digest: &str) -> Outcome<Self> {
+        self.config.initial_cluster_token += &format!("-{digest}-{}", self.bump_revision);
+        self.member = new_member(&self.config, self.member.level)?;
+        Ok(self)
     }
 
     /// Tells whether the new cluster has only this member.
@@ -107,8 +144,8 @@ impl Restore {
         skips_hash: bool,
         unfinished: &Unfinished,
     ) -> Outcome {
-        let Self { config, member, wal_dir, bump_revision } = self;
-        let data_dir = config.data_dir.clone();
+        let Self { config, member, bump_revision, replaces, is_configured } = self;
+        let (data_dir, wal_dir) = (config.data_dir.clone(), config.wal_dir.clone());
         let paths = DataDirPaths::new(&*runtime.disk(), &data_dir, wal_dir.as_deref());
         let facts = |more: Value| {
             let mut facts = serde_json::json!({
@@ -123,7 +160,13 @@ impl Restore {
         };
         log(runtime, LogLevel::Info, "restoring snapshot", &facts(Value::Null));
         check_hash(image, skips_hash)?;
-        let _owner = KeepOwner::of(&paths);
+        let _owner =
+            if is_configured { KeepOwner::or_parent(&paths) } else { KeepOwner::of(&paths) };
+        if replaces {
+            move_aside(runtime, &paths, &mut unfinished.hold())?;
+        }
+        // The folder of the log may have had the name of another format level.
+        let paths = DataDirPaths::new(&*runtime.disk(), &data_dir, wal_dir.as_deref());
         occupy(runtime, &paths, &data_dir, wal_dir.as_deref(), &mut unfinished.hold())?;
         let options = RestoreOptions { bump_revision, level: member.level };
         let (revision, alarms) =
@@ -160,40 +203,62 @@ impl Restore {
     }
 }
 
-/// Describes the new member, as the server would with the same flags.
-fn new_member(matches: &ArgMatches, overrides: &Overrides) -> Outcome<(Config, NewMember)> {
-    let mut args = vec!["mainstay".to_owned()];
-    for flag in [
-        "name",
-        "data-dir",
-        "initial-cluster",
-        "initial-cluster-token",
-        "initial-advertise-peer-urls",
-    ] {
-        let value = overrides.get(flag).map_or(matches.string(flag), String::as_str);
-        if !value.is_empty() {
-            args.push(format!("--{flag}={value}"));
-        }
-    }
-    let config = config::parse(&args, &BTreeMap::new()).map_err(|exit| {
-        let logged = exit.log.last().map(|line| line.render(exit.log_format, ""));
+fn is_given(matches: &ArgMatches, flag: &str) -> bool {
+    matches.value_source(flag) == Some(ValueSource::CommandLine)
+}
+
+/// Reads flags as the server would.
+fn parse(flags: impl IntoIterator<Item = String>) -> Outcome<Config> {
+    let args = Vec::from_iter(["mainstay".to_owned()].into_iter().chain(flags));
+    let parsed = config::parse(&args, &BTreeMap::new()).map_err(|exit| {
+        let logged = exit.log.last().map(|line| line.render(LogFormat::Text, ""));
         let text = exit.stderr.lines().next().map(str::to_owned).or(logged);
-        Failure::bad_args(text.unwrap_or_default())
+        Failure::bad_args(text.unwrap_or_default().trim())
     })?;
-    let mut config = config.config;
+    Ok(parsed.config)
+}
+
+/// Returns the settings of the new member. A flag takes precedence over the configuration file.
+fn member_config(matches: &ArgMatches, overrides: &Overrides) -> Outcome<Config> {
+    let file = match matches.get_one::<String>("config-file") {
+        Some(path) if path.is_empty() => return Err(Failure::bad_args("--config-file is empty")),
+        path => path.map(|path| parse([format!("--config-file={path}")])).transpose()?,
+    };
+    let settings: [(&str, fn(&Config) -> String); 6] = [
+        ("name", |it| it.name.clone()),
+        ("data-dir", |it| it.data_dir.display().to_string()),
+        ("wal-dir", |it| it.wal_dir.clone().unwrap_or_default().display().to_string()),
+        ("initial-cluster", Config::cluster_text),
+        ("initial-cluster-token", |it| it.initial_cluster_token.clone()),
+        ("initial-advertise-peer-urls", |it| texts(&it.initial_advertise_peer_urls).join(",")),
+    ];
+    let mut config = parse(settings.into_iter().filter_map(|(flag, read)| {
+        let configured = file.as_ref().filter(|_| !is_given(matches, flag)).map(read);
+        let value = overrides
+            .get(flag)
+            .or(configured.as_ref())
+            .map_or(matches.string(flag), String::as_str);
+        (!value.is_empty()).then(|| format!("--{flag}={value}"))
+    }))?;
+    config.format_level_max = file.map_or(0, |file| file.format_level_max);
     if config.initial_cluster_follows {
         // The server replaces the default of this flag by its own name and URLs, and etcdutl does not.
         let url = Url::parse("http://localhost:2380").expect("it is one");
         config.initial_cluster = vec![("default".to_owned(), vec![url])];
     }
     config.check_bootstrap(&BTreeMap::new()).map_err(failed)?;
+    Ok(config)
+}
+
+/// Describes the new member, as the server would with the same settings.
+fn new_member(config: &Config, level: FormatLevel) -> Outcome<NewMember> {
     let named: Vec<(String, Vec<String>)> =
         config.initial_cluster.iter().map(|(name, urls)| (name.clone(), texts(urls))).collect();
     let own = config.initial_self().expect("the check found this member among the initial members");
     let id = bootstrap_member_id(&texts(own), &config.initial_cluster_token);
     let (cluster_id, _, entries) =
         bootstrap_entries(&named, &config.initial_cluster_token).map_err(failed)?;
-    Ok((config, NewMember { id, cluster_id, entries, level: level(matches)? }))
+    Ok(NewMember { id, cluster_id, entries, level })
 }
 
 fn check_hash(image: &Image, skip: bool) -> Outcome {
@@ -212,6 +277,7 @@ fn check_room(
     paths: &DataDirPaths,
     data_dir: &Path,
     wal_dir: Option<&Path>,
+    replaces: bool,
 ) -> Outcome {
     let shown = |dir: &Path| quote(dir.display().to_string().as_bytes());
     if let Some(dir) = wal_dir.filter(|dir| !datadir::is_unused(disk, dir, is_without_data)) {
@@ -219,14 +285,34 @@ fn check_room(
     }
     // The volume of the log can be mounted in that of the data.
     let expected = |name: &str| {
-        name == "member" || wal_dir.is_some_and(|wal| wal.starts_with(data_dir.join(name)))
+        name == "member"
+            || name.starts_with(OLD_MEMBER)
+            || wal_dir.is_some_and(|wal| wal.starts_with(data_dir.join(name)))
     };
     if !datadir::is_unused(disk, data_dir, expected)
-        || !datadir::is_restorable(disk, paths).map_err(failed)?
+        || !(replaces || datadir::is_restorable(disk, paths).map_err(failed)?)
     {
         let text = format!("data-dir {} not empty or could not be read", shown(data_dir));
         return Err(failed(text));
     }
+    Ok(())
+}
+
+/// Renames the folder of a stopped member. If the restore does not finish, it gets its name back.
+fn move_aside(runtime: &Runtime, paths: &DataDirPaths, removals: &mut Removals) -> Outcome {
+    let (disk, member) = (runtime.disk(), paths.member.clone());
+    if !disk.exists(&member) {
+        return Ok(());
+    } else if takeover::progress(&*disk, paths).is_ok_and(|it| it == takeover::Progress::Pending) {
+        // etcd does not hold the lock below.
+        return Err(failed("the data directory is one of etcd: stop etcd, and move it away"));
+    }
+    let _lock = datadir::take(&*disk, paths).map_err(failed)?;
+    let old = member.with_file_name(format!("{OLD_MEMBER}{}", timestamp(runtime.wall())));
+    disk.rename(&member, &old).map_err(|error| failed(format!("{}: {error}", old.display())))?;
+    let fields = serde_json::json!({ "path": old.display().to_string() });
+    log(runtime, LogLevel::Info, "moved the old data aside", &fields);
+    removals.add(move || disk.rename(&old, &member));
     Ok(())
 }
 
@@ -246,7 +332,7 @@ fn occupy(
     }
     let lock = datadir::take(&*disk, paths).map_err(failed)?;
     // Another restore may have ended a moment ago.
-    check_room(&*disk, paths, data_dir, wal_dir)?;
+    check_room(&*disk, paths, data_dir, wal_dir, false)?;
     let paths = paths.clone();
     removals.add(move || {
         let _held = &lock;

@@ -82,6 +82,18 @@ pub(crate) fn columns<const N: usize>(
     table.trim_fmt() + "\n"
 }
 
+/// Returns the output of `version` for the tool of etcd that this program replaces. Scripts parse
+/// it, so Mainstay's release is added only if the command line has Mainstay's name for the program.
+pub(crate) fn version(tool: &str, args: &[std::ffi::OsString]) -> String {
+    let etcd = mainstay_config::ETCD_VERSION;
+    let api = etcd.rsplit_once('.').map_or(etcd, |(api, _)| api);
+    let mut text = format!("{tool} version: {etcd}\nAPI version: {api}\n");
+    if !args.first().is_some_and(|program| std::path::Path::new(program).ends_with(tool)) {
+        text += concat!("Mainstay version: ", env!("CARGO_PKG_VERSION"), "\n");
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -30,7 +30,6 @@ use std::io::Write;
 use std::path::Path;
 
 use clap::{ArgMatches, ColorChoice, Command};
-use mainstay_config::ETCD_VERSION;
 use mainstay_runtime::{Disk, Runtime};
 use mainstay_store::datadir::DataDirPaths;
 use mainstay_store::storage::{Storage, StorageOptions, generations};
@@ -101,7 +100,7 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
             _ => Ok(help_of(&mut definition, "snapshot")),
         },
         Some(("rebuild", sub_matches)) => rebuild::run(disk, sub_matches),
-        Some(("version", _)) => Ok(version().into_bytes()),
+        Some(("version", _)) => Ok(crate::ctl::text::version("etcdutl", args).into_bytes()),
         Some(("completion", sub_matches)) => completion::script(sub_matches, self::definition()),
         _ => Ok(definition.render_help().to_string().into_bytes()),
     };
@@ -122,11 +121,6 @@ pub fn run(runtime: &Runtime, args: &[OsString]) -> u8 {
 fn help_of(definition: &mut Command, group: &str) -> Vec<u8> {
     let group = definition.find_subcommand_mut(group).expect("the parser found it");
     group.render_help().to_string().into_bytes()
-}
-
-fn version() -> String {
-    let api = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(api, _)| api);
-    format!("etcdutl version: {ETCD_VERSION}\nAPI version: {api}\n")
 }
 
 /// Prints a response in the format that was asked for.

@@ -108,18 +108,26 @@ impl Printable for Status {
 
 pub(super) fn run_restore(runtime: &Runtime, matches: &ArgMatches) -> Outcome<Vec<u8>> {
     let path = path(matches, "restore")?;
-    let restore = Restore::plan(runtime, matches, &BTreeMap::new())?;
+    let needs_token = matches.contains_id("config-file");
+    let mut restore = Restore::plan(runtime, matches, &BTreeMap::new())?;
     let (disk, unfinished) = (&*runtime.disk(), Unfinished::new(runtime)?);
     let wal_dir =
         Some(matches.string("source-wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
     match Source::find(disk, path, wal_dir).map_err(|error| unsalvaged(path, error))? {
-        Some(source) => salvage(runtime, restore, &source, path, &unfinished)?,
-        None => restore.run(
-            runtime,
-            &open(disk, path)?,
-            matches.flag("skip-hash-check"),
-            &unfinished,
-        )?,
+        Some(source) => {
+            if needs_token {
+                restore = restore.tied_to(&runtime.random_u64().to_string())?;
+            }
+            salvage(runtime, restore, &source, path, &unfinished)?
+        }
+        None => {
+            let image = open(disk, path)?;
+            if needs_token {
+                let FileStatus { hash, revision, .. } = status(&image).map_err(failed)?;
+                restore = restore.tied_to(&format!("{hash:x}-{revision}"))?;
+            }
+            restore.run(runtime, &image, matches.flag("skip-hash-check"), &unfinished)?
+        }
     }
     unfinished.keep();
     Ok(Vec::new())

@@ -17,7 +17,10 @@ const ROOT: &str = "root";
 pub(super) fn auth() -> Command {
     group("auth", "Enable or disable authentication")
         .subcommand(command("disable", "Disables authentication").arg(arguments("")))
-        .subcommand(command("enable", "Enables authentication").arg(arguments("")))
+        .subcommand(command("enable", "Enables authentication").arg(arguments("")).arg(switch(
+            "create-root",
+            "if the user root is missing, add it without a password; needs its --cert",
+        )))
         .subcommand(command("status", "Returns authentication status").arg(arguments("")))
 }
 
@@ -100,6 +103,18 @@ pub(super) async fn run_enable(shell: &Shell, matches: &ArgMatches) -> Outcome {
     nothing(matches, "auth enable command does not accept any arguments")?;
     let (client, limit) = (shell.client()?, shell.limit());
     let says = |error: &client::Error, text: &str| error.to_string() == text;
+    if matches.flag("create-root") {
+        if shell.globals.cert.is_none() {
+            return Err(Failure::bad_args("without a certificate for root, nobody could log in"));
+        }
+        let options = Some(UserAddOptions { no_password: true });
+        let request = AuthUserAddRequest { name: ROOT.to_owned(), options, ..Default::default() };
+        if let Err(error) = client.user_add(request, limit).await
+            && !says(&error, "etcdserver: user name already exists")
+        {
+            return Err(error.into());
+        }
+    }
     let mut enabled = client.auth_enable(AuthEnableRequest {}, limit).await;
     if let Err(error) = &enabled
         && says(error, "etcdserver: root user does not have root role")

@@ -1,7 +1,6 @@
 //! The commands that need no server: `version`, `help` and `options`.
 
 use clap::{ArgMatches, Command};
-use mainstay_config::ETCD_VERSION;
 
 use crate::ctl::cli::{Args, arguments, command, root};
 use crate::ctl::failure::Outcome;
@@ -17,13 +16,6 @@ pub(super) fn help() -> Command {
 
 pub(super) fn options() -> Command {
     command("options", "Lists the flags that every command has").arg(arguments(""))
-}
-
-/// Prints the version of etcdctl whose behaviour this program has, in the format that scripts parse.
-pub(super) fn print_version() -> Outcome<u8> {
-    let api = ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(api, _)| api);
-    print(format!("etcdctl version: {ETCD_VERSION}\nAPI version: {api}\n").as_bytes())?;
-    Ok(0)
 }
 
 pub(super) fn print_options() -> Outcome<u8> {

@@ -40,6 +40,7 @@ pub(super) fn member() -> Command {
             command("remove", "Removes a member from the cluster").arg(arguments("memberID")),
         )
         .subcommand(super::replace::definition())
+        .subcommand(super::sync::definition())
         .subcommand(
             command("update", "Updates a member in the cluster")
                 .arg(arguments("memberID"))

@@ -86,6 +86,7 @@ async fn health(client: &Client, endpoint: String, limit: Option<std::time::Dura
     let response = client.range(request, limit).await;
     let took = client.runtime().now().saturating_since(began);
     let took = format_duration(i64::try_from(took.as_nanos()).unwrap_or(i64::MAX));
+    response.as_ref().err().into_iter().for_each(explain);
     // If the user may not read the key, the endpoint has still responded.
     let error = match response {
         Err(error) if error.code() != Code::PermissionDenied => Some(error.to_string()),
@@ -109,6 +110,7 @@ pub(super) async fn run_status(shell: &Shell, all: bool) -> Outcome {
         match client.status(StatusRequest {}, shell.limit()).await {
             Ok(status) => responses.push(EndpointStatus { endpoint, status }),
             Err(error) => {
+                explain(&error);
                 eprintln!("Failed to get the status of endpoint {endpoint} ({error})");
                 last = Some(error);
             }
@@ -139,4 +141,10 @@ pub(super) async fn run_hashkv(shell: &Shell, all: bool, matches: &ArgMatches) -
 /// Errors were already printed, but the exit code must still report that there was one.
 fn ended(last: Option<Failure>) -> Outcome {
     last.map_or(Ok(()), Err)
+}
+
+fn explain(error: &mainstay_client::Error) {
+    if let Some(problem) = crate::ctl::failure::connection_problem(error) {
+        eprintln!("{problem}");
+    }
 }

@@ -204,13 +204,23 @@ pub(super) fn delete_request(matches: &ArgMatches) -> Outcome<DeleteRangeRequest
 }
 
 pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (request, decoder) = (range_request(matches)?, super::history::Decoder::of(matches)?);
+    let (mut request, decoder) = (range_request(matches)?, super::history::Decoder::of(matches)?);
     if decoder.is_some()
         && ["keys-only", "count-only", "print-value-only"].iter().any(|it| matches.flag(it))
     {
         return Err(Failure::bad_args(
             "--decode cannot be used with --keys-only, --count-only or --print-value-only",
         ));
+    }
+    let has_namespace = matches.contains_id("namespace");
+    let object = match has_namespace || decoder.is_some() {
+        true => super::history::object_key(shell, matches).await?,
+        false => None,
+    };
+    match &object {
+        Some(key) => request.key = key.clone().into(),
+        None if has_namespace => return Err(Failure::bad_args("--namespace needs one TYPE/NAME")),
+        None => {}
     }
     let client = shell.client()?;
     let response = if matches.contains_id("at") || matches.contains_id("archive") {
@@ -220,6 +230,9 @@ pub(super) async fn run_get(shell: &Shell, matches: &ArgMatches) -> Outcome {
     } else {
         client.range(request, shell.limit()).await?
     };
+    if let Some(key) = object.filter(|_| response.count == 0) {
+        return Err(crate::ctl::failure::failed(format!("the object {key} does not exist")));
+    }
     if let Some(decoder) = decoder {
         return decoder.print_values(shell, &response.kvs);
     }

@@ -17,7 +17,9 @@ mod rehearse;
 mod replace;
 mod replace_etcd;
 mod return_to_etcd;
+mod setup;
 mod snapshot;
+mod sync;
 mod top;
 mod txn;
 mod upgrade;
@@ -53,7 +55,8 @@ pub(crate) fn all() -> Vec<Command> {
         history::du(),
         concurrency::elect(),
         endpoint::group(),
-        history::with_decoding(history::with_restore_point(kv::get())),
+        history::with_decoding(history::with_restore_point(kv::get()))
+            .arg(history::namespace().help("the namespace of the Kubernetes object TYPE/NAME")),
         basic::help().alias("h"),
         history::history(),
         lease::group(),
@@ -67,7 +70,8 @@ pub(crate) fn all() -> Vec<Command> {
         replace_etcd::definition(),
         return_to_etcd::definition(),
         auth::role(),
-        snapshot::group(),
+        setup::definition(),
+        snapshot::group().alias("s"),
         top::definition(),
         txn::definition().alias("t"),
         history::undelete(),
@@ -88,7 +92,8 @@ pub(crate) async fn dispatch(
 ) -> Outcome<u8> {
     let (name, below) = matches.subcommand().expect("the parser has seen to it");
     match name {
-        "version" => return basic::print_version(),
+        "version" => return print(super::text::version("etcdctl", args).as_bytes()).map(|()| 0),
+        "setup" => return setup::run(&runtime, below),
         "completion" => {
             print(&completion::script(below, root())?)?;
             return Ok(0);
@@ -133,6 +138,7 @@ pub(crate) async fn dispatch(
         ("member", "update") => cluster::run_update(&shell, sub_matches).await?,
         ("member", "promote") => cluster::run_promote(&shell, sub_matches).await?,
         ("member", "replace") => replace::run(&shell, sub_matches).await?,
+        ("member", "sync") => sync::run(&shell, sub_matches).await?,
         ("archive", _) => return archive::dispatch(&shell, child, sub_matches).await,
         ("history", _) => history::run_history(&shell, sub_matches).await?,
         ("du", _) => history::run_du(&shell, sub_matches).await?,

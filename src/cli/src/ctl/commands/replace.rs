@@ -245,7 +245,10 @@ fn planned(step: &Step) -> String {
 
 /// Returns the members that respond at one of their client URLs and know a leader.
 /// The second set has the read replicas among them.
-async fn alive(shell: &Shell, members: &[Member]) -> Outcome<(BTreeSet<u64>, BTreeSet<u64>)> {
+pub(super) async fn alive(
+    shell: &Shell,
+    members: &[Member],
+) -> Outcome<(BTreeSet<u64>, BTreeSet<u64>)> {
     let (mut alive, mut replicas) = (BTreeSet::new(), BTreeSet::new());
     for member in members.iter().filter(|member| !member.client_urls.is_empty()) {
         let client = shell.client_of(member.client_urls.clone())?;
@@ -316,7 +319,7 @@ async fn replace(shell: &Shell, old: Option<&Member>, wanted: &Wanted) -> Outcom
         "Member {old} is removed. Its replacement {new:x} is a learner, which does not vote yet.\n\n\
          Next steps:\n\
          1. Start the new member with an empty data directory and these settings:\n{}\n\
-         2. Run this command again. It makes the new member a voter when it has caught up:\n\
+         2. Unless it has --join, run this command again to make it a voter:\n\
          {again}\n",
         settings(&wanted.name, new, &added.members, &urls),
     ))

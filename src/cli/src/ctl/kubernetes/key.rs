@@ -4,7 +4,7 @@
 pub(in crate::ctl) const DEFAULT_ROOT: &str = "/registry/";
 
 /// The resources whose keys have another name, for historical reasons.
-const RENAMED: [(&str, &str); 5] = [
+pub(super) const RENAMED: [(&str, &str); 5] = [
     ("services/specs/", "services"),
     ("services/endpoints/", "endpoints"),
     ("minions/", "nodes"),

@@ -6,6 +6,7 @@
 mod changes;
 mod key;
 mod protobuf;
+mod resources;
 #[cfg(test)]
 mod tests;
 mod yaml;
@@ -17,6 +18,7 @@ use serde_json::Value;
 
 pub(super) use self::changes::{Author, FieldChange, author, field_changes};
 pub(super) use self::key::{DEFAULT_ROOT, ObjectKey, root_of};
+pub(super) use self::resources::{DEFINITIONS, Resource};
 pub(super) use self::yaml::yaml;
 use super::text::{base64, size};
 

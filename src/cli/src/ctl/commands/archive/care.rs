@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{ArgMatches, Command};
-use mainstay_archive::{Depth, Expired, Keys, RestorePoint, Verified, date};
+use mainstay_archive::{Depth, Error, Expired, Keys, RestorePoint, Verified, date};
 use mainstay_metrics::stats::units;
 use serde_json::json;
 
@@ -57,15 +57,28 @@ pub(super) async fn verify(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
     let wants_json = shell.wants_json()?;
     let work = async {
         let archive = archives::open(shell, matches.string("from"), true).await?;
-        let client = archives::living_cluster(shell).await?;
+        let mut client = archives::living_cluster(shell).await?;
         let (scratch, worker) = (archives::scratch(), shell.runtime.worker("verification"));
-        let result = archive.verify(client.as_ref(), &scratch, &worker).await;
-        if let Err(mainstay_archive::Error::Mismatch(text)) = result {
+        let mut result = archive.verify(client.as_ref(), &scratch, &worker).await;
+        // After a disaster, the endpoints may lead to an empty cluster, or to one without a quorum.
+        let mut objection = None;
+        if result.is_err() && client.take().is_some() {
+            objection =
+                std::mem::replace(&mut result, archive.verify(None, &scratch, &worker).await).err();
+        }
+        if let Err(Error::Mismatch(text)) = result {
             return Err(failed(text));
         }
-        Ok((archives::explain(&archive, RestorePoint::Latest, result).await?, client.is_some()))
+        let verified = archives::explain(&archive, RestorePoint::Latest, result).await?;
+        Ok((verified, client.is_some() || objection.is_some(), objection))
     };
-    let (verified, has_cluster) = work.await.map_err(|failure| Failure { code: 2, ..failure })?;
+    let (mut verified, has_cluster, objection) =
+        work.await.map_err(|failure| Failure { code: 2, ..failure })?;
+    if let Some(error) = &objection {
+        verified.skipped.push(format!(
+            "the archive can be restored, but the running cluster does not confirm it: {error}"
+        ));
+    }
     let Verified { revision, time_ms, checked_revision, keys, leases, users, skipped } = verified;
     let time = date(time_ms);
     let text = if wants_json {
@@ -88,6 +101,9 @@ pub(super) async fn verify(shell: &Shell, matches: &ArgMatches) -> Outcome<u8> {
         )
     };
     print(format!("{text}\n").as_bytes())?;
+    if let Some(Error::Mismatch(_) | Error::Rejected(_)) = objection {
+        return Ok(2);
+    }
     Ok((!skipped.is_empty() || (!has_cluster && checked_revision.is_none())).into())
 }
 

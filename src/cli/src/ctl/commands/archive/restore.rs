@@ -115,7 +115,10 @@ fn output(matches: &ArgMatches) -> Outcome<Option<&Path>> {
         ("mainstay", _) | (_, "") => {
             Err(Failure::bad_args("--format=etcd and --output need each other"))
         }
-        _ if changes_data || matches.flag("all-members") || matches.contains_id("data-dir") => {
+        _ if changes_data
+            || matches.flag("all-members")
+            || ["data-dir", "config-file"].iter().any(|it| matches.contains_id(it)) =>
+        {
             Err(Failure::bad_args(
                 "with --format=etcd, give the flags for the new members to `etcdutl snapshot restore`",
             ))
@@ -129,9 +132,9 @@ fn output(matches: &ArgMatches) -> Outcome<Option<&Path>> {
 fn members(matches: &ArgMatches) -> Outcome<Vec<Overrides>> {
     if !matches.flag("all-members") {
         return Ok(vec![Overrides::new()]);
-    } else if matches.contains_id("wal-dir") {
+    } else if matches.contains_id("wal-dir") || matches.contains_id("config-file") {
         return Err(Failure::bad_args(
-            "members cannot share a --wal-dir: restore each one by itself",
+            "members cannot share a --wal-dir or a --config-file: restore each one by itself",
         ));
     }
     let mut urls = BTreeMap::<&str, Vec<&str>>::new();
@@ -165,15 +168,8 @@ fn make_directories(
     let file = archives::scratch()().map_err(failed)?;
     let written = state.write_backup(&file).map_err(failed)?;
     let image = Image::open(Box::new(file), matches.string("from")).map_err(failed)?;
-    let token = format!(
-        "{}-{}-{}",
-        matches.string("initial-cluster-token"),
-        digits(&written.hash),
-        matches.number("bump-revision")
-    );
-    for mut member in members {
-        member.insert("initial-cluster-token", token.clone());
-        Restore::plan(&shell.runtime, matches, &member)?.run(
+    for member in members {
+        Restore::plan(&shell.runtime, matches, &member)?.tied_to(&digits(&written.hash))?.run(
             &shell.runtime,
             &image,
             false,

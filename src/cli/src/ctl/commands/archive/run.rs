@@ -84,11 +84,13 @@ pub(super) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
         verify_interval: period("verify-interval").expect("it has a default"),
         may_init: !matches.flag("no-init"),
     };
-    let url = matches.string("to");
+    let (url, interval) = (matches.string("to"), options.interval);
     let archiver = prepare(shell, url, options).await?;
     let _serving = match matches.string("listen-metrics") {
         "" => None,
-        address => Some(serve_metrics(shell, address, url.to_owned(), archiver.metrics()).await?),
+        address => {
+            Some(serve_metrics(shell, address, url.to_owned(), interval, archiver.metrics()).await?)
+        }
     };
     let (lines, _last_lines) = tracing_appender::non_blocking(std::io::stderr());
     let log =
@@ -114,6 +116,7 @@ async fn serve_metrics(
     shell: &Shell,
     address: &str,
     url: String,
+    interval: Duration,
     metrics: Arc<Metrics>,
 ) -> Outcome<net::Serving> {
     let address = match address.parse() {
@@ -129,6 +132,7 @@ async fn serve_metrics(
         std::future::ready(prometheus(
             &url,
             &[
+                ("interval_seconds", "The time between two segments.", interval.as_secs()),
                 ("is_writer", "1 while this archiver writes.", metrics.is_writer.get()),
                 (
                     "restorable_timestamp_seconds",

@@ -17,7 +17,7 @@ pub(super) fn definition() -> Command {
         .arg(url("from"))
         .arg(switch("verify", "also read and check all older objects"))
         .arg(switch("quick", "only read the listings, which do not show damage within an object"))
-        .arg(period("max-lag", "it is an error if the latest restore point is older").default_value("1m"))
+        .arg(period("max-lag", "the accepted lag, on top of the archiver's --interval").default_value("1m"))
         .arg(switch("prometheus", "print metrics, for a textfile collector"))
         .after_help(format!(
             "The exit code is 0 if all is well, 1 with warnings, and 2 if the archive is behind, has lost history,\n\

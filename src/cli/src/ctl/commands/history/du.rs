@@ -96,7 +96,8 @@ impl Usage {
 type Keys = BTreeMap<Vec<u8>, (Usage, bool)>;
 
 pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (selection, wants_json) = (Selection::of_prefix(matches)?, shell.wants_json()?);
+    let (selection, wants_json) =
+        (super::named::select(shell, matches, Selection::of_prefix).await?, shell.wants_json()?);
     let by = matches.string("by");
     let (Ok(depth @ 1..), true) = (
         usize::try_from(matches.number("depth")),
@@ -114,7 +115,11 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         Some(Err(_)) => return Err(Failure::bad_args("--top must not be negative")),
     };
     let client = shell.client()?.patient();
-    let keys = scan(shell, &Source::Server(client.clone()), &selection).await?;
+    let source = Source::Server(client.clone());
+    let keys = scan(shell, &source, &selection).await?;
+    if keys.is_empty() {
+        super::named::check_exists(shell, &source, &selection).await?;
+    }
     // A user without the role root may not ask for it.
     let status = client.status(StatusRequest {}, shell.limit()).await.ok();
 

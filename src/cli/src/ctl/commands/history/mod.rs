@@ -2,6 +2,7 @@
 
 mod decoded;
 mod du;
+mod named;
 mod source;
 mod undelete;
 
@@ -20,6 +21,7 @@ use serde_json::{Value, json};
 use self::decoded::Step;
 pub(super) use self::decoded::{Decoder, with_decoding};
 pub(super) use self::du::{definition as du, run as run_du};
+pub(super) use self::named::object_key;
 use self::source::{Selection, Source};
 pub(super) use self::undelete::{definition as undelete, run as run_undelete};
 use super::lossy;
@@ -37,8 +39,8 @@ fn archive() -> [Arg; 2] {
     ]
 }
 
-fn namespace() -> Arg {
-    text("namespace", "only this namespace of Kubernetes and its objects")
+pub(super) fn namespace() -> Arg {
+    text("namespace", "only this namespace of Kubernetes and its objects").short('n')
 }
 
 /// Adds the flags that choose a restore point and its source.
@@ -48,7 +50,7 @@ pub(super) fn with_restore_point(command: Command) -> Command {
 
 pub(super) fn history() -> Command {
     with_decoding(command("history", "Lists the revisions of a key with time, size and lease"))
-        .arg(arguments("key"))
+        .arg(arguments("key or TYPE/NAME"))
         .arg(switch("prefix", "list the changes of all keys with this prefix"))
         .arg(namespace())
         .arg(text(
@@ -63,7 +65,7 @@ pub(super) fn diff() -> Command {
         "diff",
         "Lists the keys that were created, changed and deleted between two times",
     ))
-    .arg(arguments("prefix"))
+    .arg(arguments("prefix or TYPE/NAME"))
     .arg(namespace())
     .arg(text("from", RESTORE_POINT_HELP))
     .arg(text("to", "the second time (default: the latest)"))
@@ -75,8 +77,10 @@ fn shown(key: &[u8]) -> String {
 }
 
 pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (selection, from) =
-        (Selection::of_key(matches)?, restore_point_of(shell, matches, "from")?);
+    let (selection, from) = (
+        named::select(shell, matches, Selection::of_key).await?,
+        restore_point_of(shell, matches, "from")?,
+    );
     let (decoder, wants_json) = (Decoder::of(matches)?, shell.wants_json()?);
     let is_before = |change: &Change| match from {
         Some(RestorePoint::Revision(revision)) => change.revision < revision,
@@ -99,6 +103,9 @@ pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome 
     source.check_end(shell, matches, &selection, None).await?;
     let gaps = source.changes(shell, &selection, from, decoder.is_some(), note).await?;
     gaps.iter().for_each(|gap| eprintln!("Note: {gap}"));
+    if changes.is_empty() {
+        named::check_exists(shell, &source, &selection).await?;
+    }
     changes.sort_by_key(|(change, _)| change.revision);
     let kind = |change: &Change, step: &Option<Step>| match change.version {
         0 => "deleted",
@@ -161,8 +168,11 @@ pub(super) async fn run_history(shell: &Shell, matches: &ArgMatches) -> Outcome 
 }
 
 pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (selection, decoder, wants_json) =
-        (Selection::of_prefix(matches)?, Decoder::of(matches)?, shell.wants_json()?);
+    let (selection, decoder, wants_json) = (
+        named::select(shell, matches, Selection::of_prefix).await?,
+        Decoder::of(matches)?,
+        shell.wants_json()?,
+    );
     let from = restore_point_of(shell, matches, "from")?
         .ok_or_else(|| Failure::bad_args("diff needs --from"))?;
     let points = [from, restore_point_of(shell, matches, "to")?.unwrap_or(RestorePoint::Latest)];
@@ -177,6 +187,9 @@ pub(super) async fn run_diff(shell: &Shell, matches: &ArgMatches) -> Outcome {
             let sides = keys.entry(kv.key.clone()).or_default();
             sides[side] = Some(kv);
         }
+    }
+    if keys.is_empty() {
+        named::check_exists(shell, &source, &selection).await?;
     }
     let different =
         keys.iter().filter(|(_, [before, after])| before != after).map(|(key, sides)| {

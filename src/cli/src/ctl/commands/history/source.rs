@@ -105,7 +105,7 @@ pub(super) enum Source {
 impl Source {
     /// Opens the archive of `--archive`, or else the server.
     pub async fn open(shell: &Shell, matches: &ArgMatches) -> Outcome<Self> {
-        Ok(match matches.get_one::<String>("archive") {
+        Ok(match matches.try_get_one::<String>("archive").ok().flatten() {
             Some(url) => Self::Archive(archives::open(shell, url, true).await?),
             None => Self::Server(shell.client()?.patient()),
         })
@@ -156,7 +156,9 @@ impl Source {
             Ok(it) => format!("the cluster is at revision {}", it.revision),
             Err(failure) => {
                 let doubt = format!("the cluster cannot be asked ({})", failure.text);
-                if millis(shell.runtime.wall()).abs_diff(end.1) <= millis(CURRENT_AGE_MAX) {
+                if millis(shell.runtime.wall()).abs_diff(end.1)
+                    <= millis(CURRENT_AGE_MAX + archive.interval())
+                {
                     eprintln!("Note: the archive {}, and {doubt}", ending(end));
                     return Ok(());
                 }

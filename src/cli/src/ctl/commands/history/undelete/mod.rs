@@ -26,7 +26,7 @@ use super::{namespace, with_restore_point};
 use crate::ctl::archives::{self, restore_point_of};
 use crate::ctl::cli::{Args, arguments, command, switch};
 use crate::ctl::failure::{Failure, Outcome, failed};
-use crate::ctl::kubernetes::{Content, ObjectKey, decode};
+use crate::ctl::kubernetes::{Content, DEFAULT_ROOT, ObjectKey, decode};
 use crate::ctl::{Shell, print, prompt};
 
 /// The remedy for a key that had a lease.
@@ -37,7 +37,7 @@ pub(in crate::ctl) fn definition() -> Command {
         "undelete",
         "Puts back the keys of the last deletion, or with --at, all missing keys of that time",
     ))
-    .arg(arguments("key"))
+    .arg(arguments("key or TYPE/NAME"))
     .arg(switch("prefix", "put back keys with this prefix"))
     .arg(namespace().help("put back this namespace of Kubernetes with its objects"))
     .arg(switch("overwrite", "also give existing keys their old values"))
@@ -63,8 +63,8 @@ struct Job<'a> {
 }
 
 pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome {
-    let (selection, point, client) = (
-        Selection::of_key(matches)?,
+    let (mut selection, point, client) = (
+        super::named::select(shell, matches, Selection::of_key).await?,
         restore_point_of(shell, matches, "at")?,
         shell.client()?.patient(),
     );
@@ -72,6 +72,17 @@ pub(in crate::ctl) async fn run(shell: &Shell, matches: &ArgMatches) -> Outcome 
         return Err(Failure::bad_args("use either --raw or --namespace"));
     } else if matches.flag("with-lease") && matches.flag("without-lease") {
         return Err(Failure::bad_args("use either --with-lease or --without-lease"));
+    }
+    // A Namespace object is of no use without its content.
+    if let KeyRange::One(key) = selection.range.clone()
+        && let Some(key) =
+            ObjectKey::parse(&key).filter(|it| it.is_namespace() && it.root.ends_with(DEFAULT_ROOT))
+        && !matches.flag("raw")
+    {
+        selection = Selection {
+            namespace: Some(key.name.to_owned()),
+            ..Selection::prefix(key.root.as_bytes())
+        };
     }
     let job =
         Job { shell, matches, client, source: Source::open(shell, matches).await?, selection };

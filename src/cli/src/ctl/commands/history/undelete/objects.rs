@@ -21,7 +21,9 @@ use crate::ctl::cli::Args;
 use crate::ctl::commands::history::shown;
 use crate::ctl::commands::history::source::{Selection, Source, server_pages};
 use crate::ctl::failure::{Outcome, failed};
-use crate::ctl::kubernetes::{Content, DEFAULT_ROOT, ObjectKey, decode, items, root_of, string};
+use crate::ctl::kubernetes::{
+    Content, DEFAULT_ROOT, DEFINITIONS, ObjectKey, decode, items, root_of, string,
+};
 use crate::ctl::print;
 
 /// The time in which controllers learn of one wave, before the next one is written.
@@ -188,11 +190,7 @@ impl Job<'_> {
     /// Adds the dependents that the returning objects had at a revision, if the selection lacks them. Otherwise, a StatefulSet would
     /// come back without its volume claims, and get empty ones. Returns whether there were any.
     async fn add_dependents(&self, entries: &mut Vec<Entry>, revision: i64) -> Outcome<bool> {
-        let owners = || {
-            entries
-                .iter()
-                .filter(|it| it.is_put() && it.key().is_some_and(|key| key.namespace.is_some()))
-        };
+        let owners = || entries.iter().filter(|it| it.is_put());
         let homes: BTreeSet<_> =
             owners().filter_map(Entry::key).map(|key| (key.root, key.namespace)).collect();
         let Some(&(root, namespace)) = homes.first() else { return Ok(false) };
@@ -204,6 +202,13 @@ impl Job<'_> {
             return Ok(false);
         }
         let mut uids: BTreeSet<String> = owners().filter_map(|it| it.uid.clone()).collect();
+        // The deletion of a CustomResourceDefinition takes its objects along, although it owns none.
+        let definitions = format!("{root}{DEFINITIONS}/");
+        let resources: BTreeSet<Vec<u8>> = owners()
+            .filter_map(|it| Some(it.kv.key.strip_prefix(definitions.as_bytes())?.to_vec()))
+            .collect();
+        let is_defined =
+            |it: &Entry| it.key().is_some_and(|key| resources.contains(key.resource.as_bytes()));
         let known: BTreeSet<Bytes> = entries.iter().map(|it| it.kv.key.clone()).collect();
         let found =
             self.source.keys(self.shell, &around, RestorePoint::Revision(revision)).await?.kvs;
@@ -211,12 +216,13 @@ impl Job<'_> {
             .into_iter()
             .filter(|kv| !known.contains(&kv.key))
             .map(Entry::new)
-            .filter(|it| !it.owners().is_empty())
+            .filter(|it| !it.owners().is_empty() || is_defined(it))
             .collect();
         loop {
             let dependents: Vec<Entry> = others
                 .extract_if(.., |it| {
-                    it.owners().iter().any(|owner| uids.contains(string(&owner["uid"])))
+                    is_defined(it)
+                        || it.owners().iter().any(|owner| uids.contains(string(&owner["uid"])))
                 })
                 .collect();
             if dependents.is_empty() {
@@ -652,9 +658,7 @@ fn needed_beside(entry: &Entry) -> Option<(Bytes, String)> {
     let warning = format!(
         "the CustomResourceDefinition {resource} is deleted. Its objects are invisible until it is back"
     );
-    is_custom.then(|| {
-        (format!("{root}apiextensions.k8s.io/customresourcedefinitions/{resource}").into(), warning)
-    })
+    is_custom.then(|| (format!("{root}{DEFINITIONS}/{resource}").into(), warning))
 }
 
 fn objects(count: usize) -> String {

@@ -1,0 +1,91 @@
+//! Finds the key of an object that the user names as with kubectl, such as `deploy/web -n shop`.
+
+use clap::ArgMatches;
+use mainstay_archive::RestorePoint;
+use mainstay_store::command::KeyRange;
+
+use super::source::{Selection, Source};
+use crate::ctl::Shell;
+use crate::ctl::cli::Args;
+use crate::ctl::commands::lossy;
+use crate::ctl::failure::{Failure, Outcome, failed};
+use crate::ctl::kubernetes::{DEFAULT_ROOT, DEFINITIONS, Resource, decode};
+
+/// Returns the key of the argument, if that names an object.
+///
+/// `TYPE/NAME` can also be an ordinary key. Without `--namespace`, it names an object only in a
+/// store of Kubernetes that has this type, and no key that begins with `TYPE/`.
+pub(in crate::ctl) async fn object_key(
+    shell: &Shell,
+    matches: &ArgMatches,
+) -> Outcome<Option<String>> {
+    let namespace = matches.get_one::<String>("namespace");
+    let is_set = |flag| matches!(matches.try_get_one(flag), Ok(Some(&true)));
+    let argument = lossy(&matches.arguments().join(&b"//"[..]));
+    let [kind, name] = argument.split('/').collect::<Vec<_>>()[..] else { return Ok(None) };
+    if kind.is_empty() || name.is_empty() || ["prefix", "from-key", "raw"].into_iter().any(is_set) {
+        return Ok(None);
+    }
+    let source = Source::open(shell, matches).await?;
+    let read = async |selection| {
+        Ok::<_, Failure>(source.keys(shell, &selection, RestorePoint::Latest).await?.kvs)
+    };
+    // A user with rights to some keys only is not looking at Kubernetes.
+    if namespace.is_none()
+        && (read(one(format!("{DEFAULT_ROOT}namespaces/default")))
+            .await
+            .unwrap_or_default()
+            .is_empty()
+            || !read(Selection::prefix(format!("{kind}/").as_bytes())).await?.is_empty())
+    {
+        return Ok(None);
+    }
+    let mut found = Vec::from_iter(Resource::built_in(&kind.to_lowercase()));
+    if found.is_empty() {
+        for kv in
+            read(Selection::prefix(format!("{DEFAULT_ROOT}{DEFINITIONS}/").as_bytes())).await?
+        {
+            found.extend(
+                decode(&kv.value).object().and_then(|it| Resource::custom(kind, &it.tree["spec"])),
+            );
+        }
+    }
+    match &found[..] {
+        [resource] => Ok(Some(resource.key(namespace.map_or("default", String::as_str), name))),
+        [] if namespace.is_none() => Ok(None),
+        [] => {
+            Err(failed(format!("there is no resource type {kind:?}. `du` lists the stored ones")))
+        }
+        _ => {
+            Err(failed(format!("several groups have the type {kind:?}: write {kind}.GROUP/{name}")))
+        }
+    }
+}
+
+/// Selects the object that the argument names, or else the keys that `plain` selects.
+pub(super) async fn select(
+    shell: &Shell,
+    matches: &ArgMatches,
+    plain: fn(&ArgMatches) -> Outcome<Selection>,
+) -> Outcome<Selection> {
+    let plain = plain(matches)?;
+    Ok(object_key(shell, matches).await?.map_or(plain, one))
+}
+
+fn one(key: String) -> Selection {
+    Selection::all_of(KeyRange::One(key.into()))
+}
+
+/// Fails if a key or a namespace without any change does not exist either. An empty result would
+/// hide a typing error.
+pub(super) async fn check_exists(shell: &Shell, source: &Source, selection: &Selection) -> Outcome {
+    let what = match (&selection.range, &selection.namespace) {
+        (KeyRange::One(key), _) => format!("the key {} is not", lossy(key)),
+        (_, Some(namespace)) => format!("no such objects of the namespace {namespace} are"),
+        _ => return Ok(()),
+    };
+    if source.keys(shell, selection, RestorePoint::Latest).await?.kvs.is_empty() {
+        return Err(failed(format!("{what} in the store, or in the history that was searched")));
+    }
+    Ok(())
+}

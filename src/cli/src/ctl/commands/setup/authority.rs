@@ -1,0 +1,147 @@
+//! A certificate authority (CA) whose keys and certificates are PEM files.
+//!
+//! A renewal keeps the key. So it changes only one file, and a running member never reads a
+//! certificate that does not match its key.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, Permissions};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use mainstay_runtime::Runtime;
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
+
+use crate::ctl::failure::{Outcome, failed};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+pub(super) struct Authority<'a> {
+    runtime: &'a Runtime,
+    /// The file with the CA's own certificate.
+    path: PathBuf,
+    params: CertificateParams,
+    key: KeyPair,
+    /// The validity of the certificates that the CA issues.
+    days: u32,
+}
+
+/// What a certificate is for, and the hosts for which it is valid.
+pub(super) enum Usage {
+    Server(BTreeSet<String>),
+    Peer(String),
+    Client,
+}
+
+impl<'a> Authority<'a> {
+    /// Reads the key `NAME.key`, or creates it if the cluster `is_new`.
+    pub fn open(
+        runtime: &'a Runtime,
+        dir: &Path,
+        name: &str,
+        cluster: &str,
+        days: u32,
+        is_new: bool,
+    ) -> Outcome<Self> {
+        let key_path = dir.join(format!("{name}.key"));
+        if !is_new && !key_path.exists() {
+            return Err(failed(format!("{} is missing: put it back", key_path.display())));
+        }
+        let mut params = params(runtime, &format!("{cluster} {name}"), Vec::new(), days + 3650)?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        Ok(Self {
+            runtime,
+            path: key_path.with_extension("crt"),
+            params,
+            key: key(&key_path)?,
+            days,
+        })
+    }
+
+    /// Returns the CA's own certificate. It writes a new one if there is none, or if it `renews`.
+    pub fn certificate(&self, renews: bool) -> Outcome<String> {
+        if let Some(pem) = read(&self.path)?.filter(|_| !renews) {
+            return Ok(pem);
+        }
+        let pem = self.params.self_signed(&self.key).map_err(failed)?.pem();
+        write(&self.path, &pem).map(|()| pem)
+    }
+
+    /// Writes `STEM.crt` and `STEM.key` unless they exist. If it `renews`, it replaces the former.
+    pub fn issue(
+        &self,
+        dir: &Path,
+        stem: &str,
+        subject: &str,
+        usage: Usage,
+        renews: bool,
+    ) -> Outcome {
+        let [path, key_path] = ["crt", "key"].map(|suffix| dir.join(format!("{stem}.{suffix}")));
+        if path.exists() && key_path.exists() && !renews {
+            return Ok(());
+        }
+        let (hosts, purposes) = match usage {
+            Usage::Server(hosts) => (Vec::from_iter(hosts), vec![ServerAuth]),
+            Usage::Peer(host) => (vec![host], vec![ServerAuth, ClientAuth]),
+            Usage::Client => (Vec::new(), vec![ClientAuth]),
+        };
+        let mut params = params(self.runtime, subject, hosts, self.days)?;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = purposes;
+        params.use_authority_key_identifier_extension = true;
+        let issuer = Issuer::from_params(&self.params, &self.key);
+        write(&path, &params.signed_by(&key(&key_path)?, &issuer).map_err(failed)?.pem())
+    }
+}
+
+fn params(
+    runtime: &Runtime,
+    subject: &str,
+    hosts: Vec<String>,
+    days: u32,
+) -> Outcome<CertificateParams> {
+    let mut params = CertificateParams::new(hosts).map_err(failed)?;
+    params.distinguished_name.push(DnType::CommonName, subject);
+    params.serial_number = Some(runtime.random_u64().into());
+    let now = rcgen::date_time_ymd(1970, 1, 1) + runtime.wall();
+    // The clock of a member may be behind.
+    (params.not_before, params.not_after) = (now - DAY, now + DAY * days);
+    Ok(params)
+}
+
+/// Reads a key, or creates it.
+fn key(path: &Path) -> Outcome<KeyPair> {
+    if let Some(pem) = read(path)? {
+        return KeyPair::from_pem(&pem)
+            .map_err(|error| failed(format!("{}: {error}", path.display())));
+    }
+    let key = KeyPair::generate().map_err(failed)?;
+    write(path, &key.serialize_pem()).map(|()| key)
+}
+
+/// Reads a file, if it exists.
+pub(super) fn read(path: &Path) -> Outcome<Option<String>> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some).map_err(|error| failed(format!("{}: {error}", path.display()))),
+    }
+}
+
+/// Replaces a file atomically and durably. Only its owner can read a key.
+pub(super) fn write(path: &Path, content: &str) -> Outcome {
+    let dir = path.parent().expect("the path is absolute");
+    let mode = if path.extension().is_some_and(|it| it == "key") { 0o600 } else { 0o644 };
+    let replace = || {
+        fs::create_dir_all(dir)?;
+        let mut file =
+            tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(dir)?;
+        file.write_all(content.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        File::open(dir)?.sync_all()
+    };
+    replace().map_err(|error| failed(format!("{}: {error}", path.display())))
+}

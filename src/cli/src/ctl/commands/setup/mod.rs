@@ -1,0 +1,338 @@
+//! `setup`: writes the certificates and the configuration files of a cluster with mutual TLS.
+//!
+//! ```text
+//! DIR/setup.json               what the earlier runs were asked for
+//! DIR/{ca,peer-ca}.{crt,key}   two authorities, so that no client can act as a member
+//! DIR/CLIENT.{crt,key,env}     a client's certificate, and the variables for mainstayctl
+//! DIR/MEMBER/                  mainstay.yaml and the certificates of one machine
+//! ```
+//!
+//! A later run never replaces a key, and keeps the operator's changes in `mainstay.yaml` unless the
+//! member has moved. It writes `setup.json` last, so an interrupted run can be repeated.
+
+mod authority;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use clap::{ArgMatches, Command};
+use mainstay_config::Url;
+use mainstay_runtime::Runtime;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use self::authority::{Authority, Usage, read, write};
+use super::lossy;
+use crate::ctl::cli::{Args, arguments, command, integer, list, switch, text};
+use crate::ctl::failure::{Failure, Outcome, failed};
+use crate::ctl::print;
+
+pub(super) fn definition() -> Command {
+    command("setup", "Writes the certificates and configuration files of a cluster with TLS")
+        .arg(arguments("NAME=HOST[:PORT]"))
+        .arg(
+            text("dir", "the directory for the files; use the same one for later changes")
+                .default_value("."),
+        )
+        .arg(list("client", "also issue a certificate for this user"))
+        .arg(list("san", "a further name or address for clients, such as that of a load balancer"))
+        .arg(list("remove", "take this member out of the other members' files"))
+        .arg(switch("renew", "issue all certificates again, with their old keys"))
+        .arg(
+            integer("days", "the validity of new certificates; the CAs get ten years more")
+                .default_value("365"),
+        )
+}
+
+/// The content of `setup.json`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Cluster {
+    token: String,
+    members: BTreeMap<String, Address>,
+    clients: BTreeSet<String>,
+    alternative_names: BTreeSet<String>,
+}
+
+/// A member's host and its client port. The next two ports are for peers and for metrics.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Address {
+    host: String,
+    port: u16,
+}
+
+pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
+    let dir = std::path::absolute(matches.string("dir")).map_err(failed)?;
+    let days = u32::try_from(matches.number("days")).ok().filter(|days| *days <= 36_500);
+    let days = days.ok_or_else(|| Failure::bad_args("--days must be between 0 and 36500"))?;
+    let old = Cluster::load(runtime, &dir)?;
+    let new = old.changed_by(matches)?;
+    old.save(&dir)?;
+
+    let (renews, is_first) = (matches.flag("renew"), old.members.is_empty());
+    let ca = Authority::open(runtime, &dir, "ca", &old.token, days, is_first)?;
+    let peer_ca = Authority::open(runtime, &dir, "peer-ca", &old.token, days, is_first)?;
+    let (ca_file, peer_ca_file) = (ca.certificate(renews)?, peer_ca.certificate(renews)?);
+    for (name, address) in &new.members {
+        let (folder, is_new) = (dir.join(name), old.members.get(name) != Some(address));
+        let reissues = renews || is_new || new.alternative_names != old.alternative_names;
+        let mut hosts = new.alternative_names.clone();
+        hosts.extend([&address.host, "localhost", "127.0.0.1"].map(str::to_owned));
+        ca.issue(&folder, "server", name, Usage::Server(hosts), reissues)?;
+        peer_ca.issue(&folder, "peer", name, Usage::Peer(address.host.clone()), reissues)?;
+        write(&folder.join("ca.crt"), &ca_file)?;
+        write(&folder.join("peer-ca.crt"), &peer_ca_file)?;
+        let path = folder.join("mainstay.yaml");
+        let config = match read(&path)? {
+            Some(config) if !is_new => new.with_members(&config),
+            _ => new.config(&dir, name, !is_first),
+        };
+        write(&path, &config)?;
+    }
+    for name in &new.clients {
+        ca.issue(&dir, name, name, Usage::Client, renews)?;
+        write(&dir.join(format!("{name}.env")), &new.client_variables(&dir, name))?;
+    }
+    new.save(&dir)?;
+    print(new.next_steps(&old, &dir).as_bytes())?;
+    Ok(0)
+}
+
+impl Cluster {
+    /// Reads `setup.json`. Without one, it returns a new cluster that has no members yet.
+    fn load(runtime: &Runtime, dir: &Path) -> Outcome<Self> {
+        let path = dir.join("setup.json");
+        if let Some(json) = read(&path)? {
+            return serde_json::from_str(&json)
+                .map_err(|error| failed(format!("{}: {error}", path.display())));
+        }
+        let files = ["ca.crt", "ca.key", "peer-ca.crt", "peer-ca.key", "root.crt", "root.key"];
+        if let Some(file) = files.iter().find(|file| dir.join(file).exists()) {
+            return Err(failed(format!("{file} is not from this command: choose another --dir")));
+        }
+        Ok(Self {
+            token: format!("mainstay-{:016x}", runtime.random_u64()),
+            clients: ["root".to_owned()].into(),
+            ..Self::default()
+        })
+    }
+
+    fn save(&self, dir: &Path) -> Outcome {
+        write(&dir.join("setup.json"), &format!("{:#}\n", json!(self)))
+    }
+
+    /// Applies the command line, and checks the result.
+    fn changed_by(&self, matches: &ArgMatches) -> Outcome<Self> {
+        let values = |flag| matches.get_many::<String>(flag).unwrap_or_default().cloned();
+        let reject = |text: String| Err(Failure::bad_args(text));
+        let (mut new, mut given) = (self.clone(), BTreeSet::new());
+        new.clients.extend(values("client"));
+        new.alternative_names.extend(values("san"));
+        if let Some(name) = values("remove").find(|name| new.members.remove(name).is_none()) {
+            return reject(format!("there is no member {name}"));
+        }
+        for argument in matches.arguments().iter().map(|it| lossy(it)) {
+            let member =
+                argument.split_once('=').and_then(|(name, at)| Some((name, Address::parse(at)?)));
+            let Some((name, address)) = member else {
+                return reject(format!("{argument:?} is not NAME=HOST or NAME=HOST:PORT"));
+            };
+            if !given.insert(name.to_owned()) {
+                return reject(format!("{name} is named twice"));
+            }
+            new.members.insert(name.to_owned(), address);
+        }
+        if new.members.is_empty() {
+            return reject(
+                "name the members as NAME=HOST, or give the --dir of an earlier run".to_owned(),
+            );
+        }
+        let mut names = new.members.keys().chain(&new.clients);
+        if let Some(name) = names.find(|it| !is_name(it) || matches!(it.as_str(), "ca" | "peer-ca"))
+        {
+            return reject(format!(
+                "{name:?} is reserved, or has other characters than a-z 0-9 . _ -"
+            ));
+        }
+        if let Some(name) =
+            new.alternative_names.iter().find(|it| !is_host(it.trim_start_matches("*.")))
+        {
+            return reject(format!("{name:?} is neither a DNS name nor an IP address"));
+        }
+        for (name, a) in &new.members {
+            for (other, b) in new.members.range::<String, _>(..name) {
+                if a.host == b.host && a.port.abs_diff(b.port) < 3 {
+                    return reject(format!("{other} and {name} overlap: each needs three ports"));
+                } else if a.is_loopback() != b.is_loopback() {
+                    return reject(format!(
+                        "only one of {other} and {name} has a loopback address"
+                    ));
+                }
+            }
+        }
+        Ok(new)
+    }
+
+    fn initial_cluster_line(&self) -> String {
+        let members = self.members.iter().map(|(name, at)| format!("{name}={}", at.url(1)));
+        format!("initial-cluster: {}", Vec::from_iter(members).join(","))
+    }
+
+    /// Updates the members in a configuration file, because a restore and a repair need them.
+    fn with_members(&self, config: &str) -> String {
+        let new = self.initial_cluster_line();
+        let lines =
+            config.lines().map(|it| if it.starts_with("initial-cluster:") { &new } else { it });
+        lines.flat_map(|line| [line, "\n"]).collect()
+    }
+
+    /// Returns a member's configuration file. A member on a loopback address runs in `dir`, and the
+    /// others have the paths of the Debian package.
+    fn config(&self, dir: &Path, name: &str, joins: bool) -> String {
+        let at = &self.members[name];
+        let any = if at.host.contains(':') { "::" } else { "0.0.0.0" };
+        let (folder, data_dir, host) = match at.is_loopback() {
+            true => (dir.join(name), dir.join(format!("{name}.etcd")), at.host.as_str()),
+            false => ("/etc/mainstay".into(), "/var/lib/mainstay/default".into(), any),
+        };
+        let listen = Address { host: host.to_owned(), port: at.port };
+        let metrics = Address {
+            host: if at.is_loopback() { host } else { "127.0.0.1" }.to_owned(),
+            port: at.port,
+        };
+        // A string of JSON is also one of YAML.
+        let quoted = |path: PathBuf| json!(path.to_string_lossy());
+        let file = |name| quoted(folder.join(name));
+        let lines = [
+            "# With this file, the server ignores all other flags and variables.".to_owned(),
+            format!("name: {}", json!(name)),
+            format!("data-dir: {}", quoted(data_dir)),
+            format!("listen-client-urls: {}", listen.url(0)),
+            format!("listen-peer-urls: {}", listen.url(1)),
+            format!("listen-metrics-urls: {}", metrics.url(2).replacen("https", "http", 1)),
+            format!("advertise-client-urls: {}", at.url(0)),
+            format!("initial-advertise-peer-urls: {}", at.url(1)),
+            self.initial_cluster_line(),
+            format!("initial-cluster-token: {}", self.token),
+            format!("join: {joins}"),
+            "auto-compaction-retention: 12h".to_owned(),
+            "client-transport-security:\n  client-cert-auth: true".to_owned(),
+            format!("  trusted-ca-file: {}", file("ca.crt")),
+            format!("  cert-file: {}", file("server.crt")),
+            format!("  key-file: {}", file("server.key")),
+            "peer-transport-security:\n  client-cert-auth: true".to_owned(),
+            format!("  trusted-ca-file: {}", file("peer-ca.crt")),
+            format!("  cert-file: {}", file("peer.crt")),
+            format!("  key-file: {}", file("peer.key")),
+            "  # Only members have a certificate of this CA, whatever address they call from."
+                .to_owned(),
+            "  skip-client-san-verification: true\n".to_owned(),
+        ];
+        lines.join("\n")
+    }
+
+    /// Returns a shell script that sets the variables of a client.
+    fn client_variables(&self, dir: &Path, name: &str) -> String {
+        let (endpoints, dir) = (self.members.values().map(|at| at.url(0)), dir.display());
+        let variables = [
+            ("ENDPOINTS", Vec::from_iter(endpoints).join(",")),
+            ("CACERT", format!("{dir}/ca.crt")),
+            ("CERT", format!("{dir}/{name}.crt")),
+            ("KEY", format!("{dir}/{name}.key")),
+        ];
+        variables
+            .map(|(name, value)| {
+                format!("export ETCDCTL_{name}='{}'\n", value.replace('\'', r"'\''"))
+            })
+            .concat()
+    }
+
+    fn next_steps(&self, old: &Self, dir: &Path) -> String {
+        let dir = dir.display();
+        let mut lines =
+            vec![format!("Wrote {dir}. Keep it safe, because it has the keys of the CAs.")];
+        for (name, at) in &self.members {
+            match old.members.get(name) {
+                Some(known) if known == at => continue,
+                Some(_) => lines.push(format!(
+                    "Replace {name}: mainstayctl member replace {name} --peer-urls={}",
+                    at.url(1)
+                )),
+                None if old.members.is_empty() => {}
+                None => lines.push(format!(
+                    "Add {name}: mainstayctl member add {name} --learner --peer-urls={}",
+                    at.url(1)
+                )),
+            }
+            lines.push(match at.is_loopback() {
+                true => format!("Start {name}: mainstay --config-file {dir}/{name}/mainstay.yaml"),
+                false => format!(
+                    "Start {name}: copy {name}/* to {}:/etc/mainstay, and start the service",
+                    at.host
+                ),
+            });
+        }
+        if old.members.values().any(|at| !at.is_loopback()) {
+            lines.push(
+                "Copy the folders of the running members again. They need no restart.".to_owned(),
+            );
+        }
+        lines.push(format!("Connect: . {dir}/root.env\n"));
+        lines.join("\n")
+    }
+}
+
+impl Address {
+    fn parse(text: &str) -> Option<Self> {
+        let bare = text.trim_matches(['[', ']']);
+        if is_host(bare) {
+            return Some(Self { host: bare.to_owned(), port: 2379 });
+        }
+        let url = Url::parse(&format!("https://{text}")).ok().filter(|url| is_host(url.host()))?;
+        let port = url.port().filter(|port| (1..=u16::MAX - 2).contains(port))?;
+        Some(Self { host: url.host().to_owned(), port })
+    }
+
+    /// Returns the URL of the port that is this far above the client port.
+    fn url(&self, offset: u16) -> String {
+        let (host, port) = (&self.host, self.port + offset);
+        if host.contains(':') {
+            format!("https://[{host}]:{port}")
+        } else {
+            format!("https://{host}:{port}")
+        }
+    }
+
+    fn is_loopback(&self) -> bool {
+        self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    }
+}
+
+/// Tells whether a name is safe in paths, URLs and YAML.
+fn is_name(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+}
+
+fn is_host(text: &str) -> bool {
+    match text.parse::<IpAddr>() {
+        Ok(ip) => !ip.is_unspecified(),
+        Err(_) => rustls::pki_types::DnsName::try_from(text).is_ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_has_a_host_and_perhaps_a_port() {
+        let peer_url = |text| Address::parse(text).map(|at| at.url(1));
+        assert_eq!(peer_url("a.example").as_deref(), Some("https://a.example:2380"));
+        assert_eq!(peer_url("2001:db8::1").as_deref(), Some("https://[2001:db8::1]:2380"));
+        assert_eq!(peer_url("[::1]:7").as_deref(), Some("https://[::1]:8"));
+        for bad in ["", "0.0.0.0", "192.0.2.300", "a:65535", "a:0", "https://a:1", "a b", "a,b=c"] {
+            assert_eq!(peer_url(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The names under which kubectl knows each resource, and where its objects are stored.
+
+use serde_json::Value;
+
+use super::key::{DEFAULT_ROOT, RENAMED};
+use super::{items, string};
+
+/// The folder of the CustomResourceDefinitions, below the root.
+pub(in crate::ctl) const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
+
+/// The built-in resources, as `[GROUP/]PLURAL[,SHORT_NAME]`. Few of their keys have a group.
+const NAMESPACED: &str = "configmaps,cm controllerrevisions cronjobs,cj csistoragecapacities \
+    daemonsets,ds deployments,deploy endpoints,ep endpointslices events,ev \
+    horizontalpodautoscalers,hpa ingresses,ing jobs leases limitranges,limits \
+    networkpolicies,netpol persistentvolumeclaims,pvc poddisruptionbudgets,pdb pods,po \
+    podtemplates replicasets,rs replicationcontrollers,rc resourceclaims resourceclaimtemplates \
+    resourcequotas,quota rolebindings roles secrets serviceaccounts,sa services,svc \
+    statefulsets,sts";
+const CLUSTER_WIDE: &str = "apiextensions.k8s.io/customresourcedefinitions,crd,crds \
+    apiregistration.k8s.io/apiservices certificatesigningrequests,csr clusterrolebindings \
+    clusterroles csidrivers csinodes deviceclasses flowschemas ingressclasses ipaddresses,ip \
+    mutatingwebhookconfigurations namespaces,ns nodes,no persistentvolumes,pv priorityclasses,pc \
+    prioritylevelconfigurations resourceslices runtimeclasses servicecidrs storageclasses,sc \
+    validatingadmissionpolicies validatingadmissionpolicybindings \
+    validatingwebhookconfigurations volumeattachments volumeattributesclasses,vac";
+
+/// A type of objects.
+pub(in crate::ctl) struct Resource {
+    /// The part of a key between the root and the namespace or name.
+    folder: String,
+    is_namespaced: bool,
+}
+
+impl Resource {
+    /// Finds a built-in resource by a name in lower case, such as `deploy` or `deployment.apps`.
+    pub fn built_in(name: &str) -> Option<Self> {
+        let (name, group) = name.split_once('.').unwrap_or((name, ""));
+        if group.contains('.') && !group.ends_with(".k8s.io") {
+            return None;
+        }
+        let plurals = [format!("{name}s"), format!("{name}es"), name.replace("policy", "policies")];
+        let entries = NAMESPACED.split(' ').map(|it| (it, true));
+        let (entry, is_namespaced) = entries
+            .chain(CLUSTER_WIDE.split(' ').map(|it| (it, false)))
+            .find(|(entry, _)| {
+            let mut names = entry.split(['/', ',']);
+            names
+                .any(|it| it == name || (it.len() > 3 && plurals.iter().any(|plural| plural == it)))
+        })?;
+        let plural = entry.split(',').next()?;
+        let folder = RENAMED.iter().find(|(_, new)| *new == plural).map_or(plural, |(old, _)| old);
+        Some(Self { folder: folder.trim_end_matches('/').to_owned(), is_namespaced })
+    }
+
+    /// Returns the resource of a CustomResourceDefinition's `spec`, if it has this name.
+    pub fn custom(name: &str, spec: &Value) -> Option<Self> {
+        let (names, group) = (&spec["names"], string(&spec["group"]));
+        let name = name.strip_suffix(&format!(".{group}")).unwrap_or(name);
+        let long = ["plural", "singular", "kind"].map(|field| &names[field]);
+        let mut known = long.into_iter().chain(items(&names["shortNames"]));
+        known.any(|it| string(it).eq_ignore_ascii_case(name)).then(|| Self {
+            folder: format!("{group}/{}", string(&names["plural"])),
+            is_namespaced: spec["scope"] == "Namespaced",
+        })
+    }
+
+    /// Returns the key of an object. Like kubectl, it ignores the namespace of a cluster-wide one.
+    pub fn key(&self, namespace: &str, name: &str) -> String {
+        match self.is_namespaced {
+            true => format!("{DEFAULT_ROOT}{}/{namespace}/{name}", self.folder),
+            false => format!("{DEFAULT_ROOT}{}/{name}", self.folder),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kubectls_names_lead_to_keys() {
+        for (name, key) in [
+            ("deploy", Some("/registry/deployments/shop/web")),
+            ("deployment.apps", Some("/registry/deployments/shop/web")),
+            ("svc", Some("/registry/services/specs/shop/web")),
+            ("ingress", Some("/registry/ingress/shop/web")),
+            ("networkpolicy", Some("/registry/networkpolicies/shop/web")),
+            ("node", Some("/registry/minions/web")),
+            ("services.example.com", None),
+            ("d", None),
+        ] {
+            assert_eq!(Resource::built_in(name).map(|it| it.key("shop", "web")).as_deref(), key);
+        }
+    }
+}
