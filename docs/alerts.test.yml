@@ -6,47 +6,47 @@ tests:
       - {series: 'up{job="mainstay-good", instance="a"}', values: 1 0 1+0x900}
       - {series: 'up{job="mainstay-good", instance="b"}', values: 1+0x900}
       - {series: 'up{job="mainstay-good", instance="c"}', values: 1+0x900}
-      - {series: 'up{job="mainstay-bad", instance="a"}', values: 1+0x900}
-      - {series: 'up{job="mainstay-bad", instance="b"}', values: 0+0x900}
-      - {series: 'up{job="mainstay-bad", instance="c"}', values: 0+0x900}
+      - {series: 'up{job="kube-etcd", instance="a"}', values: 1+0x900}
+      - {series: 'up{job="kube-etcd", instance="b"}', values: 0+0x900}
+      - {series: 'up{job="kube-etcd", instance="c"}', values: 0+0x900}
       - {series: 'etcd_server_has_leader{job="mainstay-good"}', values: 1 0 1+0x900}
-      - {series: 'etcd_server_has_leader{job="mainstay-bad"}', values: 0+0x900}
+      - {series: 'etcd_server_has_leader{job="kube-etcd"}', values: 0+0x900}
       - {series: 'etcd_server_leader_changes_seen_total{job="mainstay-good"}', values: 8 9 10+0x900}
-      - {series: 'etcd_server_leader_changes_seen_total{job="mainstay-bad"}', values: 0+1x900}
+      - {series: 'etcd_server_leader_changes_seen_total{job="kube-etcd"}', values: 0+1x900}
       - {series: 'etcd_debugging_server_alarms{job="mainstay-good", alarm_type="NOSPACE"}', values: 0+0x900}
       - {series: 'etcd_debugging_server_alarms{job="mainstay-good", alarm_type="CORRUPT"}', values: 0+0x900}
-      - {series: 'etcd_debugging_server_alarms{job="mainstay-bad", alarm_type="NOSPACE"}', values: 1+0x900}
-      - {series: 'etcd_debugging_server_alarms{job="mainstay-bad", alarm_type="CORRUPT"}', values: 1+0x900}
+      - {series: 'etcd_debugging_server_alarms{job="kube-etcd", alarm_type="NOSPACE"}', values: 1+0x900}
+      - {series: 'etcd_debugging_server_alarms{job="kube-etcd", alarm_type="CORRUPT"}', values: 1+0x900}
       - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="mainstay-good"}', values: 70+0x900}
-      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="mainstay-bad"}', values: 90+0x900}
+      - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="kube-etcd"}', values: 90+0x900}
       - {series: 'etcd_server_quota_backend_bytes{job="mainstay-good"}', values: 100+0x900}
-      - {series: 'etcd_server_quota_backend_bytes{job="mainstay-bad"}', values: 100+0x900}
+      - {series: 'etcd_server_quota_backend_bytes{job="kube-etcd"}', values: 100+0x900}
       - {series: 'mainstay_disk_free_bytes{job="mainstay-good"}', values: 80+0x900}
-      - {series: 'mainstay_disk_free_bytes{job="mainstay-bad"}', values: 80+0x900}
+      - {series: 'mainstay_disk_free_bytes{job="kube-etcd"}', values: 80+0x900}
       - {series: 'mainstay_disk_short{job="mainstay-good"}', values: 0+0x900}
-      - {series: 'mainstay_disk_short{job="mainstay-bad"}', values: 1+0x900}
+      - {series: 'mainstay_disk_short{job="kube-etcd"}', values: 1+0x900}
       - {series: 'mainstay_disk_wait_seconds{job="mainstay-good"}', values: 0.1+0x900}
-      - {series: 'mainstay_disk_wait_seconds{job="mainstay-bad"}', values: 0+60x900}
+      - {series: 'mainstay_disk_wait_seconds{job="kube-etcd"}', values: 0+60x900}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="mainstay-good", le="0.128"}', values: 0+100x900}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="mainstay-good", le="+Inf"}', values: 0+100x900}
-      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="mainstay-bad", le="0.128"}', values: 0+90x900}
-      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="mainstay-bad", le="0.512"}', values: 0+100x900}
-      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="mainstay-bad", le="+Inf"}', values: 0+100x900}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kube-etcd", le="0.128"}', values: 0+90x900}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kube-etcd", le="0.512"}', values: 0+100x900}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kube-etcd", le="+Inf"}', values: 0+100x900}
       - {series: 'mainstay_certificate_not_after_seconds{job="mainstay-good"}', values: 2592000+0x900}
-      - {series: 'mainstay_certificate_not_after_seconds{job="mainstay-bad"}', values: 604800+0x900}
+      - {series: 'mainstay_certificate_not_after_seconds{job="kube-etcd"}', values: 604800+0x900}
       - {series: 'mainstay_repair_last_timestamp_seconds{job="mainstay-good"}', values: 0+0x900}
-      - {series: 'mainstay_repair_last_timestamp_seconds{job="mainstay-bad"}', values: 50000+0x900}
+      - {series: 'mainstay_repair_last_timestamp_seconds{job="kube-etcd"}', values: 50000+0x900}
       - {series: 'mainstay_repair_last_timestamp_seconds{job="mainstay-old"}', values: 60+0x900}
       - {series: 'mainstay_repair_in_progress{job="mainstay-good"}', values: 0 1 1 0+0x900}
       - {series: 'mainstay_repair_in_progress{job="mainstay-damaged"}', values: 1+0x900}
       - {series: 'up{job="mainstay-damaged"}', values: 1+0x900}
       - {series: 'mainstay_scrub_findings_total{job="mainstay-good"}', values: 0+0x900}
-      - {series: 'mainstay_scrub_findings_total{job="mainstay-bad"}', values: 0+0x820 1+0x80}
+      - {series: 'mainstay_scrub_findings_total{job="kube-etcd"}', values: 0+0x820 1+0x80}
       # A read replica does not make up for a voter.
-      - {series: 'up{job="mainstay-bad", instance="replica"}', values: 1+0x900}
-      - {series: 'etcd_server_is_learner{job="mainstay-bad", instance="replica"}', values: 1+0x900}
-      - {series: 'up{job="mainstay-bad", instance="replica2"}', values: 1+0x900}
-      - {series: 'etcd_server_is_learner{job="mainstay-bad", instance="replica2"}', values: 1+0x900}
+      - {series: 'up{job="kube-etcd", instance="replica"}', values: 1+0x900}
+      - {series: 'etcd_server_is_learner{job="kube-etcd", instance="replica"}', values: 1+0x900}
+      - {series: 'up{job="kube-etcd", instance="replica2"}', values: 1+0x900}
+      - {series: 'etcd_server_is_learner{job="kube-etcd", instance="replica2"}', values: 1+0x900}
       - {series: 'up{job="mainstay-gone"}', values: 1+0x60 stale}
     promql_expr_test:
       # One missed scrape and one election alert nobody.
@@ -76,28 +76,31 @@ tests:
   # All archives share one job, so a healthy one could hide the others.
   - interval: 1m
     input_series:
-      - {series: 'up{job="archiver", instance="a"}', values: 1 0 1+0x360}
-      - {series: 'up{job="archiver", instance="never-started"}', values: 0+0x360}
+      - {series: 'up{job="mainstay-archiver", instance="a"}', values: 1 0 1+0x360}
+      - {series: 'up{job="mainstay-archiver", instance="never-started"}', values: 0+0x360}
       # The archiver b stands by, and takes over when a vanishes. Each one needs an hour for its first verification.
-      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver", archive="good", instance="a"}', values: 0+60x200 stale}
-      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver", archive="good", instance="b"}', values: 0+0x201 12120+60x160}
-      - {series: 'mainstay_archive_verified_timestamp_seconds{job="archiver", archive="good", instance="a"}', values: 0+0x59 3600+60x140 stale}
-      - {series: 'mainstay_archive_verified_timestamp_seconds{job="archiver", archive="good", instance="b"}', values: 0+0x261 15720+60x100}
-      - {series: 'mainstay_archive_status{job="archiver", archive="good", instance="a"}', values: 0 1 1 0+0x190 stale}
-      - {series: 'mainstay_archive_status{job="archiver", archive="good", instance="b"}', values: 0+0x360}
-      - {series: 'mainstay_archive_base_overdue{job="archiver", archive="good", instance="b"}', values: 0+0x360}
+      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="mainstay-archiver", archive="good", instance="a"}', values: 0+60x200 stale}
+      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="mainstay-archiver", archive="good", instance="b"}', values: 0+0x201 12120+60x160}
+      - {series: 'mainstay_archive_verified_timestamp_seconds{job="mainstay-archiver", archive="good", instance="a"}', values: 0+0x59 3600+60x140 stale}
+      - {series: 'mainstay_archive_verified_timestamp_seconds{job="mainstay-archiver", archive="good", instance="b"}', values: 0+0x261 15720+60x100}
+      - {series: 'mainstay_archive_status{job="mainstay-archiver", archive="good", instance="a"}', values: 0 1 1 0+0x190 stale}
+      - {series: 'mainstay_archive_status{job="mainstay-archiver", archive="good", instance="b"}', values: 0+0x360}
+      - {series: 'mainstay_archive_base_overdue{job="mainstay-archiver", archive="good", instance="b"}', values: 0+0x360}
+      # This archiver writes every ten minutes.
+      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="etcd-archiver", archive="good"}', values: -600+60x360}
+      - {series: 'mainstay_archive_interval_seconds{job="etcd-archiver", archive="good"}', values: 600+0x360}
       # Each of these archives has one fault.
-      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver", archive="stuck", instance="c"}', values: 60+0x360}
-      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver", archive="only-standby", instance="d"}', values: 0+0x360}
-      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver", archive="vanished", instance="e"}', values: 0+60x10 stale}
-      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="archiver", archive="future", instance="f"}', values: 9000000+0x360}
-      - {series: 'mainstay_archive_status{job="archiver", archive="error", instance="g"}', values: 2+0x360}
-      - {series: 'mainstay_archive_status{job="archiver", archive="error", instance="h"}', values: 0+0x360}
-      - {series: 'mainstay_archive_status{job="archiver", archive="warning", instance="i"}', values: 1+0x360}
-      - {series: 'mainstay_archive_base_overdue{job="archiver", archive="overdue", instance="j"}', values: 1+0x360}
-      - {series: 'mainstay_archive_base_overdue{job="archiver", archive="overdue", instance="k"}', values: 0+0x360}
-      - {series: 'mainstay_archive_verified_timestamp_seconds{job="archiver", archive="verified-once", instance="l"}', values: 3600+0x360}
-      - {series: 'mainstay_archive_verified_timestamp_seconds{job="archiver", archive="never-verified", instance="m"}', values: 0+0x360}
+      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="mainstay-archiver", archive="stuck", instance="c"}', values: 60+0x360}
+      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="mainstay-archiver", archive="only-standby", instance="d"}', values: 0+0x360}
+      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="mainstay-archiver", archive="vanished", instance="e"}', values: 0+60x10 stale}
+      - {series: 'mainstay_archive_restorable_timestamp_seconds{job="mainstay-archiver", archive="future", instance="f"}', values: 9000000+0x360}
+      - {series: 'mainstay_archive_status{job="mainstay-archiver", archive="error", instance="g"}', values: 2+0x360}
+      - {series: 'mainstay_archive_status{job="mainstay-archiver", archive="error", instance="h"}', values: 0+0x360}
+      - {series: 'mainstay_archive_status{job="mainstay-archiver", archive="warning", instance="i"}', values: 1+0x360}
+      - {series: 'mainstay_archive_base_overdue{job="mainstay-archiver", archive="overdue", instance="j"}', values: 1+0x360}
+      - {series: 'mainstay_archive_base_overdue{job="mainstay-archiver", archive="overdue", instance="k"}', values: 0+0x360}
+      - {series: 'mainstay_archive_verified_timestamp_seconds{job="mainstay-archiver", archive="verified-once", instance="l"}', values: 3600+0x360}
+      - {series: 'mainstay_archive_verified_timestamp_seconds{job="mainstay-archiver", archive="never-verified", instance="m"}', values: 0+0x360}
     promql_expr_test:
       - expr: max_over_time(ALERTS{alertstate="firing", archive="good"}[7h])
         eval_time: 6h

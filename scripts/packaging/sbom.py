@@ -1,8 +1,7 @@
 """Describes the code that is linked into the programs. Run it in the root of the repository.
 
-Use: sbom.py sbom VERSION ARTIFACT [DEBIAN_PACKAGE…]   prints an SBOM in CycloneDX 1.5
-     sbom.py licenses                                  prints the license texts of the crates
-     sbom.py packages                                  prints the flags that select the programs' packages in cargo
+Use: sbom.py sbom VERSION ARTIFACT   prints an SBOM in CycloneDX 1.5
+     sbom.py licenses                prints the license texts of the crates
 
 The crates come from `cargo tree`, because Cargo.lock also lists the crates for tests, macros and other platforms.
 """
@@ -10,7 +9,6 @@ The crates come from `cargo tree`, because Cargo.lock also lists the crates for 
 import hashlib
 import json
 import os
-import platform
 import re
 import subprocess
 import sys
@@ -25,15 +23,14 @@ PROGRAMS = {"mainstay", "mainstayctl", "mainstayutl"}
 BUNDLED = {"lmdb-master-sys": ("lmdb", "OLDAP-2.8"), "libmimalloc-sys": ("mimalloc", "MIT")}
 
 
-def sbom(version, artifact, *debian_packages):
+def sbom(version, artifact):
     artifact = Path(artifact)
     digest = hashlib.sha256(artifact.read_bytes()).hexdigest()
     crates, edges = linked_crates()
     locked = tomllib.loads(Path("Cargo.lock").read_text())["package"]
     checksums = {purl(crate): crate.get("checksum") for crate in locked}
     standard = library("rust-std", "MIT OR Apache-2.0") | {"bom-ref": "rust-std", "version": rustc("release")}
-    others = [standard, *map(debian_component, debian_packages)]
-    edges["artifact"] = [purl(crate) for crate in roots()] + [other["bom-ref"] for other in others]
+    edges["artifact"] = [purl(crate) for crate in roots()] + ["rust-std"]
     print(json.dumps({
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
@@ -42,14 +39,14 @@ def sbom(version, artifact, *debian_packages):
         "metadata": {
             "timestamp": time.strftime("%FT%TZ", time.gmtime(int(os.environ["SOURCE_DATE_EPOCH"]))),
             "component": {
-                "type": "container" if artifact.name.endswith(".oci.tar") else "application",
+                "type": "container" if artifact.name.endswith(".image.tar") else "application",
                 "bom-ref": "artifact",
                 "name": artifact.name,
                 "version": version,
                 "hashes": [{"alg": "SHA-256", "content": digest}],
             },
         },
-        "components": [crate_component(crate, checksums[purl(crate)]) for crate in crates] + others,
+        "components": [crate_component(crate, checksums[purl(crate)]) for crate in crates] + [standard],
         "dependencies": [{"ref": ref, "dependsOn": sorted(used)} for ref, used in sorted(edges.items())],
     }, indent=1))
 
@@ -88,7 +85,8 @@ def linked_crates():
         if parents:
             edges[parents[-1]].add(ref)
         parents.append(ref)
-    metadata = json.loads(run("cargo", "metadata", "--quiet", "--format-version=1", "--filter-platform", rustc("host")))
+    target = os.environ.get("CARGO_BUILD_TARGET") or rustc("host")
+    metadata = json.loads(run("cargo", "metadata", "--quiet", "--format-version=1", "--filter-platform", target))
     known = {purl(crate): crate for crate in metadata["packages"]}
     return [known[ref] for ref in sorted(edges)], edges
 
@@ -102,15 +100,6 @@ def crate_component(crate, checksum):
     if crate["name"] in BUNDLED:
         component["components"] = [library(*BUNDLED[crate["name"]])]
     return component
-
-
-def debian_component(name):
-    fields = run("dpkg-query", "--show", "--showformat=${Version} ${source:Package}\n", name)
-    version, source = fields.split()[:2]
-    system = platform.freedesktop_os_release()
-    distro = f"{system['ID']}-{system.get('VERSION_ID', 'unstable')}"
-    ref = f"pkg:deb/{system['ID']}/{name}@{quote(version)}?distro={distro}&upstream={source}"
-    return {"type": "library", "name": name, "version": version, "bom-ref": ref, "purl": ref}
 
 
 def library(name, expression):
@@ -129,4 +118,4 @@ def run(*command):
     return subprocess.check_output(command, encoding="utf-8")
 
 
-{"sbom": sbom, "licenses": licenses, "packages": lambda: print(*package_flags())}[sys.argv[1]](*sys.argv[2:])
+{"sbom": sbom, "licenses": licenses}[sys.argv[1]](*sys.argv[2:])

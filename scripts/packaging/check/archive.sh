@@ -1,4 +1,4 @@
-# Runs the units and the manifests of the archiver against a real S3 server with TLS, for scripts/package-check.
+# Runs the units of the archiver against a real S3 server with TLS, for scripts/package-check.
 
 . "$repository/jepsen/harness/s3.sh"
 
@@ -15,8 +15,6 @@ start_bucket() {
 stop_bucket() { kill -KILL "$s3_pid"; wait "$s3_pid"; } 2>/dev/null
 has_bases() { [ "$(s3_objects "$1" | grep -c ^bases/)" -ge "$2" ]; }
 first_base() { s3_objects "$1" | grep -m1 ^bases/; }
-
-# -- The Debian package
 
 # with_settings ARGUMENTS: runs mainstayctl on the machine, with the archiver's settings.
 with_settings() { inside sh -c "set -a; . /etc/default/mainstay-archive; mainstayctl $1"; }
@@ -71,79 +69,5 @@ check_archive_units() {
     same "a stop is no failure" success "$(property Result mainstay-archive)"
     # The removal of the package must stop it.
     inside systemctl start mainstay-archive
-    stop_bucket
-}
-
-# -- The manifests
-
-# variables NAME KEY=VALUE…: makes a config map or a secret.
-variables() {
-    local pair
-    mkdir -p "$dir/volumes/$1"
-    for pair in "${@:2}"; do printf %s "${pair#*=}" >"$dir/volumes/$1/${pair%%=*}"; done
-}
-# job NAME CONTAINER ORDINAL [FLAG…]: runs a container of the manifests to its end.
-job() {
-    client_pod "$1" "$2" "$3"
-    start_container "$1" "${@:4}"
-    if until_true 120 test ! -d "/proc/${containers[$1]}"; then wait "${containers[$1]}"; else stop_container "$1" KILL; fi
-}
-# client_pod NAME CONTAINER ORDINAL: prepares a container that has the network of the switch.
-client_pod() {
-    describe "$@"
-    networks[$1]=${networks[switch]}
-    [ -d "$dir/root-$1" ] || create_container "$1"
-}
-archiver_metrics() { page "${networks[switch]}" "localhost:$(field archiver .readiness)"; }
-# start_archive PATH: starts an archive and its archiver.
-start_archive() {
-    variables mainstay-archive "ARCHIVE_URL=s3://backups/$1" "AWS_ENDPOINT=$s3_url"
-    job archiver archiver 0
-    like "the archiver starts no archive" 'archive init' "$(tail -n 3 "$dir/archiver.log")"
-    works "the job that starts the archive" job init init 0
-    start_container archiver --base-interval=2s --verify-interval=2s
-    soon "the archiver restores and verifies" 'verified_timestamp_seconds[^ ]* [1-9]' archiver_metrics
-}
-
-# Follows the steps of the guide to Kubernetes. The three members run already.
-check_archive_manifests() {
-    step "the archiver's manifests"
-    needs "the archiver's manifests" minio mc || return
-    local n first revision
-    start_bucket "${networks[switch]}" 10.99.0.1
-    # The programs must find the authority in the image's bundle.
-    cat "$dir/s3-certs/public.crt" >>"$rootfs/etc/ssl/certs/ca-certificates.crt"
-    echo "10.99.0.10 mainstay" >>"$rootfs/etc/hosts"
-    variables mainstay-archive-write $(s3_credentials writer)
-    variables mainstay-archive-expire $(s3_credentials expirer)
-    variables mainstay-archive-key
-    works "the key" "$from/mainstayctl" archive keygen "$dir/volumes/mainstay-archive-key/archive.key"
-    start_archive first
-    works "the archive has two bases" until_true 60 has_bases first 2
-    first=$(first_base first)
-    works "the expiry" job expire expire 0
-    same "it keeps recent bases" "$first" "$(first_base first)"
-    soon "it deletes old ones" '^$' eval 'job expire expire 0 --keep=1s; s3_objects first | grep -x "$first"'
-    revision=$(ctl 0 put last write -w json | jq .header.revision)
-    soon "the archiver has the last write" "mainstay_archive_revision[^ ]* $revision" archiver_metrics
-    works "SIGTERM ends the archiver with 0" stop_container archiver
-
-    step "the restore of the StatefulSet"
-    for n in 0 1 2; do stop_container $n KILL; done 2>/dev/null
-    job restore0 restore 0
-    like "a volume with data stays as it is" 'not empty' "$(cat "$dir/restore0.log")"
-    rm -r "$dir"/volumes/claim-?/*
-    for n in 0 1 2; do
-        works "pod $n: the restore" job restore$n restore $n
-        start_container $n
-    done
-    for n in 0 1 2; do works "pod $n is ready" until_true 60 probe $n readiness; done
-    same "three members are healthy" 3 "$(ctl 0 endpoint health --cluster | grep -c 'is healthy')"
-    for n in 0 1 2; do
-        same "pod $n has the data, and a later revision" "[$((revision + 1000000000)),[\"c\",\"write\"]]" \
-            "$(ctl $n get --prefix '' -w json | jq -c '[.header.revision, [.kvs[].value | @base64d]]')"
-    done
-    start_archive second
-    works "the new archiver stops" stop_container archiver
     stop_bucket
 }

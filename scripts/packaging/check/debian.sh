@@ -5,6 +5,7 @@ check_debian() {
     boot "the Debian package" && make_older_package && install_and_upgrade || return
     check_unit
     check_ends
+    check_setup
     check_archive_units
     check_removal
     step "the package beside Debian's etcd"
@@ -110,6 +111,19 @@ check_ends() {
     works "a removed member stays down" until_true 60 is ActiveState inactive
     inside systemctl stop other
     rm "$root/etc/default/etcd"
+}
+
+# The files of `mainstayctl setup` start the service, and root restores its lost directory.
+check_setup() {
+    works "a cluster with TLS, and its restore" inside sh -exc 'cd /tmp
+        mainstayctl setup m1=node1; . ./root.env
+        cp -rT m1 /etc/mainstay; chown -R mainstay: /etc/mainstay
+        mv /var/lib/mainstay/default saved; systemctl start mainstay
+        mainstayctl put over tls; mainstayctl snapshot save tls.db
+        systemctl stop mainstay; rm -r /var/lib/mainstay/default
+        mainstayutl snapshot restore tls.db --config-file /etc/mainstay/mainstay.yaml --replace
+        systemctl start mainstay; mainstayctl get over | grep -x tls; systemctl stop mainstay
+        rm -r /etc/mainstay /var/lib/mainstay/default; mv saved /var/lib/mainstay/default'
 }
 
 check_removal() {

@@ -1,0 +1,43 @@
+{{- if .Values.monitoring.enabled }}
+{{- $name := include "mainstay.name" . }}
+{{- $labels := merge (include "mainstay.labels" (list . "monitoring") | fromJson)
+  .Values.monitoring.labels }}
+{{- $release := printf "%s/%s" .Release.Namespace $name }}
+{{- $jobs := dict "member" (print "mainstay/" $release) "archiver" (print "archiver/" $release) }}
+{{- range $component, $job := $jobs }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata: {name: {{ $name }}-{{ $component }}, labels: {{ toJson $labels }}}
+spec:
+  selector: {matchLabels: {{ include "mainstay.labels" (list $ $component) }}}
+  podMetricsEndpoints:
+    - port: metrics
+      relabelings:
+        - {targetLabel: job, replacement: {{ $job }}}
+        - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+{{- end }}
+
+{{- /* Each rule keeps only this release's job, or two releases would raise each alert twice. */}}
+{{- $rules := .Files.Get "files/alerts.yml" | fromYaml }}
+{{- range $rules.groups }}
+{{- $job := ternary $jobs.member $jobs.archiver (eq .name "mainstay") }}
+{{- $own := printf `label_replace(vector(1), "job", %q, "", "")` $job }}
+{{- range .rules }}
+{{- $_ := set . "expr" (printf "(%s) and on (job) %s" (trim .expr) $own) }}
+{{- end }}
+{{- end }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata: {name: {{ $name }}, labels: {{ toJson $labels }}}
+spec: {{- toYaml $rules | nindent 2 }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-dashboard
+  labels: {{ merge (dict "grafana_dashboard" "1") $labels | toJson }}
+data:
+  mainstay.json: {{ .Files.Get "files/dashboard.json" | quote }}
+{{- end }}
