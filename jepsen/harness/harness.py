@@ -56,8 +56,8 @@ def skip(what, why):
 
 
 def certs(*arguments):
-    """Makes certificates in `dir`. See scripts/certs."""
-    script = os.path.join(os.path.dirname(__file__), "../../scripts/certs")
+    """Makes certificates in `dir`. See jepsen/harness/certs."""
+    script = os.path.join(os.path.dirname(__file__), "certs")
     subprocess.run([script, dir, *arguments], check=True, stdout=subprocess.DEVNULL)
 
 

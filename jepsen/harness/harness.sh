@@ -81,8 +81,8 @@ isolate() {
     exit
 }
 is_mainstay() { [[ $("$server" --help 2>&1) == *serving-threads* ]]; }
-# certs [NAME OPTION…]: makes certificates in $dir. See scripts/certs.
-certs() { "$repository/scripts/certs" "$dir" "$@" >/dev/null || die "scripts/certs $*"; }
+# certs [NAME OPTION…]: makes certificates in $dir. See jepsen/harness/certs.
+certs() { "$repository/jepsen/harness/certs" "$dir" "$@" >/dev/null || die "jepsen/harness/certs $*"; }
 
 # take_port PORT: fails if the port is in use. Tests that run at the same time note their ports in the folder $TAKEN_PORTS,
 # because a server does not listen before its start or during a restart.

@@ -21,7 +21,7 @@ var (
 	only      = flag.String("only", "", "run only these workloads")
 	check     = flag.Bool("check", false, "only check that each server carries a fixed load")
 	isChild   = flag.Bool("child", false, "for internal use")
-	directory = flag.String("directory", "", "a directory on a disk, with the files of scripts/certs")
+	directory = flag.String("directory", "", "a directory on a disk, with the files of jepsen/harness/certs")
 )
 
 func main() {

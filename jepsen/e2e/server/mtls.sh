@@ -1,17 +1,14 @@
 #!/usr/bin/env bash
-# Starts three members with mTLS (scripts/cluster), and uses etcdctl with the right certificate, without one, and
+# Starts three members with mTLS, and uses etcdctl with the right certificate, without one, and
 # with one of another CA.
 set -uo pipefail
 . "$(dirname "$0")/../../harness/harness.sh"
 setup "$@"
-free_pair() { # a port that nobody listens on, nor on the next one
-    local port
-    while port=$(free_port); do take_port $((port + 1)) && { echo "$port"; return; }; done
-}
-export PORTS="$(free_pair) $(free_pair) $(free_pair)"
-MAINSTAY_BIN=$server spawn script "$repository/scripts/cluster" start "$dir"
-trap 'stop script; cleanup' EXIT
-read -ra ports <<<"$PORTS"
+"$repository/jepsen/harness/certs" "$dir/certs" >/dev/null
+scheme=https
+cluster 3 --cert-file "$dir/certs/server.crt" --peer-cert-file "$dir/certs/server.crt" \
+    --{,peer-}{key-file="$dir/certs/server.key",trusted-ca-file="$dir/certs/ca.crt",client-cert-auth}
+ports=("${clients[@]##*:}")
 all=https://127.0.0.1:${ports[0]},https://127.0.0.1:${ports[1]},https://127.0.0.1:${ports[2]}
 right=(--cacert "$dir/certs/ca.crt" --cert "$dir/certs/client.crt" --key "$dir/certs/client.key")
 

@@ -258,7 +258,7 @@ pub(super) fn interrupted_rebuild(options: &Options) -> Held {
 }
 
 pub(super) fn interrupted_rejoin(options: &Options) -> Held {
-    play(calm(3, 44), options, async |scene| interrupt(scene, true).await)
+    play(calm(3, 47), options, async |scene| interrupt(scene, true).await)
 }
 
 /// Takes the power in each disk call of a repair, until the repair is recorded before that call.
@@ -493,7 +493,7 @@ pub(super) fn foreign_caller(options: &Options) -> Held {
 /// Two blank members with `--join` are a majority of their flags, and must wait for the third. They
 /// join when they are added, also with the directory of a removed member and in spite of kills.
 pub(super) fn join(options: &Options) -> Held {
-    play(calm(3, 44), options, async |scene| {
+    play(calm(3, 47), options, async |scene| {
         let later = scene.names.split_off(1);
         scene.world.prepare_bootstrap(0, scene.world.cluster_flag(&scene.names));
         scene.raise().await?;

@@ -160,6 +160,19 @@ impl Repairs {
                 obstacle, error, since, left_out, "the repair of this member is waiting"
             );
         });
+        self.wait_for(repair, obstacle);
+    }
+
+    /// Like [`Repairs::show_obstacle`], for a blank member with `--join`. It is normal that such a
+    /// member starts before its cluster, so this is no error.
+    pub(crate) fn show_join_obstacle(&self, obstacle: &str) {
+        self.log.log("obstacle", obstacle, |since, left_out| {
+            tracing::warn!(obstacle, since, left_out, "this member has no data, and waits to join");
+        });
+        self.wait_for(Repair::Rejoin, obstacle);
+    }
+
+    fn wait_for(&self, repair: Repair, obstacle: &str) {
         let obstacle = Some(obstacle.to_owned());
         self.state().progress =
             Some(Progress { repair, obstacle, received_bytes: 0, expected_bytes: 0 });

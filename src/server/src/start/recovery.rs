@@ -294,6 +294,7 @@ impl<'a> Recovery<'a> {
     /// directory again.
     async fn repair(&mut self, mut error: StartError, mut attempts: u32) -> Result<(), StartError> {
         let (disk, paths) = (&*self.runtime.disk(), &self.repairs.paths);
+        let is_joining = self.config.join && !has_store(disk, paths);
         while attempts > 0 {
             let Some(loss) = error.loss() else { return Err(error) };
             let repair = if loss == Loss::Promises { Repair::Rejoin } else { Repair::Rebuild };
@@ -305,7 +306,9 @@ impl<'a> Recovery<'a> {
                 .or(forced)
                 .filter(|_| !(is_requested && repair == Repair::Rebuild));
             if refusal.is_none() && self.repairs.progress().is_none_or(|it| it.repair != repair) {
-                warn!(repair = repair.name(), reason, "this member needs a repair");
+                if !is_joining {
+                    warn!(repair = repair.name(), reason, "this member needs a repair");
+                }
                 self.show(Some(repair));
             }
             let result = match refusal {
@@ -326,7 +329,10 @@ impl<'a> Recovery<'a> {
                         "{reason}. Remove the obstacle, and the repair goes on by itself. \
                          The following is only for an obstacle that is permanent. {remedy}"
                     );
-                    self.repairs.show_obstacle(repair, &why, &error);
+                    match is_joining {
+                        true => self.repairs.show_join_obstacle(&why),
+                        false => self.repairs.show_obstacle(repair, &why, &error),
+                    }
                     self.runtime.sleep(PAUSE).await;
                     attempts -= 1;
                 }

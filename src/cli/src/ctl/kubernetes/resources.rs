@@ -38,7 +38,8 @@ impl Resource {
         if group.contains('.') && !group.ends_with(".k8s.io") {
             return None;
         }
-        let plurals = [format!("{name}s"), format!("{name}es"), name.replace("policy", "policies")];
+        let plurals =
+            [format!("{name}s"), format!("{name}es"), format!("{}ies", name.trim_end_matches('y'))];
         let entries = NAMESPACED.split(' ').map(|it| (it, true));
         let (entry, is_namespaced) = entries
             .chain(CLUSTER_WIDE.split(' ').map(|it| (it, false)))

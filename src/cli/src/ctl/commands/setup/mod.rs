@@ -38,6 +38,7 @@ pub(super) fn definition() -> Command {
         .arg(list("client", "also issue a certificate for this user"))
         .arg(list("san", "a further name or address for clients, such as that of a load balancer"))
         .arg(list("remove", "take this member out of the other members' files"))
+        .arg(switch("read-replica", "the named members are read replicas, and never vote"))
         .arg(switch("renew", "issue all certificates again, with their old keys"))
         .arg(
             integer("days", "the validity of new certificates; the CAs get ten years more")
@@ -50,6 +51,8 @@ pub(super) fn definition() -> Command {
 struct Cluster {
     token: String,
     members: BTreeMap<String, Address>,
+    /// The members that are left out of `initial-cluster`, because a restore makes only voters.
+    replicas: BTreeSet<String>,
     clients: BTreeSet<String>,
     alternative_names: BTreeSet<String>,
 }
@@ -142,7 +145,9 @@ impl Cluster {
             }
             new.members.insert(name.to_owned(), address);
         }
-        if new.members.is_empty() {
+        new.replicas.retain(|name| new.members.contains_key(name));
+        new.replicas.extend(given.into_iter().filter(|_| matches.flag("read-replica")));
+        if new.voters().next().is_none() {
             return reject(
                 "name the members as NAME=HOST, or give the --dir of an earlier run".to_owned(),
             );
@@ -173,8 +178,12 @@ impl Cluster {
         Ok(new)
     }
 
+    fn voters(&self) -> impl Iterator<Item = (&String, &Address)> {
+        self.members.iter().filter(|(name, _)| !self.replicas.contains(*name))
+    }
+
     fn initial_cluster_line(&self) -> String {
-        let members = self.members.iter().map(|(name, at)| format!("{name}={}", at.url(1)));
+        let members = self.voters().map(|(name, at)| format!("{name}={}", at.url(1)));
         format!("initial-cluster: {}", Vec::from_iter(members).join(","))
     }
 
@@ -215,6 +224,7 @@ impl Cluster {
             self.initial_cluster_line(),
             format!("initial-cluster-token: {}", self.token),
             format!("join: {joins}"),
+            format!("read-replica: {}", self.replicas.contains(name)),
             "auto-compaction-retention: 12h".to_owned(),
             "client-transport-security:\n  client-cert-auth: true".to_owned(),
             format!("  trusted-ca-file: {}", file("ca.crt")),
@@ -233,7 +243,7 @@ impl Cluster {
 
     /// Returns a shell script that sets the variables of a client.
     fn client_variables(&self, dir: &Path, name: &str) -> String {
-        let (endpoints, dir) = (self.members.values().map(|at| at.url(0)), dir.display());
+        let (endpoints, dir) = (self.voters().map(|(_, at)| at.url(0)), dir.display());
         let variables = [
             ("ENDPOINTS", Vec::from_iter(endpoints).join(",")),
             ("CACERT", format!("{dir}/ca.crt")),
