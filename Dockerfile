@@ -41,7 +41,8 @@ RUN set -e; \
 FROM scratch
 COPY --from=files /out /
 LABEL org.opencontainers.image.title=Mainstay
-ENV PATH=/usr/local/bin MAINSTAY_DEFAULT_COMPACTION_RETENTION=12h
+ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
+ENV MAINSTAY_DEFAULT_COMPACTION_RETENTION=12h
 # kubeadm's keys and data belong to root. The chart and compose.yaml choose another user.
 USER 0
 WORKDIR /var/lib/etcd
