@@ -7,7 +7,7 @@
 ARG BASE=rust:1-bookworm
 
 FROM $BASE AS build
-ARG MAINSTAY_COMMIT
+ARG MAINSTAY_COMMIT=""
 WORKDIR /source
 COPY . .
 RUN cargo build --locked --profile dist -p mainstay -p mainstay-cli \
@@ -45,6 +45,6 @@ ENV PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 ENV MAINSTAY_DEFAULT_COMPACTION_RETENTION=12h
 # kubeadm's keys and data belong to root. The chart and compose.yaml choose another user.
 USER 0
-WORKDIR /var/lib/etcd
+WORKDIR /var/lib/etcd/
 EXPOSE 2379 2380
 CMD ["/usr/local/bin/etcd"]

@@ -5,6 +5,8 @@ imagePullSecrets: []
 
 # 1, 3, 5 or 7. Change it only with `helm upgrade`, and never with `kubectl scale`.
 members: 3
+# Lets an upgrade restart members although others are down, and the quorum needs all that are left.
+allowDowntime: false
 
 # A member keeps within its memory limit.
 resources:

@@ -46,6 +46,18 @@ restore.at=7 has data
 archive.url=s3://a/old/ must differ
 END
 
+status() { kubectl patch "$1" --subresource status --type merge -p "status: $2" >/dev/null; }
+{ kubectl create serviceaccount default; kubectl run a-4 --image none; } >/dev/null 2>&1
+status statefulset/a '{replicas: 5, readyReplicas: 3}'
+like "a broken last pod can be corrected" 'STATUS: deployed' "$(change --set image=b)"
+status pod/a-4 '{conditions: [{type: Ready, status: "True"}]}'
+like "a restart that the quorum cannot afford" 'lose the quorum' "$(change --set image=c)"
+like "a change without a restart" 'STATUS: deployed' "$(change --set archive.keep=1d)"
+like "consent to the downtime" 'STATUS: deployed' "$(change --set image=c,allowDowntime=true)"
+kubectl create configmap a-bootstrap --from-literal ETCD_FOUNDER=a-0 >/dev/null
+like "an unfinished installation keeps its source" 'has data' "$(change --set restore.at=7)"
+kubectl delete configmap a-bootstrap >/dev/null
+
 kubectl create -f - >/dev/null <<'END'
 kind: PersistentVolumeClaim
 apiVersion: v1

@@ -85,7 +85,11 @@ spec:
   volumes:
     - {name: tmp, emptyDir: {}}
     - name: root
-      secret: {secretName: {{ include "mainstay.secret" (list $ "client-root") }}, defaultMode: 288}
+      secret:
+        secretName: {{ include "mainstay.secret" (list $ "client-root") }}
+        defaultMode: 288
+        {{- /* The first hook of an upgrade runs before the chart can replace a deleted secret. */}}
+        optional: {{ and (eq (last .) "hook") (eq $.Values.tls.source "helm") }}
     {{- $archive := ternary $.Values.restore $.Values.archive (eq (last .) "member") }}
     - name: archive
       {{- if and $archive.url (ne (last .) "hook") }}
@@ -120,6 +124,7 @@ env:
   - {name: ETCDCTL_CACERT, value: /etc/mainstay/root/ca.crt}
   - {name: ETCDCTL_CERT, value: /etc/mainstay/root/tls.crt}
   - {name: ETCDCTL_KEY, value: /etc/mainstay/root/tls.key}
+  - {name: MAINSTAY_SUPERVISOR, value: helm}
   - {name: MAINSTAY_ARCHIVE_KEY_FILE, value: /etc/mainstay/archive/archive.key}
 volumeMounts:
   - {name: tmp, mountPath: /tmp}

@@ -28,8 +28,12 @@ metadata:
 data:
   ETCD_FOUNDER: {{ $name }}-0
   ETCD_INITIAL_CLUSTER_TOKEN: {{ uuidv4 }}
-  ETCD_FROM_ARCHIVE: {{ quote .Values.restore.url }}
-  ETCD_AT: {{ include "mainstay.text" .Values.restore.at | quote }}
+  {{- with .Values.restore.url }}
+  ETCD_FROM_ARCHIVE: {{ quote . }}
+  {{- end }}
+  {{- with .Values.restore.at }}
+  ETCD_AT: {{ include "mainstay.text" . | quote }}
+  {{- end }}
 ---
 apiVersion: v1
 kind: ConfigMap

@@ -3,6 +3,8 @@
 {{- $before := include "mainstay.before" . | fromJson }}
 {{- $now := dict "members" (include "mainstay.members" .) "archive.url" .Values.archive.url
   "restore" (printf "%s %s" .Values.restore.url (include "mainstay.text" .Values.restore.at))
+  "pod" (pick .Values "image" "imagePullSecrets" "resources" "flags" "pod" "restore" | toJson
+    | print .Chart.Version | sha256sum)
   "tls.source" .Values.tls.source "tls.secrets" (toJson .Values.tls.secrets)
   "storage.size" .Values.storage.size "storage.className" .Values.storage.className }}
 
@@ -11,7 +13,8 @@
 {{- end }}
 {{- $reserved := print "^(name|at|join|founder|from-archive|config-file|read-replica|max-learners"
   "|force-new-cluster|unsafe-no-fsync|auto-repair|strict-reconfig-check|format-level-max"
-  "|initial-cluster.*|discovery.*|peer-.*|.*-dir|.*-urls|cert-file|key-file|trusted-ca-file)$" }}
+  "|initial-cluster.*|discovery.*|peer-.*|.*-dir|.*-urls"
+  "|cert-file|key-file|trusted-ca-file|client-cert-auth)$" }}
 {{- range keys .Values.flags }}
 {{- if regexMatch $reserved . }}
 {{- fail (printf "flags.%s could lose the quorum or data, so the chart does not accept it." .) }}
@@ -30,9 +33,24 @@
 {{- fail "A restored cluster has a new history, so archive.url must differ from restore.url." }}
 {{- end }}
 {{- end }}
-{{- if and .Values.restore.url (not (include "mainstay.isFirst" .)) }}
+{{- $isFirst := include "mainstay.isFirst" . }}
+{{- /* Even a failed installation may have filled the volumes. */}}
+{{- if and (include "mainstay.exists" .) (or .Values.restore.url (and $isFirst $before)) }}
 {{- if ne $now.restore (get $before "restore") }}
-{{- fail "This release has data. Restore into a new namespace or under a new name." }}
+{{- fail "This release has data, so restore.* cannot change. Use a new namespace or a new name." }}
+{{- end }}
+{{- end }}
+{{- /* Kubernetes restarts the last pod first, even while another one is down. */}}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if and $set (ne $now.pod (get $before "pod")) (not $isFirst) (not .Values.allowDowntime) }}
+{{- $count := int $set.spec.replicas }}
+{{- if and (gt $count 1) (eq (int $set.status.readyReplicas) (add1 (div $count 2))) }}
+{{- $last := lookup "v1" "Pod" .Release.Namespace (printf "%s-%d" $name (sub $count 1)) }}
+{{- range dig "status" "conditions" list $last }}
+{{- if and (eq .type "Ready") (eq .status "True") }}
+{{- fail "A member is down, so a restart would lose the quorum. Repair it, or set allowDowntime." }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- if $before }}

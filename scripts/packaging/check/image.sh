@@ -11,8 +11,8 @@ check_image() {
     works "skopeo reads the archive" skopeo --insecure-policy copy "docker-archive:${archive[0]}" "oci:$dir/oci:image" || return
     works "umoci unpacks the image" umoci unpack --image "$dir/oci:image" "$dir/bundle" || return
     skopeo inspect --config "docker-archive:${archive[0]}" | jq .config >"$dir/image.json"
-    same "the settings of etcd's image" '[null,["/usr/local/bin/etcd"],"/var/lib/etcd/",["2379/tcp","2380/tcp"]]' \
-        "$(jq -c '[.Entrypoint, .Cmd, .WorkingDir, (.ExposedPorts | keys)]' "$dir/image.json")"
+    same "the settings of etcd's image" '[null,["/usr/local/bin/etcd"],"/var/lib/etcd",["2379/tcp","2380/tcp"]]' \
+        "$(jq -c '[.Entrypoint, .Cmd, (.WorkingDir | rtrimstr("/")), (.ExposedPorts | keys)]' "$dir/image.json")"
     same "the files besides libraries and licenses" \
         "$(lines etc/nsswitch.conf etc/ssl/certs/ca-certificates.crt usr/local/bin/{etcd,mainstay}{,ctl,utl})" \
         "$(find "$rootfs" ! -type d ! -name '*.so.*' -printf '%P\n' | grep -vE '^(usr/share|var/lib/dpkg)/' | sort)"

@@ -106,6 +106,7 @@ step_chart() {
     survives "the archive" 3 change --wait \
         --set archive.url=s3://backups/old,archive.secret=archive,archive.expireSecret=archive
     survives "the first pod loses its volume" 3 eval 'lose 0 && sleep 10'
+    like "doctor advises kubectl" 'was repaired.*kubectl logs' "$(in_pod doctor -w json 2>&1)"
     survives "all pods restart at once" 3 kn delete pod mainstay-{0,1,2}
     pods=$(pod_ids mainstay-{0,1,2})
     survives "3 → 5" 5 change --set members=5 --wait
@@ -149,6 +150,9 @@ step_chart() {
         mainstayctl archive status --from s3://backups/new
     same "three blank pods form no cluster" "3 running, 0 ready" "$(k -n store get pods mainstay-{0,1,2} |
         awk '/Running/ { running++ } /1\/1/ { ready++ } END { print running " running, " ready + 0 " ready" }')"
+    must "an earlier restore point" hn install early "$chart" --set "image=$image,members=1" \
+        --set restore.url=s3://backups/old,restore.secret=archive,restore.at=200
+    like "it has that revision" '"revision":1000000200' "$(kn exec early-0 -- mainstayctl get a -w json)"
     on 1 systemctl stop writer
     kill "$s3_pid"
     must "the deletion" k delete namespace store restored --wait=false
