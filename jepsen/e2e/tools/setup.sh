@@ -15,6 +15,14 @@ for wrong in "" m1 "m1=a m1=b" "m1=a m2=a:2380" "m1=a m2=localhost" ../m1=a "m1=
     like "setup $wrong" '^Error: ' "$(generate $wrong)"
 done
 same "a mistake writes nothing" no "$([ -e "$files" ] || echo no)"
+mkdir -p other/m1
+like "other files are not overwritten" 'not from this command' "$(ctl setup --dir other m1=a)"
+ctl setup --dir other m2=a >/dev/null; echo 'wal-dir: /w' >>other/m2/mainstay.yaml
+like "a change must say whether the cluster has run" 'add --join' "$(ctl setup --dir other m2=b)"
+ctl setup --dir other --new m2=b >/dev/null
+like "a moved member keeps its changes" '//b:2379.*join: false.*wal-dir' "$(cat other/m2/mainstay.yaml)"
+echo 'client-cert-auth: true' >misplaced.yaml
+like "a misplaced key" 'unknown keys.*client-cert-auth' "$("$server" check-config --config-file misplaced.yaml 2>&1)"
 like "one member" 'Start m1' "$(generate m1=127.0.0.1 --san store.example --client shop)"
 same "the keys are private" 600 "$(stat -c %a "$files"/{,m1/}*.key | sort -u)"
 like "strict clients accept the further name" ': OK$' "$(openssl verify -x509_strict \
@@ -36,8 +44,8 @@ like "JSON on request" '"msg":"failed to listen' "$(on_terminal --log-format=jso
 like "the greeting" "INFO .*Mainstay [0-9.]+ is ready.*default.*:3379.*$dir/default.etcd" \
     "$(on_terminal --{listen,advertise}-client-urls=http://localhost:3379 --listen-peer-urls=http://localhost:3380)"
 
-like "two more members" 'member add m3' "$(generate m2=127.0.0.2 m3=127.0.0.3)"
-like "the old file has them, and keeps its change" 'm3=.*max-learners' "$(cat "$files/m1/mainstay.yaml")"
+like "two more members" 'member add m3' "$(generate --join m2=127.0.0.2 m3=127.0.0.3)"
+like "the old file has them, and keeps its change" 'm3=.*join: true.*max-learners' "$(cat "$files/m1/mainstay.yaml")"
 boot 2; boot 3
 soon "a member waits until it is added" 'does not list this member' cat m2.log
 like "they join" 'has the listed members' "$(ctl member sync "$(list 1 2 3)" --wait --timeout 2m)"
@@ -45,7 +53,7 @@ like "a removal needs consent" 'add --yes' "$(ctl member sync "$(list 1)")"
 ctl move-leader "$(ctl member list | awk -F', ' '$3 == "m3" { print $1 }')" >/dev/null
 like "they leave" 'Removed.*has the listed members' "$(ctl member sync "$(list 1)" --yes)"
 ended 2; ended 3
-generate --remove m2,m3 >/dev/null
+generate --new --remove m2,m3 >/dev/null
 
 cp "$files/ca.crt" old-ca.crt
 generate --renew --days 800 >/dev/null
@@ -71,7 +79,9 @@ spawn archiver "$mainstayctl" archive run --to "$archive" --interval 20s
 until_true 60 "$mainstayctl" archive status --from "$archive"
 crash archiver; sleep 3
 same "the lag begins after the interval" 0 "$(ctl archive status --from "$archive" --max-lag 1s | grep -c 'not grown')"
-stop 1; rm -r "$files/m1.etcd"; boot 1; await 1
+stop 1; rm -r "$files/m1.etcd/member"; boot 1; ended 1
+like "no empty cluster begins beside old data" 'already been bootstrapped' "$(cat m1.log)"
+rm -r "$files/m1.etcd"; boot 1; await 1
 like "an empty cluster does not hide a good archive" 'Restored revision.*does not confirm' \
     "$(ctl archive verify --from "$archive")"
 unset "${!ETCDCTL_@}"

@@ -1,7 +1,7 @@
 //! The configuration file (`--config-file`): YAML with one key for almost every flag.
 //!
 //! The file replaces all other sources. etcd then ignores the environment and the other flags, and so does this server. It
-//! also ignores unknown keys, because old files contain keys of removed features.
+//! only warns of unknown keys, because old files contain keys of removed features.
 //!
 //! Most keys have the name of their flag. The settings for TLS, sockets and discovery are in sections of their own
 //! ([`place`]). Durations are numbers of nanoseconds. A list of URLs is one string with commas, but a list of names is a YAML
@@ -75,6 +75,12 @@ pub(super) fn parse(text: &str) -> Result<Raw, Rejection> {
             apply(&mut raw, flag, &keys.join("."), value)?;
         }
     }
+    let keys = root.as_mapping().into_iter().flatten().filter_map(|(key, _)| key.as_str());
+    let is_known = |key: &str| {
+        legacy::names().any(|name| name == key)
+            || FLAGS.iter().any(|flag| place(flag.name).is_some_and(|keys| keys[0] == key))
+    };
+    raw.unknown_keys = keys.filter(|key| !is_known(key)).map(str::to_owned).collect();
     // No flag exists for this key.
     let key = "client-transport-security.allowed-cn";
     let names = key.split('.').try_fold(root, |value, key| value.as_mapping_get(key));

@@ -178,6 +178,10 @@ pub fn parse_for(
         let text = "loaded server configuration, other configuration command line flags and \
                     environment variables will be ignored if provided";
         log.push(LogLine::new(LogLevel::Info, text, vec![("path", path.into())]));
+        if !raw.unknown_keys.is_empty() {
+            let keys = vec![("keys", raw.unknown_keys.clone().into())];
+            log.push(LogLine::warn("ignoring unknown keys in the configuration file", keys));
+        }
     }
     environment::apply_default_retention(&mut raw, env);
     resolve::raise_peer_timeouts(&mut raw, &mut log);

@@ -143,6 +143,7 @@ raw! {
     client_key_file: String = "",
     client_cert_auth: bool = false,
     client_crl_file: String = "",
+    unknown_keys: Vec<String> = Vec::new(),
     client_cert_allowed_cn: Vec<String> = Vec::new(),
     client_cert_allowed_hostname: Vec<String> = Vec::new(),
     trusted_ca_file: String = "",

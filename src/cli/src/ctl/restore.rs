@@ -9,7 +9,7 @@ use mainstay_config::{self as config, Config, LogFormat, LogLevel, LogLine, Url,
 use mainstay_runtime::{Disk, Runtime, timestamp};
 use mainstay_store::cluster::identity::bootstrap_member_id;
 use mainstay_store::datadir::import::Import;
-use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember, takeover};
+use mainstay_store::datadir::{self, BootError, DataDirPaths, NewMember, OLD_MEMBER, takeover};
 use mainstay_store::etcdfile::Image;
 use mainstay_store::machine::backup::{RestoreError, RestoreOptions, Restored, restore};
 use mainstay_store::machine::bootstrap_entries;
@@ -82,9 +82,6 @@ pub(crate) type Overrides = BTreeMap<&'static str, String>;
 /// How far the revision moves with `--config-file`. That is more than a week of 1,500 writes a
 /// second, so no client has seen the new revision.
 const DEFAULT_BUMP: i64 = 1_000_000_000;
-
-/// The beginning of the name that `--replace` gives to the folder `member`.
-const OLD_MEMBER: &str = "member.old.";
 
 /// A restore whose flags are valid and whose directories are free.
 pub(crate) struct Restore {

@@ -1,4 +1,4 @@
-//! The shell commands that control a member. They depend on what runs it: systemd, or the kubelet as a static pod.
+//! The shell commands that control a member. They depend on what runs it: systemd, a static pod or the chart.
 //!
 //! kubeadm names each member after its node, and the store itself holds those nodes and their pods. So the keys tell which
 //! supervisor a cluster has. If no member can be read, the advice has the commands for both.
@@ -9,7 +9,7 @@ use clap::{Arg, ArgMatches};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb::RangeRequest;
 
-use super::cli::{Args, text};
+use super::cli::text;
 
 /// The manifest of kubeadm's static pod.
 const MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
@@ -25,6 +25,8 @@ const LIMIT: Duration = Duration::from_secs(2);
 pub(super) enum Supervisor {
     Systemd,
     StaticPod,
+    /// The chart. The operator sets `NAMESPACE`, and `POD` to the member's name.
+    Helm,
 }
 
 /// What an operator does to a member.
@@ -75,18 +77,20 @@ impl Supervisor {
     /// Returns the flag that overrides the detection.
     pub fn flag() -> Arg {
         text("supervisor", "what runs the members, for the printed commands; detected by default")
-            .value_parser(["systemd", "static-pod"])
+            .value_parser(["systemd", "static-pod", "helm"])
     }
 
-    /// Returns the supervisor that the flag names, or else the one that the keys of a member show.
+    /// Returns the supervisor that the flag or the variable names, or else the one that the keys of a member show.
     pub async fn find(
         matches: &ArgMatches,
+        variable: Option<&String>,
         client: Option<&Client>,
         members: &[String],
     ) -> Option<Self> {
-        match matches.string("supervisor") {
+        match matches.get_one("supervisor").or(variable).map_or("", String::as_str) {
             "systemd" => return Some(Self::Systemd),
             "static-pod" => return Some(Self::StaticPod),
+            "helm" => return Some(Self::Helm),
             _ => {}
         }
         let has = |key: String| async move {
@@ -115,6 +119,7 @@ impl Supervisor {
         let label = |it| match it {
             Self::Systemd => (it, " (with systemd)"),
             Self::StaticPod => (it, " (with a static pod)"),
+            Self::Helm => (it, " (with Helm)"),
         };
         found.map_or_else(|| Self::ALL.map(label).to_vec(), |it| vec![(it, "")])
     }
@@ -129,7 +134,31 @@ impl Supervisor {
                 "mkdir -p {dir} && printf '[Service]\\nLimitNOFILE={files}\\n' | tee {dir}/nofile.conf && systemctl daemon-reload"
             )
         };
+        let pod = "-n ${NAMESPACE:?} pod/${POD:?}";
         match (self, action) {
+            (Self::Helm, Action::ReadLog) => format!("kubectl logs --tail 50 {pod}"),
+            (Self::Helm, Action::SearchLog(word)) => format!("kubectl logs {pod} | grep {word}"),
+            // Kubernetes starts a pod by itself, and its limits are those of its node.
+            (Self::Helm, Action::ShowStatus | Action::Start | Action::AllowFiles(_)) => {
+                format!("kubectl describe {pod}")
+            }
+            (Self::Helm, Action::Stop) => {
+                format!("kubectl describe {pod}   # it cannot stop alone, so snapshot its volume")
+            }
+            (Self::Helm, Action::Restart) => format!("kubectl delete {pod}"),
+            (Self::Helm, Action::Rebuild(_)) => {
+                let volume = "kubectl get -n $NAMESPACE pvc/data-$POD -o jsonpath={..volumeName}";
+                let retain = "'spec: {persistentVolumeReclaimPolicy: Retain}'";
+                format!(
+                    "kubectl patch pv $({volume}) -p {retain} && \
+                     kubectl delete --wait=false {pod} pvc/data-$POD"
+                )
+            }
+            (Self::Helm, Action::Set(flags)) => {
+                let sets = flags.iter().map(|(flag, value)| format!(" --set flags.{flag}={value}"));
+                "helm upgrade -n ${NAMESPACE:?} ${RELEASE:?} ${CHART:?} --reuse-values".to_owned()
+                    + &String::from_iter(sets)
+            }
             (_, Action::Revive) => format!("{}; {}", also(Action::ReadLog), also(Action::Restart)),
             // With a wrong directory, the member must not be left stopped.
             (_, Action::Rebuild(dir)) => {

@@ -123,7 +123,10 @@ async fn determine(start: &mut Recovery<'_>) -> Result<NewMember, StartError> {
     if start.peer_urls().is_empty() {
         start.listen().await;
     }
-    let is_known = start.repairs.finding().is_some() && !config.force_new_cluster;
+    // A restore may have been killed just after it moved the old data aside.
+    let names = runtime.disk().list(&config.data_dir).unwrap_or_default();
+    let had_member = names.iter().any(|name| name.starts_with(datadir::OLD_MEMBER));
+    let is_known = (had_member || start.repairs.finding().is_some()) && !config.force_new_cluster;
     match config.initial_cluster_state {
         ClusterState::New => {
             // A discovery service rejects a member that has registered before.

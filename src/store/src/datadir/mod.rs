@@ -296,6 +296,9 @@ pub fn create(
     create_with(disk, paths, new_member, log_options, random, crash_point, empty)
 }
 
+/// The beginning of the name under which a restore keeps the folder `member` that it replaces.
+pub const OLD_MEMBER: &str = "member.old.";
+
 /// Names that file systems put into the root of a volume. Members do not use them.
 const VOLUME_NAMES: [&str; 6] =
     ["lost+found", ".snap", ".snapshot", ".snapshots", ".trashcan", ".zfs"];

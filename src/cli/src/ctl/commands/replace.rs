@@ -104,6 +104,12 @@ fn next_step(members: &[Member], alive: &BTreeSet<u64>, wanted: &Wanted) -> Resu
         (None, Some(it)) => return Ok(Step::Promote { id: it.id }),
         (None, None) => {
             return match (learner, wanted.name_alone()) {
+                (Some(learner), _) if !wanted.urls.is_empty() => Err(format!(
+                    "a learner with other peer URLs was never started. To correct them, run: \
+                     mainstayctl member update {:x} --peer-urls={}",
+                    learner.id,
+                    wanted.urls.join(",")
+                )),
                 (Some(learner), _) => Ok(Step::Start { id: learner.id }),
                 (None, Some(name)) if !wanted.urls.is_empty() => {
                     let (name, urls) = (name.to_owned(), wanted.urls.clone());
@@ -377,6 +383,7 @@ mod tests {
         // The successor is added, but nobody has seen the response.
         members.push(Member { name: String::new(), ..member(9, true) });
         assert_eq!(step(&members, &[1, 2], "m3", &[]), Ok(Step::Start { id: 9 }));
+        assert!(step(&members, &[1, 2], "m3", &["http://other:1"]).is_err(), "the URLs differ");
         // The successor is starting. It has the name of the old member.
         members[2].name = "m3".to_owned();
         let starting = step(&members, &[1, 2], "m3", &[]).expect_err("it must not be removed");

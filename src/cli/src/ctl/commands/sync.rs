@@ -24,7 +24,7 @@ use crate::ctl::{Shell, print, prompt};
 type Wanted = (String, Vec<String>);
 
 pub(super) fn definition() -> Command {
-    command("sync", "Adds and removes members until the cluster has exactly the listed ones")
+    command("sync", "Adds and removes members until the cluster has the listed voters")
         .arg(arguments("NAME=PEER_URL,..."))
         .arg(switch("wait", "also wait until all listed members are healthy voters"))
         .arg(switch("yes", "do not ask before a member is removed"))
@@ -55,9 +55,10 @@ fn next_step<'a>(
     let is_same =
         |member: &Member, (_, urls): &Wanted| member.peer_urls.iter().any(|url| urls.contains(url));
     let (mut healthy, mut unhealthy) = (BTreeSet::new(), Vec::new());
+    let mut missing = None;
     for entry in wanted {
         match members.iter().find(|member| is_same(member, entry)) {
-            None => return Step::Add(entry),
+            None => missing = missing.or(Some(entry)),
             Some(it) if !it.is_learner && alive.contains(&it.id) => drop(healthy.insert(it.id)),
             Some(_) => unhealthy.push(entry.0.as_str()),
         }
@@ -67,6 +68,10 @@ fn next_step<'a>(
         .iter()
         .filter(|member| !wanted.iter().any(|entry| is_same(member, entry)))
         .min_by_key(|member| (!member.is_learner, alive.contains(&member.id)));
+    // A surplus learner may hold the only place for one.
+    if let Some(entry) = missing.filter(|_| surplus.is_none_or(|member| !member.is_learner)) {
+        return Step::Add(entry);
+    }
     match (surplus, healthy.first()) {
         (Some(member), Some(&successor))
             if member.is_learner || healthy.len() > wanted.len() / 2 =>
@@ -128,15 +133,15 @@ fn parse(list: &str) -> Outcome<Vec<Wanted>> {
     Ok(members.into_iter().map(|(name, urls)| (name, texts(&urls))).collect())
 }
 
-/// Returns the members, and the ids of those that are alive.
+/// Returns the members except for running read replicas, and the ids of those that are alive.
 async fn survey(shell: &Shell) -> Outcome<(Vec<Member>, BTreeSet<u64>)> {
     let request = MemberListRequest { linearizable: true };
     let listed = shell.client()?.member_list(request, shell.limit()).await;
     let members = listed
         .map_err(|error| Failure::from(error).with_context("no quorum responds: ", ""))?
         .members;
-    let (alive, _) = alive(shell, &members).await?;
-    Ok((members, alive))
+    let (alive, replicas) = alive(shell, &members).await?;
+    Ok((members.into_iter().filter(|it| !replicas.contains(&it.id)).collect(), alive))
 }
 
 async fn add(shell: &Shell, (name, urls): &Wanted) -> Outcome {

@@ -80,7 +80,7 @@ impl Facts {
             read_everywhere(shell, &prober, &before),
             write_for_a_while(shell, &prober, &before),
             certificates(shell, &before),
-            Supervisor::find(matches, client, &names),
+            Supervisor::find(matches, environment.get("MAINSTAY_SUPERVISOR"), client, &names),
         );
         let own = [
             ("cert", globals.cert.as_deref().and_then(Validity::of_chain_file)),

@@ -87,7 +87,8 @@ fn certificate(
     let replace = |make: String| {
         format!("cp -p {file} {file}.new && {make} -out {file}.new && mv {file}.new {file}")
     };
-    let with_kubeadm = in_kubeadm.filter(|_| facts.supervisor != Some(Supervisor::Systemd));
+    let with_kubeadm =
+        in_kubeadm.filter(|_| facts.supervisor.is_none_or(|it| it == Supervisor::StaticPod));
     if let Some(seen) = owner.filter(|_| not_after.is_zero()) {
         finding.act(
             facts,

@@ -7,8 +7,8 @@
 //! DIR/MEMBER/                  mainstay.yaml and the certificates of one machine
 //! ```
 //!
-//! A later run never replaces a key, and keeps the operator's changes in `mainstay.yaml` unless the
-//! member has moved. It writes `setup.json` last, so an interrupted run can be repeated.
+//! A later run never replaces a key, and keeps the operator's changes in `mainstay.yaml`.
+//! It writes `setup.json` last, so an interrupted run can be repeated.
 
 mod authority;
 
@@ -39,6 +39,11 @@ pub(super) fn definition() -> Command {
         .arg(list("san", "a further name or address for clients, such as that of a load balancer"))
         .arg(list("remove", "take this member out of the other members' files"))
         .arg(switch("read-replica", "the named members are read replicas, and never vote"))
+        .arg(switch("join", "the cluster has run, so no member may create another one"))
+        .arg(
+            switch("new", "the cluster has never run, so this only corrects its members")
+                .conflicts_with("join"),
+        )
         .arg(switch("renew", "issue all certificates again, with their old keys"))
         .arg(
             integer("days", "the validity of new certificates; the CAs get ten years more")
@@ -50,6 +55,8 @@ pub(super) fn definition() -> Command {
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Cluster {
     token: String,
+    /// Whether the members get `join`, because the cluster has run.
+    join: bool,
     members: BTreeMap<String, Address>,
     /// The members that are left out of `initial-cluster`, because a restore makes only voters.
     replicas: BTreeSet<String>,
@@ -70,7 +77,10 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
     let days = days.ok_or_else(|| Failure::bad_args("--days must be between 0 and 36500"))?;
     let old = Cluster::load(runtime, &dir)?;
     let new = old.changed_by(matches)?;
-    old.save(&dir)?;
+    if !dir.join("setup.json").exists() {
+        new.check_free(&dir)?;
+        old.save(&dir)?;
+    }
 
     let (renews, is_first) = (matches.flag("renew"), old.members.is_empty());
     let ca = Authority::open(runtime, &dir, "ca", &old.token, days, is_first)?;
@@ -86,9 +96,17 @@ pub(super) fn run(runtime: &Runtime, matches: &ArgMatches) -> Outcome<u8> {
         write(&folder.join("ca.crt"), &ca_file)?;
         write(&folder.join("peer-ca.crt"), &peer_ca_file)?;
         let path = folder.join("mainstay.yaml");
-        let config = match read(&path)? {
-            Some(config) if !is_new => new.with_members(&config),
-            _ => new.config(&dir, name, !is_first),
+        let fresh = new.config(&dir, name);
+        let config = match (read(&path)?, old.members.get(name)) {
+            (Some(config), Some(before)) if before.is_loopback() == address.is_loopback() => {
+                updated(&config, &fresh, |key| match key {
+                    // A restore and a repair need the present members.
+                    "initial-cluster:" => true,
+                    "join:" => new.join != old.join,
+                    _ => is_new && key.ends_with("-urls:"),
+                })
+            }
+            _ => fresh,
         };
         write(&path, &config)?;
     }
@@ -109,15 +127,23 @@ impl Cluster {
             return serde_json::from_str(&json)
                 .map_err(|error| failed(format!("{}: {error}", path.display())));
         }
-        let files = ["ca.crt", "ca.key", "peer-ca.crt", "peer-ca.key", "root.crt", "root.key"];
-        if let Some(file) = files.iter().find(|file| dir.join(file).exists()) {
-            return Err(failed(format!("{file} is not from this command: choose another --dir")));
-        }
         Ok(Self {
             token: format!("mainstay-{:016x}", runtime.random_u64()),
             clients: ["root".to_owned()].into(),
             ..Self::default()
         })
+    }
+
+    /// Fails if the first run would replace a file.
+    fn check_free(&self, dir: &Path) -> Outcome {
+        let stems = self.clients.iter().map(String::as_str).chain(["ca", "peer-ca"]);
+        let files = stems.flat_map(|stem| ["crt", "key", "env"].map(|it| format!("{stem}.{it}")));
+        match files.chain(self.members.keys().cloned()).find(|name| dir.join(name).exists()) {
+            Some(name) => {
+                Err(failed(format!("{name} is not from this command: use another --dir")))
+            }
+            None => Ok(()),
+        }
     }
 
     fn save(&self, dir: &Path) -> Outcome {
@@ -131,9 +157,10 @@ impl Cluster {
         let (mut new, mut given) = (self.clone(), BTreeSet::new());
         new.clients.extend(values("client"));
         new.alternative_names.extend(values("san"));
-        if let Some(name) = values("remove").find(|name| new.members.remove(name).is_none()) {
-            return reject(format!("there is no member {name}"));
+        for name in values("remove").filter(|name| new.members.remove(name).is_none()) {
+            eprintln!("Note: there is no member {name}");
         }
+        new.join = (self.join || matches.flag("join")) && !matches.flag("new");
         for argument in matches.arguments().iter().map(|it| lossy(it)) {
             let member =
                 argument.split_once('=').and_then(|(name, at)| Some((name, Address::parse(at)?)));
@@ -151,6 +178,13 @@ impl Cluster {
             return reject(
                 "name the members as NAME=HOST, or give the --dir of an earlier run".to_owned(),
             );
+        }
+        if !self.members.is_empty()
+            && new.members != self.members
+            && !new.join
+            && !matches.flag("new")
+        {
+            return reject("add --join if the cluster has run, or --new if it has not".to_owned());
         }
         let mut names = new.members.keys().chain(&new.clients);
         if let Some(name) = names.find(|it| !is_name(it) || matches!(it.as_str(), "ca" | "peer-ca"))
@@ -187,17 +221,9 @@ impl Cluster {
         format!("initial-cluster: {}", Vec::from_iter(members).join(","))
     }
 
-    /// Updates the members in a configuration file, because a restore and a repair need them.
-    fn with_members(&self, config: &str) -> String {
-        let new = self.initial_cluster_line();
-        let lines =
-            config.lines().map(|it| if it.starts_with("initial-cluster:") { &new } else { it });
-        lines.flat_map(|line| [line, "\n"]).collect()
-    }
-
     /// Returns a member's configuration file. A member on a loopback address runs in `dir`, and the
     /// others have the paths of the Debian package.
-    fn config(&self, dir: &Path, name: &str, joins: bool) -> String {
+    fn config(&self, dir: &Path, name: &str) -> String {
         let at = &self.members[name];
         let any = if at.host.contains(':') { "::" } else { "0.0.0.0" };
         let (folder, data_dir, host) = match at.is_loopback() {
@@ -223,7 +249,7 @@ impl Cluster {
             format!("initial-advertise-peer-urls: {}", at.url(1)),
             self.initial_cluster_line(),
             format!("initial-cluster-token: {}", self.token),
-            format!("join: {joins}"),
+            format!("join: {}", self.join || self.replicas.contains(name)),
             format!("read-replica: {}", self.replicas.contains(name)),
             "auto-compaction-retention: 12h".to_owned(),
             "client-transport-security:\n  client-cert-auth: true".to_owned(),
@@ -264,13 +290,14 @@ impl Cluster {
         for (name, at) in &self.members {
             match old.members.get(name) {
                 Some(known) if known == at => continue,
+                _ if !self.join => {}
                 Some(_) => lines.push(format!(
-                    "Replace {name}: mainstayctl member replace {name} --peer-urls={}",
+                    "If not yet done: mainstayctl member replace {name} --peer-urls={}",
                     at.url(1)
                 )),
-                None if old.members.is_empty() => {}
+
                 None => lines.push(format!(
-                    "Add {name}: mainstayctl member add {name} --learner --peer-urls={}",
+                    "If not yet done: mainstayctl member add {name} --learner --peer-urls={}",
                     at.url(1)
                 )),
             }
@@ -282,6 +309,7 @@ impl Cluster {
                 ),
             });
         }
+
         if old.members.values().any(|at| !at.is_loopback()) {
             lines.push(
                 "Copy the folders of the running members again. They need no restart.".to_owned(),
@@ -316,6 +344,16 @@ impl Address {
     fn is_loopback(&self) -> bool {
         self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
+}
+
+/// Replaces the lines of a configuration whose key `changes` with those of a `fresh` one.
+fn updated(config: &str, fresh: &str, changes: impl Fn(&str) -> bool) -> String {
+    let lines = config.lines().map(|line| {
+        let key = line.split_inclusive(':').next().unwrap_or_default();
+
+        fresh.lines().find(|new| changes(key) && new.starts_with(key)).unwrap_or(line)
+    });
+    lines.flat_map(|line| [line, "\n"]).collect()
 }
 
 /// Tells whether a name is safe in paths, URLs and YAML.
