@@ -60,7 +60,10 @@ struct Sums {
     faults: BTreeMap<&'static str, (u64, u64)>,
     failed: Vec<u64>,
     raft_failed: Vec<u64>,
-    undecided: u64,
+    /// The seeds whose histories the checker could not decide. They do not count as held.
+    undecided: Vec<u64>,
+    /// When the last Raft seed ended, counted from the start of the campaign.
+    raft_took: Duration,
     mix: BTreeMap<&'static str, (u64, u64)>,
     sites: BTreeMap<&'static str, SiteSums>,
     work: Vec<Work>,
@@ -92,7 +95,6 @@ impl Sums {
         self.simulated += report.simulated;
         self.operations += report.score.sent;
         self.packets += report.network.packets;
-        self.undecided += u64::from(report.undecided > 0);
         for (kind, (sent, completed)) in &report.score.mix {
             let sums = self.mix.entry(kind).or_default();
             *sums = (sums.0 + sent, sums.1 + completed);
@@ -166,7 +168,10 @@ impl Campaign {
         let result = run::run_plan(plan, &run::Options::default());
         let mut sums = self.sums.lock().expect("nobody panics while counting");
         match result {
-            Ok(report) => sums.take(&report),
+            Ok(report) => {
+                sums.take(&report);
+                sums.undecided.extend((report.undecided > 0).then_some(seed));
+            }
             Err(failure) => {
                 sums.take(&failure.report);
                 sums.failed.push(seed);
@@ -181,6 +186,7 @@ impl Campaign {
         let result = raft_sim::run(seed, &raft_sim::Options::default());
         let mut sums = self.sums.lock().expect("nobody panics while counting");
         sums.raft_seeds += 1;
+        sums.raft_took = self.began.elapsed();
         match result {
             Ok(report) => sums.raft_simulated += Duration::from_micros(report.simulated),
             Err(violation) => {
@@ -210,9 +216,11 @@ impl Campaign {
             sums.operations,
             sums.packets,
         );
-        let done = sums.seeds + sums.passed_over + sums.raft_seeds;
+        // The Raft seeds run first, and are far too cheap to tell anything about the others.
+        let done = sums.seeds + sums.passed_over;
         if let Some(total) = total.filter(|total| done > 0 && done < *total) {
-            let left = seconds / done as f64 * (total - done) as f64;
+            let left =
+                (seconds - sums.raft_took.as_secs_f64()) / done as f64 * (total - done) as f64;
             text.push_str(&format!(", about {left:.0} s to go"));
         }
         for (kind, failed) in [("", &sums.failed), (" Raft", &sums.raft_failed)] {
@@ -248,12 +256,8 @@ pub fn run(args: &Swarm) -> bool {
     supervise(&campaign, args.threads, seeds, raft_seeds, limit);
     println!("\n{}", campaign.line(None));
     let sums = campaign.sums.lock().expect("nobody panics while counting");
-    if sums.undecided > 0 {
-        println!(
-            "in {} seeds, the checker's budget was too small for some questions",
-            sums.undecided
-        );
-    }
+    let held = sums.seeds - (sums.failed.len() + sums.undecided.len()) as u64;
+    println!("{held} whole-server seeds held; undecided: {:?}", sums.undecided);
     for seed in &sums.failed {
         let limits = if campaign.has_limits(*seed) { " --limits" } else { "" };
         println!("failed; replay: cargo run --bin sim -- run{limits} --seed {seed}");
@@ -280,7 +284,7 @@ fn supervise(
     let from = campaign.from;
     println!("seeds from {from} on; Ctrl-C ends the campaign after the seeds that are running");
     let live = std::io::stderr().is_terminal();
-    let total = limit.is_none().then(|| seeds.saturating_add(raft_seeds));
+    let total = limit.is_none().then_some(seeds);
     std::thread::scope(|scope| {
         for _ in 0..threads.max(1) {
             scope.spawn(|| work(campaign, seeds, raft_seeds, limit));
@@ -372,7 +376,7 @@ fn campaign_end(campaign: &Campaign, sums: &Sums) -> String {
         "{} seeds, {} over mTLS, {} with open questions, {} failed; {:.1} simulated minutes in {:.0} s",
         sums.seeds,
         sums.mtls,
-        sums.undecided,
+        sums.undecided.len(),
         sums.failed.len(),
         sums.simulated.as_secs_f64() / 60.0,
         campaign.began.elapsed().as_secs_f64(),
