@@ -99,7 +99,9 @@ pub(super) fn place(flag: &'static str) -> Option<Vec<&'static str>> {
     let discovery = |rest: &[&'static str]| Some([&["discovery-config"], rest].concat());
     match flag {
         "config-file" | "version" | "raft-read-timeout" | "raft-write-timeout"
-        | "client-crl-file" | "peer-crl-file" | "discovery-fallback" => None,
+        | "discovery-fallback" => None,
+        // etcd has no keys for the revocation lists.
+        "client-crl-file" => Some(vec!["client-transport-security", "crl-file"]),
         "socket-reuse-port" => Some(vec!["socket-options", "reuse-port"]),
         "socket-reuse-address" => Some(vec!["socket-options", "reuse-address"]),
         "cert-file" | "key-file" | "client-cert-file" | "client-key-file" | "client-cert-auth"

@@ -369,7 +369,9 @@ impl Connector {
                     Address::Tcp { host, .. } => host.as_str(),
                     Address::Unix(_) => "localhost",
                 };
-                self.speak_http2(tls.connect(host, stream).await?).await
+                let stream = tls.connect(host, stream).await?;
+                let revocation = tls.revocation(&self.runtime, stream.get_ref().1);
+                self.speak_http2(tls::Revocable::new(revocation, stream)).await
             }
         }
     }

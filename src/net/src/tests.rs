@@ -29,7 +29,7 @@ use super::grpc::{Grpc, Split};
 use super::http2::frames::{DATA, END_HEADERS, END_STREAM, HEAD_LEN, HEADERS, Head, PREFACE};
 use super::tls::generate::Generated;
 use super::tls::tests::authority::{Ask, Authority};
-use super::tls::tests::{platform, revoke, version_1};
+use super::tls::tests::{platform, version_1};
 use super::tls::{Allowed, ClientTls, ClientTlsOptions, PeerIdentity, ServerTls, ServerTlsOptions};
 use super::*;
 
@@ -623,7 +623,7 @@ fn rejections_after_the_handshake_go_by_revocation_names_and_address() {
             }
             response.is_ok()
         };
-        let listed = with(Allowed { crl_file: Some(revoke(&ca, 2)), ..Allowed::default() });
+        let listed = with(Allowed { crl_file: Some(ca.revoke(2)), ..Allowed::default() });
         assert!(lets_in(&listed, &good).await && !lets_in(&listed, &revoked).await);
         let named = with(Allowed { cns: vec!["good".into()], ..Allowed::default() });
         assert!(lets_in(&named, &good).await && !lets_in(&named, &other).await);
@@ -667,7 +667,7 @@ fn revocation_and_names_are_checked_in_both_directions() {
         let anybody = Allowed::default();
         let cns = Allowed { cns: vec!["x".into(), "ours".into()], ..Allowed::default() };
         let hostnames = Allowed { hostnames: vec!["ours.test".into()], ..Allowed::default() };
-        let crl_file = Allowed { crl_file: Some(revoke(&ca, 2)), ..Allowed::default() };
+        let crl_file = Allowed { crl_file: Some(ca.revoke(2)), ..Allowed::default() };
         for allowed in [cns, hostnames, crl_file] {
             assert!(connects((&ours, &allowed), (&ours, &allowed)).await, "{allowed:?}");
             assert!(!connects((&ours, &allowed), (&other, &anybody)).await, "accepts {allowed:?}");

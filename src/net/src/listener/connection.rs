@@ -21,7 +21,7 @@ use crate::caller::{ConnectionInfo, ConnectionMemory};
 use crate::http2::cork::{cork_reading, read_from};
 use crate::http2::stream_executor::Streams;
 use crate::options::{Endpoint, Options, Protocols, Security};
-use crate::tls::ServerTls;
+use crate::tls::{Revocable, ServerTls};
 
 /// The size of the buffer for the first bytes of a connection.
 const SNIFF_BUFFER: usize = 1024;
@@ -152,7 +152,8 @@ async fn handshake(
     let identity = checked.unwrap_or_else(|late| Err(timed_out(late)));
     caller.identity = identity.map_err(|error| (error, None))?;
     caller.secure = true;
-    Ok(Socket::Tls(Box::new(accepted)))
+    let revocation = tls.revocation(&shared.runtime, accepted.get_ref().1);
+    Ok(Socket::Tls(Box::new(Revocable::new(revocation, accepted))))
 }
 
 /// Logs a connection that was rejected before its first request. The messages are etcd's.
@@ -223,7 +224,7 @@ async fn spoken(
     let http2 = match socket {
         _ if protocols == Protocols::Http2 => true,
         _ if protocols == Protocols::Http1 => begins_http2(socket, &mut read).await?,
-        Socket::Tls(stream) if stream.get_ref().1.alpn_protocol() == Some(b"h2") => true,
+        Socket::Tls(stream) if stream.get_ref().get_ref().1.alpn_protocol() == Some(b"h2") => true,
         _ => begins_http2(socket, &mut read).await?,
     };
     let version = match (http2, protocols) {
@@ -237,7 +238,7 @@ async fn spoken(
 /// The socket of a connection, with or without TLS.
 enum Socket {
     Plain(Rewound<Box<dyn Stream>>),
-    Tls(Box<TlsStream<Rewound<Box<dyn Stream>>>>),
+    Tls(Box<Revocable<TlsStream<Rewound<Box<dyn Stream>>>>>),
 }
 
 impl Socket {
@@ -251,7 +252,7 @@ impl Socket {
         match self {
             Self::Plain(stream) => read_from(stream, cx, most, take),
             Self::Tls(stream) => {
-                let mut stream = Pin::new(&mut **stream);
+                let mut stream = stream.checked(cx)?;
                 let bytes = ready!(stream.as_mut().poll_fill_buf(cx))?;
                 let n = bytes.len().min(most);
                 take(&bytes[..n]);

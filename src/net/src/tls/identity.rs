@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -13,9 +13,8 @@ use rustls_pki_types::{CertificateDer, ServerName};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
-use x509_parser::revocation_list::CertificateRevocationList;
 
-use super::{TlsError, load, rejected};
+use super::{TlsError, rejected, revocation};
 
 /// The names in a verified client certificate. It is cheap to clone, because every request has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,7 +105,7 @@ impl Allowed {
         let Some(leaf) = shown.first() else { return Ok(None) };
         let identity = PeerIdentity::read(leaf).map_err(rejected)?;
         if let Some(path) = &self.crl_file {
-            check_revocation(path, shown)?;
+            revocation::check(path, shown)?;
         }
         let is_named = self.cns.is_empty() && self.hostnames.is_empty()
             || verified && self.cns.iter().any(|cn| cn == identity.common_name())
@@ -124,23 +123,6 @@ fn covers_host(der: &CertificateDer<'_>, host: &str) -> bool {
     let Ok(name) = ServerName::try_from(host) else { return false };
     ParsedCertificate::try_from(der)
         .is_ok_and(|leaf| rustls::client::verify_server_name(&leaf, &name).is_ok())
-}
-
-/// Rejects certificates whose serial number is on the revocation list. As in etcd, the signature, the issuer
-/// and the dates of the list are not checked, because the file comes from the operator.
-fn check_revocation(path: &Path, shown: &[CertificateDer<'_>]) -> io::Result<()> {
-    let der = load::read(path)?;
-    let malformed = || rejected("x509: malformed crl");
-    let (_, list) = CertificateRevocationList::from_der(&der).map_err(|_| malformed())?;
-    for certificate in shown {
-        let (_, certificate) = X509Certificate::from_der(certificate)
-            .map_err(|_| rejected("x509: malformed certificate"))?;
-        let serial = &certificate.tbs_certificate.serial;
-        if list.iter_revoked_certificates().any(|revoked| revoked.serial() == serial) {
-            return Err(rejected(format!("transport: certificate serial {serial:x} revoked")));
-        }
-    }
-    Ok(())
 }
 
 /// Rejects a certificate with addresses or names if none of them belongs to the peer's address.

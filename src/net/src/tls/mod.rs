@@ -25,6 +25,7 @@ mod chain;
 pub(super) mod generate;
 mod identity;
 mod load;
+mod revocation;
 mod validity;
 mod verify;
 
@@ -42,6 +43,8 @@ pub use generate::generate;
 pub use identity::{Allowed, PeerIdentity};
 use load::{Pair, Roots};
 use mainstay_runtime::Runtime;
+pub(crate) use revocation::Revocable;
+use revocation::{Revocation, RevocationList};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::server::ClientHello;
@@ -178,6 +181,7 @@ pub struct ServerTls {
     platform: Platform,
     provider: Arc<CryptoProvider>,
     bundle: Option<Arc<Bundle>>,
+    revoked: Option<Arc<RevocationList>>,
     current: Mutex<ServerConfigs>,
 }
 
@@ -206,7 +210,13 @@ impl ServerTls {
         let roots = bundle.as_deref().map(Bundle::roots);
         let pair = Pair::read(&options.cert_file, &options.key_file)?;
         let current = server_configs(&options, &platform, &provider, roots, pair)?;
-        Ok(Self { options, platform, provider, bundle, current: Mutex::new(current) })
+        let revoked = options.allowed.crl_file.clone().map(RevocationList::new);
+        Ok(Self { options, platform, provider, bundle, revoked, current: Mutex::new(current) })
+    }
+
+    /// Watches for the revocation of the other side of a new connection.
+    pub(super) fn revocation(&self, runtime: &Runtime, state: &rustls::CommonState) -> Revocation {
+        revocation::watch(self.revoked.as_ref(), runtime, state.peer_certificates())
     }
 
     /// Tells whether every client needs a certificate.
@@ -373,6 +383,7 @@ pub struct ClientTls {
     platform: Platform,
     provider: Arc<CryptoProvider>,
     bundle: Option<Arc<Bundle>>,
+    revoked: Option<Arc<RevocationList>>,
     current: Mutex<CurrentClient>,
 }
 
@@ -398,7 +409,8 @@ impl ClientTls {
         let pair = read_own_pair(&options)?;
         let config = client_config(&options, &platform, &provider, roots.as_ref(), pair.as_ref())?;
         let current = Mutex::new(CurrentClient { pair, roots, config });
-        Ok(Self { options, platform, provider, bundle, current })
+        let revoked = options.allowed.crl_file.clone().map(RevocationList::new);
+        Ok(Self { options, platform, provider, bundle, revoked, current })
     }
 
     /// Does the handshake with a server. `host` is the host of the connection.
@@ -432,6 +444,11 @@ impl ClientTls {
             ));
         }
         Ok(stream)
+    }
+
+    /// Watches for the revocation of the other side of a new connection.
+    pub(super) fn revocation(&self, runtime: &Runtime, state: &rustls::CommonState) -> Revocation {
+        revocation::watch(self.revoked.as_ref(), runtime, state.peer_certificates())
     }
 
     /// Tells whether the client has a certificate for servers that ask for one.

@@ -29,28 +29,6 @@ pub(crate) fn platform() -> Platform {
     }
 }
 
-/// Signs a revocation list with one serial number.
-pub(crate) fn revoke(authority: &Authority, serial: u64) -> PathBuf {
-    let list = rcgen::CertificateRevocationListParams {
-        this_update: rcgen::date_time_ymd(2029, 1, 1),
-        next_update: rcgen::date_time_ymd(2031, 1, 1),
-        crl_number: 1.into(),
-        issuing_distribution_point: None,
-        revoked_certs: vec![rcgen::RevokedCertParams {
-            serial_number: serial.into(),
-            revocation_time: rcgen::date_time_ymd(2029, 1, 1),
-            reason_code: None,
-            invalidity_date: None,
-        }],
-        key_identifier_method: rcgen::KeyIdMethod::Sha256,
-    };
-    let list =
-        list.signed_by(&Issuer::from_params(&authority.params, &authority.key)).expect("crl");
-    let path = authority.dir.path().join("crl.der");
-    std::fs::write(&path, list.der()).expect("write");
-    path
-}
-
 /// Returns the path of a client certificate with X.509 version 1, of its key or of its CA. OpenSSL 3.0 made
 /// these files.
 pub(crate) fn version_1(file: &str) -> PathBuf {

@@ -71,6 +71,7 @@ pub fn status(error: &ServeError) -> Status {
             (Code::Unknown, "etcdserver: request timed out, leader transfer took too long")
         }
         ServeError::InvalidToken => (Code::Unauthenticated, "etcdserver: invalid auth token"),
+        ServeError::PasswordChanged => (Code::Unavailable, "mainstay: the password has changed"),
         ServeError::PasswordTooLong => (Code::Unknown, "bcrypt: password length exceeds 72 bytes"),
         ServeError::Unsigned(JwtError::VerifyOnly) => {
             (Code::Unknown, "auth: token signing attempted with verify-only key")

@@ -141,14 +141,14 @@ impl Api {
 
     /// Waits until this member has had no leader for so long that a stream that requires a leader ends.
     pub(super) async fn leaderless(&self) {
-        let send_timeout = self.handle.limits().election_timeout * LEADERLESS_TIMEOUTS;
+        let leaderless_max = self.handle.limits().election_timeout * LEADERLESS_TIMEOUTS;
         let clock = self.handle.runtime();
         let mut member = self.handle.watch_status();
         let mut since: Option<Instant> = None;
         loop {
             let (now, leaderless) = (clock.now(), member.borrow_and_update().leader.is_none());
             since = leaderless.then(|| since.unwrap_or(now));
-            let left = since.map(|since| (since + send_timeout).saturating_since(now));
+            let left = since.map(|since| (since + leaderless_max).saturating_since(now));
             tokio::select! {
                 biased;
                 () = clock.sleep(left.unwrap_or_default()), if left.is_some() => return,
@@ -237,7 +237,7 @@ impl Session {
         let mut backlog = Backlog::default();
         let mut member = self.api.handle.watch_status();
         let mut leaderless_since: Option<Instant> = None;
-        let send_timeout = self.api.handle.limits().election_timeout * LEADERLESS_TIMEOUTS;
+        let leaderless_max = self.api.handle.limits().election_timeout * LEADERLESS_TIMEOUTS;
         loop {
             let now = clock.now();
             let mut wake = next_progress;
@@ -246,12 +246,12 @@ impl Session {
                 let leaderless = member.borrow().leader.is_none();
                 leaderless_since = leaderless.then(|| leaderless_since.unwrap_or(now));
                 if let Some(since) = leaderless_since {
-                    if now - since >= send_timeout {
+                    if now - since >= leaderless_max {
                         let lost = Err(fail(ServeError::NoLeader));
                         let _ = self.responses.send(lost).await;
                         return;
                     }
-                    wake = wake.min(since + send_timeout);
+                    wake = wake.min(since + leaderless_max);
                 }
             }
             let done = tokio::select! {
@@ -326,6 +326,7 @@ impl Session {
         if self.api.handle.is_ending() {
             Err(ServeError::Stopped)
         } else {
+            self.watchers.check_password()?;
             self.api.handle.check_serves_keys()
         }
     }

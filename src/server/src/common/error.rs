@@ -71,6 +71,9 @@ pub enum ServeError {
     /// The token is unknown or has expired.
     #[error("invalid auth token")]
     InvalidToken,
+    /// The user of a stream has got a new password.
+    #[error("the password has changed")]
+    PasswordChanged,
     /// The password is too long. bcrypt ignores all further bytes.
     #[error("password length exceeds 72 bytes")]
     PasswordTooLong,

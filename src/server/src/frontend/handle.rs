@@ -166,6 +166,8 @@ impl Handle {
         let auth = self.local.reader().auth();
         let who = self.identify(caller, &auth)?;
         let known = auth.recognise(&who, range).map_err(|rejection| self.rejected(rejection))?;
+        // A certificate does not depend on the password.
+        let known = known.filter(|_| !matches!(caller.credentials, Credentials::Certificate(_)));
         let credentials = known.map_or_else(|| caller.credentials.clone(), Credentials::Known);
         Ok(Caller { credentials, ..caller.clone() })
     }

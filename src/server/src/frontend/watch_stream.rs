@@ -131,6 +131,17 @@ impl WatchStream {
         Ok(())
     }
 
+    /// Fails if the stream's user has a new password. The whole stream must then end, because
+    /// clients log in again for a new stream, but give up on a cancelled watcher.
+    pub fn check_password(&self) -> Result<(), ServeError> {
+        match self.auth_state().user.as_ref() {
+            Some(user) if self.handle.local.reader().auth().has_new_password(user) => {
+                Err(ServeError::PasswordChanged)
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn auth_state(&self) -> MutexGuard<'_, AuthState> {
         self.auth_state.lock().expect("a panic with this lock held ends the process")
     }

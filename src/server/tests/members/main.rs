@@ -33,6 +33,7 @@ mod installer;
 mod lock;
 mod rebuild;
 mod releases;
+mod security_flags;
 mod snapshots;
 mod status;
 mod traces;

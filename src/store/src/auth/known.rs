@@ -4,8 +4,6 @@
 //! users and roles, and while tokens expire. So a long call keeps a [`Known`] user, and gets a new identity from it for each
 //! check.
 
-use std::sync::Arc;
-
 use super::Identity;
 use super::table::Auth;
 use crate::command::{KeyRange, Rejection, Secret};
@@ -15,7 +13,6 @@ use crate::command::{KeyRange, Rejection, Secret};
 pub struct Known {
     /// The identity that was checked.
     who: Identity,
-    life: Arc<()>,
     password: Secret,
 }
 
@@ -29,19 +26,21 @@ impl Auth {
         self.permits_read(who, range)?;
         Ok(self.user(&who.user).map(|user| Known {
             who: who.clone(),
-            life: user.life.clone(),
+
             password: user.password.clone(),
         }))
     }
 
-    /// Returns the identity of a known user at the current auth revision. If another user has the name now, the identity
-    /// stays the old one, which gives no access to keys.
+    /// Tells whether a known user has got a new password, or has been replaced by a new user. Each
+    /// hash has its own salt, so setting the same password again counts too.
+    pub fn has_new_password(&self, known: &Known) -> bool {
+        self.user(&known.who.user).is_some_and(|user| user.password != known.password)
+    }
+
+    /// Returns the identity of a known user at the current auth revision. After a new password, the
+    /// identity stays the old one, which gives no access to keys.
     pub fn renewed(&self, known: &Known) -> Identity {
-        let is_other = self.user(&known.who.user).is_some_and(|user| {
-            // After a snapshot, only the password can tell. Each hash has a random part of its own.
-            !Arc::ptr_eq(&user.life, &known.life) && user.password != known.password
-        });
-        if is_other {
+        if self.has_new_password(known) {
             known.who.clone()
         } else {
             Identity { user: known.who.user.clone(), revision: self.revision() }

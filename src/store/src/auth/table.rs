@@ -9,7 +9,6 @@
 //! - Memory and the stored rows have the same content at every applied index, because each change is also written.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_proto::authpb;
@@ -39,9 +38,6 @@ pub struct User {
     pub no_password: bool,
     /// The names of the user's roles.
     pub roles: BTreeSet<String>,
-    /// Another user gets another one, also under the same name. It exists only in memory, so all of them are equal in a
-    /// comparison with `==`.
-    pub(super) life: Arc<()>,
     /// The user's valid tokens are those of this epoch.
     pub(super) epoch: Epoch,
 }

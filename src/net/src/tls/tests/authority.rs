@@ -65,6 +65,27 @@ impl Authority {
         (cert_file, key_file)
     }
 
+    /// Signs a revocation list with one serial number.
+    pub(crate) fn revoke(&self, serial: u64) -> PathBuf {
+        let list = rcgen::CertificateRevocationListParams {
+            this_update: rcgen::date_time_ymd(2029, 1, 1),
+            next_update: rcgen::date_time_ymd(2031, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![rcgen::RevokedCertParams {
+                serial_number: serial.into(),
+                revocation_time: rcgen::date_time_ymd(2029, 1, 1),
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        let list = list.signed_by(&Issuer::from_params(&self.params, &self.key)).expect("crl");
+        let path = self.dir.path().join("list.crl");
+        std::fs::write(&path, list.der()).expect("write");
+        path
+    }
+
     /// Signs a server certificate for loopback addresses.
     pub(crate) fn server(&self) -> ServerTlsOptions {
         let hosts = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];

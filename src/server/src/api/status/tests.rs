@@ -115,6 +115,7 @@ serve_errors! {
     NotForLearner => FailedPrecondition, "etcdserver: rpc not supported for learner";
     GarbledVersion => InvalidArgument, "etcdserver: invalid client api version";
     InvalidToken => Unauthenticated, "etcdserver: invalid auth token";
+    PasswordChanged => Unavailable, "mainstay: the password has changed";
     PasswordTooLong => Unknown, "bcrypt: password length exceeds 72 bytes";
     Unsigned(JwtError::VerifyOnly) => Unknown, "auth: token signing attempted with verify-only key";
     NotLeader => FailedPrecondition, "etcdserver: not leader";

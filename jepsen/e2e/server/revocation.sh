@@ -1,0 +1,45 @@
+#!/usr/bin/env bash
+# A new password ends etcdctl's open watches, and a revoked member is cut off in both directions.
+set -uo pipefail
+. "$(dirname "$0")/../../harness/harness.sh"
+setup "$@"
+certs
+# revoke NAME: writes a list with this certificate.
+revoke() {
+    local ca=(openssl ca -config ca.conf -name own -md sha256 -cert ca.crt -keyfile ca.key)
+    lines '[own]' database=index >ca.conf
+    : >index
+    "${ca[@]}" -revoke "$1.crt" && "${ca[@]}" -gencrl -crldays 1 |
+        openssl crl -outform der -out new.crl && mv new.crl list.crl
+} >/dev/null 2>&1
+revoke client || die "no list"
+peer_scheme=https
+initial_cluster 1 2 3
+for n in 1 2 3; do
+    certs m$n --names IP:127.0.0.1
+    launch $n --peer-cert-file m$n.crt --peer-key-file m$n.key --peer-trusted-ca-file ca.crt \
+        --peer-crl-file list.crl --bcrypt-cost 4
+done
+await 1 2 3
+use 1
+revoke m3
+soon "the revoked member loses its leader" 'has_leader 0' curl -s "${clients[3]}/metrics"
+soon "the others go on" '^OK$' e put secret new
+sleep 1
+same "the revoked member gets no writes" "" "$(at=3 e get secret --consistency s)"
+
+for name in root thief owner; do e user add $name:old; e user grant-role $name root; done >/dev/null
+e auth enable >/dev/null 2>&1
+at=1 access=(--user root:old)
+e put a before >/dev/null
+for name in thief owner; do
+    spawn $name "$etcdctl" --endpoints "${clients[2]}" --user $name:old watch a --rev 1
+    soon "$name watches" before cat $name.log
+done
+e user passwd thief --interactive=false <<<new >/dev/null
+e user passwd owner --interactive=false <<<old >/dev/null
+e put a after >/dev/null
+soon "a client with the right password resumes" $'\nafter' cat owner.log
+same "it gets each event once" 2 "$(grep -c ^PUT owner.log)"
+same "a client with the old password gets nothing more" 1 "$(grep -c ^PUT thief.log)"
+verdict

@@ -1,0 +1,143 @@
+//! Applies a certificate revocation list (CRL) to new and to open connections.
+//!
+//! As in etcd, the signature, the issuer and the dates of the list are not checked, because the
+//! file comes from the operator. An unusable file rejects new connections. It closes no open one,
+//! because a mistake with one file must not cut off all clients and members.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use mainstay_runtime::{BoxFuture, Instant, Runtime};
+use rustls_pki_types::CertificateDer;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use x509_parser::num_bigint::BigUint;
+use x509_parser::{parse_x509_certificate, parse_x509_crl};
+
+use super::{load, rejected};
+
+/// How often an open connection looks at the list, and how old the list may be then.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+type Serials = BTreeSet<BigUint>;
+
+/// Reads the list, and fails if it has one of the certificates.
+pub(super) fn check(path: &Path, chain: &[CertificateDer<'_>]) -> io::Result<()> {
+    match read(path)?.intersection(&serials(chain)?).next() {
+        Some(serial) => Err(rejected(format!("transport: certificate serial {serial:x} revoked"))),
+        None => Ok(()),
+    }
+}
+
+fn read(path: &Path) -> io::Result<Serials> {
+    let der = load::read(path)?;
+    let (_, list) = parse_x509_crl(&der).map_err(|_| rejected("x509: malformed crl"))?;
+    Ok(list.iter_revoked_certificates().map(|revoked| revoked.serial().clone()).collect())
+}
+
+fn serials(chain: &[CertificateDer<'_>]) -> io::Result<Serials> {
+    let parsed = chain.iter().map(|der| {
+        parse_x509_certificate(der).map_err(|_| rejected("x509: malformed certificate"))
+    });
+    parsed.map(|it| Ok(it?.1.tbs_certificate.serial)).collect()
+}
+
+/// The list as the open connections see it. They share one read of the file for each interval.
+#[derive(Debug)]
+pub(super) struct RevocationList {
+    path: PathBuf,
+    last_read: Mutex<Option<(Instant, Serials)>>,
+}
+
+impl RevocationList {
+    pub(super) fn new(path: PathBuf) -> Arc<Self> {
+        Arc::new(Self { path, last_read: Mutex::default() })
+    }
+
+    fn has_any(&self, serials: &Serials, now: Instant) -> bool {
+        let mut last_read = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
+        last_read.take_if(|(time, _)| now.saturating_since(*time) >= INTERVAL);
+        let (_, revoked) =
+            last_read.get_or_insert_with(|| (now, read(&self.path).unwrap_or_default()));
+        !revoked.is_disjoint(serials)
+    }
+}
+
+/// Completes when the other side of one connection has been revoked. It is `None` without a list.
+pub(crate) type Revocation = Option<BoxFuture<'static, ()>>;
+
+/// Watches the list for the certificates that a handshake has accepted.
+pub(super) fn watch(
+    list: Option<&Arc<RevocationList>>,
+    runtime: &Runtime,
+    chain: Option<&[CertificateDer<'_>]>,
+) -> Revocation {
+    let (list, serials, runtime) = (list?.clone(), serials(chain?).ok()?, runtime.clone());
+    Some(Box::pin(async move {
+        loop {
+            runtime.sleep(INTERVAL).await;
+            if list.has_any(&serials, runtime.now()) {
+                return tracing::warn!(file = %list.path.display(), "closing a connection with a revoked certificate");
+            }
+        }
+    }))
+}
+
+/// A stream whose reads and writes fail after its [`Revocation`].
+pub(crate) struct Revocable<S> {
+    stream: S,
+    revocation: Revocation,
+    is_revoked: bool,
+}
+
+impl<S: Unpin> Revocable<S> {
+    pub(crate) fn new(revocation: Revocation, stream: S) -> Self {
+        Self { stream, revocation, is_revoked: false }
+    }
+
+    pub(crate) fn get_ref(&self) -> &S {
+        &self.stream
+    }
+
+    /// Returns the stream for one operation, and wakes the task when the list is due again.
+    pub(crate) fn checked(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut S>> {
+        self.is_revoked |= self.revocation.take_if(|it| it.poll_unpin(cx).is_ready()).is_some();
+        match self.is_revoked {
+            true => Err(rejected("the certificate of the other side was revoked")),
+            false => Ok(Pin::new(&mut self.stream)),
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Revocable<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.checked(cx)?.poll_read(cx, buf)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Revocable<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.checked(cx)?.poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.checked(cx)?.poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
